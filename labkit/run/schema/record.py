@@ -256,6 +256,7 @@ class Summary(Record):
     status: Status
     valid: bool
     problems: list[str]  # why it is not
+    disturbed: bool | None = None  # other programs took CPU while it was measured; None: not known
     headline: list[dict[str, Any]]  # rows of the experiment's headline; None for what is unknown
     differences: list[dict[str, Any]]  # rows of its differences
     verdicts: list[str]  # the sentences of the answer

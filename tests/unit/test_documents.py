@@ -1,0 +1,57 @@
+"""Files that people bring: any usual encoding gives the same text, and none is read without end."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from labkit.documents import from_yaml, read_text
+from labkit.errors import BadInput
+
+TEXT = "town: Köln\nvus: 8\n"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
+def test_what_windows_wrote_is_the_same_text(tmp_path: Path, encoding: str) -> None:
+    (file := tmp_path / "p.yaml").write_text(TEXT, encoding=encoding, newline="\r\n")
+    assert read_text(file) == TEXT
+
+
+@pytest.mark.parametrize(
+    ("content", "said"),
+    [(TEXT.encode("cp1252"), "line 1 is not text in UTF-8"), ("vus: 8".encode("utf-16-le"), "UTF-16 without")],
+)
+def test_another_encoding_is_named(tmp_path: Path, content: bytes, said: str) -> None:
+    (file := tmp_path / "p.yaml").write_bytes(content)
+    with pytest.raises(BadInput, match=rf"p\.yaml cannot be read: .*{said}"):
+        read_text(file)
+
+
+def test_a_pipe_is_read_and_a_file_without_end_is_refused() -> None:
+    out, into = os.pipe()
+    os.write(into, TEXT.encode())
+    os.close(into)
+    assert read_text(Path(f"/dev/fd/{out}")) == TEXT
+    os.close(out)
+    with pytest.raises(BadInput, match="/dev/zero cannot be read: it is larger than 1 MiB"):
+        read_text(Path("/dev/zero"))
+
+
+@pytest.mark.parametrize("written", ["1000:5", "0123", "007", "1.10", "0x1f", "off", "true", "2026-13-01", "="])
+def test_a_value_in_yaml_is_the_text_as_written(written: str) -> None:
+    assert from_yaml(f"a: &same {written}\nb: *same\nc:") == {"a": written, "b": written, "c": None}
+
+
+@pytest.mark.parametrize("of_ten", ["[{}]", "{{<<: [{}]}}"])
+def test_aliases_upon_aliases_are_refused(of_ten: str) -> None:
+    lines = [f"a{n + 1}: &a{n + 1} " + of_ten.format(", ".join([f"*a{n}"] * 10)) for n in range(12)]
+    with pytest.raises(BadInput, match="with its aliases written out it is larger than 1 MiB"):
+        from_yaml("\n".join(["a0: &a0 {x: y}", *lines]))
+
+
+@pytest.mark.parametrize("text", ["a: &a [*a]", "- " * 5000, "a: !!bool x"], ids=["itself", "deep", "typed"])
+def test_yaml_that_has_no_value_is_bad_input(text: str) -> None:
+    with pytest.raises(BadInput):
+        from_yaml(text)
