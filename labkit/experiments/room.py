@@ -1,11 +1,13 @@
-"""Whether servers have room for a load's connections."""
+"""Whether there is room for a load: on the servers for its connections, on this machine for its processes."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 from labkit.errors import BadInput
-from labkit.experiments.shared import OBSERVERS, SPARE_CONNECTIONS, too_few_connections
+from labkit.experiments.shared import OBSERVERS, SPARE_CONNECTIONS, OnServers, too_few_connections
+from labkit.lab import allowance
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.providers.declared import DECLARED, ProviderName
@@ -14,6 +16,38 @@ from labkit.lab.routing.arms import Arm
 
 _FREE = """SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
 - (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid())::int"""
+
+# The least that each takes, so that nothing is refused that could have run.
+_LAB_BYTES = 200 * 2**20
+_PROCESS_BYTES = 60 * 2**20
+_PROCESS_TASKS = 2
+_SERVER_TASKS = 5
+
+
+def check_allowance(p: OnServers) -> None:
+    """Refuse a run that needs more than this user is given: the system would end it half-way. Raises BadInput."""
+    given, asked = allowance.given(), p.as_dict()
+    started = {name: asked[name] for name in ("processes", "service_processes") if name in asked}
+    processes = sum(started.values())
+    problems = [
+        f"{name}: {number} are more than the {given.cores:g} cores that you are given; use at most {most}"
+        for name, number in started.items()
+        if given.cores and number > (most := max(2, math.ceil(given.cores)))
+    ]
+    whose = f"{' and '.join(started)}: {processes} need" if processes > 1 else "the run needs"
+    if (memory := _LAB_BYTES + processes * _PROCESS_BYTES) > given.memory_bytes:
+        problems.append(f"{whose} {memory >> 20:,} MiB of memory at least; you have {given.memory_bytes >> 20:,} MiB")
+    tasks = processes * _PROCESS_TASKS
+    if p.provider == "embedded":  # a connection is a process of the server's
+        one = _SERVER_TASKS * (1 + asked.get("replicas", 0)) + asked.get("connections", asked.get("writers", 0))
+        tasks += one * asked.get("at_once", 1)
+    if given.tasks and tasks > given.tasks:
+        problems.append(
+            f"servers, connections and load generators are {tasks:,} processes and threads at least; you are given "
+            f"{given.tasks:,}"
+        )
+    if problems:
+        raise BadInput(problems)
 
 
 def check_connections(asked: int, arms: Mapping[Arm, Serving], generators: int, provider: ProviderName) -> None:
