@@ -64,12 +64,8 @@ make_first() {
   # It accepts no connections over the network before its roles exist.
   pg_ctl --pgdata="$data.new" --wait --silent --options="-c listen_addresses= -c unix_socket_directories=/tmp" start
   query --host=/tmp <<-SQL
-	\set admin \`sed -n 's/^.*:labkit_admin://p' "\$PGPASSFILE"\`
 	\set app \`sed -n 's/^.*:labkit_app://p' "\$PGPASSFILE"\`
 	\set replication \`sed -n 's/^.*:labkit_replication://p' "\$PGPASSFILE"\`
-	-- Random passwords need no iterations, which cost clients 5 to 15 ms for every connection. From PostgreSQL 16 on.
-	SELECT set_config(name, '1', false) FROM pg_settings WHERE name = 'scram_iterations';
-	ALTER ROLE labkit_admin PASSWORD :'admin';
 	CREATE ROLE labkit_app LOGIN PASSWORD :'app';
 	CREATE ROLE labkit_replication LOGIN REPLICATION PASSWORD :'replication';
 	CREATE DATABASE labkit TEMPLATE template0;

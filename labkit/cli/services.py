@@ -78,11 +78,12 @@ def service(
                 remedy=Remedy("again", connections=(allowed - SPARE_CONNECTIONS) * len(nodes)),
             )
     user, search = _examples(cluster, nodes[0][0])
-    served = tuple(ServedNode(node.name, node.conninfo("app"), share) for node, share in nodes)
+    served = tuple(ServedNode(node.name, node.own_conninfo("app"), share) for node, share in nodes)
     spec = ServiceSpec(served, policy, host, port, max_lag_bytes=max_lag_bytes)
     try:
         with running(spec) as started:
             pools = ", ".join(f"{node.name} ({count(share, 'connection')})" for node, share in nodes)
+            click.echo("The service asks for no password: every user of this machine can read the table `users` by it.")
             click.echo(f"{started.url} serves cluster {name} from {pools}; Ctrl-C ends it. Try")
             click.echo(f"  curl {started.url}/user/get/{user}")
             click.echo(f"  curl '{started.url}/user/search?{search}'")

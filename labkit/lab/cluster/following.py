@@ -13,9 +13,9 @@ _STANDS_STILL_S = 1.0
 
 
 class Following:
-    """Watches a replica over connections to it and to its source; `peer` is where the replica reaches that."""
+    """Watches a replica over connections to it and to its source; `peer` says where the replica reaches that."""
 
-    def __init__(self, name: str, replica: Connection, source: Connection, peer: tuple[str, int]) -> None:
+    def __init__(self, name: str, replica: Connection, source: Connection, peer: set[tuple[str, int]]) -> None:
         self._name, self._replica, self._source, self._peer = name, replica, source, peer
         begun = sql.wal_position(source)
         self._since = begun.flushed or begun.replayed or 0
@@ -24,7 +24,7 @@ class Following:
 
     def lasts(self) -> bool:
         """Whether it streams, and has been sent all that its source had at the beginning."""
-        there = sql.streaming_from(self._replica) == self._peer
+        there = sql.streaming_from(self._replica) in self._peer
         return there and self._name in sql.followers(self._source, self._since) and self._shared() != 0
 
     def _shared(self) -> int | None:

@@ -24,6 +24,7 @@ USERS: Mapping[User, str] = {"app": "labkit_app", "admin": "labkit_admin", "repl
 
 
 DATABASE = "labkit"
+SCRAM = "scram-sha-256"
 
 
 class Node:
@@ -39,10 +40,12 @@ class Node:
         connection_options: Mapping[str, str] | None = None,
         peer: tuple[str, int] | None = None,
         passfile: str | None = None,
+        socket: str | None = None,
     ) -> None:
         self.name, self.host, self.port, self.control = name, host, port, control
         self.peer = peer or (host, port)
         """Host and port under which the other nodes reach this one."""
+        self._socket = {self.peer: (socket, port)} if socket else {}
         self.passfile = passfile
         """Where this node's server finds the password of the replication user; None if it must be told."""
         self._passwords = passwords
@@ -53,8 +56,26 @@ class Node:
     def __repr__(self) -> str:
         return f"Node({self.name!r}, {self.host!r}, {self.port})"
 
+    @property
+    def upstream(self) -> tuple[str, int]:
+        """Host and port for its replicas, pg_basebackup and pg_rewind: `peer`, or the folder of its `socket`.
+
+        A libpq before 16 gives its password to whoever listens on a port and asks. In that folder nobody else can
+        listen. Where a manager has put a relay in the place of `peer`, the relay is used.
+        """
+        return self._socket.get(self.peer, self.peer)
+
+    @property
+    def addresses(self) -> set[tuple[str, int]]:
+        """Every host and port by which a replica may know it."""
+        return {self.peer, self.upstream}
+
+    def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
+        """`conninfo` for labkit's own connections: whoever has taken the port of a dead server gets no password."""
+        return self.conninfo(user, **{"require_auth": SCRAM} | options)
+
     def conninfo(self, user: User = "admin", **options: str | int) -> str:
-        """A libpq connection string for `user`, with its password; `options` are more libpq keywords."""
+        """A connection string that any libpq takes, for `user`, with its password; `options` are more keywords."""
         keywords: dict[str, Any] = {
             "host": self.host,
             "port": self.port,
@@ -72,7 +93,7 @@ class Node:
         Raises ClusterError with the server's own message if it cannot be reached or refuses.
         """
         try:
-            return psycopg.connect(self.conninfo(user), **({"autocommit": True} | kwargs))
+            return psycopg.connect(self.own_conninfo(user), **({"autocommit": True} | kwargs))
         except psycopg.OperationalError as error:
             raise ClusterError(f"no connection to port {self.port}: {error}".rstrip(), node=self.name) from error
 
@@ -125,7 +146,7 @@ class Node:
                     "the server ended while it was starting", node=self.name, log_tail=self.control.log_tail()
                 )
             try:
-                with psycopg.connect(self.conninfo(connect_timeout=2, dbname=database), autocommit=True) as connection:
+                with psycopg.connect(self.own_conninfo(connect_timeout=2, dbname=database)) as connection:
                     connection.execute("SELECT 1")
             except psycopg.OperationalError:
                 return False
@@ -178,7 +199,7 @@ class Node:
 
         Servers write it into their logs whenever it changes, so the password stays in the file where there is one.
         """
-        host, port = primary.peer
+        host, port = primary.upstream
         keywords = conninfo_to_dict(primary.conninfo("replication", application_name=self.name, host=host, port=port))
         if self.passfile is not None:
             del keywords["password"]
@@ -197,7 +218,7 @@ class Node:
             with to.session() as own:
                 self.wait_following(to, connection, deadline_s, own)
             return
-        seen = Following(self.name, connection, source, to.peer)
+        seen = Following(self.name, connection, source, to.addresses)
 
         def follows() -> bool:
             if seen.lasts():
@@ -235,11 +256,15 @@ def why_detached(node: Node, others: Iterable[Node]) -> str | None:
             told = control.setting("primary_conninfo")
     if told == "":
         return f"it {is_up} no primary, as a failover leaves an old primary"
-    keywords = conninfo_to_dict(told or "")
-    for other in others:
-        if (str(keywords.get("host")), str(keywords.get("port"))) == (other.peer[0], str(other.peer[1])):
-            return f"it {is_up} {other.name}, which is not the primary"
-    return None
+    other = named_by(told or "", others)
+    return f"it {is_up} {other.name}, which is not the primary" if other else None
+
+
+def named_by(primary_conninfo: str, nodes: Iterable[Node]) -> Node | None:
+    """The node that a replica with this setting follows."""
+    keywords = conninfo_to_dict(primary_conninfo)
+    told = str(keywords.get("host")), str(keywords.get("port"))
+    return next((node for node in nodes if told in {(host, str(port)) for host, port in node.addresses}), None)
 
 
 def why_never(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:
@@ -248,7 +273,8 @@ def why_never(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:
     with primary.session() as source:
         for node in replicas:
             with contextlib.suppress(ClusterError), node.session() as connection:
-                if problem := Following(node.name, connection, source, primary.peer).never_for_sure(primary.name):
+                seen = Following(node.name, connection, source, primary.addresses)
+                if problem := seen.never_for_sure(primary.name):
                     found[node.name] = problem
     return found
 

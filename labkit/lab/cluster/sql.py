@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
-import hmac
-import secrets
 import select
 import time
 from collections.abc import Iterable, Mapping
@@ -242,27 +238,15 @@ def replay_paused(connection: Connection) -> bool:
     return bool(_row(connection, "SELECT pg_is_wal_replay_paused()")[0])
 
 
-def _verifier(password: str) -> str:
-    """What a server keeps of a random password of letters and digits (RFC 5802, 3; "SCRAM-SHA-256$" in pg_authid).
-
-    One iteration, not the usual 4,096: they make it slow to guess a password that a person chose. Nothing finds 24
-    random bytes, and clients work out all iterations with every connection, for 5 to 15 ms.
-    """
-    salt = secrets.token_bytes(16)
-    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, 1)
-    client, server = (hmac.digest(salted, key, "sha256") for key in (b"Client Key", b"Server Key"))
-    kept = (base64.b64encode(part).decode() for part in (salt, hashlib.sha256(client).digest(), server))
-    return "SCRAM-SHA-256$1:{}${}:{}".format(*kept)
-
-
 def put_login(connection: Connection, name: str, password: str, attributes: LiteralString = "") -> None:
-    """Make sure that there is a role that logs in with this random password, and has these attributes at least.
+    """Make sure that there is a role that logs in with this password, and has these attributes at least.
 
     It travels as a SCRAM verifier, so that neither the server log nor pg_stat_statements ever holds a password.
     """
     there = connection.execute("SELECT FROM pg_roles WHERE rolname = %s", (name,)).fetchone() is not None
     verb = SQL("ALTER") if there else SQL("CREATE")
-    rights, verifier = SQL("LOGIN ") + SQL(attributes), Quoted(_verifier(password))
+    encrypted = connection.pgconn.encrypt_password(password.encode(), name.encode(), b"scram-sha-256")
+    rights, verifier = SQL("LOGIN ") + SQL(attributes), Quoted(encrypted.decode())
     connection.execute(SQL("{} ROLE {} {} PASSWORD {}").format(verb, Identifier(name), rights, verifier))
 
 

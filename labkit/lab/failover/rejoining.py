@@ -224,7 +224,7 @@ def _stop_cleanly(old: Node, control: Repairable, deadline_s: float) -> None:
 
 def _rewind(new: Node, control: Repairable) -> None:
     """Raises ClusterError if the data cannot be rewound; it may be unusable then."""
-    source = conninfo_to_dict(new.conninfo("admin")) | {"host": new.peer[0], "port": new.peer[1]}
+    source = conninfo_to_dict(new.conninfo("admin")) | {"host": new.upstream[0], "port": new.upstream[1]}
     password = str(source.pop("password"))
     control.program(
         "pg_rewind",

@@ -16,6 +16,8 @@ import psutil
 
 from labkit import files
 from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.lab.cluster import sql
+from labkit.lab.cluster.node import Node, named_by
 from labkit.lab.providers import names
 from labkit.lab.providers.protocol import ClusterSpec
 from labkit.remedies import Remedy, advice, setting
@@ -23,7 +25,6 @@ from labkit.units import MIB
 
 if TYPE_CHECKING:
     from labkit.lab.cluster.cluster import Cluster
-    from labkit.lab.cluster.node import Node
 
 HOST = "127.0.0.1"
 # Below the ports that systems lend to outgoing connections (32768 on Linux, 49152 on macOS): a port from there may
@@ -113,6 +114,7 @@ def start_all(cluster: Cluster, deadline_s: float, without_data: Collection[str]
                 except ClusterError as error:
                     problems[node.name] = error
     if not problems:
+        _follow_by_socket(cluster)
         return
     name, problem = next(iter(problems.items()))
     if not problem.remedies:
@@ -122,6 +124,17 @@ def start_all(cluster: Cluster, deadline_s: float, without_data: Collection[str]
         elif "replica" in others:
             problem.remedies = (cluster.remedy("failover", "promotes a replica", old=name),)
     raise problem
+
+
+def _follow_by_socket(cluster: Cluster) -> None:
+    """Replicas that an earlier release has told a port are told the socket, where that is the safe way."""
+    for node in cluster.nodes:
+        if node.upstream != node.peer:
+            with node.session() as connection:
+                told = sql.settings(connection, ["primary_conninfo"])["primary_conninfo"]
+                source = named_by(told, cluster.nodes)
+                if source and source.upstream[0] not in told and str(node.passfile) in told:  # else a manager's
+                    sql.configure(connection, {"primary_conninfo": node.source(source)})
 
 
 def check_fixed(cluster: Cluster, differing: Collection[str]) -> None:

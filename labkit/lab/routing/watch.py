@@ -102,7 +102,7 @@ class Watch:
 
     async def _ask(self, node: Node) -> None:
         """Ask one node again and again; one that hangs keeps only its own question waiting."""
-        conninfo = node.conninfo("app", connect_timeout=2, application_name="labkit-watch")
+        conninfo = node.own_conninfo("app", connect_timeout=2, application_name="labkit-watch")
         while True:
             with contextlib.suppress(psycopg.Error, OSError):
                 async with await psycopg.AsyncConnection.connect(conninfo, autocommit=True) as connection:

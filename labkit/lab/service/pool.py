@@ -9,12 +9,11 @@ import random
 from collections.abc import Callable, Sequence
 from time import monotonic_ns
 from typing import Any
-from urllib.parse import urlencode
 
 import asyncpg
-from psycopg.conninfo import conninfo_to_dict
 
 from labkit.lab.routing.policies import lately
+from labkit.lab.service.connecting import connect, dsn
 from labkit.lab.service.metrics import Metrics
 from labkit.lab.service.spec import ServedNode, ServiceSpec
 from labkit.lab.service.timing import Timing
@@ -26,12 +25,6 @@ _CONNECT_S = 3.0
 _RELEASE_S = 1.0  # for a query that was given up to be cancelled
 _LOOK_S = 1.0  # how often connections are counted while nothing fails
 _BACKOFF_S = (0.05, 2.0)  # first and longest pause between two looks at a node that is away
-
-_ONLY_LIBPQ = {
-    *("connect_timeout", "tcp_user_timeout", "fallback_application_name", "gssencmode", "channel_binding"),
-    *("keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count"),
-}
-"""What libpq does with a connection itself; asyncpg would take it for settings of the server."""
 
 CANNOT_CONNECT = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 """Whatever connecting raises: the server's refusal, asyncpg's own, the system's, TimeoutError among them."""
@@ -98,7 +91,7 @@ class Pool:
         self._in_doubt.clear()
         async with asyncio.timeout(_CONNECT_S):
             try:
-                probe = await asyncpg.connect(self.dsn)
+                probe = await connect(self.dsn)
             except asyncpg.TooManyConnectionsError:
                 if self.away or not self._pool.get_size():
                     raise
@@ -114,6 +107,7 @@ class Pool:
                 min_size=self._size,
                 max_size=self._size,
                 timeout=_CONNECT_S,
+                connect=connect,
                 init=self._count,
                 reset=_nothing,
             )
@@ -255,9 +249,3 @@ def _lives(connection: Any) -> bool:
 async def _nothing(connection: Any) -> None:
     """What giving a connection back asks of the server: reads leave nothing behind in a session."""
     del connection
-
-
-def dsn(conninfo: str) -> str:
-    """libpq's keywords as a URI, as asyncpg reads them; what it does not know are settings of the session."""
-    keywords = {name: value for name, value in conninfo_to_dict(conninfo).items() if name not in _ONLY_LIBPQ}
-    return f"postgresql://?{urlencode(keywords)}"

@@ -6,9 +6,8 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 
-import asyncpg
-
 from labkit.lab.routing.position import POSITION
+from labkit.lab.service.connecting import connect
 from labkit.lab.service.pool import CANNOT_CONNECT
 from labkit.lsn import parse_lsn
 
@@ -20,7 +19,7 @@ async def follow(dsn: str, note: Callable[[int], None]) -> None:
     while True:
         with contextlib.suppress(*CANNOT_CONNECT):
             async with asyncio.timeout(_ANSWER_S):
-                connection = await asyncpg.connect(dsn)
+                connection = await connect(dsn)
             try:
                 while True:
                     async with asyncio.timeout(_ANSWER_S):

@@ -281,6 +281,10 @@ class AttachedNode(Node):
             given |= {"options": f"{own} {given['options']}".strip(), "target_session_attrs": "any"}
         return make_conninfo(self._dsn, **given)
 
+    def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
+        """The same as `conninfo`: the owner of the server says how one logs in."""
+        return self.conninfo(user, **options)
+
     def connect(self, user: User = "admin", **kwargs: Any) -> psycopg.Connection[Any]:
         """An open connection in autocommit mode; `kwargs` go to psycopg.connect. Raises ClusterError."""
         try:
