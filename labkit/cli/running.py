@@ -67,7 +67,7 @@ def run(experiment: str, pairs: tuple[str, ...], file: Path | None, dry_run: boo
         click.echo(_dry_run(kind, parameters))
         return
     click.echo(_how_long(kind, parameters), err=True)
-    # papermill and nbconvert take seconds to load: wrong parameters are refused before.
+    # Loaded late: wrong parameters are refused before.
     from labkit.analysis.report import report
     from labkit.cli import showing
     from labkit.experiments import catalogue
@@ -90,7 +90,7 @@ def _how_long(kind: Experiment, parameters: Parameters) -> str:
         return "Drawing the report of a recorded run; nothing is measured."
     does = "Next: set up the servers, measure, write the report."
     usual = f"about {course.takes(kind.notebook)} on 2 cores"
-    if all(given[row["name"]] == row["default"] for row in kind.parameters.table()):
+    if all(given.get(row["name"], row["default"]) == row["default"] for row in kind.parameters.table()):
         return f"{does} This takes {usual}."
     return f"{does}\nWith the defaults this takes {usual}; your parameters may change that."
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from fix_cli import invoke
+from fix_cli import invoke, shell
 from fix_driven import command, interrupted, nodes_running, with_parameters
 
 from labkit.analysis import frames
@@ -107,8 +107,8 @@ def full_disk(data: Path) -> Iterator[Path]:
 def test_a_full_disk_ends_the_run_with_one_clear_error(full_disk: Path) -> None:
     small = [each for each in SMALL if not each.startswith(("vus=", "think_s="))]
     asked = with_parameters(*small, "duration_s=50", "rounds=100", "vus=0", "rate=16000")
-    done = invoke("run", "read-scaling", *asked)
-    assert done.exit_code == 2
+    done = shell("run", "read-scaling", *asked)
+    assert done.returncode == 2
     assert "is full" in done.stderr, done.stderr
     assert "Traceback" not in done.stderr
     run = RunStore(full_disk).latest()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from pathlib import Path
 
 import nbformat
@@ -55,11 +57,17 @@ def in_stop_writing(run: Run) -> bool:
     return any(run.now_ns() - event.t_ns > 3e9 for event in run.events_of(WritingAgain))
 
 
+def ctrl_c(pid: int) -> None:
+    """A terminal sends it to the whole group of processes."""
+    os.killpg(pid, signal.SIGINT)
+
+
 @pytest.mark.usefixtures("data")
 def test_ctrl_c_in_a_cell_by_hand_ends_the_drill_and_its_servers() -> None:
     words = command(*failover("by_hand=true", "after_s=600"))
-    done, run = interrupted(words, in_stop_writing, BEGIN_S, END_S)
+    done, run = interrupted(words, in_stop_writing, BEGIN_S, END_S, ctrl_c)
     assert done.returncode == 130, done.stderr
+    assert "Traceback" not in done.stderr
     assert run.status == "failed"
     assert run.problem.startswith(
         "the drill was left after repoint(), before its end; stop_writing() was interrupted by Ctrl-C"

@@ -1,9 +1,8 @@
-"""An error of labkit's in an executed notebook: short in the copy, and with all its fields for the command line."""
+"""Executed notebooks. An error of labkit's is short in the copy, and has all its fields for the command line."""
 
 from __future__ import annotations
 
-import shutil
-import sys
+import os
 from pathlib import Path
 
 import nbformat
@@ -32,7 +31,7 @@ except KeyboardInterrupt as interrupt:
     raise LoadInterrupted([]) from interrupt
 """
 
-BOTH_WAYS = pytest.mark.parametrize("parameters", [{}, {"run_id": "any"}], ids=["in a kernel", "in this process"])
+BOTH_WAYS = pytest.mark.parametrize("parameters", [{}, {"run_id": "any"}], ids=["driving", "of a recorded run"])
 
 
 def notebook(folder: Path, source: str) -> Path:
@@ -67,19 +66,6 @@ def test_it_comes_back_with_its_fields_and_in_the_shell_s_words(tmp_path: Path, 
     assert shown.traceback[1].startswith("ClusterError: pg1: it hangs; rejoining pg1 to cluster own helps")
 
 
-def test_a_kernel_that_was_interrupted_ends_as_an_interrupted_command_does(tmp_path: Path) -> None:
-    """Whoever sent the signal: the user gets one line, and no bare exception."""
-    with pytest.raises(KeyboardInterrupt) as caught:
-        report.execute(notebook(tmp_path, INTERRUPTED), {}, output=tmp_path / "copy.ipynb")
-    assert interrupts.exit_code(caught.value) == 143
-
-
-def test_a_kernel_that_does_not_start_is_reported_as_such(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "executable", shutil.which("false"))
-    with pytest.raises(RunError, match=r"the kernel for raises\.ipynb did not start: .*; see whether there is enough"):
-        report.execute(notebook(tmp_path, "1"), {}, output=tmp_path / "copy.ipynb")
-
-
 @BOTH_WAYS
 def test_a_bug_keeps_its_traceback(tmp_path: Path, parameters: dict[str, str]) -> None:
     copy = tmp_path / "copy.ipynb"
@@ -91,7 +77,27 @@ def test_a_bug_keeps_its_traceback(tmp_path: Path, parameters: dict[str, str]) -
     assert "Traceback" in copy.read_text(encoding="utf-8")
 
 
-def test_sigterm_ends_a_notebook_in_this_process_as_it_ends_a_command(tmp_path: Path) -> None:
+@BOTH_WAYS
+def test_sigterm_ends_a_notebook_as_it_ends_a_command(tmp_path: Path, parameters: dict[str, str]) -> None:
     with pytest.raises(KeyboardInterrupt) as caught, interrupts.sigterm(then_end=False):
-        report.execute(notebook(tmp_path, INTERRUPTED), {"run_id": "any"}, output=tmp_path / "copy.ipynb")
+        report.execute(notebook(tmp_path, INTERRUPTED), parameters, output=tmp_path / "copy.ipynb")
     assert interrupts.exit_code(caught.value) == 143
+
+
+@BOTH_WAYS
+def test_cells_run_in_this_process_and_the_copy_is_for_its_user_alone(
+    tmp_path: Path, parameters: dict[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    """No kernel, so no port on which others could read them."""
+    copy, braced = tmp_path / "drawn" / "copy.ipynb", tmp_path / "{vus}"
+    braced.mkdir()
+    report.execute(notebook(braced, "import os; print('said'); os.getpid(), vus"), parameters | {"vus": 3}, copy)
+    made = nbformat.read(copy, as_version=4)
+    nbformat.validate(made)
+    said, value = made.cells[-1].outputs
+    assert (said.text, value.data["text/plain"]) == ("said\n", f"({os.getpid()}, 3)")
+    assert capsys.readouterr() == ("", "" if parameters else "said\n")
+    assert [each.stat().st_mode & 0o777 for each in (copy.parent, copy)] == [0o700, 0o600]
+    if not parameters:
+        assert made.metadata.papermill.parameters == {"vus": 3}
+        assert made.cells[-1].metadata.papermill.status == "completed"

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from labkit.analysis.report import iri_grammar, kernel
+from labkit.analysis.report import engine, iri_grammar
 
 NAME = "rfc3987_syntax"
 
 
 def test_reports_do_without_the_grammar() -> None:
-    assert kernel
+    assert engine
     assert "jsonschema" in sys.modules
     assert f"{NAME}.syntax_helpers" not in sys.modules
 

@@ -9,8 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from labkit import files
-from labkit.errors import LabkitError, RunError
-from labkit.remedies import advice
 from labkit.run.store import RUN_MIME, Run, read_run
 
 Document = Mapping[str, Any]
@@ -53,23 +51,9 @@ def displayed(document: Document) -> Run | None:
 
 
 def keep(document: Document, run: Run | None, output: Path | None) -> Path | None:
-    """Write it as `output`, else as the notebook of the run; None if there is neither."""
+    """Write it as `output`, else as the notebook of the run, for this user alone; None if there is neither."""
     target = output or (run.notebook if run else None)
     if target is not None:
-        target.parent.mkdir(parents=True, exist_ok=True)
-        files.replace(target, json.dumps(document, indent=1) + "\n", durable=False)
+        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        files.replace(target, json.dumps(document, indent=1) + "\n", mode=0o600, durable=False)
     return target
-
-
-def finished(notebook: Path, document: Document, run: Run | None, output: Path | None) -> Executed:
-    """Keep a notebook that ran to its end. Raises RunError if it has no place."""
-    if kept := keep(document, run, output):
-        return Executed(document, kept, run)
-    raise RunError(f"{notebook} displayed no run, so there is no place for its executed copy")
-
-
-def explained(error: LabkitError, kept: Path | None) -> LabkitError:
-    """The error of a cell, with where its notebook lies."""
-    if kept:
-        error.remedies = (*error.remedies, advice(f"see the executed notebook, {kept}"))
-    return error
