@@ -61,7 +61,7 @@ class Replication(str):
         """From `off`, `async`, `FIRST 1` or `ANY 2`. Raises BadInput."""
         found = re.fullmatch(r"\s*(?:(off|async)|(FIRST|ANY)\s+(\d+))\s*", words, re.IGNORECASE)
         if found is None:
-            raise BadInput(f"{words!r} is not a replication mode; there are: off, FIRST k, ANY k")
+            raise BadInput(f"{words!r} is not a replication mode; there are: {ASYNC}, FIRST k, ANY k")
         made = cls("off") if found[1] else cls(found[2].upper(), int(found[3]))  # type: ignore[arg-type]
         return cls(made.mode, made.k, level)  # type: ignore[arg-type]
 

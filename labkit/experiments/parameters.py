@@ -26,7 +26,7 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticKnownError
 
-from labkit.documents import from_yaml
+from labkit import documents
 from labkit.errors import BadInput
 from labkit.experiments.values import Written
 
@@ -131,6 +131,8 @@ class Parameters(BaseModel):
     @classmethod
     def _all_at_once(cls, values: Any, made: ModelWrapValidatorHandler[Self]) -> Self:
         """Say what is wrong with single values and what with their combination in one error."""
+        if isinstance(values, Mapping):  # null in JSON and YAML is the default
+            values = {name: each for name, each in values.items() if each is not None or name not in cls.model_fields}
         problems: list[str] = []
         try:
             parameters = made(values)
@@ -148,12 +150,7 @@ class Parameters(BaseModel):
 
 def read_yaml(path: Path) -> dict[str, Any]:
     """A flat mapping of parameters. Raises BadInput if the file is missing, broken or nested."""
-    try:
-        content = from_yaml(path.read_text(encoding="utf-8"))
-    except (OSError, UnicodeDecodeError) as error:
-        raise BadInput(f"cannot read the parameter file {path}: {error}") from error
-    except BadInput as error:
-        raise BadInput([f"{path}: {problem}" for problem in error.problems]) from error
+    content = documents.read_yaml(path)
     if content is None:
         return {}
     if not isinstance(content, dict):

@@ -44,7 +44,6 @@ def test_every_problem_is_named_in_one_error() -> None:
         ("vus", "ten"),
         ("vus", 1.5),
         ("vus", True),
-        ("vus", None),
         ("duration_s", "nan"),
         ("duration_s", "inf"),
         ("keep_cluster", "perhaps"),
@@ -177,7 +176,7 @@ def test_a_broken_file_is_named(tmp_path: Path, content: str) -> None:
 
 
 def test_a_missing_file_and_a_word_without_a_value_are_bad_input(tmp_path: Path) -> None:
-    with pytest.raises(BadInput, match="cannot read"):
+    with pytest.raises(BadInput, match="cannot be read"):
         ReadScaling.load(tmp_path / "none.yaml")
     with pytest.raises(BadInput, match="name=value"):
         assignments(("vus",))

@@ -158,4 +158,4 @@ def test_a_notebook_shows_where_it_called_labkit_and_not_the_way_through_it() ->
         Replication.parse("SOME 1")
     shown = caught.value._render_traceback_()
     assert shown[0].endswith(': Replication.parse("SOME 1")')
-    assert shown[1:] == ["BadInput: 'SOME 1' is not a replication mode; there are: off, FIRST k, ANY k"]
+    assert shown[1:] == ["BadInput: 'SOME 1' is not a replication mode; there are: async, FIRST k, ANY k"]

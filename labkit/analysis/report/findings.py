@@ -8,7 +8,7 @@ import pandas as pd
 
 from labkit.analysis.answers import changes, doubts, text
 from labkit.analysis.charts import Chart
-from labkit.analysis.frames import searches
+from labkit.analysis.frames import disturbed_blocks, searches, unaccounted
 from labkit.checkers import evidence
 from labkit.run.schema import Summary
 from labkit.run.schema.answer import Answer
@@ -57,6 +57,11 @@ def problems(run: Run, findings: Findings) -> list[str]:
     return list(dict.fromkeys([*evidence.problems(run), *findings.validity(run)]))
 
 
+def disturbed(run: Run) -> bool | None:
+    """Whether other programs took CPU while it was measured; None if that is not known."""
+    return True if disturbed_blocks(run) else None if unaccounted(run) or not run.blocks else False
+
+
 def completed(run: Run, findings: Findings, answer: Answer) -> Answer:
     """An experiment's answer with why the run is not valid, and with what is known of the machine."""
     timed = any(isinstance(row.value, float) for row in answer.rows)  # noise changes no count
@@ -81,6 +86,7 @@ def summary(run: Run, findings: Findings, answer: Answer) -> Summary:
         status=run.status,
         valid=not answer.problems,
         problems=list(answer.problems),
+        disturbed=disturbed(run),
         answer=Answer.model_validate(answer.model_dump()),  # with its defaults: scripts find every key
         headline=records(findings.headline(run)),
         differences=records(findings.differences(run)) if isinstance(findings, Compares) else [],
