@@ -79,7 +79,7 @@ def locked(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float 
     """
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        descriptor = os.open(file, os.O_RDWR | os.O_CREAT, 0o644)
+        descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
     except OSError as error:
         helps = setting("LABKIT_DATA", "a folder that can be written to")
         raise LabkitError(f"the folder {file.parent} cannot be used ({error.strerror})", remedy=helps) from error
@@ -97,9 +97,11 @@ def locked(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float 
 
 
 def is_locked(file: Path) -> bool:
-    """Whether a process holds the lock; false if there is no such file."""
+    """Whether a process holds the lock; false if there is no such file, or a link in its place."""
+    if file.is_symlink():
+        return False
     try:
-        descriptor = os.open(file, os.O_RDONLY)
+        descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK)
     except FileNotFoundError:
         return False
     try:

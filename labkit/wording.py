@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
@@ -10,6 +11,8 @@ from labkit.remedies import DEFAULT_PROVIDER, Argument, Remedy
 
 Say = Callable[[Remedy], str]
 """Gives the words for a remedy's verb and arguments."""
+
+_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")  # the last are bytes of a file's name that are no text
 
 
 class Explainable(Protocol):
@@ -90,9 +93,14 @@ def explain(error: Explainable, say: Say = in_python) -> str:
     if error.remedies:
         text = f"{text}; {suggest(error.remedies, say)}"
     if not error.log_tail:
-        return text
+        return printable(text)
     indented = "\n".join(f"    {line}" for line in error.log_tail.rstrip().splitlines())
-    return f"{text}\n  last lines of the log of {error.node or 'the server'}:\n{indented}"
+    return printable(f"{text}\n  last lines of the log of {error.node or 'the server'}:\n{indented}")
+
+
+def printable(text: str, keep: str = "\n\t") -> str:
+    """A text with its control characters written out, as `\\x1b`: a terminal would obey them."""
+    return _CONTROL.sub(lambda found: found[0] if found[0] in keep else ascii(found[0])[1:-1], text)
 
 
 def suggest(remedies: Sequence[Remedy], say: Say = in_python) -> str:

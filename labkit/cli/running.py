@@ -79,7 +79,13 @@ def run(experiment: str, pairs: tuple[str, ...], file: Path | None, dry_run: boo
         click.echo(f"{interrupts.reason(error)}; {kept}", err=True)
         click.get_current_context().exit(interrupts.exit_code(error))
     assert executed.run is not None  # execute has no place for the copy of a notebook without a run, and says so
-    page = report.publish(executed, executed.run, catalogue.summary(executed.run), catalogue.command(executed.run))
+    page = report.publish(
+        executed,
+        executed.run,
+        catalogue.summary(executed.run),
+        catalogue.picture(executed.run),
+        catalogue.command(executed.run),
+    )
     showing.finish(executed.run, page, as_json=as_json, full=full)
 
 

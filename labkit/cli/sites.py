@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from labkit.site.collect import HERE
+from labkit.wording import printable
 
 
 @click.command("site")
@@ -31,7 +32,7 @@ def site(runs: tuple[str, ...], output: Path, own: str) -> None:
         click.echo(f"--own {own}: no run is highlighted; the machines are {', '.join(machines)}", err=True)
     page, warnings = build(found, output, own)
     for warning in warnings:
-        click.echo(warning, err=True)
+        click.echo(printable(warning), err=True)
     click.echo(f"site  {page}")
 
 

@@ -34,7 +34,7 @@ _LAST = ("name", "provider")
 
 def explain(error: LabkitError) -> str:
     """An error for the terminal: the reason, lines that help, the log; below them what was added on its way."""
-    return "\n".join([wording.explain(error, in_shell), *error.notes])
+    return "\n".join([wording.explain(error, in_shell), *map(wording.printable, error.notes)])
 
 
 def suggest(remedies: Sequence[Remedy]) -> str:

@@ -225,7 +225,7 @@ def report(run: Run) -> Path:
         if nothing := evidence.nothing_finished(run):
             raise nothing
         executed = pages.execute(kind.notebook_path, {"run_id": run})
-        return pages.publish(executed, run, summary(run), command(run))
+        return pages.publish(executed, run, summary(run), picture(run), command(run))
     except LabkitError as error:
         if missing := evidence.problems(run):
             error.exit_code = RunDamaged.exit_code

@@ -10,7 +10,8 @@ import psutil
 import psycopg
 
 from labkit import paths
-from labkit.lab import programs
+from labkit.lab import allowance, programs
+from labkit.run.places import place as place
 from labkit.run.schema import Facts, Git, Host
 
 
@@ -45,15 +46,11 @@ def host() -> Host:
     """A description of the machine, without anything that identifies it."""
     return Host(
         cores=psutil.cpu_count() or 1,
+        cores_given=allowance.given().cores,
         memory_bytes=psutil.virtual_memory().total,
         cpu=_processor(),
         os=f"{platform.system()} {platform.release()} {platform.machine()}",
     )
-
-
-def place(path: str) -> str:
-    """A path as a run may keep it: from the project's folder where it lies inside."""
-    return path.removeprefix(f"{paths.home()}/")
 
 
 def facts() -> Facts:

@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from labkit.errors import RunDamaged, RunUnreadable
-from labkit.run import digests, layout
+from labkit.run import digests, foreign, layout
 from labkit.run.layout import Table, View
 from labkit.run.schema import RunRecord
 
@@ -170,8 +170,7 @@ class Tables:
             with _opened(part) as file:
                 _check_columns(part, table, file)
                 read.append(file.read(columns=list(columns) if columns else None))
-        frame: pd.DataFrame = pa.concat_tables(read).unify_dictionaries().to_pandas()
-        return frame
+        return foreign.checked(pa.concat_tables(read).unify_dictionaries().to_pandas(), self._folder / table)
 
     def batches(self, table: Table, columns: Sequence[str], block: int | None = None) -> Iterator[pd.DataFrame]:
         """A table, or one block of it, piece by piece, as it was written: memory stays that of one row group.
@@ -188,7 +187,8 @@ class Tables:
             with _opened(part) as file:
                 _check_columns(part, table, file)
                 for group in range(file.num_row_groups):
-                    yield Place(part, group), file.read_row_group(group, columns=list(columns)).to_pandas()
+                    rows = file.read_row_group(group, columns=list(columns)).to_pandas()
+                    yield Place(part, group), foreign.checked(rows, part)
 
     def piece(self, place: Place, columns: Sequence[str]) -> pd.DataFrame:
         """The rows in that place, whose part `pieces` has compared with its digest. Raises RunDamaged."""

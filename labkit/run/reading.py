@@ -11,7 +11,7 @@ from pydantic_core import ErrorDetails, from_json
 from labkit import files
 from labkit.errors import RunUnreadable
 from labkit.remedies import Remedy, advice
-from labkit.run import digests
+from labkit.run import digests, foreign
 from labkit.run.kinds import event_of
 from labkit.run.schema import SCHEMA_VERSION, Event, RunRecord, Summary, record_of
 
@@ -32,7 +32,7 @@ def record(file: Path) -> RunRecord[Any]:
         raise RunUnreadable(reason, remedy=advice("update labkit"))
     kind = record_of(experiment if isinstance(experiment, str) else "")
     try:
-        found = kind.model_validate_json(content, strict=True)
+        found = kind.model_validate_json(foreign.harmless(content, file), strict=True)
     except ValidationError as error:
         raise RunUnreadable(f"{file} cannot be read as a run: {problems(error)}") from error
     if found.seal is not None and found.seal != digests.of_record(content):
@@ -93,7 +93,7 @@ def summary(file: Path) -> Summary | None:
     content = _content(file)
     _object(content, str(file))
     try:
-        return Summary.model_validate_json(content, strict=True)
+        return Summary.model_validate_json(foreign.harmless(content, file), strict=True)
     except ValidationError as error:
         helps = Remedy("report", "makes it again", run=str(file.parents[1]))
         raise RunUnreadable(f"{file} cannot be read: {problems(error)}", remedy=helps) from error
@@ -136,7 +136,7 @@ def _object(content: bytes, where: str) -> dict[str, Any]:
 
 def _event(line: bytes, where: str) -> Event:
     known = _object(line, where)
-    kind = known.get("kind")
+    kind, line = known.get("kind"), foreign.harmless(line, where)
     try:
         found = event_of(kind if isinstance(kind, str) else "").model_validate_json(line, strict=True)
     except ValidationError as error:

@@ -21,12 +21,13 @@ import numpy as np
 from labkit import files, paths, renamed
 from labkit.errors import RunDamaged, RunError, RunNotFound, RunUnreadable
 from labkit.remedies import Remedy, advice
-from labkit.run import layout, reading, unknown
+from labkit.run import foreign, layout, reading, unknown
 from labkit.run.answered import RUN_MIME as RUN_MIME
 from labkit.run.answered import Answered
 from labkit.run.event_log import EventLog
 from labkit.run.layout import Table, View
 from labkit.run.parts import PartWriter, Tables
+from labkit.run.places import place
 from labkit.run.reading import P
 from labkit.run.record_file import RecordFile
 from labkit.run.schema import (
@@ -110,7 +111,7 @@ class Run(Answered, renamed.Members):
     @property
     def derived(self) -> Path:
         """The folder for what can be rebuilt; made on first use."""
-        folder = self.path / layout.DERIVED
+        foreign.check_entry(folder := self.path / layout.DERIVED)
         folder.mkdir(exist_ok=True)
         return folder
 
@@ -144,8 +145,8 @@ class Run(Answered, renamed.Members):
             if block.model_extra:
                 raise TypeError(f"{type(block).__name__} has no {', '.join(block.model_extra)}")
             every = self.record.blocks
-            place = next((i for i, known in enumerate(every) if known.block == block.block), len(every))
-            every[place : place + 1] = [block]
+            at = next((i for i, known in enumerate(every) if known.block == block.block), len(every))
+            every[at : at + 1] = [block]
         self._seal()
         self._write()
 
@@ -156,7 +157,7 @@ class Run(Answered, renamed.Members):
         if status in ("complete", "failed"):
             (self.path / layout.RESERVE).unlink(missing_ok=True)
         self._seal()
-        self.record.status, self.record.problem = status, problem
+        self.record.status, self.record.problem = status, problem and place(problem)
         self._write()
 
     def _seal(self) -> None:
@@ -264,7 +265,7 @@ class Run(Answered, renamed.Members):
     def keep_summary(self, summary: Summary) -> None:
         """Keep what scripts want to know of the run, beside its report."""
         text = json.dumps(summary.as_json(), indent=1, ensure_ascii=False)
-        (self.derived / layout.SUMMARY).write_text(text, encoding="utf-8")
+        files.replace(self.derived / layout.SUMMARY, text, durable=False)
 
     def summary(self) -> Summary | None:
         """What `keep_summary` kept; None before a report was made. Raises RunUnreadable."""
@@ -373,7 +374,8 @@ class RunStore:
 
 
 def read_run(path: Path) -> Run:
-    """The run in a directory. Raises RunUnreadable if run.json is damaged or of a newer labkit."""
+    """The run in a directory. Raises RunUnreadable if run.json is damaged or of a newer labkit, or for a link."""
+    foreign.check_folder(path)
     return Run(path, reading.record(path / layout.RECORD))
 
 

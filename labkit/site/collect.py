@@ -12,6 +12,7 @@ from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
 from labkit.run.layout import RECORD
 from labkit.run.store import Run, open_run, read_run
+from labkit.wording import printable
 
 HERE = "this machine"
 SAMPLES = "samples"
@@ -122,4 +123,4 @@ def _machine(named: Path, holds_runs: Path) -> str:
         if holds_runs.is_relative_to(ours.resolve()):
             return machine
     downwards = [*holds_runs.relative_to(named).parts, *(above.name for above in (named, *named.parents))]
-    return next((name for name in downwards if name and name not in _EVERYBODY_S), named.name)
+    return printable(next((name for name in downwards if name and name not in _EVERYBODY_S), named.name), keep="")

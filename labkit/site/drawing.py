@@ -38,6 +38,8 @@ def draw(wanted: Iterable[Drawing]) -> dict[Drawing, Path | str]:
     missing = {each: place for each, place in found.items() if isinstance(place, Path) and not place.exists()}
     if missing:
         workers = min(len(missing), os.cpu_count() or 1)
+        # Else the workers import modules from the current folder, which may be what somebody handed in.
+        os.environ["PYTHONSAFEPATH"] = "1"
         with (
             ProcessPoolExecutor(workers, mp_context=get_context("spawn")) as pool,
             progress.Progress("drawing runs", len(missing), "runs") as bar,
@@ -58,7 +60,6 @@ def _execute(notebook: Path, runs: tuple[tuple[str, Path], ...], place: Path) ->
     """In a process of the pool. Returns what went wrong."""
     from labkit.analysis.report import report
 
-    os.environ.pop("LABKIT_PROGRESS", None)
     unfinished = place.with_suffix(f".{os.getpid()}.tmp")
     try:
         report.execute(notebook, {name: str(run) for name, run in runs}, output=unfinished)

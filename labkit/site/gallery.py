@@ -16,6 +16,7 @@ from labkit.errors import LabkitError
 from labkit.experiments import catalogue
 from labkit.site import sources
 from labkit.site.collect import Found, Unreadable
+from labkit.wording import printable
 
 _FIGURES = {
     "requests_per_s": "requests, rows or commits per second",
@@ -79,7 +80,7 @@ def card(found: Found, notebook: Path | str, folder: Path) -> Card:
             return Card(**facts, **_reported(found, notebook, folder, facts["command"]))
         except LabkitError as error:  # a table was damaged after the run was drawn
             reason = error.reason
-    return Card(state=run.state, heading=f"No report: {reason}.", headline=[], **facts)
+    return Card(state=run.state, heading=printable(f"No report: {reason}."), headline=[], **facts)
 
 
 def _reported(found: Found, notebook: Path, folder: Path, command: str) -> dict[str, Any]:
@@ -88,8 +89,8 @@ def _reported(found: Found, notebook: Path, folder: Path, command: str) -> dict[
 
     run, name = found.run, page_of(found)
     summary = catalogue.summary(run)
-    report.export_run(notebook, folder / name, run, summary, command, home="../../runs.html")
     answer, picture = summary.answer or run.answer, catalogue.picture(run)
+    report.export_run(notebook, folder / name, run, summary, picture, command, home="../../runs.html")
     return {
         "state": "not valid" if run.state == "complete" and answer.problems else run.state,
         "question": answer.question,
@@ -106,13 +107,13 @@ def unreadable(found: Unreadable) -> Card:
     """The card of what cannot be read: which run or folder it is, and why."""
     where = found.path
     return Card(
-        id=f"{where.parent.name}/{where.name}",
+        id=printable(f"{where.parent.name}/{where.name}", keep=""),
         experiment=where.parent.name if where.parent.name in catalogue.EXPERIMENTS else _UNKNOWN_EXPERIMENT,
         machine=found.machine,
         host=_UNKNOWN_HOST,
         when="",
         state="unreadable",
-        heading=f"cannot be read: {found.reason.replace(f'{where}/', '')}",
+        heading=printable(f"cannot be read: {found.reason.replace(f'{where}/', '')}"),
         parameters={},
         command="",
         headline=[],

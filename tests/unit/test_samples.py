@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -59,6 +60,14 @@ def test_nothing_disturbed_a_sample_and_its_report_says_first_what_makes_a_run_w
         said = "\n".join([*verdicts(run), findings.table(run).to_string()])
         assert "1 trial" in said or "1 round" in said
         assert not ONE_OF_MANY.findall(said)
+
+
+def test_no_record_names_a_folder_of_the_machine(make_run: Callable[..., Run]) -> None:
+    run = make_run(rounds=1)
+    run.mark("failed", f"{paths.clusters()}/lab is gone, says {sys.prefix}/bin/x of {Path.home()}/y.sql")
+    published = [*paths.sample_runs().rglob("*.json*"), *paths.reference().iterdir()]
+    for text in (run.problem, *(file.read_text(encoding="utf-8") for file in published)):
+        assert re.findall(r"""[ "',]/(?!usr/)\w+/\S*""", f" {text}") == []
 
 
 def test_the_commands_that_record_them_are_listed() -> None:

@@ -3,38 +3,23 @@
 from __future__ import annotations
 
 import datetime as dt
-import importlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from labkit import files, paths
 from labkit.analysis.answers import two_runs
+from labkit.analysis.charts import Chart
 from labkit.analysis.charts.over_time import has_time, over_time
-from labkit.analysis.report import downloads, in_process, page
+from labkit.analysis.report import downloads, page
 from labkit.analysis.report.executed import Executed as Executed
 from labkit.analysis.report.executed import read
+from labkit.analysis.report.in_process import execute as execute
 from labkit.analysis.report.page import Front
 from labkit.run.schema import Summary
 from labkit.run.store import Run
 from labkit.units import count
 
-_RECORDED = ("run_id", "runs_a", "runs_b")  # parameters with which a notebook drives nothing
 _FIRST = ("throughput", "latency")
-
-
-def execute(notebook: Path, parameters: Mapping[str, Any], output: Path | None = None) -> Executed:
-    """Run a notebook with parameters: in this process if they name recorded runs, else in a kernel.
-
-    A Run, or a list of them, may stand for its name. The executed copy becomes `output`, else the notebook of the run
-    that it displayed. Raises the LabkitError that a cell raised, with its fields, and RunError for anything else that
-    stopped it. After Ctrl-C it raises KeyboardInterrupt (Terminated after SIGTERM), once the notebook has cleaned up.
-    """
-    if any(parameters.get(name) for name in _RECORDED):
-        return in_process.execute(notebook, parameters, output)
-    from labkit.analysis.report import kernel  # papermill takes seconds to import
-
-    return kernel.execute(notebook, parameters, output)
 
 
 def export(executed: Path, html: Path, front: Front | None = None) -> Path:
@@ -44,20 +29,20 @@ def export(executed: Path, html: Path, front: Front | None = None) -> Path:
     return html
 
 
-def publish(executed: Executed, run: Run, summary: Summary, command: str = "") -> Path:
+def publish(executed: Executed, run: Run, summary: Summary, picture: Chart | None, command: str = "") -> Path:
     """Write the report and the summary of a run, with the command that repeats it; returns the report's path."""
     run.keep_summary(summary)
-    return export_run(executed.path, run.page, run, summary, command)
+    return export_run(executed.path, run.page, run, summary, picture, command)
 
 
-def export_run(executed: Path, html: Path, run: Run, summary: Summary, command: str = "", home: str = "") -> Path:
+def export_run(
+    executed: Path, html: Path, run: Run, summary: Summary, picture: Chart | None, command: str = "", home: str = ""
+) -> Path:
     """Write the report of a run from its executed notebook, anywhere. `home` is a page that lists it among others."""
-    # By its name: the catalogue knows every experiment, which the analysis must not.
-    catalogue = importlib.import_module("labkit.experiments.catalogue")
     timed = has_time(run)
     front = Front(
         answer=summary.answer,
-        picture=catalogue.picture(run) if summary.answer else None,
+        picture=picture,
         facts=_facts([run]),
         command=command,
         over_time=over_time(run, metrics=_FIRST) if timed else None,

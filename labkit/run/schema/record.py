@@ -38,6 +38,7 @@ class Host(Record):
     """The machine that drove a run; nothing that identifies it."""
 
     cores: int
+    cores_given: float | None = None  # where the user may use fewer than there are
     memory_bytes: int
     cpu: str
     os: str
@@ -212,6 +213,14 @@ class RunRecord(Record, Generic[B]):
     managers: list[Watched] = []  # of managed-failover: those that were to be tried
     faults: list[FaultKind] = []  # of managed-failover
     left_out: list[LeftOut] = []  # of managed-failover: what could not be tried
+
+    @field_validator("digests", "scripts")
+    @classmethod
+    def _inside_the_run(cls, named: dict[str, str] | None) -> dict[str, str] | None:
+        for name in named or ():
+            if {"", ".", ".."} & set(name.split("/")):
+                raise ValueError(f"{name!r:.60} is not the name of a file inside the run")
+        return named
 
     @field_validator("blocks")
     @classmethod

@@ -1,1 +1,0 @@
-from labkit.analysis.report.in_process import execute as execute

@@ -1,0 +1,88 @@
+"""A run that somebody else made harms neither the reader's files nor the terminal."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from fix_cli import invoke
+
+from labkit import paths
+from labkit.errors import RunUnreadable
+from labkit.run.schema import events
+from labkit.run.store import Run, read_run
+from labkit.site import collect, gallery
+
+CLEAR = "\x1b[2J"
+
+
+@pytest.fixture
+def run(make_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch) -> Run:
+    made = make_run(rounds=1)
+    monkeypatch.setattr(paths, "runs", lambda: made.path.parents[1])
+    return made
+
+
+@pytest.mark.parametrize("name", ["derived", "derived/blocks.csv", "logs/pg1.log", "ops/more.parquet", ".driven"])
+def test_no_command_follows_a_link(run: Run, tmp_path: Path, name: str) -> None:
+    (own := tmp_path / "own").mkdir()
+    (own / "blocks.csv").write_text("mine")
+    (link := run.path / name).parent.mkdir(exist_ok=True)
+    link.symlink_to(own if name == "derived" else own / "blocks.csv")
+    for command in (["report"], ["export", "--format", "blocks"], ["audit"], ["compare", str(run.path)]):
+        done = invoke(*command, str(run.path))
+        assert (done.exit_code, f"{name} is a link, which is not followed" in done.stderr) == (2, True)
+    assert [file.read_text() for file in own.iterdir()] == ["mine"]
+
+
+def edit(run: Run, **entries: object) -> None:
+    file = run.path / "run.json"
+    file.write_text(json.dumps(json.loads(file.read_bytes()) | {"seal": None} | entries))
+
+
+@pytest.mark.parametrize(
+    ("harm", "said"),
+    [
+        (lambda run: edit(run, digests={"/dev/zero": "sha256:0"}), "not the name of a file inside the run"),
+        (lambda run: edit(run, scripts={"../../mine": "sha256:0"}), "not the name of a file inside the run"),
+        (lambda run: os.mkfifo(run.path / "ops" / "more.parquet"), "is a pipe or a device"),
+        (lambda run: os.truncate(run.path / "run.json", 2**27), "larger than 64 MiB"),
+    ],
+)
+def test_nothing_is_read_without_end(run: Run, harm: Callable[[Run], None], said: str) -> None:
+    harm(run)
+    with pytest.raises(RunUnreadable, match=said):
+        read_run(run.path)
+
+
+@pytest.mark.parametrize("where", ["workload", "directory"])
+def test_a_run_with_a_control_character_in_a_name_is_listed_as_unreadable(run: Run, where: str) -> None:
+    path = run.path.rename(f"{run.path}{CLEAR}") if where == "directory" else run.path
+    if where == "workload":
+        run.update(blocks=[block.changed(workload=f"a{CLEAR}") for block in run.blocks])
+    listed, refused = invoke("runs", "-n", "1").stdout, invoke("report", str(path)).stderr
+    found = collect.collect([str(path.parent)])[-1]
+    assert isinstance(found, collect.Unreadable)
+    assert "unreadable" in listed
+    for text in (refused, gallery.unreadable(found).heading):
+        assert r"\x1b[2J' holds a control character" in text
+        assert "\x1b" not in text
+
+
+def test_a_table_with_such_a_name_is_not_read(run: Run) -> None:
+    with run.writer("samples") as writer:
+        writer.write({"t_ns": [0], "node": [CLEAR], "metric": ["load1"], "value": [0.0]})
+    with pytest.raises(RunUnreadable, match="holds a control character"):
+        run.table("samples")
+
+
+def test_a_message_with_one_is_read_with_it_written_out(run: Run) -> None:
+    run.mark("started")
+    run.note(events.SamplerFailed(reason=CLEAR))
+    run.mark("failed", f"the server said\n{CLEAR}")
+    again = read_run(run.path)
+    assert again.problem == "the server said\n\\x1b[2J"
+    assert again.events_of(events.SamplerFailed)[0].reason == r"\x1b[2J"
