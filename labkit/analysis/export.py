@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import csv
 import datetime as dt
+import io
 import json
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TextIO
@@ -13,6 +16,7 @@ import pandas as pd
 from hdrh.histogram import HdrHistogram
 from hdrh.log import HistogramLogWriter
 
+from labkit import files
 from labkit.analysis.frames import consistency, lost_primaries, managed, routing
 from labkit.analysis.frames.recorded import Block, groups, measured
 from labkit.analysis.frames.requests import figures
@@ -23,6 +27,8 @@ from labkit.run.store import Run
 
 LOWEST_NS, HIGHEST_NS, DIGITS = 1_000, 3_600_000_000_000, 3  # a microsecond to an hour, 0.1 % wide at most
 SPAN_S = 1.0
+_FORMULA = re.compile(r"(^|(?<=[;\t\r\n]))(?=\s*[=+\-@])")
+_NUMBER = re.compile(r"[+-]?(\d+\.?\d*(e[+-]?\d+)?|inf)")
 
 
 def hlog(run: Run, file: TextIO) -> None:
@@ -47,9 +53,11 @@ def hlog(run: Run, file: TextIO) -> None:
             latency_ns = rows.right("latency").astype(np.float64) * 1e6
             if not len(latency_ns):
                 continue
-            file.write(f"Tag={tag},")  # begins the line that follows; the package reads tags but writes none
             start_s, end_s = number * SPAN_S, min((number + 1) * SPAN_S, block.measured_s)
-            writer.output_interval_histogram(_histogram(latency_ns), begins_s + start_s, begins_s + end_s)
+            # The package's own writer has no tags, and rounds the maximum down to whole milliseconds.
+            histogram = _histogram(latency_ns)
+            times = f"{begins_s + start_s:f},{end_s - start_s:f},{histogram.get_max_value() / 1e6:f}"
+            file.write(f"Tag={tag},{times},{histogram.encode().decode()}\n")
 
 
 def _histogram(latency_ns: Any) -> HdrHistogram:
@@ -142,7 +150,19 @@ def _csv(run: Run, rows: pd.DataFrame, file: TextIO) -> None:
     if "seed" not in rows:
         rows.insert(0, "seed", run.parameters["seed"])
     rows.insert(0, "run", run.path.name)
-    rows.to_csv(file, index=False, float_format="%.3f")
+    file.write(as_csv(rows, "%.3f"))
+
+
+def as_csv(rows: pd.DataFrame, float_format: str) -> str:
+    """Rows as CSV. A spreadsheet would run text that begins like a formula, so that gets an apostrophe.
+
+    In many countries it begins a new cell at a semicolon as well.
+    """
+    plain, safe = io.StringIO(rows.to_csv(index=False, float_format=float_format), newline=""), io.StringIO()
+    csv.writer(safe, lineterminator="\n").writerows(
+        [cell if _NUMBER.fullmatch(cell) else _FORMULA.sub("'", cell) for cell in row] for row in csv.reader(plain)
+    )
+    return safe.getvalue()
 
 
 _TRIALS = {"durability-matrix": lost_primaries.trials, "managed-failover": managed.trials, "routing": routing.trials}
@@ -178,7 +198,12 @@ def export(run: Run, name: str, path: Path | None = None) -> Path:
         raise BadInput(f"format: {run.id} is a run of {run.experiment}; trials are those of {', '.join(_TRIALS)}")
     if name not in tables(run) and not _has_arms(run):
         raise BadInput(f"format: {run.id} is a run of {run.experiment}, which has no arms to tell latencies of")
-    path = path or run.derived / f"{name}{suffix}"
-    with path.open("w", encoding="utf-8") as file:
-        write(run, file)
+    write(run, text := io.StringIO())
+    if path is None:
+        files.replace(path := run.derived / f"{name}{suffix}", text.getvalue(), durable=False)
+        return path
+    try:
+        path.write_text(text.getvalue(), encoding="utf-8")  # not replaced: it may be /dev/stdout
+    except (FileNotFoundError, IsADirectoryError, NotADirectoryError) as error:
+        raise BadInput(f"{path} cannot be written: {error.strerror}") from error
     return path

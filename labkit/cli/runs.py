@@ -22,6 +22,7 @@ from labkit.experiments import catalogue
 from labkit.names import GET_USER, ReadWorkload
 from labkit.run import k6
 from labkit.run.store import Run, open_run
+from labkit.wording import printable
 
 
 def _report() -> Any:
@@ -158,12 +159,15 @@ def import_command(
     from labkit.analysis.report import imported
 
     del tool  # there is one so far
-    tests = {str(file): k6.read(paths.from_here(file)) for file in files}
+    tests = {printable(str(file)): k6.read(paths.from_here(file)) for file in files}
     known = [open_run(name) for name in run_names] if run_names else [imported.newest(workload)]
     found = imported.beside(tests, workload, [_measured(each) for each in known if each is not None])
     click.echo(
         json.dumps(records(found), ensure_ascii=False, indent=1) if as_json else imported.table(found).to_string()
     )
+    for name in (name for name, test in tests.items() if isinstance(test, k6.Iterations)):
+        said = "its figures count iterations. It has no latency, because an iteration includes the script's sleep"
+        click.echo(f"{name} has no HTTP requests: {said}.", err=True)
 
 
 commands: list[click.Command] = [report_command, compare_command, export_command, import_command]

@@ -1,6 +1,7 @@
-"""k6's summary of a test, in both forms: what `--summary-export` writes, and the data that `handleSummary` is given.
+"""k6's summary of a test: what `--summary-export` writes, the data that `handleSummary` is given, and what both are
+with `--new-machine-readable-summary` (k6 1.5; its internal/lib/summary/machine_readable.go).
 
-Times are milliseconds in both, whatever unit `summaryTimeUnit` chose for people. https://grafana.com/docs/k6: "Custom
+Times are milliseconds in all, whatever unit `summaryTimeUnit` chose for people. https://grafana.com/docs/k6: "Custom
 summary". labkit writes the second form itself: labkit/analysis/export.py.
 """
 
@@ -8,19 +9,25 @@ from __future__ import annotations
 
 import math
 import re
-from codecs import BOM_UTF8
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from pydantic_core import from_json
 
+from labkit.documents import read_text
 from labkit.errors import BadInput
 from labkit.remedies import advice
 from labkit.run.schema import Reported
 
 _PERCENTS = {"min": 0.0, "med": 50.0, "max": 100.0}
-_PERCENTILE = re.compile(r"p\((\d+(?:\.\d+)?)\)")
+_PERCENTILE = re.compile(r"p\(?(\d+(?:\.\d+)?)\)?")
+_OF_LABKIT = re.compile(r"iterations\{workload:.*,arm:.*\}")
+_MOST_MIB = 16
+
+
+class Iterations(Reported):
+    """Of a test without HTTP: iterations stand for its requests. It has no latency, as they include any sleep."""
 
 
 def read(file: Path, tags: str = "", measured_s: float | None = None) -> Reported:
@@ -47,9 +54,10 @@ def read(file: Path, tags: str = "", measured_s: float | None = None) -> Reporte
         measured_s = requests / rate
     errors = _errors(summary, requests, over_http=over_http)
     trend = _right_answers(summary, errors) if over_http else summary.metric("iteration_duration")
-    if errors == requests:
-        trend = None  # k6 writes zeros for what there was none of
-    return Reported(
+    of_requests = over_http or any(map(_OF_LABKIT.fullmatch, summary.metrics))  # an iteration of labkit's is one
+    if errors == requests or not of_requests:  # k6 writes zeros for what there was none of
+        trend = None
+    return (Reported if of_requests else Iterations)(
         measured_s=measured_s,
         requests=requests,
         errors=errors,
@@ -129,15 +137,35 @@ class _Summary:
 
 def _metrics(file: Path) -> dict[str, Any]:
     try:
-        content = from_json(file.read_bytes().removeprefix(BOM_UTF8))  # some editors and shells put it there
-    except OSError as error:
-        raise BadInput(f"{file} cannot be read: {error.strerror}") from error
+        content = from_json(read_text(file, _MOST_MIB))
     except ValueError as error:
         raise _wrong(file, f"it is not JSON, or was cut off: {error}") from error
-    metrics = content.get("metrics") if isinstance(content, dict) else None
-    if not isinstance(metrics, dict):
-        raise _wrong(file, "metrics, a JSON object, is missing")
-    return metrics
+    match content:
+        case {"metrics": dict(metrics)}:
+            return metrics
+        case {"results": {"metrics": list(listed)} as results}:
+            duration_s = _Metric(file, "config", _object(content.get("config"))).number("duration")
+            checks = _object(results.get("checks")).get("metrics")
+            return _by_name(file, [*listed, *(checks if isinstance(checks, list) else [])], duration_s)
+    raise _wrong(file, "it has neither metrics, a JSON object, nor results.metrics, a list")
+
+
+def _by_name(file: Path, listed: list[Any], duration_s: float) -> dict[str, Any]:
+    """The list of the new form as the older ones have it. There a counter has no rate, and a rate has other words."""
+    found = {}
+    for each in map(_object, listed):
+        name, values = str(each.get("name")), _object(each.get("values"))
+        metric = _Metric(file, f"metrics.{name}.values", values)
+        if name.partition("{")[0] in ("http_reqs", "iterations"):
+            values = values | {"rate": metric.number("count") / duration_s if duration_s else 0}
+        elif "matches" in values:
+            values = {"passes": metric.number("matches"), "fails": metric.number("total") - metric.number("matches")}
+        found["checks" if name == "checks_succeeded" else name] = {"values": values}
+    return found
+
+
+def _object(value: object) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
 
 
 def _wrong(file: Path, reason: str) -> BadInput:

@@ -44,7 +44,19 @@ def test_a_histogram_log_holds_every_right_answer(recorded_run: Run, tmp_path: P
     assert not sums
     starts = [float(line.split(",")[1]) for line in path.read_text().splitlines() if line.startswith("Tag=")]
     assert starts == sorted(starts)
+    for *_, max_ms, encoded in (line.split(",") for line in path.read_text().splitlines() if line.startswith("Tag=")):
+        assert float(max_ms) == pytest.approx(HdrHistogram.decode(encoded).get_max_value() / 1e6, abs=1e-6)
     assert len(starts) == sum(round(block.measured_s) for block in measured(recorded_run))
+
+
+def test_csv_holds_no_formula_and_keeps_its_numbers(make_run: Callable[..., Run]) -> None:
+    rows = pd.DataFrame({"name": ["=cmd()", "@a,b\n#c", "-1+2", "a;=b", "get-user"], "-p": [-0.5, -1e-5, 3, None, 0]})
+    assert (
+        interchange.as_csv(rows, "%g") == "name,'-p\n'=cmd(),-0.5\n\"'@a,b\n#c\",-1e-05\n'-1+2,3\na;'=b,\nget-user,0\n"
+    )
+    run = make_run(rounds=1)
+    run.update(blocks=[block.changed(workload="=1+1") for block in run.blocks])
+    assert set(pd.read_csv(interchange.export(run, "blocks"))["workload"]) == {"'=1+1"}
 
 
 def test_the_summary_has_the_shape_of_k6(make_run: Callable[..., Run], tmp_path: Path) -> None:

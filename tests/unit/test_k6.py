@@ -1,4 +1,4 @@
-"""k6's summaries: both forms say the same, and their figures stand beside labkit's own."""
+"""k6's summaries: all forms say the same, and their figures stand beside labkit's own."""
 
 from __future__ import annotations
 
@@ -50,8 +50,39 @@ def handled(file: Path, metrics: dict[str, dict[str, Any]]) -> Path:
     return file
 
 
-@pytest.mark.parametrize("written", [exported, handled])
-def test_both_forms_say_the_same(tmp_path: Path, written: Callable[..., Path]) -> None:
+def listed(file: Path, metrics: dict[str, dict[str, Any]]) -> Path:
+    """As both are with `--new-machine-readable-summary`; JavaScript is given `p90` for Go's `p(90)`."""
+
+    def new(values: dict[str, Any]) -> dict[str, Any]:
+        if "passes" in values:
+            return {"matches": values["passes"], "total": values["passes"] + values["fails"], "rate": 0}
+        return {name.replace("p(90)", "p90"): value for name, value in values.items() if name != "rate"}
+
+    every = [
+        {"name": name.replace("checks", "checks_succeeded"), "values": new(each)} for name, each in metrics.items()
+    ]
+    checks = [each for each in every if each["name"].startswith("checks")]
+    results = {"metrics": [each for each in every if each not in checks], "checks": {"metrics": checks}}
+    file.write_text(json.dumps({"config": {"duration": 30.0}, "results": results}), encoding="utf-8")
+    return file
+
+
+@pytest.mark.parametrize("written", [exported, listed])
+def test_an_iteration_with_its_sleep_is_no_latency(tmp_path: Path, written: Callable[..., Path]) -> None:
+    metrics = {
+        "iterations": {"count": 300, "rate": 10},
+        "iteration_duration": TIMES,
+        "checks": {"passes": 293, "fails": 7},
+    }
+    shown = invoke("import", "k6", str(written(tmp_path / "sql.json", metrics)), "--json")
+    row = json.loads(shown.stdout)[0]
+    assert (row["counted"], row["requests"], row["errors"]) == ("iterations", 300, 7)
+    assert {value for name, value in row.items() if name.endswith("_ms")} == {None}
+    assert "sql.json has no HTTP requests" in shown.stderr
+
+
+@pytest.mark.parametrize("written", [exported, handled, listed])
+def test_all_forms_say_the_same(tmp_path: Path, written: Callable[..., Path]) -> None:
     found = k6.read(written(tmp_path / "summary.json", METRICS))
     assert (found.measured_s, found.requests, found.errors) == (30.0, 3000, 0)
     assert found.percentiles_ms == {"0": 0.5, "50": 11.0, "90": 20.0, "95": 25.5, "100": 90.0}
@@ -60,16 +91,17 @@ def test_both_forms_say_the_same(tmp_path: Path, written: Callable[..., Path]) -
 
 def test_a_byte_order_mark_is_no_part_of_it(tmp_path: Path) -> None:
     file = exported(tmp_path / "summary.json", METRICS)
-    file.write_text(file.read_text(encoding="utf-8"), encoding="utf-8-sig")
+    file.write_text(file.read_text(encoding="utf-8"), encoding="utf-16")
     assert k6.read(file).requests == 3000
 
 
-def test_latencies_are_those_of_right_answers(tmp_path: Path) -> None:
+@pytest.mark.parametrize("written", [exported, listed])
+def test_latencies_are_those_of_right_answers(tmp_path: Path, written: Callable[..., Path]) -> None:
     some = METRICS | {"http_req_failed": {"passes": 30, "fails": 2970}}
-    found = k6.read(exported(tmp_path / "some.json", some))
+    found = k6.read(written(tmp_path / "some.json", some))
     assert (found.errors, found.mean_ms) == (30, 13.0)
     every = METRICS | {"http_req_failed": {"passes": 3000, "fails": 0}}
-    found = k6.read(exported(tmp_path / "every.json", every))
+    found = k6.read(written(tmp_path / "every.json", every))
     assert (found.right, found.mean_ms, found.percentiles_ms) == (0, None, {})
 
 
@@ -92,7 +124,7 @@ def test_a_bad_summary_is_refused_by_file_and_field(tmp_path: Path, metrics: dic
     assert names in str(refused.value)
 
 
-@pytest.mark.parametrize("content", ["", "{", "[]", '{"metrics": 3}', "\x00\xff"])
+@pytest.mark.parametrize("content", ["", "{", "[]", '{"metrics": 3}', '{"results": {"metrics": [3]}}'])
 def test_what_is_no_summary_is_refused(tmp_path: Path, content: str) -> None:
     (tmp_path / "summary.json").write_text(content, encoding="latin-1")
     with pytest.raises(BadInput, match=r"summary\.json cannot be read as a summary of k6"):
@@ -168,5 +200,6 @@ def test_the_command_shows_a_test_beside_the_original(tmp_path: Path, recorded_r
     through = str(max((paths.sample_runs() / "service").iterdir()))
     shown = invoke("import", "k6", str(file), "--workload", "search-users", "--run", through, "--json")
     assert [row["arm"] for row in json.loads(shown.output)] == ["", *2 * compare.ARMS]
+    assert "larger than 16 MiB" in invoke("import", "k6", "/dev/zero").stderr
     refused = invoke("import", "k6", str(tmp_path / "missing.json"))
     assert (refused.exit_code, "missing.json cannot be read" in refused.output) == (2, True)

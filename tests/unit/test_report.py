@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import csv
 import json
 from collections.abc import Callable
 from pathlib import Path
-from urllib.parse import unquote
 
 import nbformat
 import pandas as pd
@@ -16,7 +14,6 @@ from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_outp
 
 from labkit.analysis import plots, words
 from labkit.analysis.report import executed, figures, html_tables, report, tables
-from labkit.analysis.report.downloads import Download
 from labkit.analysis.report.page import Front
 from labkit.analysis.words import Table, Words
 from labkit.errors import BadInput
@@ -264,10 +261,3 @@ def test_every_link_leads_to_one_place_and_a_missing_section_gets_none(tmp_path:
         assert len(page.find_all(id=link["href"].removeprefix("#"))) == 1, link
     (link,) = page.select(".cards a")
     assert page.find(id=link["href"].removeprefix("#")).text.strip() == "one"
-
-
-def test_a_download_holds_no_formula_and_keeps_its_numbers() -> None:
-    text = 'workload,change\n=cmd(),-0.5\n"@a,b\n#c",-1e-05\n-1+2,+3\n'
-    file = unquote(Download("x.csv", "", text).address.partition(",")[2])
-    rows = list(csv.reader(file.splitlines(keepends=True)))
-    assert rows[1:] == [["'=cmd()", "-0.5"], ["'@a,b\n#c", "-1e-05"], ["'-1+2", "+3"]]

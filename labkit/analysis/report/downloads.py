@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import csv
 import io
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from urllib.parse import quote
@@ -18,8 +16,6 @@ from labkit.run.schema import Summary
 from labkit.run.store import Run
 
 _ROWS = {"blocks": "one row for each block of the load", "trials": "one row for each trial"}
-_FORMULA = re.compile(r"\s*[=+\-@]|[\t\r]")
-_NUMBER = re.compile(r"[+-]?(\d+\.?\d*(e[+-]?\d+)?|inf)")
 
 
 @dataclass(frozen=True)
@@ -32,13 +28,8 @@ class Download:
 
     @property
     def address(self) -> str:
-        """The file as a URL. A spreadsheet would run text that begins like a formula, so that gets an apostrophe."""
-        safe = io.StringIO()
-        csv.writer(safe, lineterminator="\n").writerows(
-            [f"'{cell}" if _FORMULA.match(cell) and not _NUMBER.fullmatch(cell) else cell for cell in row]
-            for row in csv.reader(io.StringIO(self.text))
-        )
-        return f"data:text/csv;charset=utf-8,{quote(safe.getvalue(), safe=',:/')}"
+        """The file as a URL."""
+        return f"data:text/csv;charset=utf-8,{quote(self.text, safe=',:/')}"
 
 
 def of_run(run: Run, summary: Summary) -> list[Download]:
@@ -59,4 +50,4 @@ def of_sides(a: Sequence[Run], b: Sequence[Run]) -> list[Download]:
 
 
 def _frame(name: str, rows: str, frame: pd.DataFrame) -> list[Download]:
-    return [Download(f"{name}.csv", rows, frame.to_csv(index=False, float_format="%.7g"))] if len(frame) else []
+    return [Download(f"{name}.csv", rows, export.as_csv(frame, "%.7g"))] if len(frame) else []

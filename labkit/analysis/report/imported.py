@@ -18,6 +18,7 @@ from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_words
 from labkit.errors import RunUnreadable
 from labkit.names import ReadWorkload
+from labkit.run.k6 import Iterations
 from labkit.run.schema import LoadBlock, Reported
 from labkit.run.store import Run, RunStore, read_run
 
@@ -40,15 +41,19 @@ def beside(tests: Mapping[str, Reported], workload: ReadWorkload, runs: Sequence
 
     Of a run through a service only its two arms: the others tell of pool sizes, policies and the way past the service.
 
-    source: str, the test's name, the run's id or `original`. arm: str, "" for a test. The others are those of
-    `frames.headline`, NaN where they are unknown.
+    source: str, the test's name, the run's id or `original`. arm: str, "" for a test. counted: str, `requests`, or
+    `iterations` for a test without HTTP. The others are those of `frames.headline`, NaN where they are unknown.
     """
-    rows: list[Any] = [{"source": name, "arm": "", **_figures(test)} for name, test in tests.items()]
+    rows: list[Any] = [
+        {"source": name, "arm": "", "counted": "iterations" if isinstance(test, Iterations) else "requests"}
+        | _figures(test)
+        for name, test in tests.items()
+    ]
     known = [(run.id, _of_users(run)) for run in runs] + [("original", frames.reference())]
     for source, found in known:
         mine = found[found["workload"] == workload]
-        rows += mine.assign(source=source).to_dict("records")
-    return pd.DataFrame(rows, columns=["source", "arm", *_FIGURES])
+        rows += mine.assign(source=source, counted="requests").to_dict("records")
+    return pd.DataFrame(rows, columns=["source", "arm", *_FIGURES, "counted"])
 
 
 def _of_users(run: Run) -> pd.DataFrame:
@@ -60,6 +65,7 @@ def table(found: pd.DataFrame) -> pd.DataFrame:
     """`beside` to read: a column for each of its rows."""
     read = pd.DataFrame(tables.figures(found, *_FIGURES))
     arms = [arm_words(arm) if arm else "" for arm in found["arm"]]
+    arms = ["(iterations)" if what == "iterations" else arm for arm, what in zip(arms, found["counted"], strict=True)]
     return read.set_axis(pd.MultiIndex.from_arrays([found["source"], arms])).rename_axis([None, None]).transpose()
 
 
