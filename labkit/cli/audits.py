@@ -7,6 +7,7 @@ import json
 from collections.abc import Mapping, Sequence
 
 import click
+import numpy as np
 
 from labkit.analysis.words import not_valid, whole
 from labkit.checkers import audit, consistency, evidence
@@ -19,6 +20,8 @@ from labkit.run.schema import VERDICT_WORDS, ConsistencyBlock, ManagedBlock, Tri
 from labkit.run.store import Run, open_run
 from labkit.units import count as counted
 
+_MOST_RANGES = 10
+
 
 @click.command("audit")
 @click.argument("run_name", metavar="RUN")
@@ -29,7 +32,8 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     """Check again whether RUN lost confirmed rows: compare every key that was written with those read back.
 
     A run with several trials gets one line per trial. If commits waited for no replica (async, or the level off or
-    local), lost rows are reported but do not change the exit code.
+    local), lost rows are reported, and the audit passes: nothing was promised. Of one trial the first ranges of wrong
+    keys are shown; --json has all, of every trial.
 
     For read-consistency it counts the anomalies of each block again, and checks that run.json says the same.
 
@@ -54,8 +58,13 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
         raise RunUnreadable(f"{run.id} keeps no ledger of writes, so there is nothing to judge again")
     found = {number: _judged(run, number) for number in facts} or {0: _judged(run)}
     findings = {n for n, b in facts.items() if audit.allowed(found[n], b.replication)}
+    passed = {n: judged.verdict == "true" or n in findings for n, judged in found.items()}
     if as_json:
-        content = [{"block": n, "verdict": a.verdict, "reason": a.reason, "counts": a.counts} for n, a in found.items()]
+        content = [
+            {"block": n, "passed": passed[n], "verdict": a.verdict, "reason": a.reason, "counts": a.counts}
+            | {"keys": {name: _ranges(getattr(a, name)) if a.was_read else None for name in audit.WRONG}}
+            for n, a in found.items()
+        ]
         click.echo(json.dumps(content, indent=1))
     else:
         open_ended = 0
@@ -66,8 +75,8 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
             if len(found) == 1:
                 for name, count in judged.counts.items():
                     click.echo(f"  {CLASS_WORDS[name]:<36} {whole(count):>12}")
-                for key in judged.lost[:20].tolist():
-                    click.echo(f"  lost: {key}")
+                for name in audit.WRONG:
+                    _tell_keys(name, getattr(judged, name))
         with contextlib.suppress(RunUnreadable):  # the verdict of its trial says so
             open_ended = audit.left_open(run)
         if open_ended:
@@ -83,12 +92,24 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     missing = [] if block is not None else [problem for problem in evidence.problems(run) if problem not in told]
     for sentence in not_valid(missing):
         click.echo(sentence, err=True)
-    if (
-        damaged
-        or missing
-        or any(judged.verdict != "true" for number, judged in found.items() if number not in findings)
-    ):
+    if damaged or missing or not all(passed.values()):
         context.exit(1)
+
+
+def _ranges(keys: audit.Keys) -> list[tuple[int, int]]:
+    """The first and the last of each series without a gap, of ascending keys."""
+    gaps = np.flatnonzero(np.diff(keys) != 1)
+    return list(
+        zip([*keys[:1].tolist(), *keys[gaps + 1].tolist()], [*keys[gaps].tolist(), *keys[-1:].tolist()], strict=True)
+    )
+
+
+def _tell_keys(name: str, keys: audit.Keys) -> None:
+    ranges = _ranges(keys)
+    for first, last in ranges[:_MOST_RANGES]:
+        click.echo(f"  {name}: {first}" + f" to {last}" * (last > first))
+    if rest := sum(last - first + 1 for first, last in ranges[_MOST_RANGES:]):
+        click.echo(f"  {name}: {counted(rest, 'more key')}; --json lists all")
 
 
 def _reads_again(run: Run, number: int | None, as_json: bool) -> int:

@@ -21,12 +21,12 @@ from labkit.run.store import Run, RunStore
 ASYNC, SAFE = ("async", "on"), ("ANY 1", "on")
 
 
-def matrix(folder: Path, trials: list[tuple[tuple[str, str], list[int]]]) -> Run:
-    """A recorded matrix: each trial acknowledged the keys 0, 1 and 2, and these were read back."""
+def matrix(folder: Path, trials: list[tuple[tuple[str, str], list[int]]], written: int = 3) -> Run:
+    """A recorded matrix: each trial acknowledged the keys 0, 1, 2 or more, and these were read back."""
     run = RunStore(folder).create("durability-matrix", {})
     for number, ((mode, level), there) in enumerate(trials):
         book = ledger.Ledger(run.path / "ledger" / f"block-{number:05d}.ledger", ["pg1", "pg2"], epoch_ns=0)
-        for key in range(3):
+        for key in range(written):
             book.intend(key, 1, 0, now=key)
             book.settle(key, 1, 0, now=key + 1, outcome=ledger.OK)
         book.close()
@@ -55,6 +55,16 @@ def test_a_loss_that_replication_allows_is_a_finding_and_any_other_a_failure(tmp
     none = invoke("audit", str(allowed.path), "--block", "9")
     assert none.exit_code == 2
     assert "has no trial 9; there are 0 to 2" in none.stderr
+
+
+def test_lost_keys_are_ranges_and_json_has_all_of_them(tmp_path: Path) -> None:
+    run = matrix(tmp_path, [(ASYNC, list(range(0, 60, 5)))], written=57)
+    lines = invoke("audit", str(run.path)).stdout.splitlines()
+    assert lines[-2:] == ["  lost: 46 to 49", "  lost: 5 more keys; --json lists all"]
+    done = invoke("audit", str(run.path), "--json")
+    (told,) = json.loads(done.stdout)
+    assert told["keys"]["lost"] == [*([first, first + 3] for first in range(1, 52, 5)), [56, 56]]
+    assert (told["verdict"], told["passed"], done.exit_code) == ("false", True, 0)
 
 
 def test_a_trial_that_cannot_be_judged_keeps_no_other_from_its_verdict(tmp_path: Path) -> None:

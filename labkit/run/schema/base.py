@@ -20,8 +20,12 @@ State = Literal["running", "cut off", "complete", "failed"]
 """What has become of a run: its status says how far it came, this also whether a process still drives it."""
 
 Verdict = Literal["true", "false", "unknown"]
-VERDICT_WORDS: Mapping[Verdict, str] = {"true": "passed", "false": "failed", "unknown": "has no verdict"}
-"""What is said of an audit with that verdict."""
+VERDICT_WORDS: Mapping[Verdict, str] = {
+    "true": "passed",
+    "false": "found lost or wrong rows",
+    "unknown": "has no verdict",
+}
+"""What is said of an audit with that verdict. `false` is not a failure where commits waited for no replica."""
 
 OUTCOMES = ("ok", "fail", "unknown")
 """How a request ended for its client. unknown: the connection died, or the deadline passed, before the answer."""
