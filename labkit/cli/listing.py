@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+import re
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,13 +21,15 @@ from labkit.cli.options import as_json_option
 from labkit.errors import LabkitError
 from labkit.progress import Progress
 from labkit.remedies import Remedy
-from labkit.run import unknown
+from labkit.run import cleaning, unknown
 from labkit.run.schema import Summary
 from labkit.run.schema.answer import Answer
 from labkit.run.store import Run, RunStore, read_run
 from labkit.units import UNKNOWN, count
+from labkit.wording import printable
 
 _MEASURED = ("measured", "complete")
+_UNITS = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 _SHORT_KIND = 17  # of an experiment's name, where the answers need the room
 _LONGEST_NAME = 22  # of a run; one that needs more to be found stands out of its column
 
@@ -91,7 +94,8 @@ def _line(path: Path, name: str, known: KnownAnswers) -> _Line:
             result, note = "nothing was measured", "not valid"
     except LabkitError as error:
         result, note = error.reason.replace(f"{path}/", ""), "unreadable"
-    return _Line(name, path.parent.name, when, result, note)
+    name, kind, result, note = (printable(text, keep="") for text in (name, path.parent.name, result, note))
+    return _Line(name, kind, when, result, note)
 
 
 def _began(run: Run) -> dt.datetime | None:
@@ -148,17 +152,18 @@ def _when(moment: dt.datetime | None, *, brief: bool) -> str:
 def _for_scripts(path: Path, known: KnownAnswers) -> dict[str, Any]:
     """One run as plain values; one that cannot be read is listed with the reason."""
     # With pandas, which a list of known answers does without.
-    from labkit.analysis.report.findings import records
+    from labkit.analysis.report.findings import disturbed, records
     from labkit.experiments import catalogue
 
     row: dict[str, Any] = {
-        "id": f"{path.parent.name}/{path.name}",
+        "id": printable(f"{path.parent.name}/{path.name}"),
         "status": "unreadable",
         "state": "unreadable",
         "when": None,
         "sample": False,
     }
     row |= {"parameters": {}, "headline": [], "problem": None, "answer": None}
+    row |= {"valid": False, "problems": [], "disturbed": None}
     try:
         run = read_run(path)
         kind = catalogue.experiment(run.experiment)
@@ -169,9 +174,51 @@ def _for_scripts(path: Path, known: KnownAnswers) -> dict[str, Any]:
             kept = _kept(run)
             row["headline"] = kept.headline if kept is not None else records(kind.findings.headline(run))
             row["answer"] = answer.model_dump(mode="json") if (answer := _answer(run, known)) else None
+            row["problems"] = list(answer.problems) if answer else ["nothing was measured"]
+            row["valid"] = run.state == "complete" and not row["problems"]
+        row["disturbed"] = disturbed(run)
     except LabkitError as error:
-        row["problem"] = wording.explain(error)
+        row |= {"problem": wording.explain(error), "valid": False}
+    if not row["valid"] and not row["problems"]:
+        row["problems"] = [row["problem"] or "it is still running"]
     return row
 
 
-commands: list[click.Command] = [runs_command]
+def _age(_context: click.Context, _option: click.Parameter, text: str) -> dt.timedelta:
+    if not (found := re.fullmatch(r"(\d{1,4})([mhdw])", text)):
+        raise click.BadParameter(f"{text!r} is no age; write up to four digits and m, h, d or w, as in 30d")
+    return dt.timedelta(**{_UNITS[found[2]]: int(found[1])})
+
+
+@click.command("clean")
+@click.option(
+    "--older-than",
+    "age",
+    required=True,
+    metavar="AGE",
+    callback=_age,
+    help="In minutes, hours, days or weeks: 90m, 12h, 30d, 8w.",
+)
+@click.option("--dry-run", is_flag=True, help="Only list what would be deleted.")
+@as_json_option
+def clean_command(age: dt.timedelta, dry_run: bool, as_json: bool) -> None:
+    """Delete your runs that began more than AGE ago, with their reports.
+
+    Runs that are running stay, and so do the samples. To keep a run, give its directory another name.
+    """
+    rows = []
+    for path in cleaning.older(age):
+        run_id, size = printable(f"{path.parent.name}/{path.name}"), cleaning.size_bytes(path)
+        if not dry_run:
+            cleaning.delete(path)
+        rows.append((run_id, size))
+        if not as_json:
+            click.echo(run_id)
+    if as_json:
+        click.echo(json.dumps([{"id": name, "bytes": size, "deleted": not dry_run} for name, size in rows], indent=1))
+    else:
+        total = f"{count(len(rows), 'run')}, {sum(size for _, size in rows) / 1e6:,.1f} MB"
+        click.echo(f"Would delete {total}." if dry_run else f"Deleted {total}.")
+
+
+commands: list[click.Command] = [runs_command, clean_command]

@@ -1,0 +1,57 @@
+"""What a batch asks of its runs: which of them count, and that the old ones go."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from fix_cli import invoke
+
+from labkit import paths
+from labkit.experiments import catalogue
+from labkit.run.store import Run, RunStore, read_run
+
+
+@pytest.fixture
+def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))
+    return paths.runs()
+
+
+def test_list_and_summary_say_whether_a_run_is_valid_and_was_disturbed(
+    runs: Path, make_run: Callable[..., Run]
+) -> None:
+    failing = make_run(rounds=1, failures={("get-user", "primary-only"): 900})
+    quiet, shared = (min((paths.sample_runs() / name).iterdir()) for name in ("promotion-crash", "read-consistency"))
+    copies = [
+        read_run(shutil.copytree(path, runs / path.parent.name / path.name)) for path in (failing.path, quiet, shared)
+    ]
+    cut_off = RunStore(runs).create("read-scaling", {})
+    rows = {row["id"]: row for row in json.loads(invoke("runs", "--json").stdout)}
+    keys = ("valid", "problems", "disturbed")
+    for run in copies:
+        summary = catalogue.summary(run).as_json()
+        assert [rows[run.id][key] for key in keys] == [summary[key] for key in keys]
+    assert [rows[run.id]["valid"] for run in (*copies, cut_off)] == [False, True, True, False]
+    assert [rows[run.id]["disturbed"] for run in (copies[2], cut_off)] == [True, None]
+
+
+def test_old_runs_are_deleted_and_nothing_else(runs: Path, tmp_path: Path) -> None:
+    def made(name: str, root: Path = runs) -> Path:
+        path = RunStore(root).create("failover", {}).path
+        return path.rename(path.with_name(name or path.name))
+
+    new, kept, running = made(""), made("2020-baseline"), made("20200101T000000Z-aaaaaa")
+    old, elsewhere = made("20200101T000000Z-bbbbbb"), made("20200101T000000Z-cccccc", tmp_path / "other")
+    (runs / "linked").symlink_to(elsewhere.parent)
+    (old / "derived").symlink_to(elsewhere)
+    with read_run(running).driven():
+        (planned,) = json.loads(invoke("clean", "--older-than", "30d", "--dry-run", "--json").stdout)
+        assert (planned["id"], planned["deleted"], old.exists()) == (f"failover/{old.name}", False, True)
+        assert invoke("clean", "--older-than", "30d").stdout == f"failover/{old.name}\nDeleted 1 run, 0.1 MB.\n"
+    assert {*new.parent.iterdir()} == {new, kept, running}
+    assert (elsewhere / "run.json").exists()
+    assert invoke("clean", "--older-than", "30").exit_code == 2
