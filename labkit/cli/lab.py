@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from labkit import paths
+from labkit import files, paths
 from labkit.errors import BadInput
 from labkit.experiments import course
 
@@ -24,7 +24,7 @@ def lab(words: tuple[str, ...], copy_only: bool) -> None:
     DIR is the folder to work in: by default the checkout, or else the current folder. It is created if needed. In it,
     my_notebooks/ holds your copies of the notebooks, docs/ the manual, and data/ your runs and the results that the
     manual quotes. Missing files are copied; existing files are never overwritten. To start over with a notebook, delete
-    or rename your copy and run this again.
+    or rename your copy and run this again. Other users of the machine can read neither the copies nor the kernels.
 
     `labkit run` and `labkit report` always use the original notebooks, which are read-only in JupyterLab.
 
@@ -48,6 +48,7 @@ def lab(words: tuple[str, ...], copy_only: bool) -> None:
         click.echo(f"In another terminal, first: export LABKIT_DATA={shlex.quote(os.environ['LABKIT_DATA'])}")
     options = ["--ip=127.0.0.1", "--no-browser", f"--ServerApp.root_dir={place}"]
     options.append("--ServerApp.contents_manager_class=labkit.cli.originals.Originals")
+    options.append("--MappingKernelManager.kernel_manager_class=labkit.cli.kernels.PrivateKernel")
     options.append(f"--LabApp.default_url=/lab/tree/{paths.OWN_NOTEBOOKS}/{course.LESSONS[0]}")
     # Where its output is no terminal, Jupyter would start login shells, whose PATH lacks `labkit`.
     options.append(f"--ServerApp.terminado_settings={{'shell_command': [{os.environ.get('SHELL', 'sh')!r}]}}")
@@ -61,19 +62,20 @@ def copy_missing(place: Path) -> int:
 
     Returns how many notebooks were copied.
     """
+    (place / "data").mkdir(mode=0o700, parents=True, exist_ok=True)
     _copy_missing(paths.docs().iterdir(), place / "docs")
     _copy_missing(paths.reference().iterdir(), place / "data" / "reference")
     return _copy_missing(course.notebooks(), place / paths.OWN_NOTEBOOKS)
 
 
 def _copy_missing(originals: Iterable[Path], own: Path) -> int:
-    own.mkdir(parents=True, exist_ok=True)
+    own.mkdir(mode=0o700, exist_ok=True)
     missing = [path for path in originals if path.is_file() and not (own / path.name).exists()]
     for original in missing:
         content = original.read_bytes()
         if original.suffix == ".md":  # beside it lie the copies, and no originals
             content = content.replace(b"](../notebooks/", f"](../{paths.OWN_NOTEBOOKS}/".encode())
-        (own / original.name).write_bytes(content)
+        files.replace(own / original.name, content, mode=0o600, durable=False)
     return len(missing)
 
 
