@@ -6,50 +6,29 @@ Exit codes: 0 done and valid, 1 a verdict failed, 2 bad usage or could not run, 
 from __future__ import annotations
 
 import errno
-from importlib.metadata import version
+from importlib import import_module
 from typing import Any
 
 import click
 import psutil
 
 from labkit import interrupts
-from labkit.cli import (
-    balancers,
-    clusters,
-    datasets,
-    exercises,
-    failovers,
-    helps,
-    lab,
-    nodes,
-    running,
-    services,
-    wording,
-)
+from labkit.cli import helps, wording
 from labkit.errors import LabkitError
 
 # These come from the machine; any other OSError is a bug and keeps its traceback.
 _MACHINE = {errno.ENOSPC, errno.EDQUOT, errno.EACCES, errno.EPERM, errno.EROFS}
+_MODULES = {name: module for group in helps.GROUPS.values() for name, (module, _) in group.items()}
 
 
 class _Lab(click.Group):
     """Turns the errors that labkit raises on purpose into one message on stderr and their exit code."""
 
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        return sorted([*super().list_commands(ctx), *self._reading()])
-
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name == "runs":
-            from labkit.cli import listing
-
-            return listing.runs_command
-        return super().get_command(ctx, cmd_name) or self._reading().get(cmd_name)
-
-    def _reading(self) -> dict[str, click.Command]:
-        # pandas, matplotlib and nbconvert take seconds to load: `labkit status` should not wait for them.
-        from labkit.cli import audits, listing, runs, sites
-
-        return {str(command.name): command for each in (runs, listing, audits, sites) for command in each.commands}
+        if cmd_name not in _MODULES:
+            return super().get_command(ctx, cmd_name)
+        offered: list[click.Command] = import_module(f"labkit.cli.{_MODULES[cmd_name]}").commands
+        return next(command for command in offered if command.name == cmd_name)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         del ctx
@@ -77,21 +56,11 @@ class _Lab(click.Group):
             ctx.exit(interrupts.exit_code(error))
 
 
-@click.group(cls=_Lab, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
-@click.version_option(version("labkit"), package_name="labkit")
+@click.group(
+    cls=_Lab,
+    commands=[click.Command(name) for name in _MODULES],  # names only: click lists them, and suggests one after a typo
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+)
+@click.version_option(package_name="labkit")
 def main() -> None:
     """What do PostgreSQL's streaming replicas buy you, and what do you lose when the primary dies?"""
-
-
-for command in (
-    *running.commands,
-    *clusters.commands,
-    *datasets.commands,
-    *nodes.commands,
-    *failovers.commands,
-    *services.commands,
-    *balancers.commands,
-    *lab.commands,
-    *exercises.commands,
-):
-    main.add_command(command)

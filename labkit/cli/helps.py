@@ -10,45 +10,48 @@ import click
 
 from labkit.experiments import course
 
-GROUPS: Mapping[str, Mapping[str, str]] = {
+GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Get started": {
-        "doctor": "Check that this machine can run the lab.",
-        "lab": "Open the lessons in JupyterLab.",
+        "doctor": ("clusters", "Check that this machine can run the lab."),
+        "lab": ("lab", "Open the lessons in JupyterLab."),
     },
     "Measure, and read the results": {
-        "run": "Run an experiment and write its report.",
-        "runs": "List recorded runs with their answers.",
-        "report": "Show the answer of a run and write its report again.",
-        "compare": "Compare runs of one experiment.",
-        "audit": "Check again whether a run lost confirmed rows.",
+        "run": ("running", "Run an experiment and write its report."),
+        "runs": ("listing", "List recorded runs with their answers."),
+        "report": ("runs", "Show the answer of a run and write its report again."),
+        "compare": ("runs", "Compare runs of one experiment."),
+        "audit": ("audits", "Check again whether a run lost confirmed rows."),
     },
     "Work with a cluster by hand": {
-        "up": "Start a primary and its replicas.",
-        "status": "Show roles, ports and lag.",
-        "psql": "Open psql on a node.",
-        "logs": "Show the log of a node.",
-        "dataset": "Create or drop the users table.",
-        "replicas": "Rebuild, stop or remove replicas.",
-        "balancer": "Start a load balancer in front of a cluster.",
-        "service": "Serve the users table over HTTP.",
-        "down": "Stop a cluster.",
+        "up": ("clusters", "Start a primary and its replicas."),
+        "status": ("clusters", "Show roles, ports and lag."),
+        "psql": ("nodes", "Open psql on a node."),
+        "logs": ("nodes", "Show the log of a node."),
+        "dataset": ("datasets", "Create or drop the users table."),
+        "replicas": ("nodes", "Rebuild, stop or remove replicas."),
+        "balancer": ("balancers", "Start a load balancer in front of a cluster."),
+        "service": ("services", "Serve the users table over HTTP."),
+        "down": ("clusters", "Stop a cluster."),
     },
     "Change the primary": {
-        "failover": "Promote a replica after the primary has failed.",
-        "switchover": "Have the manager move the primary to another node.",
-        "rejoin": "Make an old primary a replica.",
+        "failover": ("failovers", "Promote a replica after the primary has failed."),
+        "switchover": ("failovers", "Have the manager move the primary to another node."),
+        "rejoin": ("failovers", "Make an old primary a replica."),
     },
     "Practise": {
-        "exercise": "List the exercises, or begin one.",
-        "check": "Check your solution of an exercise.",
+        "exercise": ("exercises", "List the exercises, or begin one."),
+        "check": ("exercises", "Check your solution of an exercise."),
     },
     "Share results": {
-        "site": "Write lessons, manual and reports as a static site.",
-        "export": "Write a run in a format for other tools.",
-        "import": "Show results of k6 beside labkit's.",
+        "site": ("sites", "Write lessons, manual and reports as a static site."),
+        "export": ("runs", "Write a run in a format for other tools."),
+        "import": ("runs", "Show results of k6 beside labkit's."),
     },
 }
-"""Written here, as to ask the commands that read runs would load pandas for `labkit --help`."""
+"""Every command: the module of labkit/cli/ that has it among its `commands`, and what it does.
+
+A module is imported when one of its commands is called, so that none waits for the imports of the others.
+"""
 
 
 def commands(formatter: click.HelpFormatter) -> None:
@@ -56,7 +59,7 @@ def commands(formatter: click.HelpFormatter) -> None:
     widest = max(len(name) for group in GROUPS.values() for name in group)
     for heading, group in GROUPS.items():
         with formatter.section(heading):
-            formatter.write_dl([(name.ljust(widest), does) for name, does in group.items()])
+            formatter.write_dl([(name.ljust(widest), does) for name, (_, does) in group.items()])
     formatter.write_paragraph()
     formatter.write_text("Try `labkit run failover` first. `labkit COMMAND --help` says more about a command.")
 

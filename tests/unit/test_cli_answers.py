@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 from collections import Counter
+from importlib import import_module
 from pathlib import Path
 
 import click
@@ -104,11 +105,13 @@ def test_a_drawn_range_keeps_off_the_line_of_no_change_if_it_excludes_that(spans
         assert high >= 0 or line.index("●") < zero
 
 
-def test_the_help_has_every_command_in_one_group_and_loads_no_pandas() -> None:
+def test_the_help_has_every_command_in_one_group_and_loads_none_of_them() -> None:
     grouped = [name for group in helps.GROUPS.values() for name in group]
-    assert sorted(grouped) == main.list_commands(click.Context(main))
+    modules = {module for group in helps.GROUPS.values() for module, _ in group.values()}
+    offered = [command.name for module in modules for command in import_module(f"labkit.cli.{module}").commands]
+    assert sorted(grouped) == sorted(offered) == main.list_commands(click.Context(main))
     script = "import sys; from labkit.cli import main; main(['--help'], standalone_mode=False); "
-    script += "assert 'pandas' not in sys.modules"
+    script += "assert not {'numpy', 'psycopg', 'pydantic'} & set(sys.modules)"
     printed = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60)
     assert re.findall(r"(?m)^  ([a-z]+)  +[A-Z]", printed) == grouped
 
