@@ -21,6 +21,7 @@ GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
         "report": ("runs", "Show the answer of a run and write its report again."),
         "compare": ("runs", "Compare runs of one experiment."),
         "audit": ("audits", "Check again whether a run lost confirmed rows."),
+        "clean": ("listing", "Delete old runs."),
     },
     "Work with a cluster by hand": {
         "up": ("clusters", "Start a primary and its replicas."),
