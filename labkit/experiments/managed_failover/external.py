@@ -11,9 +11,10 @@ from labkit.experiments.stage import accounted, on_others
 from labkit.lab.cluster import synchronize
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.load import limits
 from labkit.lab.load.shards import Generators
 from labkit.lab.managers.declared import DECLARED, DEFAULT
-from labkit.lab.managers.external import ExternalCluster, ExternalManager, own_table
+from labkit.lab.managers.external import ExternalCluster, ExternalManager, check_room, own_table
 from labkit.lab.managers.protocol import ManagedSpec
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.progress import Progress, notice
@@ -32,6 +33,9 @@ def watch_external(p: ManagedFailover) -> Run:
     Nothing of them is started, stopped, promoted or configured.
     """
     cluster = ExternalManager().up(ManagedSpec(p.cluster))
+    check_room(cluster, p.writers)
+    for said in limits.stricter(cluster.nodes, p.timeout_s):
+        notice(said)
     with cluster.primary().session() as connection:
         replication = synchronize.current(connection)
     with (

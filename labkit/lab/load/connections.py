@@ -127,6 +127,9 @@ class Slot(ABC):
     def finish(self) -> None:
         """Close the connection, whatever state it is in."""
 
+    def wait_ended(self, until: float) -> None:  # noqa: B027
+        """Wait until the server has ended what was given up, at most until then, on the monotonic clock."""
+
 
 class NodePool:
     """The connections to one node and the requests that wait for one, first come first served."""
@@ -207,6 +210,7 @@ class NodePool:
             return False
         failed = False
         for slot in [slot for slot in self.connecting if now - slot.since_ns > self.patience_ns]:
+            self._forget(slot, by_fd)  # its socket may stay open for a while
             try:
                 slot.elsewhere(f"no answer within {self.patience_ns / 1e9:g} s")
                 self._watch(slot, by_fd, OUT)
@@ -295,8 +299,9 @@ def _allow_files(connections: int) -> None:
     if resource.RLIM_INFINITY not in (soft, hard) and needed > hard:
         reason = f"{connections:,} connections are more than a process may open here ({hard:,} files)"
         raise LoadError(reason, remedy=[Remedy("open_files", number=needed), advice("use more load generators")])
-    if soft != resource.RLIM_INFINITY and needed > soft:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
+    wanted = needed + 3 * connections  # for those that are given up, and their cancel requests
+    if soft != resource.RLIM_INFINITY and wanted > soft:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(needed, min(wanted, hard)), hard))
 
 
 def _refusal(pool: NodePool) -> str:
@@ -305,6 +310,8 @@ def _refusal(pool: NodePool) -> str:
 
 
 def _remedies(pools: Sequence[NodePool]) -> list[Remedy]:
+    if any("too many connections for" in pool.problem for pool in pools):
+        return [advice("use fewer connections"), advice("have the server's owner raise that CONNECTION LIMIT")]
     full = [p for p in pools if "too many clients" in p.problem or "connection slots are reserved" in p.problem]
     if not full:
         return []

@@ -23,6 +23,7 @@ from labkit.lab.load import records
 from labkit.lab.load.arrivals import Closed, Open
 from labkit.lab.load.clients import pools
 from labkit.lab.load.connections import BROKEN, BUSY, IDLE, NodePool, Slot, Unsent, open_all
+from labkit.lab.load.given_up import CANCEL_S
 from labkit.lab.load.intents import intents
 from labkit.lab.load.live import LiveWriter
 from labkit.lab.load.polling import OUT
@@ -125,9 +126,11 @@ class _Engine:
         return result
 
     def close(self) -> None:
-        for pool in self._pools:
-            for slot in pool.slots:
-                pool.close(slot, self._by_fd)
+        slots, until = [slot for pool in self._pools for slot in pool.slots], time.monotonic() + CANCEL_S
+        for slot in slots:
+            slot.pool.close(slot, self._by_fd)
+        for slot in slots:
+            slot.wait_ended(until)
         self._poller.close()
         self._protocol.close()
         if self._ledger is not None:
@@ -355,6 +358,8 @@ class _Engine:
         """Record what was not answered rightly; `sent`: its rows, outcome and script, unless it never left."""
         rows, outcome, script = sent or (0, records.FAIL, 0)
         self._sqlstates[sqlstate] += 1
+        if sqlstate == records.DEADLINE:
+            self._problems.setdefault(sqlstate, f"{self._names[node]}: {records.CLIENT_STATES[sqlstate]}")
         self._recorder.add(start - self._spec.epoch_ns, wait, now - start, rows, sqlstate, node, outcome, script)
         self._unanswered -= 1
         self._again(now)

@@ -32,10 +32,10 @@ _STEPS_S = (1, 2, 5, 10, 20, 30, 60)
 def in_jupyter() -> bool:
     """Whether a reader is watching: this is a kernel that Jupyter's server started for a notebook.
 
-    papermill and labkit itself start theirs without a session, and a script that a notebook starts is no kernel.
+    papermill starts its kernel without a session, and a script that a notebook starts is no kernel.
     """
     shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
-    session = "JPY_SESSION_NAME" in os.environ and "LABKIT_PROGRESS" not in os.environ
+    session = "JPY_SESSION_NAME" in os.environ
     return session and hasattr(shell, "kernel")
 
 

@@ -16,11 +16,14 @@ from psycopg import OperationalError, pq
 
 from labkit.lab.load import records
 from labkit.lab.load.connections import BROKEN, Refusal, Slot
+from labkit.lab.load.given_up import GivenUp, is_under_way
 from labkit.lab.load.polling import IN, OUT, Poller, poller
 from labkit.lab.load.spec import Target
 from labkit.lab.workloads.base import Workload
 
 STATEMENT = b"labkit"
+_MOST_OPEN = 2
+"""Connections of one slot to one host: its own, and one that was given up and is about to end."""
 
 
 class Postgres:
@@ -70,7 +73,7 @@ class PostgresSlot(Slot):
     Whenever it is opened, it tries its hosts until one serves as it should.
     """
 
-    __slots__ = ("_hosts", "_left", "_pgconn", "_problems", "_statement", "_step", "_types")
+    __slots__ = ("_conninfo", "_given_up", "_hosts", "_left", "_pgconn", "_problems", "_statement", "_step", "_types")
 
     at_once: ClassVar[int] = 8
 
@@ -81,6 +84,7 @@ class PostgresSlot(Slot):
         self._step: Callable[[], int]
         self._left: list[tuple[int | None, str]] = []
         self._problems: list[str] = []
+        self._given_up: list[GivenUp] = []
 
     def begin(self) -> None:
         self._left, self._problems = self._hosts.to_try(), []
@@ -116,6 +120,10 @@ class PostgresSlot(Slot):
         raise OperationalError("; ".join(self._problems))
 
     def _connect(self, conninfo: str) -> None:
+        self._given_up = [each for each in self._given_up if each.is_alive()]
+        if sum(each.conninfo == conninfo for each in self._given_up) >= _MOST_OPEN:
+            raise OperationalError("the server has not ended the statements that were given up and cancelled")
+        self._conninfo = conninfo
         self._pgconn = pgconn = pq.PGconn.connect_start(conninfo.encode())
         if pgconn.status == pq.ConnStatus.BAD:
             raise OperationalError(_said(pgconn))
@@ -186,9 +194,15 @@ class PostgresSlot(Slot):
         return Refusal(sqlstate, text, lost=severity != b"ERROR" or not self._usable)
 
     def finish(self) -> None:
-        if self._pgconn is not None:
-            self._pgconn.finish()
-        self._pgconn = None
+        pgconn, self._pgconn = self._pgconn, None
+        if pgconn is not None and is_under_way(pgconn):
+            self._given_up.append(GivenUp(pgconn, self._conninfo))
+        elif pgconn is not None:
+            pgconn.finish()
+
+    def wait_ended(self, until: float) -> None:
+        for each in self._given_up:
+            each.wait(until)
 
     @property
     def _usable(self) -> bool:
@@ -211,8 +225,11 @@ class PostgresSlot(Slot):
         return 0, result
 
     def _noticed(self, notice: pq.abc.PGresult) -> None:
-        if notice.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED) == b"WARNING":
+        severity = notice.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED)
+        if severity == b"WARNING":
             self.warning = notice.error_message.decode(errors="replace").strip()
+        elif severity == b"FATAL":  # to an idle connection, as of idle_session_timeout: its socket closes later
+            self.until_ns = 0
 
 
 def _said(of: pq.abc.PGconn | pq.abc.PGresult) -> str:

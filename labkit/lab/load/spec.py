@@ -31,7 +31,7 @@ class Clients:
     Attributes:
         connections: in all, whichever nodes they lead to.
         lifetime_s: a connection is closed and opened again when it is this old, as pools do; up to a tenth earlier.
-        connect_timeout_s: for each host.
+        connect_timeout_s: for each host; by default the least that psycopg takes, so users' clients wait as long.
         session: what target_session_attrs asks for.
         through: the connection string of a balancer, which finds the node in their place.
     """

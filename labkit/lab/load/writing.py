@@ -25,6 +25,8 @@ from labkit.run.store import Run
 from labkit.units import count
 
 LONGEST_S = 24 * 3600.0
+WARNINGS = "-c client_min_messages=warning"
+"""Only a warning tells of a commit whose wait for a replica was cancelled, and a role may be set to get none."""
 _ENDING_S = 15.0
 _PATIENCE_S = 1.0  # with writers whose trial has ended early; a notebook server waits for little more
 
@@ -112,7 +114,7 @@ def begin(
     """
     primary = cluster.primary()
     nodes = [node for node in cluster.nodes if node.control.running()]
-    targets = tuple(Target(node.name, node.conninfo("app"), writers) for node in nodes)
+    targets = tuple(Target(node.name, node.own_conninfo("app"), writers) for node in nodes)
     spec = _spec(run, workload, targets, writers, timeout_s, seed, block, duration_s)
     spec = replace(spec, route=layout.route(run.path, block))
     assert spec.route is not None
@@ -139,7 +141,7 @@ def begin_clients(
     Each waits `think_s` between an answer and its next transaction. The ledger notes which node took each. It ends
     as `begin` does.
     """
-    targets = tuple(Target(node.name, node.conninfo("app"), 0) for node in cluster.nodes)
+    targets = tuple(Target(node.name, node.own_conninfo("app", options=WARNINGS), 0) for node in cluster.nodes)
     spec = _spec(run, workload, targets, clients.connections, timeout_s, seed, block, duration_s)
     spec = replace(spec, clients=clients, arrivals=Closed(clients.connections, think_s))
     return WriteLoad(run, spec, generators.begin(spec), None)

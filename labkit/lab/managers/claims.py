@@ -16,7 +16,7 @@ from labkit.run.schema import Claim
 
 _QUESTION = b"SELECT pg_is_in_recovery()"
 _PATIENCE_S = 1.0
-_CONNECT_S = 2  # psycopg takes no deadline below
+_CONNECT_S = 2  # no part of any outage: a server that wakes up lets in who is waiting
 
 
 class Claims(PerNode):

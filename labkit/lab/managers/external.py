@@ -6,21 +6,30 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import NoReturn
 
+from labkit import interrupts
 from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster import marks
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.load import limits
 from labkit.lab.managers.declared import EXTERNAL
 from labkit.lab.managers.protocol import LOOK_S, ManagedCluster, ManagedSpec, Member, Said
 from labkit.lab.providers.attach.connection_strings import VARIABLE
 from labkit.lab.providers.attach.provider import AttachProvider
 from labkit.lab.providers.embedded.agents import Agent
 from labkit.lab.workloads.append_rows import AppendRows
+from labkit.progress import notice
 from labkit.remedies import advice
 
 TABLE = "labkit_written"
+_WATCHERS = 3  # connections to a server: for its claims, its first commit, and to read rows back
 _TIMELINE = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+_END_WRITERS = f"""
+SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
+WHERE usename = session_user AND datname = current_database() AND application_name = 'labkit'
+  AND pid <> pg_backend_pid() AND pid IN (SELECT pid FROM pg_locks WHERE relation = to_regclass('{TABLE}'))"""
+"""Commits of a labkit that was killed, or of a server that hung, may still wait for a replica, and lock the table."""
 
 
 class ExternalCluster(ManagedCluster):
@@ -124,6 +133,7 @@ def own_table(cluster: ExternalCluster, deadline_s: float = 60.0) -> Iterator[Ap
     check_table(primary)
     with primary.session() as connection:
         connection.execute("SET synchronous_commit = local")  # its replicas may be gone, and are waited for below
+        connection.execute(_END_WRITERS)
         with connection.transaction():
             for statement in workload.schema:
                 connection.execute(statement)
@@ -132,8 +142,9 @@ def own_table(cluster: ExternalCluster, deadline_s: float = 60.0) -> Iterator[Ap
         wait_until(lambda: all(map(_has_table, cluster.replicas())), deadline_s, f"every replica to have {TABLE}")
         yield workload
     finally:
-        for node in cluster.nodes:
-            _drop(node)
+        with interrupts.shielded():
+            for node in cluster.nodes:
+                _drop(node)
 
 
 def check_table(primary: Node) -> None:
@@ -151,6 +162,19 @@ def check_table(primary: Node) -> None:
         raise BadInput(f"{primary.name}: its user may not create a table there", remedy=helps)
 
 
+def check_room(cluster: ExternalCluster, writers: int) -> None:
+    """Raises BadInput if the writers need more than half of the connections that are free on a server; any of them may
+    become their primary. Raises ClusterError."""
+    name, (free, limit) = min(
+        ((node.name, limits.free_connections(node)) for node in cluster.nodes), key=lambda found: found[1]
+    )
+    if writers > (most := max(0, free - _WATCHERS) // 2):
+        raise BadInput(
+            f"writers: {writers} are too many for {name}, where {limit} leaves {free} connections; labkit needs "
+            f"{_WATCHERS} to watch, and takes at most half of the others{f'; use at most {most}' * bool(most)}"
+        )
+
+
 def _has_table(node: Node) -> bool:
     with node.session() as connection:
         return bool(marks.is_marked(connection, TABLE))
@@ -158,10 +182,16 @@ def _has_table(node: Node) -> bool:
 
 def _drop(node: Node) -> None:
     """Remove the table, if the node is a primary that has it; one that is gone, or in recovery, is left alone."""
-    with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
-        connection.execute("SET lock_timeout = '5s'; SET synchronous_commit = local")  # its replicas may be gone
-        if role_or_none(node) == "primary" and marks.is_marked(connection, TABLE):
-            connection.execute(f"DROP TABLE {TABLE}")
+    if role_or_none(node) != "primary":
+        return
+    try:
+        with node.session(connect_timeout=2) as connection:
+            connection.execute("SET lock_timeout = '5s'; SET synchronous_commit = local")  # its replicas may be gone
+            if marks.is_marked(connection, TABLE):
+                connection.execute(_END_WRITERS)
+                connection.execute(f"DROP TABLE {TABLE}")
+    except ClusterError as error:
+        notice(f"{TABLE} could not be removed from {node.name} ({error.reason}); run DROP TABLE {TABLE} there")
 
 
 def _refuse(what: str, verb: str) -> NoReturn:

@@ -52,6 +52,7 @@ class FirstCommits(PerNode):
                 contextlib.suppress(ClusterError, psycopg.Error),
                 contextlib.closing(node.connect("app", connect_timeout=_CONNECT_S)) as connection,
             ):
+                self._succeeds(connection, b"SET client_min_messages = warning")
                 while not self._succeeds(connection, self._transaction):
                     self._succeeds(connection, b"ROLLBACK")
                     if self._ending.wait(2 * _LOOK_S) or self._claims.since_ns(node.name) != since_ns:
@@ -61,6 +62,8 @@ class FirstCommits(PerNode):
 
     def _succeeds(self, connection: sql.Connection, statements: bytes) -> bool:
         """Waits as long as the server does. Raises ClusterError at the end of the with-block, psycopg.Error."""
+        warnings: list[object] = []  # a commit whose wait for a replica is cancelled succeeds with one
+        connection.pgconn.notice_handler = warnings.append
         connection.pgconn.send_query(statements)
         succeeded = True
         while True:
@@ -69,5 +72,5 @@ class FirstCommits(PerNode):
                     connection.cancel_safe(timeout=_CONNECT_S)  # it would keep its lock on the table
                     raise ClusterError("no answer until the end")
             if (result := connection.pgconn.get_result()) is None:
-                return succeeded
+                return succeeded and not warnings
             succeeded &= result.status == pq.ExecStatus.COMMAND_OK

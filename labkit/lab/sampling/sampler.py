@@ -179,7 +179,8 @@ class Sampler:
             asyncio.run(self._sample())
         except BaseException as error:
             self._error = error
-            self._run.note(SamplerFailed(reason=f"{type(error).__name__}: {error}"))
+            with contextlib.suppress(OSError):  # a full disk ends the load, which says so
+                self._run.note(SamplerFailed(reason=f"{type(error).__name__}: {error}"))
         finally:
             for taken in (self._started, *self._asked):
                 taken.set()

@@ -29,6 +29,9 @@ SELECT count(*) AS clients,
        count(*) FILTER (WHERE state LIKE 'idle in transaction%') AS idle_in_transaction,
        (SELECT json_agg(lags) FROM lags) AS lags
 FROM clients"""
+_TIMEOUT = """
+SELECT set_config(name, least(nullif(setting::int, 0), 2000)::text, false) FROM pg_settings
+WHERE name = 'statement_timeout'"""
 _STATES = ("active", "idle", "idle_in_transaction")
 
 
@@ -48,24 +51,16 @@ class ServerProbe:
         self.node = node.name
         self._replicas = {other.application_name: other.name for other in others if other.application_name}
         # A server that is stopped, not dead, never answers; statement_timeout bounds only one that runs.
-        self._conninfo = node.conninfo(
-            application_name=APPLICATION_NAME,
-            connect_timeout=2,
-            tcp_user_timeout=5000,
-            options="-c statement_timeout=2000",
+        self._conninfo = node.own_conninfo(
+            application_name=APPLICATION_NAME, connect_timeout=2, tcp_user_timeout=5000, target_session_attrs="any"
         )
         self._connection: psycopg.AsyncConnection[Any] | None = None
 
     async def read(self) -> list[Reading]:
-        if self._connection is None:
-            self._connection = await psycopg.AsyncConnection.connect(
-                self._conninfo, autocommit=True, prepare_threshold=0
-            )
         try:
-            row = await (await self._connection.execute(_QUERY)).fetchone()
-        except psycopg.Error:
-            self.close()
-            raise
+            row = await self._ask()
+        except psycopg.errors.IdleSessionTimeout:
+            row = await self._ask()
         assert row is not None
         clients, *counts, lags = row
         readings: list[Reading] = [
@@ -82,6 +77,17 @@ class ServerProbe:
             if lag_s is not None or lag_bytes == 0:
                 readings.append((replica, "lag_s", float(lag_s or 0.0)))
         return readings
+
+    async def _ask(self) -> tuple[Any, ...] | None:
+        try:
+            if (connection := self._connection) is None:
+                connection = await psycopg.AsyncConnection.connect(self._conninfo, autocommit=True, prepare_threshold=0)
+                self._connection = connection
+                await connection.execute(_TIMEOUT)
+            return await (await connection.execute(_QUERY)).fetchone()
+        except psycopg.Error:
+            self.close()
+            raise
 
     def close(self) -> None:
         if self._connection is not None:

@@ -95,7 +95,7 @@ def sessions(
     nodes = [primary, *(node for node in cluster.replicas() if node is not primary)]
     folder = _folder(run, block)
     spec = SessionsSpec(
-        nodes=tuple(Target(node.name, node.conninfo("app"), asked.sessions) for node in nodes),
+        nodes=tuple(Target(node.name, node.own_conninfo("app"), asked.sessions) for node in nodes),
         route=folder / "route",
         policy=policy,
         observed=tuple(observed),

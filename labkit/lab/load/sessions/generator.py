@@ -76,9 +76,10 @@ async def _run(spec: SessionsSpec, operations: Operations, snapshots: Snapshots)
         grace_s = _GRACE_OF_SCRIPTS_S if spec.scripts else _GRACE_S
         waiting = (await asyncio.wait(lives, timeout=min(grace_s, spec.timeout_s)))[1]
         for each in everyone:
-            each.close()  # a commit that waits for a replica now has no outcome
+            each.give_up()  # a commit that waits for a replica now has no outcome
         if waiting:
             await asyncio.wait(waiting)
+        await asyncio.gather(*(each.close() for each in everyone))
         for life in lives:
             life.result()
     finally:

@@ -9,9 +9,12 @@ from typing import Any
 
 import asyncpg
 
+from labkit.lab.load import records
+from labkit.lab.load.given_up import CANCEL_S
 from labkit.lab.load.sessions import registers
 from labkit.lab.load.sessions.spec import SessionsSpec
-from labkit.lab.service.pool import CANNOT_CONNECT, dsn
+from labkit.lab.service.connecting import connect, dsn
+from labkit.lab.service.pool import CANNOT_CONNECT
 from labkit.lsn import lsn_text
 from labkit.replication import Level
 
@@ -22,6 +25,12 @@ CONNECT_S = 2.0
 
 class Away(Exception):
     """Nothing was sent: there is no connection to the node."""
+
+
+class LocalOnly(TimeoutError):
+    """Somebody cancelled a commit's wait for a replica: its outcome is as unknown as if no answer had come."""
+
+    sqlstate = records.WARNED
 
 
 class Nodes:
@@ -68,7 +77,7 @@ class Nodes:
     async def _wait_for(self, node: int) -> None:
         while True:
             try:
-                probe = await asyncpg.connect(self.dsns[node], timeout=CONNECT_S)
+                probe = await connect(self.dsns[node], timeout=CONNECT_S)
                 await probe.close()
                 break
             except CANNOT_CONNECT:
@@ -85,7 +94,9 @@ class Links:
 
     def __init__(self, nodes: Nodes, level: Level | None = None) -> None:
         self._nodes = nodes
-        self._settings = {"synchronous_commit": level} if level else {}
+        self._settings = {"synchronous_commit": level, "client_min_messages": "warning"} if level else {}
+        self._asking: asyncio.Task[Any] | None = None
+        self._is_over = self._warned = False
         self._links: list[dict[str, Any]] = [{} for _ in nodes.names]
         self._connections: list[Any] = [None] * len(nodes.names)
 
@@ -127,33 +138,49 @@ class Links:
 
     async def open(self, node: int, timeout_s: float = CONNECT_S) -> None:
         """Make sure there is a connection to the node. Raises Away."""
+        if self._is_over:
+            raise Away(f"{self._nodes.names[node]}: the load is over")
         if (connection := self._connections[node]) is not None and not connection.is_closed():
             return
         if self._nodes.is_away(node):
             raise Away(self._nodes.names[node])
         try:
-            self._connections[node] = await asyncpg.connect(
+            self._connections[node] = await connect(
                 self._nodes.dsns[node], timeout=timeout_s, server_settings=self._settings
             )
         except CANNOT_CONNECT as error:
             self._nodes.lost(node)
             raise Away(f"{self._nodes.names[node]}: {str(error) or f'no answer within {timeout_s:g} s'}") from error
+        self._connections[node].add_log_listener(self._noticed)
         self._links[node] = {}
+
+    def _noticed(self, _connection: object, message: asyncpg.PostgresLogMessage) -> None:
+        self._warned |= message.severity_en == "WARNING"
 
     async def ask(self, node: int, statement: str, *arguments: object) -> Sequence[Any]:
         """The first row of the answer. Raises Away if nothing was sent, else whatever CANNOT_CONNECT names."""
         await self.open(node)
-        prepared = self._links[node].get(statement)
+        prepared, timeout_s = self._links[node].get(statement), self._nodes.timeout_s
+        self._asking, self._warned = asyncio.current_task(), False
         try:
             if prepared is None:
-                prepared = self._links[node][statement] = await self._connections[node].prepare(statement)
-            row: Sequence[Any] | None = await prepared.fetchrow(*arguments, timeout=self._nodes.timeout_s)
+                prepared = await self._connections[node].prepare(statement, timeout=timeout_s)
+                self._links[node][statement] = prepared
+            row: Sequence[Any] | None = await prepared.fetchrow(*arguments, timeout=timeout_s)
+        except asyncio.CancelledError:
+            if self._is_over:
+                raise TimeoutError from None
+            raise
         except CANNOT_CONNECT as error:
             if isinstance(error, asyncpg.InternalClientError):
                 self._connections[node].terminate()  # asyncpg still reads the server's last words
             if self._connections[node].is_closed():
                 self._nodes.lost(node)
             raise
+        finally:
+            self._asking = None
+        if self._warned and statement is registers.WRITE:
+            raise LocalOnly
         return row or ()
 
     def is_lost(self, node: int) -> bool:
@@ -161,11 +188,16 @@ class Links:
         connection = self._connections[node]
         return connection is None or bool(connection.is_closed())
 
-    def close(self) -> None:
-        """End every connection at once, whatever is under way on it. A commit that waits goes on waiting there."""
-        for connection in self._connections:
-            if connection is not None and not connection.is_closed():
-                connection.terminate()
+    def give_up(self) -> None:
+        """Ask no more. What is under way fails as at its deadline, and asyncpg cancels it on the server."""
+        self._is_over = True
+        if self._asking is not None:
+            self._asking.cancel()
+
+    async def close(self) -> None:
+        """End every connection, once the server has ended what was given up."""
+        closing = (connection.close(timeout=CANCEL_S) for connection in self._connections if connection is not None)
+        await asyncio.gather(*closing, return_exceptions=True)
 
 
 async def within(condition: Callable[[], bool], timeout_s: float) -> bool:

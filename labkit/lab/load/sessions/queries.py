@@ -66,7 +66,7 @@ class Queries:
     async def open(self, node: int, timeout_s: float = CONNECT_S) -> None:
         """Make sure there is a connection to the node, with every statement prepared. Raises Away."""
         slot = self._slots[node]
-        if self._is_open[node] and slot.lives():
+        if self._is_open[node] and slot.lives() and slot.until_ns:
             return
         self._finish(node)
         if self._nodes.is_away(node):
@@ -126,6 +126,11 @@ class Queries:
         for node in range(len(self._slots)):
             if node != self._used:
                 self._finish(node)
+
+    def wait_ended(self, until: float) -> None:
+        """Wait until the servers have ended the scripts that were given up, at most until then."""
+        for slot in self._slots:
+            slot.wait_ended(until)
 
     def _finish(self, node: int) -> None:
         self._is_open[node] = False

@@ -14,6 +14,7 @@ from typing import Any
 import asyncpg
 
 from labkit.lab.load import records
+from labkit.lab.load.given_up import CANCEL_S
 from labkit.lab.load.records import FAIL, OK, UNKNOWN
 from labkit.lab.load.sessions import registers
 from labkit.lab.load.sessions.nodes import Away, Links, Nodes, within
@@ -86,11 +87,18 @@ class Session:
         if self._queries:
             await self._queries.open(node, timeout_s)
 
-    def close(self) -> None:
-        """End every connection at once, whatever is under way."""
-        self.links.close()
+    def give_up(self) -> None:
+        """Ask no more; what is under way fails."""
+        self.links.give_up()
         if self._queries:
             self._queries.close()
+
+    async def close(self) -> None:
+        """End every connection, once the server has ended what was given up."""
+        until = time.monotonic() + CANCEL_S
+        await self.links.close()
+        if self._queries:
+            await asyncio.to_thread(self._queries.wait_ended, until)
 
     async def live(self) -> None:
         """Until the load is over."""
@@ -220,7 +228,7 @@ class Observer:
         self._number, self.node, self._nodes, self._add, self._course = number, node, nodes, snapshots.add, course
         self._registers, self._think_s = spec.registers, spec.think_s
         self.links = Links(nodes)
-        self.open, self.close = self.links.open, self.links.close
+        self.open, self.give_up, self.close = self.links.open, self.links.give_up, self.links.close
 
     async def live(self) -> None:
         """Until the load is over. A node that gives no answer shows nothing."""

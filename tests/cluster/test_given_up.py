@@ -1,0 +1,168 @@
+"""What a load gives up ends on the server too, also a commit that waits for a replica which is not there."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import psycopg
+import pytest
+from fix_load import in_background, targets
+
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import Node
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.load import records
+from labkit.lab.load.arrivals import Closed
+from labkit.lab.load.sessions import registers
+from labkit.lab.load.sessions.driving import Asked, sessions
+from labkit.lab.load.shards import Generators
+from labkit.lab.load.spec import LoadSpec
+from labkit.lab.managers.external import TABLE, ExternalCluster, own_table
+from labkit.lab.workloads.append_rows import AppendRows
+from labkit.lab.workloads.script.reading import read
+from labkit.lab.workloads.script.workload import Scripted
+from labkit.run.store import RunStore
+
+WRITERS = 3
+INSERT = "INSERT INTO appended VALUES (1, '');"
+
+
+@contextlib.contextmanager
+def commits_wait(primary: Node) -> Iterator[None]:
+    primary.configure({"synchronous_standby_names": "nobody", "synchronous_commit": "on"})
+    try:
+        wait_until(lambda: hangs(primary), 20, "commits to wait")
+        yield
+    finally:
+        primary.configure({"synchronous_standby_names": None, "synchronous_commit": None})
+
+
+def hangs(primary: Node) -> bool:
+    with contextlib.closing(primary.connect()) as connection:
+        connection.pgconn.send_query(b"SELECT pg_logical_emit_message(true, 'a', 'commit')")
+        state = "SELECT wait_event FROM pg_stat_activity WHERE pid = %s AND wait_event IN ('SyncRep', 'ClientRead')"
+        with primary.session() as other:
+            pid = [connection.info.backend_pid]
+            found = wait_until(lambda: other.execute(state, pid).fetchone(), 20, "the commit")
+            other.execute("SELECT pg_terminate_backend(%s, 5000)", pid)
+    return bool(found == ("SyncRep",))
+
+
+def backends(node: Node, where: str = "true") -> list[int]:
+    with node.session() as connection:
+        asked = f"SELECT pid FROM pg_stat_activity WHERE usename = 'labkit_app' AND {where}"
+        return [pid for (pid,) in connection.execute(asked.encode())]
+
+
+def waiting(node: Node) -> list[int]:
+    return backends(node, "wait_event = 'SyncRep'")
+
+
+@pytest.fixture
+def primary(cluster: Cluster) -> Iterator[Node]:
+    node = cluster.primary()
+    with node.session() as connection:
+        for statement in AppendRows().schema:
+            connection.execute(statement)
+    yield node
+    with node.session() as connection:
+        connection.execute("DROP TABLE appended")
+
+
+@pytest.fixture
+def writes(primary: Node, tmp_path: Path) -> LoadSpec:
+    part, stop = tmp_path / "run" / "ops" / "part.parquet", tmp_path / "stop"
+    return LoadSpec(AppendRows(), targets([primary], WRITERS), Closed(WRITERS), 50, 0, 0.3, 1, part, stop_file=stop)
+
+
+@pytest.mark.parametrize(
+    "script",
+    ["", f"BEGIN;\n{INSERT}\nEND;", f"\\startpipeline\n{INSERT}\n\\syncpipeline\n{INSERT}\n\\endpipeline"],
+    ids=["rows", "script", "pipeline"],
+)
+def test_commits_that_wait_do_not_pile_up_and_none_is_acknowledged(
+    primary: Node, writes: LoadSpec, script: str
+) -> None:
+    if script:
+        writes = replace(writes, workload=Scripted("mine", (read(script, "a.sql", {}),), (1,), (), writing=(True,)))
+    seen: set[int] = set()
+
+    def given_up_thrice() -> bool:
+        seen.update(now := waiting(primary))
+        assert len(now) <= 2 * WRITERS
+        return len(seen) > 3 * WRITERS
+
+    with commits_wait(primary):
+        ended = in_background(writes)
+        try:
+            wait_until(given_up_thrice, 30, "commits to be given up", interval_s=0.1)
+        finally:
+            assert writes.stop_file
+            writes.stop_file.touch()
+            _, ops = ended()
+        wait_until(lambda: not backends(primary), 10, "nothing to be left")
+    assert "unknown" in set(ops["outcome"])
+    assert "ok" not in set(ops["outcome"])
+
+
+def test_no_more_connections_are_opened_where_a_cancel_request_ends_nothing(primary: Node, writes: LoadSpec) -> None:
+    """As where the disk hangs."""
+    stuck: set[int] = set()
+
+    def both_stuck() -> bool:
+        for pid in set(waiting(primary)) - stuck:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGSTOP)
+                stuck.add(pid)
+        return len(stuck & set(waiting(primary))) >= 2
+
+    with commits_wait(primary):
+        ended = in_background(replace(writes, targets=targets([primary], 1), timeout_s=0.7, duration_s=3.5))
+        try:
+            wait_until(both_stuck, 30, "two backends that do not end")
+            result, _ = ended()
+            assert len(backends(primary)) == 2
+        finally:
+            for pid in stuck:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGCONT)
+    assert "has not ended the statements that were given up" in result.problems[records.CANNOT_CONNECT]
+
+
+def test_sessions_leave_no_commit_waiting_and_a_cancelled_wait_is_no_acknowledgement(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    primary, run = cluster.primary(), RunStore(tmp_path).create("read-consistency", {})
+    asked = Asked(2, 0, 2, 1, ("on",), after_write_s=0, wait_s=0, warmup_s=0, timeout_s=60, seed=1)
+    registers.prepare(cluster, 4)
+    with ThreadPoolExecutor(1) as here, commits_wait(primary), primary.session() as operator:
+        generators = Generators(1, here)
+        with sessions(cluster, run, generators, "primary-only", asked, 0, []) as load:
+            first, *_ = wait_until(lambda: waiting(primary), 20, "a commit to wait")
+            operator.execute("SELECT pg_cancel_backend(%s)", [first])
+            done = f"SELECT sum(version) FROM {registers.TABLE}"
+            wait_until(lambda: operator.execute(done).fetchone() == (1,) and first in waiting(primary), 20, "the next")
+        wait_until(lambda: not backends(primary), 10, "nothing to be left")
+    registers.drop(cluster)
+    assert load.result is not None
+    assert load.result.sqlstates == {records.WARNED: 1}
+    assert set(run.table("sessions").query("op == 'write'")["outcome"]) == {"unknown"}
+
+
+def test_the_table_goes_though_commits_of_a_killed_generator_still_lock_it(cluster: Cluster) -> None:
+    primary = cluster.primary()
+    with contextlib.ExitStack() as afterwards, primary.session() as connection:
+        with own_table(ExternalCluster(cluster)):
+            afterwards.enter_context(commits_wait(primary))
+            with contextlib.closing(psycopg.connect(primary.conninfo())) as killed:
+                killed.pgconn.send_query(f"INSERT INTO {TABLE} VALUES (1, '')".encode())
+                left = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+                wait_until(lambda: connection.execute(left).fetchone() == (1,), 20, "the commit to wait")
+        assert connection.execute(left).fetchone() == (0,)
+        assert connection.execute("SELECT to_regclass(%s)", [TABLE]).fetchone() == (None,)
