@@ -13,14 +13,16 @@ import pytest
 import yaml
 from click.testing import Result
 from fix_cli import invoke, shell
+from fix_cluster import write_wal
 from psycopg.sql import SQL, Literal
 
 import labkit
 from labkit.errors import BadInput, ClusterError
 from labkit.lab import dataset
-from labkit.lab.cluster import sql
+from labkit.lab.cluster import sql, stalls
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.powers import Isolatable, Killable, Limitable, Measurable, Repairable, ReplicaKeeper
+from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.dataset import DatasetSpec
 from labkit.lab.failover.steps import FailoverSteps
 from labkit.lab.providers.attach.provider import AttachProvider
@@ -184,7 +186,7 @@ def test_replicas_of_one_application_name_are_told_apart_in_all_but_lag(owned: C
             lambda: [row["application_name"] for row in owned.replication()] == ["walreceiver"] * 2, 30, "the new names"
         )
         found = AttachProvider().up(ClusterSpec())
-        assert [(lag.name, lag.lag_bytes) for lag in found.lag()] == [("pg2", None), ("pg3", None)]
+        assert [(lag.state, lag.lag_bytes) for lag in found.lag()] == [("streaming", None)] * 2
         run = drive(rounds=1)
         for name in ("pg2", "pg3"):
             assert "application_name" in run.record.not_measured[name]["lag_bytes"]
@@ -391,7 +393,46 @@ def test_a_replica_that_is_fed_by_other_means_than_streaming_is_its_owner_s_busi
         shown = command("status").stdout
         assert "replica" in shown
         assert "rejoin" not in shown
+        write_wal(owned.primary(), 1)
+        with pytest.raises(BadInput, match=r"pg2 .* does not stream.* leave it out"):
+            AttachProvider().up(ClusterSpec(replicas=1))
     finally:
         with pg3.session() as connection:
             pg3.follow(owned.node("pg1"), connection)
         owned.wait_streaming(CATCHUP_S)
+
+
+def test_waits_that_would_not_end_are_refused_with_their_cause(owned: Cluster, attached: Cluster) -> None:
+    primary, late = owned.primary(), owned.node("pg3")
+    stalls.check_commits(attached.primary())
+    waiting = {"synchronous_standby_names": "gone", "synchronous_commit": "on"}
+    changes = {primary: waiting, late: {"recovery_min_apply_delay": "5min"}}
+    try:
+        for node, settings in changes.items():
+            node.configure(settings)
+            wait_until(lambda node=node, settings=settings: node.settings(settings) == settings, 10, "the setting")
+        with pytest.raises(ClusterError, match=r"no commit would end.*'gone'"):
+            stalls.check_commits(attached.primary())
+        with pytest.raises(ClusterError, match=rf"(?s)300 s late.*{late.port} out of LABKIT_ATTACH"):
+            attached.wait_for_catchup(60)
+    finally:
+        for node, settings in changes.items():
+            node.configure(dict.fromkeys(settings))
+        owned.wait_for_catchup(CATCHUP_S)
+
+
+def test_the_role_s_own_search_path_and_isolation_are_heeded(owned: Cluster, attached: Cluster) -> None:
+    with owned.primary().session(dbname=DATABASE) as owner:
+        owner.execute("CREATE SCHEMA shop; GRANT USAGE ON SCHEMA shop TO guest")
+        owner.execute("ALTER ROLE guest SET search_path = shop, public")
+        owner.execute("ALTER ROLE guest SET default_transaction_isolation = serializable")
+        try:
+            owned.wait_for_catchup(CATCHUP_S)
+            with pytest.raises(BadInput, match="GRANT CREATE ON SCHEMA shop") as refused:
+                AttachProvider().up(ClusterSpec())
+            assert len(refused.value.problems) == 1
+            assert AttachProvider().find("attached").roles() == {"pg1": "primary", "pg2": "replica", "pg3": "replica"}
+        finally:
+            owner.execute("ALTER ROLE guest RESET ALL; DROP SCHEMA shop")
+            owned.wait_for_catchup(CATCHUP_S)
+    assert attached.primary()

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import time
 
 import psycopg
 import pytest
-from fix_cluster import MakeCluster
+from fix_cluster import MakeCluster, taken_port
 
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.failover import rejoining
+from labkit.lab.service.connecting import connect, dsn
 from labkit.lsn import lsn_text
 
 
@@ -173,3 +177,54 @@ def test_a_connection_that_breaks_is_an_error_with_the_node_s_name(cluster: Clus
 def test_an_unknown_node_is_an_error_that_names_those_there_are(cluster: Cluster) -> None:
     with pytest.raises(ClusterError, match="has no node pg9; there are pg1, pg2, pg3"):
         cluster.node("pg9")
+
+
+def test_passwords_have_the_iterations_that_java_s_driver_demands(cluster: Cluster) -> None:
+    with cluster.primary().session() as connection:
+        kept = connection.execute("SELECT split_part(rolpassword, ':', 1) FROM pg_authid WHERE rolcanlogin").fetchall()
+    assert set(kept) == {("SCRAM-SHA-256$4096",)}
+
+
+def test_asyncpg_takes_every_keyword_of_libpq(cluster: Cluster) -> None:
+    given = {"hostaddr": "127.0.0.1", "host": "localhost", "load_balance_hosts": "random", "sslsni": 0}
+    given |= {"sslcertmode": "allow", "requirepeer": "x", "sslcompression": 0, "options": "-c work_mem=77kB"}
+
+    async def ask() -> str:
+        connection = await connect(dsn(cluster.primary().own_conninfo("app", **given)))
+        try:
+            return await connection.fetchval("SHOW work_mem")
+        finally:
+            await connection.close()
+
+    assert asyncio.run(ask()) == "77kB"
+
+
+def test_lists_of_libraries_and_schemas_stay_lists(cluster: Cluster) -> None:
+    node = cluster.node("pg3")
+    lists = {"session_preload_libraries": "plpgsql, dict_snowball", "search_path": '"$user", public, "a, b"'}
+    with node.session() as kept:
+        try:
+            sql.configure(kept, lists)
+            wait_until(lambda: node.settings(lists) == lists, 10, "the lists")
+            sql.configure(kept, {"session_preload_libraries": ""})
+            wait_until(lambda: node.settings(lists)["session_preload_libraries"] == "", 10, "no libraries")
+        finally:
+            sql.configure(kept, dict.fromkeys(lists))
+
+
+def test_a_connection_is_given_up_sooner_than_psycopg_would(cluster: Cluster) -> None:
+    with cluster.primary().session(connect_timeout=1.9) as connection:
+        assert sql.role(connection) == "primary"
+    with taken_port() as port:
+        silent = Node("pg1", "127.0.0.1", port, cluster.primary().control, {"labkit_admin": "x"})
+        began = time.monotonic()
+        with pytest.raises(ClusterError, match="timeout expired"):
+            silent.connect(connect_timeout=0.05)
+        assert time.monotonic() - began < 1.9
+
+
+@pytest.mark.parametrize("new", ["pg1", "pg2"])
+def test_the_only_primary_is_not_stopped_to_rejoin(cluster: Cluster, new: str) -> None:
+    with pytest.raises(ClusterError, match="cannot become a replica of"):
+        rejoining.rejoin(cluster, cluster.node("pg1"), cluster.node(new))
+    assert cluster.primary().name == "pg1"

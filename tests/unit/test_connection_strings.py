@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import random
+import re
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -13,7 +15,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit.errors import BadInput
 from labkit.lab.providers.attach.connection_strings import connection_strings
-from labkit.lab.providers.attach.provider import AttachedNode
+from labkit.lab.providers.attach.node import AttachedNode
 
 
 def test_attached_servers_are_named_in_order_or_by_a_file(tmp_path: Path) -> None:
@@ -112,3 +114,42 @@ def test_a_server_whose_cable_is_pulled_is_given_up_soon_unless_its_owner_says_o
     node = AttachedNode("pg1", "postgresql://labkit@host1/db?keepalives_idle=60")
     told = conninfo_to_dict(node.conninfo())
     assert (told["keepalives_idle"], told["keepalives_interval"], told["keepalives_count"]) == ("60", "5", "3")
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        ("postgresql://reader:p@ss:w/rd%?#&@h1/db", "percent-encoded .* PGPASSFILE"),
+        ("postgresql://reader:100%@h1/db", "percent-encoded"),
+        ("postgresql://a:b@h1/db,postgresql://a:b@h2/db", "with `,` between them"),
+        ("postgresql://a:b@h1/db?schema=public", "no keyword `schema`"),
+    ],
+)
+def test_a_string_that_libpq_would_misread_is_refused_with_the_cause(given: str, said: str) -> None:
+    with pytest.raises(BadInput, match=said):
+        connection_strings({"LABKIT_ATTACH": given})
+
+
+def test_no_part_of_a_password_is_shown_or_taken_for_something_else(tmp_path: Path) -> None:
+    choose, file = random.Random(1), tmp_path / "servers.yaml"
+    forms = [
+        "postgresql://u:{0}@h1/db",
+        "postgresql://u:{0}@h1:5432,h2:5432/db?sslmode=disable",
+        "postgresql://u:{0}@h1/db,postgresql://u:{0}@h2/db",
+        "postgresql://u:{0}@h1/db other.yaml",
+        "postgresql://h1/db?password={0}",
+        "postgresql://h1/db&password={0}",
+        "host=h1 password={0} user=u",
+    ]
+    for _ in range(3000):
+        parts = [choose.choice(["Zq", "Zq7", "77", ""]) + choose.choice("@:/?#&%,;= '\"[*") for _ in range(3)]
+        given = choose.choice(forms).format("".join(parts[: choose.randint(1, 3)]) + "Zq")
+        if choose.random() < 0.2:
+            file.write_text(choose.choice(["- ", "pg1: ", ""]) + given)
+            given = str(file)
+        try:
+            found = connection_strings({"LABKIT_ATTACH": given})
+            shown = str([(name, conninfo_to_dict(dsn) | {"password": ""}) for name, dsn in found.items()])
+        except BadInput as error:
+            shown = str(error)
+        assert not re.search("Zq|77", shown.replace(str(file), "")), file.read_text() if given == str(file) else given

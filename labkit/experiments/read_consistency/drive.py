@@ -15,7 +15,7 @@ from labkit.experiments.read_consistency.scenarios import DEADLINE_S, Scenario
 from labkit.experiments.room import check_sessions
 from labkit.experiments.stage import accounted, on_cluster, recorded, replication_restored
 from labkit.lab import clusters
-from labkit.lab.cluster import synchronize
+from labkit.lab.cluster import stalls, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.sessions import registers
 from labkit.lab.load.sessions.driving import Asked, sessions
@@ -173,6 +173,7 @@ def _check_servers(p: ReadConsistency) -> None:
         theirs = clusters.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds)  # which changes nothing there
         problems = _too_old(p, theirs.version)
         registers.check_table(theirs)
+        stalls.check_commits(theirs.primary())
         with theirs.primary().session() as connection:
             waits = synchronize.current(connection)
         if "remote-apply" in p.policies and waits.promises < p.replicas:

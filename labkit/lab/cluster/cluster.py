@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from labkit import renamed
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.lab.cluster import sql, standstill, synchronize
+from labkit.lab.cluster import sql, stalls, standstill, synchronize
 from labkit.lab.cluster.node import Node, replay_is_paused, role_or_none, why_detached, why_never
 from labkit.lab.cluster.sql import Connection, Role
 from labkit.lab.cluster.waiting import wait_until
@@ -26,7 +26,7 @@ class ReplicaLag:
     """How far a replica's replay is behind the primary; None where it is unknown.
 
     lag_s is the primary's replay_lag; it is 0 for a replica that has replayed everything. A replica that is not
-    connected to the primary has state `disconnected`.
+    connected to the primary has state `disconnected`; `unknown` is that of an attached one that does not tell.
     """
 
     name: str
@@ -206,5 +206,15 @@ class Cluster(renamed.Members):
                 def caught_up(connection: Connection = connection) -> bool:
                     return (sql.wal_position(connection).replayed or 0) >= target
 
-                left_s = max(0.0, give_up - time.monotonic())
-                wait_until(caught_up, left_s, f"replay up to {lsn_text(target)}", node)
+                self._check_catches_up(node, connection, target, deadline_s)
+                try:
+                    wait_until(
+                        caught_up, max(0.0, give_up - time.monotonic()), f"replay up to {lsn_text(target)}", node
+                    )
+                except WaitTimeout as error:
+                    if why := stalls.why_behind(connection, target, 0.0):
+                        error.reason += f": {why}"
+                    raise
+
+    def _check_catches_up(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:
+        """Raises ClusterError if it is of no use to wait. Here it is: labkit, or a manager, may be about to mend it."""

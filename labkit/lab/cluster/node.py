@@ -90,9 +90,12 @@ class Node:
     def connect(self, user: User = "admin", **kwargs: Any) -> Connection:
         """An open connection in autocommit mode; `kwargs` go to psycopg.connect.
 
-        Raises ClusterError with the server's own message if it cannot be reached or refuses.
+        A `connect_timeout`, given alone, may be below two seconds. Raises ClusterError with the server's own message if
+        it cannot be reached or refuses.
         """
         try:
+            if kwargs.keys() == {"connect_timeout"} and 0 < kwargs["connect_timeout"] < 2:
+                return sql.connect_within(self.own_conninfo(user), kwargs["connect_timeout"])
             return psycopg.connect(self.own_conninfo(user), **({"autocommit": True} | kwargs))
         except psycopg.OperationalError as error:
             raise ClusterError(f"no connection to port {self.port}: {error}".rstrip(), node=self.name) from error

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import csv
+import re
 import select
 import time
 from collections.abc import Iterable, Mapping
@@ -102,12 +105,13 @@ def settings(connection: Connection, names: Iterable[str]) -> dict[str, str]:
 def configure(connection: Connection, changes: Mapping[str, str | None]) -> None:
     """ALTER SYSTEM for each change (None resets it), then reload. Raises ClusterError if one is refused."""
     for name, value in changes.items():
-        # A list setting takes its items as separate literals; as one literal it would become one quoted item.
-        words = SQL(", ").join(Quoted(item.strip()) for item in value.split(",")) if value else SQL("''")
-        assignment = SQL("RESET {}") if value is None else SQL("SET {} = {}")
-        statement = SQL("ALTER SYSTEM ") + assignment.format(
-            Identifier(name), words if name in _LIST_SETTINGS else Quoted(value)
-        )
+        items = [] if value is None else [value]
+        if value is not None and _QUOTED_LIST.fullmatch(name):
+            # As one literal the list would become one quoted item. '' would become a library named "", never found.
+            items = [item.strip() for item in next(csv.reader([value], skipinitialspace=True))]
+            items = items or ([] if name.lower().endswith("_libraries") else [""])
+        assignment = SQL("ALTER SYSTEM SET {} = {}") if items else SQL("ALTER SYSTEM RESET {}")
+        statement = assignment.format(Identifier(name), SQL(", ").join(map(Quoted, items)))
         try:
             connection.execute(statement)
         except psycopg.Error as error:
@@ -115,7 +119,8 @@ def configure(connection: Connection, changes: Mapping[str, str | None]) -> None
     reload(connection)
 
 
-_LIST_SETTINGS = {"shared_preload_libraries", "search_path", "temp_tablespaces", "unix_socket_directories"}
+_QUOTED_LIST = re.compile(r"\w+_libraries|search_path|temp_tablespaces|unix_socket_directories", re.IGNORECASE)
+"""The settings with GUC_LIST_QUOTE. No query shows that flag; pg_dump has such a list too."""
 
 
 def reload(connection: Connection) -> None:
@@ -303,6 +308,27 @@ def answer(connection: Connection, question: bytes, patience_s: float) -> str:
             raise ClusterError(said or "the connection was closed")
         found = (result.get_value(0, 0) or b"").decode()
     raise ClusterError(f"timed out after {patience_s:g} s waiting for an answer")
+
+
+def connect_within(conninfo: str, patience_s: float) -> Connection:
+    """A connection in autocommit mode. Raises as psycopg.connect, which waits two seconds at least, and whole ones."""
+    pgconn, give_up = pq.PGconn.connect_start(conninfo.encode()), time.monotonic() + patience_s
+    state: int = pq.PollingStatus.WRITING
+    with contextlib.ExitStack() as failed:
+        failed.callback(pgconn.finish)
+        while state != pq.PollingStatus.OK:
+            if pgconn.status == pq.ConnStatus.BAD:
+                raise psycopg.OperationalError(f"connection failed: {pgconn.get_error_message()}")
+            waiting = select.poll()
+            waiting.register(pgconn.socket, select.POLLIN if state == pq.PollingStatus.READING else select.POLLOUT)
+            if not waiting.poll(max(0.0, give_up - time.monotonic()) * 1000):
+                raise psycopg.errors.ConnectionTimeout("connection timeout expired")
+            state = pgconn.connect_poll()
+        failed.pop_all()
+    pgconn.nonblocking = 1
+    connection: Connection = psycopg.Connection(pgconn)
+    connection.autocommit = True
+    return connection
 
 
 def answered(connection: Connection, patience_s: float) -> bool:

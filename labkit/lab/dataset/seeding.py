@@ -168,6 +168,7 @@ def remove(cluster: Cluster) -> dict[str, bool]:
     found: dict[str, bool] = {}
     with primary.connect() as connection:
         try:
+            connection.execute("SET synchronous_commit = local")  # a replica that is missing would hold it for ever
             connection.execute(SQL("SET lock_timeout = {}").format(_LOCK_TIMEOUT))
             connection.execute("SELECT pg_advisory_lock(hashtext('labkit_dataset'))")
             with connection.transaction():

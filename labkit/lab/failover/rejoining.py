@@ -47,7 +47,7 @@ def rejoin(
 
     Raises ClusterError, WaitTimeout.
     """
-    control = _stopped(old)
+    control = _stopped(old, new)
     strays.beside(cluster, new)
     begun = note.returning(cluster, old.name)
     if keep is not None and begun.kept != str(keep):
@@ -117,7 +117,7 @@ def discarded(cluster: Cluster, old: Node, new: Node) -> int | None:
 
     `old` is stopped for that. Raises ClusterError, WaitTimeout.
     """
-    _stopped(old)
+    _stopped(old, new)
     stray = old.name in strays.beside(cluster, new)
     if note.returning(cluster, old.name).replacing or offline_state.has_standby_signal(old) is None:
         return 0  # its data is gone already
@@ -189,8 +189,13 @@ def promise_kept(cluster: Cluster, old: Node, new: Node) -> Iterator[None]:
     note.remove_return(cluster, old.name)
 
 
-def _stopped(old: Node) -> Repairable:
-    """Its control, when the server is stopped. Raises ClusterError if nobody can work on its files, WaitTimeout."""
+def _stopped(old: Node, new: Node) -> Repairable:
+    """Its control, when it is stopped. Raises ClusterError, with nothing stopped, if it cannot rejoin; WaitTimeout."""
+    if old.name == new.name or new.role() != "primary":
+        what = "itself" if old.name == new.name else f"{new.name}, which is not a primary"
+        raise ClusterError(
+            f"it cannot become a replica of {what}", node=old.name, remedy=advice("promote another node first")
+        )
     control = old.control
     if not isinstance(control, Repairable):
         helps = advice("rebuild it by hand")

@@ -20,6 +20,8 @@ _QUESTION = b"""
 SELECT concat_ws(' ', pg_current_wal_flush_lsn(), current_setting('synchronous_commit'),
                  current_setting('synchronous_standby_names'))
 """
+_BUSY_S = 2.0
+"""For the login to a server that gives a sign of life: on a busy machine it takes longer than a query."""
 _STREAMING = b"SELECT string_agg(application_name, ' ') FROM pg_stat_replication WHERE state = 'streaming'"
 
 
@@ -28,7 +30,7 @@ class Watch:
 
     Every `interval_s`; an answer that takes longer than `patience_s` counts as none. `primary_lsn` and `replication`,
     what its commits wait for, are of the last answer, `timeline` is its own. A broken connection is not enough: a new
-    one must get no answer either, for two seconds if it hangs. A server that refuses it, because it starts or has too
+    one must get no answer either, within the same time. A server that refuses it, because it starts or has too
     many clients, is there. It also holds a connection to each of `others`, the replicas, so that a failover need not
     begin by connecting: `take_sessions` hands them over.
     """
@@ -67,7 +69,7 @@ class Watch:
     def failed(self) -> str:
         """Ask once, and again over a new connection if it does not answer; why it failed, empty if it has not."""
         problem = self.probe()
-        refusal = self._refused() if problem else ""
+        refusal = self._refused(self.patience_s) if problem else ""
         return f"{problem}; {refusal}" if refusal else ""
 
     def wait_for_failure(self, deadline_s: float = 30.0) -> str:
@@ -81,13 +83,14 @@ class Watch:
             time.sleep(self.interval_s)
         raise WaitTimeout(f"timed out after {deadline_s:g} s waiting for it to fail: it answers", node=self.node.name)
 
-    def _refused(self) -> str:
+    def _refused(self, patience_s: float) -> str:
         """Why a new connection gets no answer; empty if it does. One that can be made takes the old one's place."""
         try:
-            # psycopg takes no deadline below two seconds.
-            fresh = self.node.connect(connect_timeout=2)
+            fresh = self.node.connect(connect_timeout=patience_s)
         except ClusterError as error:
             hangs = isinstance(error.__cause__, psycopg.errors.ConnectionTimeout)
+            if hangs and patience_s < _BUSY_S and answers(self.node):
+                return self._refused(_BUSY_S)
             return error.reason if hangs or not answers(self.node) else ""
         with contextlib.suppress(psycopg.Error):
             self._connection.close()

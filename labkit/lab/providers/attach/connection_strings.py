@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -10,13 +12,17 @@ import psycopg
 from psycopg import ConnectionInfo, pq
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit.documents import from_yaml
+from labkit.documents import from_yaml, read_text
 from labkit.errors import BadInput
 from labkit.lab.providers.attach.patroni_members import REST, members
 from labkit.remedies import setting
 
 VARIABLE = "LABKIT_ATTACH"
 _URI, _YAML = ("postgresql://", "postgres://"), (".yaml", ".yml")
+_ENCODE = (
+    "in a URI a password must be percent-encoded (%40 for @, %2F for /, %25 for %, %26 for &), or stand in the file "
+    "that PGPASSFILE names"
+)
 _OF_SEVERAL = ("host", "port", "target_session_attrs", "load_balance_hosts")
 
 
@@ -34,17 +40,21 @@ def connection_strings(environment: Mapping[str, str]) -> dict[str, str]:
             "a YAML file that lists them"
         )
         raise BadInput("no servers to attach", remedy=setting(VARIABLE, to))
-    listed: Any = _from_file(Path(given).expanduser()) if given.endswith(_YAML) else given.split()
-    if not given.endswith(_YAML) and not all(word.startswith((*_URI, *REST)) for word in listed):
+    is_file = given.endswith(_YAML) and not re.search("://|password *=", given)
+    listed: Any = _from_file(Path(given).expanduser()) if is_file else given.split()
+    if not is_file and not all(word.startswith((*_URI, *REST)) for word in listed):
         # A blank also stands between the keywords of one connection string.
         raise BadInput(
             f"{VARIABLE} takes URIs with blanks between them, such as postgresql://user@host1/labkit, or the path of a "
-            "YAML file (its name ends in .yaml), which may hold connection strings of any form"
+            "YAML file (its name ends in .yaml), which may hold connection strings of any form. A blank in a password "
+            "is written %20"
         )
     named = listed.items() if isinstance(listed, dict) else [("", dsn) for dsn in listed]
     found: list[tuple[str, object]] = [each for name, dsn in named for each in _each_server(str(name), dsn)]
     strings = {name or f"pg{i}": dsn for i, (name, dsn) in enumerate(found, 1)}
-    problems = [problem for name, dsn in strings.items() if (problem := _problem(name, dsn))]
+    problems = [
+        f"{name}: {problem}" for name, dsn in strings.items() if (problem := _misread(dsn) or _of_place(str(dsn)))
+    ]
     if not problems:
         problems = _named_twice({name: str(dsn) for name, dsn in strings.items()})
     if problems:
@@ -52,16 +62,20 @@ def connection_strings(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: str(dsn) for name, dsn in strings.items()}
 
 
+def replicas_named(environment: Mapping[str, str]) -> dict[str, int]:
+    """The parameter `replicas` for these servers; empty if they are not named well, which the provider will say."""
+    with contextlib.suppress(BadInput):
+        return {"replicas": len(connection_strings(environment)) - 1}
+    return {}
+
+
 def _each_server(name: str, dsn: object) -> list[tuple[str, object]]:
     """The servers that an entry stands for, each with its name, if it has one. What is no connection string stays."""
-    if not isinstance(dsn, str):
+    if not isinstance(dsn, str) or _misread(dsn):
         return [(name, dsn)]
     if dsn.startswith(REST):
         return [(member, make_conninfo("", **keywords)) for member, keywords in members(dsn)]
-    try:
-        keywords = conninfo_to_dict(dsn)
-    except psycopg.ProgrammingError:
-        return [(name, dsn)]
+    keywords = conninfo_to_dict(dsn)
     if service := keywords.get("service"):
         dsn = _of_service(str(service), dsn)
         keywords = conninfo_to_dict(dsn)
@@ -107,27 +121,58 @@ def _named_twice(named: Mapping[Any, str]) -> list[str]:
 
 
 def _from_file(path: Path) -> list[Any] | dict[Any, Any]:
+    text = read_text(path)
     try:
-        content = from_yaml(path.read_text(encoding="utf-8"))
+        content = from_yaml(text)
     except BadInput as error:
-        raise BadInput([f"{VARIABLE}: {path}: {problem}" for problem in error.problems]) from error
-    except (OSError, UnicodeDecodeError) as error:
-        raise BadInput(f"{VARIABLE}: {path} cannot be read: {' '.join(str(error).split())}") from error
-    if not isinstance(content, list | dict) or not content:
+        # What YAML says may quote a password.
+        line = re.search(r"\bline \d+", str(error))
+        where = f" ({line[0]})" if line else ""
+        raise BadInput(
+            f"{VARIABLE}: {path} is not YAML, or has a name twice{where}; put each string in quotes"
+        ) from None
+    names = " ".join(map(str, content)) if isinstance(content, dict) else ""
+    if not isinstance(content, list | dict) or not content or re.search("://|=", names):
         raise BadInput(f"{VARIABLE}: {path} must hold a list of connection strings, or `name: connection string` lines")
     return content
 
 
-def _problem(name: str, dsn: object) -> str | None:
+def _misread(dsn: object) -> str:
+    """Why libpq would not read it as it is meant; empty if it would.
+
+    Read wrongly, a part of the password becomes a host or a database, which messages show. libpq's own words quote it.
+    """
     if not isinstance(dsn, str):
-        return f"{name}: a connection string must be text, not a {type(dsn).__name__}"
+        return f"a connection string must be text, not a {type(dsn).__name__}"
+    if dsn.startswith((*_URI, *REST)):
+        if glued := re.search(r"([,;]?)(postgres(ql)?|https?)://", dsn[1:]):
+            return (
+                f"two connection strings with {f'`{glued[1]}`' if glued[1] else 'nothing'} between them; write a blank"
+            )
+        if dsn.startswith(REST):
+            return ""
+        # libpq takes for the login what stands before the first @, unless a / comes first.
+        after_login = re.sub(r"^[^@/]*@", "", dsn.partition("://")[2])
+        if re.search(r"^[^?]*@", after_login):
+            return f"it has an @ that does not end the login; {_ENCODE}"
     try:
         keywords = conninfo_to_dict(dsn)
-    except psycopg.ProgrammingError:
-        # The words of libpq quote the string, and with it a password.
-        return f"{name}: not a connection string; postgresql://user@host:port/database is one"
+    except (psycopg.ProgrammingError, UnicodeError) as error:
+        unknown = re.search(r'invalid (?:URI query parameter:|connection option) "(\w+)"$', str(error).strip())
+        before, _, after = dsn.rpartition(f"{unknown[1]}=") if unknown else ("", "", "")
+        if unknown and "password" not in before and "@" not in after:
+            return f"libpq knows no keyword `{unknown[1]}`; leave it out"
+        how = _ENCODE if dsn.startswith(_URI) else "after `password=` a text with blanks stands in single quotes"
+        return f"not a connection string, such as postgresql://user@host:port/database; {how}"
+    if any(re.search("://|password=", str(keywords.get(word))) for word in ("host", "dbname", "user")):
+        return (
+            "its host, database or user holds another connection string, or a keyword; a blank, `?` or `&` is missing"
+        )
+    return ""
+
+
+def _of_place(dsn: str) -> str:
+    keywords = conninfo_to_dict(dsn)
     if "," in str(keywords.get("host") or ""):
-        return f"{name}: names several hosts, and not as many ports"
-    if not str(keywords.get("port") or "5432").isdigit():
-        return f"{name}: its port is not a number"
-    return None
+        return "names several hosts, and not as many ports"
+    return "" if str(keywords.get("port") or "5432").isdecimal() else "its port is not a number"

@@ -12,27 +12,29 @@ import os
 import secrets
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, NoReturn
+from dataclasses import dataclass, replace
+from typing import Any
 
 import psycopg
-from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import class_row
 from psycopg.sql import SQL
 
-from labkit.errors import BadInput, ClusterError
-from labkit.lab.cluster.cluster import Cluster
+from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.lab.cluster import sql, stalls
+from labkit.lab.cluster.cluster import Cluster, ReplicaLag
 from labkit.lab.cluster.marks import made
-from labkit.lab.cluster.node import Node, User
-from labkit.lab.cluster.powers import StopMode
+from labkit.lab.cluster.node import Node
 from labkit.lab.providers.attach.connection_strings import VARIABLE, connection_strings
+from labkit.lab.providers.attach.node import AttachedNode as AttachedNode
+from labkit.lab.providers.attach.node import refuse
 from labkit.lab.providers.declared import ATTACH, ProviderName
 from labkit.lab.providers.protocol import ClusterSpec
+from labkit.progress import notice
 from labkit.remedies import advice
 
 LEAST_MAJOR = 14
-_KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3}
-"""In seconds: a server whose cable is pulled is given up within half a minute. Systems wait for two hours."""
+_BEHIND_S = 60.0
 _FACTS = SQL("""
 SELECT current_setting('server_version') AS version,
        pg_backend_pid() AS process,
@@ -43,7 +45,8 @@ SELECT current_setting('server_version') AS version,
        -- The role pg_checkpoint exists since version 15.
        (SELECT bool_or(rolname = 'pg_checkpoint' AND pg_has_role(oid, 'USAGE') OR rolname = current_user AND rolsuper)
         FROM pg_roles) AS may_checkpoint,
-       coalesce(has_schema_privilege(to_regnamespace('public')::oid, 'CREATE'), false) AS may_create,
+       quote_ident(current_schema()) AS schema,
+       coalesce(has_schema_privilege(current_schema(), 'CREATE'), false) AS may_create,
        {} AS made_users,
        (SELECT conninfo FROM pg_stat_wal_receiver) AS receives_by""").format(made("users"))
 
@@ -59,6 +62,7 @@ class _Facts:
     user: str
     may_monitor: bool
     may_checkpoint: bool
+    schema: str | None  # where the user's tables are made, by the search_path
     may_create: bool
     made_users: bool | None  # whether labkit made the table `users`; None: there is none
     receives_by: str | None
@@ -95,8 +99,12 @@ class AttachProvider:
             problems += _problems_of_roles(facts)
         for name, found in facts.items():
             problems += _problems_of_rights(name, found, spec)
+        if spec.makes_tables and not problems:
+            problems += _problems_of_lag(cluster)
         if problems:
             raise BadInput(problems, subject=f"servers of {VARIABLE}")
+        if lowered := [node.name for node in cluster.nodes if isinstance(node, AttachedNode) and node.is_lowered]:
+            notice(f"{_all(lowered)} asked with repeatable read: no replica offers serializable, the default there")
         return cluster
 
     def find(self, name: str) -> AttachedCluster | None:
@@ -108,7 +116,7 @@ class AttachProvider:
 
     def down(self, name: str, *, purge: bool = False) -> None:
         """Always refused: raises ClusterError."""
-        _refuse(name, "deleted" if purge else "stopped")
+        refuse(name, "deleted" if purge else "stopped")
 
     def _look(self, name: str) -> tuple[AttachedCluster, dict[str, _Facts], list[str]]:
         """The servers, what those say that can be asked, and why the others cannot."""
@@ -121,8 +129,13 @@ class AttachProvider:
             for mark, node in marks.items():
                 try:
                     connection = stack.enter_context(node.connect(application_name=mark))
+                    node.lower_isolation(connection)
                     found = connection.cursor(row_factory=class_row(_Facts)).execute(_FACTS).fetchone()
-                except (ClusterError, psycopg.Error) as error:
+                except psycopg.Error as error:
+                    problems.append(
+                        f"{node.name}: it accepts the login, but not a query: {' '.join(str(error).split())}"
+                    )
+                except ClusterError as error:
                     problems.append(
                         f"{' '.join(str(error).split())}; check this server, and what {VARIABLE} says of it: host, "
                         "port, database, user and password"
@@ -205,16 +218,31 @@ def _problems_of_rights(name: str, found: _Facts, spec: ClusterSpec) -> list[str
         problems.append(
             f"{name}: user {found.user} may not run CHECKPOINT, with which seeding ends; have its owner run {remedy}"
         )
-    if not found.may_create:
+    if found.schema is None:
+        problems.append(
+            f"{name}: the search_path of user {found.user} names no schema that exists and that the user may use, so "
+            "tables cannot be made; have its owner grant USAGE and CREATE on one of them"
+        )
+    elif not found.may_create:
         problems.append(
             f"{name}: user {found.user} may not create tables there; have its owner run GRANT CREATE ON SCHEMA "
-            f'public TO "{found.user}" in that database'
+            f'{found.schema} TO "{found.user}" in that database'
         )
     if spec.seeds and found.made_users is False:
         problems.append(
             f"{name}: its database has a table `users` that labkit did not make, and seeding would replace it; "
             f"create a database for labkit and name that one in {VARIABLE}"
         )
+    return problems
+
+
+def _problems_of_lag(cluster: Cluster) -> list[str]:
+    """Replicas on which new tables would not arrive in time."""
+    target, problems = cluster.primary().lsn().flushed or 0, []
+    for node in cluster.replicas():
+        with node.session() as connection:
+            if why := stalls.why_behind(connection, target, _BEHIND_S, oldest_s=_BEHIND_S):
+                problems.append(f"{node.name} ({node.host}:{node.port}): {why}; leave it out of {VARIABLE}")
     return problems
 
 
@@ -244,11 +272,22 @@ class AttachedCluster(Cluster):
 
     def check_owned(self, verb: str) -> None:
         """Always refused: raises ClusterError."""
-        _refuse(f"cluster {self.name}", verb)
+        refuse(f"cluster {self.name}", verb)
 
     def detached_replicas(self) -> dict[str, ClusterError]:
         """Always empty: which server its replicas follow, or whether they read an archive, is up to their owner."""
         return {}
+
+    def lag(self) -> list[ReplicaLag]:
+        """A replica that the primary does not know by a name of its own is asked itself whether it streams."""
+        return [
+            replace(lag, state=_state(self.node(lag.name))) if lag.state == "disconnected" else lag
+            for lag in super().lag()
+        ]
+
+    def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
+        if why := stalls.why_behind(connection, target, deadline_s):
+            raise WaitTimeout(why, node=node.name, remedy=advice(f"leave {node.host}:{node.port} out of {VARIABLE}"))
 
     def primary(self) -> Node:
         """The one node that is not in recovery. Raises ClusterError if there is none, or more than one."""
@@ -261,79 +300,8 @@ class AttachedCluster(Cluster):
         raise ClusterError(reasons, remedy=helps)
 
 
-class AttachedNode(Node):
-    """A server known by its connection string, used by every role that labkit would otherwise have."""
-
-    def __init__(self, name: str, dsn: str) -> None:
-        keywords = conninfo_to_dict(dsn)
-        self._dsn = make_conninfo(dsn, **{name: value for name, value in _KEEPALIVES.items() if name not in keywords})
-        super().__init__(
-            name, str(keywords.get("host") or "localhost"), int(keywords.get("port") or 5432), _Foreign(name, dsn), {}
-        )
-
-    def conninfo(self, user: User = "admin", **options: str | int) -> str:  # noqa: ARG002
-        """The connection string; `options` are more libpq keywords. Neither `user` nor a dbname makes a difference."""
-        given: dict[str, str | int] = {"application_name": "labkit", "connect_timeout": 5}
-        given |= {name: value for name, value in options.items() if name != "dbname"}
-        if "options" in given:
-            own = conninfo_to_dict(self._dsn).get("options") or os.environ.get("PGOPTIONS", "")
-            # libpq takes a session that only reads for one of a replica.
-            given |= {"options": f"{own} {given['options']}".strip(), "target_session_attrs": "any"}
-        return make_conninfo(self._dsn, **given)
-
-    def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
-        """The same as `conninfo`: the owner of the server says how one logs in."""
-        return self.conninfo(user, **options)
-
-    def connect(self, user: User = "admin", **kwargs: Any) -> psycopg.Connection[Any]:
-        """An open connection in autocommit mode; `kwargs` go to psycopg.connect. Raises ClusterError."""
-        try:
-            return super().connect(user, **kwargs)
-        except ClusterError as error:
-            raise ClusterError(f"{self.host}:{self.port}: {error.__cause__}", node=self.name) from error.__cause__
-
-    def reload(self) -> None:
-        """Always refused: raises ClusterError."""
-        _refuse(self.name, "told to read its configuration again")
-
-    def configure(self, settings: Mapping[str, str | None]) -> None:
-        """Always refused: raises ClusterError."""
-        _refuse(self.name, f"configured ({', '.join(settings)})")
-
-    def promote(self, deadline_s: float = 30.0) -> None:  # noqa: ARG002
-        """Always refused: raises ClusterError."""
-        _refuse(self.name, "promoted")
-
-    def repoint(self, to: Node, deadline_s: float = 30.0) -> None:  # noqa: ARG002
-        """Always refused: raises ClusterError."""
-        _refuse(self.name, f"repointed to {to.name}")
-
-
-class _Foreign:
-    """NodeControl of a server that labkit does not own: it can only be asked whether it is there."""
-
-    def __init__(self, name: str, dsn: str) -> None:
-        self.name, self._dsn = name, dsn
-
-    def start(self) -> None:
-        if not self.running():
-            _refuse(self.name, "started")
-
-    def stop(self, mode: StopMode = "fast") -> None:
-        _refuse(self.name, f"stopped ({mode})")
-
-    def running(self) -> bool:
-        # Also a server that refuses connections is running.
-        answer = psycopg.pq.PGconn.ping(make_conninfo(self._dsn, connect_timeout=2).encode())
-        return answer in (psycopg.pq.Ping.OK, psycopg.pq.Ping.REJECT)
-
-    def log_tail(self, lines: int = 20) -> str:  # noqa: ARG002
-        return ""
-
-    def describe(self) -> Mapping[str, str | int | None]:
-        return {}
-
-
-def _refuse(what: str, verb: str) -> NoReturn:
-    reason = f"{what} is attached, not owned by labkit: it cannot be {verb} from here"
-    raise ClusterError(reason, remedy=advice("ask its owner"))
+def _state(replica: Node) -> str:
+    with contextlib.suppress(ClusterError), replica.session() as connection:
+        found = connection.execute("SELECT status FROM pg_stat_wal_receiver").fetchone()
+        return "disconnected" if found is None else found[0] or "unknown"
+    return "unknown"
