@@ -18,7 +18,7 @@ import psycopg
 
 from labkit import paths
 from labkit.errors import LabkitError, ProviderUnavailable
-from labkit.lab import managers
+from labkit.lab import allowance, managers
 from labkit.lab.managers.declared import DECLARED
 from labkit.lab.providers import checks
 from labkit.lab.providers.embedded import account, binaries
@@ -149,7 +149,9 @@ def _binaries() -> Check:
 def _account() -> Check:
     user = account.choose()
     if not user.switch:
-        return Check("account", "ok", f"servers run as {user.name}, as the lab does")
+        with user.named() as lent:
+            named = "; nss_wrapper lends it a name for initdb" if lent else ""
+        return Check("account", "ok", f"servers run as {user.name}, as the lab does{named}")
     found = f"the lab is root, servers run as {user.name}"
     nearest = paths.clusters()
     while not nearest.exists():
@@ -169,7 +171,7 @@ def _disk() -> Check:
     while not folder.exists():
         folder = folder.parent
     free = psutil.disk_usage(str(folder)).free
-    found = f"{gib(free)} free at {folder}"
+    found = f"{gib(free)} free for {paths.data()}"
     if not os.access(folder, os.W_OK):
         return Check("disk", "fail", f"{folder} is not writable", [setting("LABKIT_DATA", "a folder that is")])
     if free < 3 * checks.NODE_BYTES:
@@ -182,6 +184,7 @@ def _disk() -> Check:
 
 def _memory() -> Check:
     free = psutil.virtual_memory().available
+    free = min(free, allowance.given().memory_bytes or free)
     found = f"{gib(free)} available"
     if free < MEMORY_BYTES:
         found += f"; with {MEMORY_BYTES // GIB} GiB three servers cache their data"
@@ -202,6 +205,9 @@ def _cores() -> Check:
     count = psutil.cpu_count() or 1
     with contextlib.suppress(AttributeError):  # not on macOS
         count = len(os.sched_getaffinity(0))
+    if (given := allowance.given().cores) and given < count:
+        found = f"{given:g} of {count} cores are given to you, shared by the load generator and the servers"
+        return Check("cores", "warn" if given < 2 else "ok", found)
     if count < 2:
         found = "1, shared by the load generator and the servers"
         return Check("cores", "warn", found, [advice("use a machine with 2 or more: its figures are more meaningful")])

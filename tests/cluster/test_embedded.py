@@ -229,16 +229,10 @@ def test_a_new_cluster_whose_settings_cannot_be_is_removed_again(make_cluster: M
     assert not (paths.clusters() / "own").exists()
 
 
-def test_a_taken_port_is_named_with_its_node_and_process(make_cluster: MakeCluster, provider: EmbeddedProvider) -> None:
+def test_a_taken_port_is_named_with_its_node_and_process(make_cluster: MakeCluster) -> None:
     with taken_port() as port, pytest.raises(ClusterError, match=rf"pg1: port {port} is taken by process \d+"):
         make_cluster(replicas=0, base_port=port)
     assert not (paths.clusters() / "own").exists()
-
-    made = make_cluster(replicas=0)
-    provider.down("own")
-    with taken_port(made.nodes[0].port) as port, pytest.raises(ClusterError, match=f"pg1: port {port} is taken"):
-        make_cluster(replicas=0)
-    assert make_cluster(replicas=0).roles() == {"pg1": "primary"}
 
 
 def test_base_port_gives_one_port_after_another(make_cluster: MakeCluster) -> None:

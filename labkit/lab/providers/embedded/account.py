@@ -15,6 +15,8 @@ import pwd
 import shutil
 import stat
 import subprocess
+import tempfile
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -24,6 +26,7 @@ from labkit.lab.providers.embedded.binaries import Binaries, wheel_root
 from labkit.remedies import Remedy, advice, setting
 
 ASIDE = Path("/var/tmp")
+_LIBRARIES = ("usr/lib", "usr/lib64", "usr/lib/*-linux-*")
 
 
 @dataclass(frozen=True)
@@ -39,6 +42,27 @@ class Account:
     def process_options(self) -> dict[str, Any]:
         """What subprocess needs to start a program as this user."""
         return {"user": self.uid, "group": self.gid, "extra_groups": []} if self.switch else {}
+
+    @contextlib.contextmanager
+    def named(self) -> Iterator[dict[str, str]]:
+        """The variables with which a program finds a name for this user, as initdb must; none if the system has one.
+
+        nss_wrapper lends one, as in PostgreSQL's own images. Raises ProviderUnavailable if that is not installed.
+        """
+        if self.name != str(self.uid):
+            yield {}
+            return
+        found = [file for folder in _LIBRARIES for file in sorted(Path("/").glob(f"{folder}/libnss_wrapper.so"))]
+        if not found:
+            raise ProviderUnavailable(
+                f"user id {self.uid} has no name, and PostgreSQL's initdb needs one",
+                remedy=[Remedy("install", system="libnss-wrapper"), advice("add a line for it to /etc/passwd")],
+            )
+        with tempfile.TemporaryDirectory() as folder:
+            users, groups = Path(folder, "passwd"), Path(folder, "group")
+            users.write_text(f"labkit:x:{self.uid}:{self.gid}::/:/bin/false\n", encoding="utf-8")
+            groups.write_text(f"labkit:x:{self.gid}:\n", encoding="utf-8")
+            yield {"LD_PRELOAD": str(found[0]), "NSS_WRAPPER_PASSWD": str(users), "NSS_WRAPPER_GROUP": str(groups)}
 
     def give(self, path: Path) -> None:
         """Make this user the owner of a file or folder that the lab has just made."""

@@ -1,10 +1,10 @@
-"""Making nodes: initdb for the first, pg_basebackup for the others."""
+"""Making nodes: initdb for the first, pg_basebackup for the others; and whether those that are there will do."""
 
 from __future__ import annotations
 
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from psycopg.conninfo import make_conninfo
@@ -14,7 +14,10 @@ from labkit.lab.providers.checks import HOST
 from labkit.lab.providers.embedded import agents, processes, shared_memory
 from labkit.lab.providers.embedded.account import Account
 from labkit.lab.providers.embedded.binaries import Binaries
-from labkit.lab.providers.embedded.state import NodeState
+from labkit.lab.providers.embedded.state import ClusterState, NodeState
+from labkit.lab.providers.protocol import ClusterSpec
+from labkit.remedies import Remedy, advice, setting
+from labkit.units import count
 
 DEADLINE_S = 1800.0
 
@@ -61,13 +64,20 @@ def initdb(node: NodeState, binaries: Binaries, account: Account, admin: str, pa
             # plain index. Other locales depend on what the operating system has.
             "--locale=C",
         ]
-        finish([(node.name, begin(command, account, node.folder))])
+        with account.named() as variables:
+            finish([(node.name, begin(command, account, node.folder, variables))])
     finally:
         secret.unlink(missing_ok=True)
 
 
 def base_backup(
-    nodes: Sequence[NodeState], source_port: int, user: str, password: str, binaries: Binaries, account: Account
+    nodes: Sequence[NodeState],
+    source_port: int,
+    user: str,
+    password: str,
+    binaries: Binaries,
+    account: Account,
+    source_host: str = HOST,
 ) -> None:
     """Copy a running server into each node, at the same time; each through its own slot. Raises ClusterError."""
     running = []
@@ -76,7 +86,7 @@ def base_backup(
         write_passfile(node, account, user, password)
         # -R writes these into primary_conninfo.
         source = make_conninfo(
-            host=HOST,
+            host=source_host,
             port=source_port,
             user=user,
             passfile=str(node.passfile),
@@ -98,12 +108,14 @@ def base_backup(
     finish(running)
 
 
-def begin(command: Sequence[str], account: Account, folder: Path) -> subprocess.Popen[str]:
+def begin(
+    command: Sequence[str], account: Account, folder: Path, variables: Mapping[str, str] | None = None
+) -> subprocess.Popen[str]:
     """Start one of PostgreSQL's programs as the servers' user, inside `folder`."""
     return subprocess.Popen(
         command,
         cwd=folder,
-        env=processes.environment(),
+        env=processes.environment(variables),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -138,6 +150,41 @@ def remove(folder: Path) -> None:
     for pid_file in [*folder.glob("data/postmaster.pid"), *folder.glob("*/data/postmaster.pid")]:
         shared_memory.release(pid_file.parent)
     shutil.rmtree(folder)
+
+
+def check_same(recorded: ClusterState, spec: ClusterSpec, chosen: Binaries) -> None:
+    """Raises ClusterError if the cluster on disk cannot become what is asked for."""
+    recreate = Remedy("recreate", "starts over without its rows", name=recorded.name)
+    ready = [node for node in recorded.nodes if node.ready]
+    if ready and not any(node.has_data for node in ready):
+        raise ClusterError("its data directory is gone or damaged", node=ready[0].name, remedy=recreate)
+    for node in (node for node in ready if node.has_data):
+        major = (node.data / "PG_VERSION").read_text(encoding="utf-8").strip()
+        if major != str(chosen.major):
+            helps = [setting("LABKIT_PG_BIN", f"the folder of PostgreSQL {major}'s programs"), recreate]
+            having = ""
+            if recorded.extension:
+                having = f" with the extension {recorded.extension}"
+                deleted = Remedy("down", "deletes it first", name=recorded.name, purge=True)
+                helps = [advice("take another name"), deleted]
+            raise ClusterError(
+                f"its data directory is of PostgreSQL {major}, the binaries{having} ({chosen.source}) are "
+                f"{chosen.version}",
+                node=node.name,
+                remedy=helps,
+            )
+    if len(ready) > len(spec.node_names):
+        raise ClusterError(
+            f"cluster {recorded.name} has {count(len(ready) - 1, 'replica')}, but the request is for {spec.replicas}",
+            remedy=[advice(f"ask for {len(ready) - 1}"), advice("take another name"), recreate],
+        )
+    if spec.base_port and spec.base_port != recorded.base_port:
+        raise ClusterError(
+            f"cluster {recorded.name} listens on {', '.join(str(node.port) for node in ready)}, "
+            "but the request is for base port "
+            f"{spec.base_port}",
+            remedy=[advice("leave it out"), recreate],
+        )
 
 
 def _name(process: subprocess.Popen[str]) -> str:

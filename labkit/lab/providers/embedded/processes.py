@@ -60,7 +60,9 @@ def environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
     that would change what they do."""
     kept = ("PATH", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "DYLD_FALLBACK_LIBRARY_PATH", "TMPDIR")
     # Without LC_ALL a macOS postmaster becomes multithreaded while it reads the locale, and gives up.
-    return {name: os.environ[name] for name in kept if name in os.environ} | FIXED | dict(extra or {})
+    own = {name: os.environ[name] for name in kept if name in os.environ} | FIXED
+    # Replicas and tools give no password to whoever has taken a dead server's port. A libpq before 16 ignores this.
+    return own | {"PGREQUIREAUTH": "scram-sha-256"} | dict(extra or {})
 
 
 def postmaster(data: Path) -> psutil.Process | None:

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+import sys
 from collections.abc import Sequence
 
-from labkit import paths
+from labkit import interrupts, paths
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
@@ -18,11 +19,12 @@ from labkit.lab.cluster.node import USERS, Node
 from labkit.lab.cluster.powers import StopMode
 from labkit.lab.providers import checks
 from labkit.lab.providers.declared import EMBEDDED
-from labkit.lab.providers.embedded import account, agents, binaries, creation, state
+from labkit.lab.providers.embedded import account, agents, binaries, creation, shared_memory, state
 from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.lab.providers.embedded.state import ClusterState, NodeState
 from labkit.lab.providers.protocol import ClusterSpec
-from labkit.remedies import Remedy, advice, setting
+from labkit.progress import notice
+from labkit.remedies import Remedy, advice
 from labkit.units import count
 
 READY_DEADLINE_S = 60.0
@@ -204,7 +206,7 @@ class EmbeddedProvider:
                     # Before any copy begins: the checkpoint of one may recycle the WAL of another.
                     sql.create_slot(connection, node.name)
             password = state.read_passwords(paths.clusters(), recorded.name)[USERS["replication"]]
-            creation.base_backup(nodes, primary.port, USERS["replication"], password, chosen, user)
+            creation.base_backup(nodes, primary.port, USERS["replication"], password, chosen, user, primary.upstream[0])
             for node in nodes:
                 cluster.node(node.name).control.start()
         for node in nodes:
@@ -220,8 +222,8 @@ class EmbeddedProvider:
         recorded.extension = self.extension or recorded.extension
         chosen = account.reachable(binaries.find(recorded.extension), user)
         clusters = paths.clusters()
-        _check_same(recorded, spec, chosen)
-        without_data = [node.name for node in recorded.nodes if node.ready and not _has_data(node)]
+        creation.check_same(recorded, spec, chosen)
+        without_data = [node.name for node in recorded.nodes if node.ready and not node.has_data]
         for node in [node for node in recorded.nodes if not node.ready]:
             creation.remove(node.folder)  # cut off while it was being added
             recorded.nodes.remove(node)
@@ -232,7 +234,8 @@ class EmbeddedProvider:
         checks.check_one_primary(cluster, [node.name for node in whole if _server(node).is_primary_by_data])
         if changed and not without_data:
             self._apply_settings(recorded, spec)
-            cluster = self._cluster(recorded, recorded.nodes)
+        self._leave_taken_ports(recorded, spec)
+        cluster = self._cluster(recorded, recorded.nodes)
         checks.start_all(cluster, READY_DEADLINE_S, without_data)
         missing = [name for name in spec.node_names if name not in {node.name for node in recorded.nodes}]
         if missing:
@@ -258,6 +261,27 @@ class EmbeddedProvider:
             cluster.wait_streaming(READY_DEADLINE_S)
         state.write(clusters, recorded)
         return cluster
+
+    def _leave_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
+        """Give another port to each stopped node whose own is taken. Raises ClusterError if that one is asked for."""
+        if (state.folder(paths.clusters(), recorded.name) / "manager.json").exists():
+            return  # a manager has the ports in its own settings and its store
+        servers = [_server(node) for node in self._cluster(recorded, recorded.nodes).nodes]
+        for node in [server.state for server in servers if not server.running()]:
+            try:
+                checks.check_port(node.name, node.port)
+            except ClusterError as taken:
+                if spec.base_port:
+                    taken.remedies = (advice("end that process"), advice("leave the base port out: it gets another"))
+                    raise
+                [port] = checks.free_ports(1, 0, [], [each.port for each in recorded.nodes])
+                with interrupts.shielded():
+                    for server in servers:
+                        server.follow_to(node.port, port)
+                    node.port, recorded.base_port = port, 0
+                    state.write(paths.clusters(), recorded)
+                with contextlib.redirect_stdout(sys.stderr):
+                    notice(f"{node.name}: {taken.reason}; it listens on {port} from now on")
 
     def _apply_settings(self, recorded: ClusterState, spec: ClusterSpec) -> None:
         """Have every node use the experiment's settings; those that need a restart restart the servers.
@@ -299,10 +323,11 @@ class EmbeddedProvider:
                 node.name,
                 checks.HOST,
                 node.port,
-                EmbeddedServer(node, recorded.binaries, user, recorded.settings),
+                server := EmbeddedServer(node, recorded.binaries, user, recorded.settings),
                 passwords,
                 CONNECTION_OPTIONS,
                 passfile=str(node.passfile),
+                socket=server.socket if int(recorded.version.split(".")[0]) < 16 else None,
             )
             for node in nodes
         ]
@@ -323,6 +348,7 @@ class EmbeddedProvider:
                 server.stop(mode)
             except WaitTimeout:  # it does not react any more; its WAL recovers what is committed
                 server.kill()
+            shared_memory.release(server.state.data)
 
     def _remove(self, recorded: ClusterState) -> None:
         creation.remove(recorded.servers)
@@ -339,42 +365,3 @@ class EmbeddedProvider:
 def _server(node: Node) -> EmbeddedServer:
     assert isinstance(node.control, EmbeddedServer)
     return node.control
-
-
-def _has_data(node: NodeState) -> bool:
-    return (node.data / "PG_VERSION").is_file()
-
-
-def _check_same(recorded: ClusterState, spec: ClusterSpec, chosen: binaries.Binaries) -> None:
-    """Raises ClusterError if the cluster on disk cannot become what is asked for."""
-    recreate = Remedy("recreate", "starts over without its rows", name=recorded.name)
-    ready = [node for node in recorded.nodes if node.ready]
-    if ready and not any(_has_data(node) for node in ready):
-        raise ClusterError("its data directory is gone or damaged", node=ready[0].name, remedy=recreate)
-    for node in filter(_has_data, ready):
-        major = (node.data / "PG_VERSION").read_text(encoding="utf-8").strip()
-        if major != str(chosen.major):
-            helps = [setting("LABKIT_PG_BIN", f"the folder of PostgreSQL {major}'s programs"), recreate]
-            having = ""
-            if recorded.extension:
-                having = f" with the extension {recorded.extension}"
-                deleted = Remedy("down", "deletes it first", name=recorded.name, purge=True)
-                helps = [advice("take another name"), deleted]
-            raise ClusterError(
-                f"its data directory is of PostgreSQL {major}, the binaries{having} ({chosen.source}) are "
-                f"{chosen.version}",
-                node=node.name,
-                remedy=helps,
-            )
-    if len(ready) > len(spec.node_names):
-        raise ClusterError(
-            f"cluster {recorded.name} has {count(len(ready) - 1, 'replica')}, but the request is for {spec.replicas}",
-            remedy=[advice(f"ask for {len(ready) - 1}"), advice("take another name"), recreate],
-        )
-    if spec.base_port and spec.base_port != recorded.base_port:
-        raise ClusterError(
-            f"cluster {recorded.name} listens on {', '.join(str(node.port) for node in ready)}, "
-            "but the request is for base port "
-            f"{spec.base_port}",
-            remedy=[advice("leave it out"), recreate],
-        )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import signal
 import subprocess
@@ -45,6 +46,18 @@ class EmbeddedServer:
     def is_primary_by_data(self) -> bool:
         """What the server would be if it started now; a running one is asked instead."""
         return not any((self.state.data / name).exists() for name in ("standby.signal", _COPIED))
+
+    @property
+    def socket(self) -> str | None:
+        """The folder of its Unix socket, which only its user can enter; None if it has none."""
+        file = self._socket_file
+        return str(file.parent) if file and (file.exists() or not self.running()) else None
+
+    @property
+    def _socket_file(self) -> Path | None:
+        file = self.state.folder / f".s.PGSQL.{self.state.port}"
+        # The longest path that macOS takes; Linux takes 107 bytes. To libpq a comma parts two hosts.
+        return file if len(bytes(file)) <= 103 and not set(str(file)) & set(',"') else None
 
     def pid(self) -> int | None:
         """The postmaster's pid; None if it is not running."""
@@ -104,6 +117,17 @@ class EmbeddedServer:
         if checked.returncode:
             raise ClusterError("the server refuses its settings", node=self.state.name, log_tail=checked.stderr)
 
+    def follow_to(self, old_port: int, new_port: int) -> None:
+        """If it follows the server that had `old_port`, have it look at `new_port`, whether it runs or not."""
+        file = self.state.data / "postgresql.auto.conf"
+        before = file.read_text(encoding="utf-8") if file.exists() else ""
+        after = re.sub(rf"(?m)^(primary_conninfo\b.*\bport='*){old_port}\b", rf"\g<1>{new_port}", before)
+        if after != before:
+            files.replace(file, after)
+            self._own(file)
+            if running := processes.postmaster(self.state.data):
+                processes.signal_all([running], signal.SIGHUP)
+
     def _command(self) -> list[str]:
         folder = self.state.folder
         options = {
@@ -111,8 +135,7 @@ class EmbeddedServer:
             "hba_file": folder / "pg_hba.conf",
             "port": self.state.port,
             "listen_addresses": HOST,
-            # Socket paths have a length limit that a deep data folder would exceed.
-            "unix_socket_directories": "",
+            "unix_socket_directories": f'"{folder}"' if self._socket_file else "",
             "cluster_name": self.state.name,
         }
         arguments = [word for name, value in options.items() for word in ("-c", f"{name}={value}")]
@@ -299,7 +322,10 @@ class EmbeddedServer:
         pid_file = self.state.data / "postmaster.pid"
         if pid_file.exists():
             processes.end_within(self.state.data)
+            shared_memory.release(self.state.data)
             pid_file.unlink(missing_ok=True)
+        for left in self.state.folder.glob(".s.PGSQL.*"):  # its lock names a process id that may be in use again
+            left.unlink()
 
     def _own(self, path: Path) -> None:
         path.chmod(0o600)

@@ -30,6 +30,10 @@ class NodeState:
         return self.folder / "data"
 
     @property
+    def has_data(self) -> bool:
+        return (self.data / "PG_VERSION").is_file()
+
+    @property
     def passfile(self) -> Path:
         """A file with the replication user's password, which only the server can read."""
         return self.folder / "pgpass"
