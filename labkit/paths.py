@@ -8,6 +8,7 @@ from pathlib import Path
 _PACKAGE = Path(__file__).resolve().parent
 OWN_NOTEBOOKS = "my_notebooks"
 """The folder, in the one that somebody works in, of their copies of the notebooks; git ignores it."""
+_WORKED_IN = (OWN_NOTEBOOKS, "data/clusters/.*.lock", "data/clusters/*/cluster.json", "data/runs/*/*/run.json")
 
 
 def home() -> Path:
@@ -55,9 +56,25 @@ def sample_runs() -> Path:
 
 
 def data() -> Path:
-    """Where runs/ and clusters/ are written: $LABKIT_DATA, else data/ in the `workplace`."""
-    chosen = os.environ.get("LABKIT_DATA")
-    return Path(chosen).expanduser().resolve() if chosen else workplace() / "data"
+    """Where runs/ and clusters/ are written: $LABKIT_DATA; else data/ in the checkout, in a folder that `labkit lab`
+    has set up, or in one that has labkit's runs or clusters there already; else `users_data`."""
+    if chosen := os.environ.get("LABKIT_DATA"):
+        return Path(chosen).expanduser().resolve()
+    place = workplace()
+    if place == home() or any(next(place.glob(sign), None) for sign in _WORKED_IN):
+        return place / "data"
+    return users_data() or place / "data"
+
+
+def users_data() -> Path | None:
+    """The user's one data folder, by the XDG Base Directory Specification; None without a home to write to."""
+    shared = Path(os.environ.get("XDG_DATA_HOME", ""))
+    if not shared.is_absolute():
+        own = Path(os.path.expanduser("~"))  # noqa: PTH111  Path.home() raises for a user id without a name
+        if not own.is_absolute() or not os.access(own, os.W_OK):
+            return None
+        shared = own / ".local" / "share"
+    return (shared / "labkit").resolve()
 
 
 def runs() -> Path:

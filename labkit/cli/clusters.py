@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import datetime as dt
 import json
 import textwrap
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, get_args
 
 import click
 
 from labkit import names
-from labkit.cli import managed, wording
+from labkit.cli import ages, managed, wording
 from labkit.cli.options import as_json_option
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.experiments.parameters import assignments
@@ -23,9 +25,9 @@ from labkit.lab.failover import note
 from labkit.lab.managers import record
 from labkit.lab.managers.protocol import ManagedCluster
 from labkit.lab.providers import PROVIDERS, provider
-from labkit.lab.providers.declared import EMBEDDED
+from labkit.lab.providers.declared import EMBEDDED, Declared
 from labkit.lab.providers.protocol import ClusterSpec
-from labkit.lab.reservation import alone_on, keep, left_by
+from labkit.lab.reservation import alone_on, hand_over, left_by, noted
 from labkit.lsn import lsn_text
 from labkit.remedies import DEFAULT_PROVIDER, Remedy, Verb, advice
 from labkit.units import count
@@ -56,6 +58,7 @@ def reserved(name: str, provider_name: str) -> Iterator[Cluster]:
     ClusterError while an experiment uses it."""
     cluster = found(name, provider_name)
     with alone_on(cluster.provider, name):
+        hand_over(cluster.provider, name)
         yield cluster
 
 
@@ -115,7 +118,6 @@ def up(
         timings=managed.whole_numbers(assignments(timings)) or None,
         stores=stores,
     )
-    keep(made.provider, name)
     _show([describe(made)], as_json)
 
 
@@ -144,26 +146,45 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
 @click.command()
 @click.option("--name", default=None, help="Name of the cluster.  [default: lab]")
 @click.option("--all", "every", is_flag=True, help="Every cluster.")
+@click.option("--of-runs", is_flag=True, help="Every cluster that a run made, and that only runs have used.")
+@click.option(
+    "--older-than",
+    "age",
+    metavar="AGE",
+    callback=ages.age,
+    help="Of these, only the stopped ones that were last started or stopped more than AGE ago: 90m, 12h, 30d, 8w.",
+)
 @click.option("--purge", is_flag=True, help="Delete the servers' data too.")
 @provider_option
 @as_json_option
-def down(name: str | None, every: bool, purge: bool, provider_name: str, as_json: bool) -> None:
+def down(
+    name: str | None,
+    every: bool,
+    of_runs: bool,
+    age: dt.timedelta | None,
+    purge: bool,
+    provider_name: str,
+    as_json: bool,
+) -> None:
     """Stop a cluster's servers. Their data stays for the next `labkit up`, unless purged.
 
     A cluster that an experiment is using keeps running, and the exit code is 2. With --all the other clusters are
     still stopped.
     """
-    if every and name is not None:
-        raise BadInput("give --name or --all, not both")
+    several = every or of_runs
+    if several and name is not None:
+        raise BadInput(f"give --name or {'--all' if every else '--of-runs'}, not both")
+    if age is not None and not several:
+        raise BadInput("--older-than chooses among several clusters; add --of-runs or --all")
     source = provider(provider_name)
-    existing = source.names()
+    existing = [each for each in source.names() if _is_meant(each, source.declared, of_runs, age)]
     done = []
     left: dict[str, ClusterError] = {}
-    for each in existing if every else [name or "lab"]:
+    for each in existing if several else [name or "lab"]:
         try:
             clusters.down(each, provider=provider_name, purge=purge)
         except ClusterError as error:
-            if not every:
+            if not several:
                 raise
             left[each] = error
         state = "absent" if each not in existing else "stopped" if each in source.names() else "removed"
@@ -176,6 +197,19 @@ def down(name: str | None, every: bool, purge: bool, provider_name: str, as_json
     if left:
         reasons = "".join(f"\n  - {each}: {wording.explain(error)}" for each, error in left.items())
         raise ClusterError(f"{count(len(left), 'cluster')} of {len(existing)} left as before:{reasons}")
+
+
+def _is_meant(name: str, declared: Declared, of_runs: bool, age: dt.timedelta | None) -> bool:
+    if not of_runs and age is None:
+        return True
+    if not declared.owns or (of_runs and not noted(declared.name, name, "own")):
+        return False
+    with contextlib.suppress(FileNotFoundError, ClusterError):  # of what cannot be read no age is known
+        # Every start and stop writes to this lock.
+        last_used = (declared.root() / f".{name}.lock").stat().st_mtime
+        is_old = age is None or time.time() - last_used > age.total_seconds()
+        return is_old and not clusters.started_by_hand(name, declared.name)
+    return False
 
 
 @click.command("doctor")

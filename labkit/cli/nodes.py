@@ -17,7 +17,9 @@ from labkit.lab.exercises.exercise import check_by_hand
 from labkit.lab.failover import rejoining
 from labkit.lab.managers.protocol import ManagedCluster
 from labkit.lab.providers import provider
+from labkit.lab.providers.declared import DECLARED
 from labkit.lab.providers.embedded import binaries
+from labkit.lab.reservation import hand_over
 from labkit.remedies import Remedy
 
 
@@ -113,10 +115,15 @@ def logs(node: str, lines: int, name: str, provider_name: str) -> None:
 def psql(context: click.Context, node: str, arguments: tuple[str, ...], name: str, provider_name: str) -> None:
     """Open psql on NODE as its administrator; ARGUMENTS go to psql, such as -c 'SELECT 1'."""
     program = binaries.psql()
-    keywords = conninfo_to_dict(found(name, provider_name).node(node).conninfo("admin", application_name="psql"))
+    cluster = found(name, provider_name)
+    keywords = conninfo_to_dict(cluster.node(node).conninfo("admin", application_name="psql"))
+    if cluster.node(node).control.running():
+        hand_over(cluster.provider, name)
     # Every user can read a command line.
     password = str(keywords.pop("password", "") or "")
     environment = os.environ | ({"PGPASSWORD": password} if password else {})
+    if DECLARED[cluster.provider].owns:  # whoever has the port of a dead server may ask for the password in clear text
+        environment["PGREQUIREAUTH"] = "scram-sha-256"
     context.exit(subprocess.call([program, "--dbname", make_conninfo("", **keywords), *arguments], env=environment))
 
 

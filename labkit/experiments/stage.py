@@ -14,8 +14,10 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import errno
+import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
+from pathlib import Path
 from typing import TypeVar
 
 from labkit import interrupts, paths
@@ -24,9 +26,9 @@ from labkit.checkers.host_cpu import GENERATOR, disturbed
 from labkit.errors import BadInput, LabkitError, RunError
 from labkit.experiments import own_queries
 from labkit.experiments.refusals import check_unmanaged
-from labkit.experiments.room import check_connections
+from labkit.experiments.room import check_allowance, check_connections
 from labkit.experiments.shared import OnACluster, OnServers, ReadingUsers
-from labkit.lab import clusters, dataset, environment, providers, routing
+from labkit.lab import dataset, environment, folders, lending, providers, routing
 from labkit.lab.cluster import synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.blocks import Blocks
@@ -35,7 +37,6 @@ from labkit.lab.managers.protocol import ManagedCluster
 from labkit.lab.providers.declared import EMBEDDED
 from labkit.lab.providers.embedded.prepared import Copies
 from labkit.lab.providers.protocol import ClusterSpec
-from labkit.lab.reservation import alone_on, left_by, will_take_down
 from labkit.lab.routing import Serving
 from labkit.lab.routing.arms import Arm
 from labkit.lab.sampling.probe import Probe
@@ -44,6 +45,7 @@ from labkit.lab.workloads import workload
 from labkit.lab.workloads.base import Workload
 from labkit.progress import Progress, notice
 from labkit.remedies import advice
+from labkit.run import layout
 from labkit.run.schema import Follower, Postgresql, Server
 from labkit.run.store import Run, RunStore, open_run
 
@@ -81,33 +83,31 @@ def recorded(p: OnServers) -> Run:
     return run
 
 
-@contextlib.contextmanager
-def _reserved(p: OnServers, more: Sequence[str] = ()) -> Iterator[None]:
-    """The clusters for this experiment alone; before there is a run, so that a refusal leaves none."""
-    with contextlib.ExitStack() as reserved:
-        for name in (p.cluster, *more):
-            reserved.enter_context(alone_on(p.provider, name, "name another with the parameter `cluster`"))
-        yield
-
-
 def _new(p: OnServers) -> Run:
     for said in p.adapted():
         notice(said)
+    folders.private(paths.runs())
     return RunStore(paths.runs()).create(p.experiment, p.as_dict(), **environment.facts())
 
 
 @contextlib.contextmanager
-def _driving(run: Run) -> Iterator[Run]:
+def _driving(p: OnServers, resumed: Run | None = None) -> Iterator[Run]:
     """Hold a run, new or cut off before, and end it as complete, or as failed with the reason.
 
-    Raises RunError if another process drives it.
+    A new one whose start is refused, by its servers or for its input, is removed. Raises RunError if another process
+    drives it.
     """
+    run = resumed or _new(p)
     with run.driven():
         if run.status != "started":
             run.mark("started")
         try:
             yield run
         except BaseException as error:
+            refused = isinstance(error, LabkitError if run.record.postgresql is None else BadInput)
+            if refused and not resumed and not run.blocks:
+                _discard(run)
+                raise
             by_hand = isinstance(error, KeyboardInterrupt)
             run.mark("failed", interrupts.reason(error) if by_hand else f"{type(error).__name__}: {error}")
             kept = f"What was measured is kept in {run.path} (status: failed)."
@@ -122,6 +122,16 @@ def _driving(run: Run) -> Iterator[Run]:
         run.mark("complete")
 
 
+def _discard(run: Run) -> None:
+    shutil.rmtree(run.path)
+    link = run.path.with_name(layout.LATEST)
+    with contextlib.suppress(OSError):  # another run has taken the link meanwhile, or there can be none
+        if not link.exists():
+            link.unlink()
+            for earlier in RunStore(paths.runs()).ids(run.experiment)[-1:]:
+                link.symlink_to(Path(earlier).name)
+
+
 @contextlib.contextmanager
 def on_cluster(p: OnACluster) -> Iterator[tuple[Run, Cluster]]:
     """A new run, and the cluster, up; taken down afterwards if it was not running before and need not be kept.
@@ -133,41 +143,29 @@ def on_cluster(p: OnACluster) -> Iterator[tuple[Run, Cluster]]:
 
 
 @contextlib.contextmanager
-def held(p: OnACluster) -> Iterator[tuple[Run, Cluster]]:
-    """As `on_cluster`, but the caller handles SIGTERM."""
+def held(p: OnACluster, *, by_hand: bool = False) -> Iterator[tuple[Run, Cluster]]:
+    """As `on_cluster`, but the caller handles SIGTERM. `by_hand`: the user works on the servers meanwhile."""
     check_unmanaged(p)
-    provider, left = providers.provider(p.provider), left_by(p.provider, p.cluster)
-    with _reserved(p), _driving(_new(p)) as run, contextlib.ExitStack() as noted:
-        before = clusters.find(p.cluster, provider=p.provider)
-        is_running = before is not None and any(node.control.running() for node in before.nodes)
-        stays = (is_running and not left) or p.keep_cluster
-        if not stays:
-            noted.enter_context(will_take_down(p.provider, run.id, p.cluster))
-        try:
-            cluster = clusters.up(
-                p.cluster, p.replicas, provider=p.provider, makes_tables=p.makes_tables, seeds=p.seeds
-            )
-        except KeyboardInterrupt:
-            with interrupts.shielded():
-                if not stays:
-                    provider.down(p.cluster)
-            raise
+    check_allowance(p)
+    spec = ClusterSpec(p.cluster, p.replicas, makes_tables=p.makes_tables, seeds=p.seeds)
+    with (
+        lending.reserved(p.provider, p.cluster),
+        _driving(p) as run,
+        lending.lent(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand) as cluster,
+    ):
         try:
             _note_cluster(run, p, cluster)
             yield run, cluster
         finally:
             with interrupts.shielded():
-                try:
-                    keep_logs(run, cluster)
-                finally:
-                    if not stays:
-                        provider.down(p.cluster)
+                keep_logs(run, cluster)
 
 
 @contextlib.contextmanager
 def on_others(p: OnServers, cluster: Cluster) -> Iterator[Run]:
     """A new run on servers that are there and stay. It ends as complete, or as failed with the reason."""
-    with interrupts.sigterm(), _driving(_new(p)) as run:
+    check_allowance(p)
+    with interrupts.sigterm(), _driving(p) as run:
         _note_cluster(run, p, cluster)
         yield run
 
@@ -205,6 +203,7 @@ def made_clusters(
     `recreate(what)` has `make(name, what)` bring up the cluster of the parameters, `recreate(what, name)` one of
     `names` beside it, each for one thread. At the end the last clusters are removed, and their logs are kept.
     """
+    check_allowance(p)
     provider = providers.provider(p.provider)
     last: dict[str, C] = {}
 
@@ -218,21 +217,16 @@ def made_clusters(
 
     with (
         interrupts.sigterm(),
-        _reserved(p, names),
-        _driving(resumed or _new(p)) as run,
-        will_take_down(p.provider, run.id, p.cluster, *names),
+        lending.reserved(p.provider, p.cluster, *names),
+        _driving(p, resumed) as run,
+        lending.disposable(p.provider, run.id, p.cluster, *names),
     ):
         try:
             yield run, recreate
         finally:
             with interrupts.shielded():
-                try:
-                    for name, cluster in last.items():
-                        keep_logs(run, cluster, "" if name == p.cluster else f"{name}-")
-                finally:
-                    with contextlib.ExitStack() as every:  # one that resists leaves none of the others running
-                        for name in (p.cluster, *names):
-                            every.callback(provider.down, name, purge=True)
+                for name, cluster in last.items():
+                    keep_logs(run, cluster, "" if name == p.cluster else f"{name}-")
 
 
 def _note_cluster(run: Run, p: OnServers, cluster: Cluster) -> None:

@@ -8,18 +8,18 @@ from dataclasses import replace
 
 from labkit import names, paths
 from labkit.errors import BadInput, ClusterError
-from labkit.lab import managers, providers
+from labkit.lab import folders, managers, providers
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.managers import record
 from labkit.lab.managers.declared import DECLARED, DEFAULT
 from labkit.lab.managers.protocol import ManagedSpec
 from labkit.lab.managers.record import ManagerRecord
 from labkit.lab.providers import checks
-from labkit.lab.providers.declared import EMBEDDED
+from labkit.lab.providers.declared import EMBEDDED, ProviderName
 from labkit.lab.providers.embedded import agents, state
 from labkit.lab.providers.embedded.state import ClusterState
 from labkit.lab.providers.protocol import ClusterSpec
-from labkit.lab.reservation import alone_on, keep
+from labkit.lab.reservation import alone_on, forget, hand_over, keep, noted
 from labkit.remedies import Remedy, advice
 
 
@@ -51,17 +51,20 @@ def up(
 
     Raises BadInput, ClusterError, and ProviderUnavailable if this machine cannot run servers, or lacks the manager.
     """
-    known = None
-    if provider == EMBEDDED.name:
+    source, known = providers.provider(provider), None
+    if source.declared.owns:
         checks.check_spec(ClusterSpec(name, replicas, base_port, settings or {}))
+        folders.private(source.declared.root())
+        keep(source.declared.name, name)
+    if provider == EMBEDDED.name:
         known = record.read(name)
     if known is None and manager is None:
         asked = {"preset": preset, "timings": timings, "stores": stores}
         if problems := [f"{each}: only a manager has that" for each, value in asked.items() if value is not None]:
             raise BadInput(problems, remedy=advice("name one with `manager`"))
-        return providers.provider(provider).up(
-            ClusterSpec(name, replicas, base_port, dict(settings or {}), makes_tables, seeds)
-        )
+        made = source.up(ClusterSpec(name, replicas, base_port, dict(settings or {}), makes_tables, seeds))
+        hand_over(made.provider, name)
+        return made
     if provider != EMBEDDED.name:
         raise BadInput(f"manager: {manager} takes over clusters of provider {EMBEDDED.name}, not of {provider}")
     if base_port:
@@ -86,6 +89,7 @@ def up(
         agent.resume()  # a paused one is there, and would be waited for
     # An experiment that drives the cluster finds its manager there. One that is to come would restart the servers.
     with contextlib.nullcontext() if known else alone_on(EMBEDDED.name, name):
+        hand_over(EMBEDDED.name, name)
         return managers.manager(known.manager if known else str(manager)).up(replace(spec, replicas=replicas))
 
 
@@ -114,6 +118,17 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
     Raises ClusterError while an experiment uses it.
     """
     source = providers.provider(provider)
-    with alone_on(source.declared.name, name):
+    kind = source.declared.name
+    with alone_on(kind, name):
+        if not purge and noted(kind, name, "own") and started_by_hand(name, kind):
+            hand_over(kind, name)
         source.down(name, purge=purge)
-    keep(source.declared.name, name)
+        forget(kind, name, "run")
+        if purge:
+            hand_over(kind, name)
+
+
+def started_by_hand(name: str, provider: ProviderName) -> bool:
+    """Whether servers of a cluster run that no run has undertaken to stop. For who has reserved the cluster."""
+    there = None if noted(provider, name, "run") else providers.provider(provider).find(name)
+    return there is not None and any(node.control.running() for node in there.nodes)

@@ -22,6 +22,7 @@ from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.step_summary import StepSummary
 from labkit.lab import procfs, providers
 from labkit.lab.cluster import synchronize
+from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import Refused, faults
 from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
@@ -191,8 +192,8 @@ def test_killed_with_its_lab_no_writer_is_left_and_the_run_says_what_became_of_i
     assert run.state == "cut off"
     assert "the process that drove it was killed" in invoke("runs", "-n", "1").output
     assert (ledger.written(run)["outcome"] == "ok").sum() > 10, "the ledger of the writers is kept"
+    wait_until(lambda: not running(), 60, "the end of the servers with their job")
     labkit.down(NAME, purge=True)
-    assert running() == []
 
 
 def test_a_cluster_that_was_there_waits_for_the_same_replicas_afterwards(provider: EmbeddedProvider) -> None:

@@ -91,7 +91,7 @@ def test_what_an_experiment_uses_is_left_alone(words: str) -> None:
 )
 def test_a_second_experiment_on_a_cluster_is_refused_before_it_has_a_run(drive: Callable[[], object]) -> None:
     with pytest.raises(
-        ClusterError, match="wait until it ends, or name another with the parameter `cluster`"
+        ClusterError, match="wait until it ends, or set LABKIT_WAIT_S, or name another with the parameter `cluster`"
     ) as refused:
         drive()
     assert not refused.value.notes

@@ -17,9 +17,8 @@ from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.step_summary import StepSummary, step_summary
 from labkit.experiments.failover.trial import Trial, TrialSteps
 from labkit.experiments.stage import held, recorded, replication_restored, sampled
-from labkit.lab import clusters
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.failover import Policy, note
+from labkit.lab.failover import Policy
 from labkit.lab.load.shards import Generators
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.progress import Progress
@@ -81,12 +80,8 @@ class FailoverDrill:
             return
         if parameters.cluster in _left_open:
             _left_open[parameters.cluster].leave()
-        there = clusters.find(parameters.cluster, provider=parameters.provider)
-        if there is not None and (cut_off := note.unfinished(there)):
-            reason = f"cluster {parameters.cluster} is not whole: {cut_off.reason}"
-            raise ClusterError(reason, remedy=cut_off.remedies)
         with contextlib.ExitStack() as stack:
-            self.run, self.cluster = stack.enter_context(held(parameters))
+            self.run, self.cluster = stack.enter_context(held(parameters, by_hand=parameters.by_hand))
             generators = stack.enter_context(Generators())
             stack.enter_context(replication_restored(self.cluster))
             replication = parameters.replication

@@ -1,0 +1,111 @@
+"""Clusters for the time of a run: whole at its beginning, and taken down at its end, however the run before ended."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from labkit import interrupts
+from labkit.errors import BadInput, ClusterError, LabkitError
+from labkit.lab import clusters, providers
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.failover.note import unfinished
+from labkit.lab.managers.protocol import ManagedCluster
+from labkit.lab.providers.declared import ProviderName
+from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.reservation import alone_on, asked_wait_s, forget, note, noted, will_take_down
+from labkit.progress import notice
+from labkit.remedies import advice
+
+_ANOTHER = "name another with the parameter `cluster`"
+
+
+@contextlib.contextmanager
+def reserved(provider: ProviderName, *names: str) -> Iterator[None]:
+    """The clusters for one experiment alone. Raises ClusterError if another has one for longer than is waited."""
+    with contextlib.ExitStack() as held:
+        for name in names:
+            held.enter_context(alone_on(provider, name, f"set LABKIT_WAIT_S, or {_ANOTHER}", asked_wait_s()))
+        yield
+
+
+@contextlib.contextmanager
+def lent(provider: ProviderName, spec: ClusterSpec, run: str, *, stays: bool, by_hand: bool) -> Iterator[Cluster]:
+    """A reserved cluster, up; stopped afterwards, unless it was running or `stays`.
+
+    `by_hand`: the user works on it meanwhile. Raises as `Provider.up` does.
+    """
+    source, name = providers.provider(provider), spec.name
+    if not source.declared.owns:
+        yield source.up(spec)
+        return
+    was_running = clusters.started_by_hand(name, provider)
+    if was_running:
+        forget(provider, name, "own")
+    with contextlib.ExitStack() as ending:
+        if stays or was_running:
+            forget(provider, name, "run")
+        else:
+            ending.enter_context(will_take_down(provider, run, name, purge=False))
+            ending.callback(interrupts.shielded()(source.down), name)
+        cluster = _whole(provider, spec, run)
+        if stays or by_hand:
+            forget(provider, name, "own")
+        note(provider, name, "unfinished", run)
+        try:
+            yield cluster
+        except BadInput:  # it is found before the servers are changed
+            forget(provider, name, "unfinished")
+            raise
+    forget(provider, name, "unfinished")
+
+
+def _whole(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
+    """A run that did not end well may have left two primaries, a delayed replica, or half a rewind. Whatever it is, a
+    new cluster has none of it; but only labkit's own is replaced."""
+    source, name = providers.provider(provider), spec.name
+    if last := noted(provider, name, "unfinished"):
+        if noted(provider, name, "own"):
+            notice(f"Run {last} did not finish. Cluster {name}, which only runs have used, is made anew.")
+            source.down(name, purge=True)
+        else:
+            notice(f"Run {last} did not finish. Cluster {name} is yours, and stays as that run left it.")
+    there = clusters.find(name, provider=provider)
+    if isinstance(there, ManagedCluster):
+        return clusters.up(name, spec.replicas, provider=provider)
+    if there is None:
+        note(provider, name, "own", run)
+        note(provider, name, "unfinished", run)
+    elif cut_off := unfinished(there):
+        raise ClusterError(f"cluster {name} is not whole: {cut_off.reason}", remedy=cut_off.remedies)
+    try:
+        return source.up(spec)
+    except LabkitError:
+        if there is None:  # it was removed again
+            forget(provider, name, "own", "unfinished")
+        raise
+
+
+@contextlib.contextmanager
+def disposable(provider: ProviderName, run: str, *names: str) -> Iterator[None]:
+    """Reserved names, for clusters that a run makes and deletes as it likes; none of them is left afterwards.
+
+    Raises ClusterError if the user has a cluster of such a name.
+    """
+    source = providers.provider(provider)
+    for name in names:
+        is_own = noted(provider, name, "own") and not clusters.started_by_hand(name, provider)
+        if not is_own and (there := source.find(name)):
+            helps = [advice(_ANOTHER), there.remedy("down", "deletes it", purge=True)]
+            raise ClusterError(f"cluster {name} may hold data of yours, and this experiment deletes it", remedy=helps)
+    with will_take_down(provider, run, *names):
+        try:
+            for name in names:
+                note(provider, name, "own", run)
+                note(provider, name, "unfinished", run)
+            yield
+        finally:
+            with interrupts.shielded(), contextlib.ExitStack() as every:  # one that resists leaves no other running
+                for name in names:
+                    every.callback(forget, provider, name, "own", "unfinished")
+                    every.callback(source.down, name, purge=True)

@@ -1,0 +1,120 @@
+"""Jobs at night: one that is killed leaves no server and blocks no other, and nobody's own rows are lost."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import pytest
+from fix_cli import invoke
+from fix_cluster import insert, rows
+
+import labkit
+from labkit import paths
+from labkit.errors import BadInput, ClusterError
+from labkit.experiments import stage
+from labkit.lab import clusters, reservation
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.providers.embedded import processes
+from labkit.run.store import RunStore
+
+pytestmark = pytest.mark.usefixtures("provider")
+JOB = labkit.Failover.build({"cluster": "night", "replicas": 1, "mode": "async"})
+SPLITS = f"""
+import labkit, time
+from labkit.experiments import stage
+with stage.on_cluster(labkit.Failover.build({JOB.as_dict()!r})) as (run, cluster):
+    cluster.node("pg2").promote()
+    print("two primaries", flush=True)
+    time.sleep(120)
+"""
+
+
+def split_and_interrupted() -> None:
+    with pytest.raises(KeyboardInterrupt), stage.on_cluster(JOB) as (_, cluster):  # noqa: PT012
+        cluster.node("pg2").promote()
+        raise KeyboardInterrupt
+
+
+def test_the_servers_of_a_killed_job_end_and_the_next_job_runs(capsys: pytest.CaptureFixture[str]) -> None:
+    with stage.on_cluster(JOB):
+        pass
+    with subprocess.Popen([sys.executable, "-c", SPLITS], stdout=subprocess.PIPE, start_new_session=True) as job:
+        assert job.stdout is not None
+        assert job.stdout.readline() == b"two primaries\n"
+        os.killpg(job.pid, signal.SIGKILL)
+    wait_until(lambda: not processes.within(paths.clusters() / "night"), 60, "the end of the servers")
+    with stage.on_cluster(JOB) as (_, cluster):
+        assert cluster.roles() == {"pg1": "primary", "pg2": "replica"}
+        insert(cluster.primary())
+    assert capsys.readouterr().out.count("is made anew") == 1
+    assert rows(labkit.up("night", 1).primary()) == 1, "after a run that ended well it is not"
+
+
+def test_a_cluster_that_the_user_has_had_is_never_replaced() -> None:
+    with stage.on_cluster(JOB):
+        pass
+    insert(labkit.up("night", 1).primary(), 3)
+    labkit.down("night")
+    split_and_interrupted()
+    recorded = RunStore(paths.runs()).ids()
+    with pytest.raises(ClusterError, match="each have a primary's data") as refused, stage.on_cluster(JOB):
+        pass
+    assert not refused.value.notes
+    with pytest.raises(ClusterError, match="may hold data of yours"):
+        labkit.durability_matrix(labkit.DurabilityMatrix(cluster="night"))
+    assert invoke("down", "--of-runs", "--purge").stdout == ""
+    cluster = clusters.find("night")
+    assert cluster is not None
+    cluster.node("pg1").control.start()
+    cluster.node("pg1").wait_ready()
+    assert rows(cluster.node("pg1")) == 3
+
+    with pytest.raises(BadInput), stage.on_cluster(JOB.model_copy(update={"cluster": "other"})):
+        raise BadInput("too many connections")
+    assert RunStore(paths.runs()).ids() == recorded, "a start that was refused records nothing"
+    assert (paths.runs() / JOB.experiment / "latest").resolve() == RunStore(paths.runs()).latest(JOB.experiment).path
+
+
+def test_a_second_job_waits_if_asked_to_and_old_clusters_are_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LABKIT_WAIT_S", "an hour")
+    with pytest.raises(BadInput, match="LABKIT_WAIT_S"), stage.on_cluster(JOB):
+        pass
+    monkeypatch.setenv("LABKIT_WAIT_S", "60")
+    first = reservation.alone_on("embedded", "night")
+    first.__enter__()
+    monkeypatch.setattr(reservation, "notice", lambda _: threading.Timer(0.5, first.__exit__, [None] * 3).start())
+    with stage.on_cluster(JOB):
+        pass
+
+    old = ("down", "--of-runs", "--older-than", "7d", "--purge", "--json")
+    assert json.loads(invoke(*old).stdout) == []
+    os.utime(paths.clusters() / ".night.lock", (time.time() - 8 * 86400,) * 2)
+    assert json.loads(invoke(*old).stdout) == [{"name": "night", "state": "removed"}]
+
+
+def test_from_the_wheel_a_user_has_one_data_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    earlier, new = tmp_path / "earlier", tmp_path / "new"
+    (earlier / "data" / "clusters").mkdir(parents=True)
+    (earlier / "data" / "clusters" / ".lab.lock").touch()
+    (new / "data" / "runs").mkdir(parents=True)  # of another program
+    with monkeypatch.context() as patch:
+        patch.setattr(paths, "home", lambda: tmp_path / "site-packages" / "labkit" / "_project")
+        patch.delenv("LABKIT_DATA")
+        patch.delenv("XDG_DATA_HOME", raising=False)
+        patch.setenv("HOME", str(tmp_path))
+        found = []
+        for place in (new, tmp_path, earlier):
+            patch.chdir(place)
+            labkit.down()
+            found.append(paths.data())
+    assert found == [*[tmp_path / ".local/share/labkit"] * 2, earlier / "data"]
+    assert capsys.readouterr().err.count(str(found[0])) == 1

@@ -1,0 +1,85 @@
+"""Clusters on a machine with neighbours: none can hold a lock, a taken port costs no data, and no memory is left."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import os
+import re
+import signal
+import stat
+from pathlib import Path
+
+import psutil
+import pytest
+from fix_cluster import MakeCluster, insert, rows, taken_port
+from fix_neighbours import User
+
+import labkit
+from labkit import paths
+from labkit.lab.providers.embedded import processes
+
+
+def holds(user: User, lock: Path) -> bool:
+    assert lock.exists()
+    return not user.run("flock", "--nonblock", lock, "true").returncode
+
+
+def test_a_neighbour_cannot_hold_a_lock(student: User, neighbour: User) -> None:
+    lock = student.data / "clusters" / ".lab.lock"
+    student.run("sh", "-c", 'mkdir -p "$0/clusters" "$0/runs"; touch "$1"', student.data, lock)
+    assert holds(neighbour, lock), "as earlier releases have left it"
+    assert student.labkit("down").returncode == 0
+    assert {stat.S_IMODE(path.stat().st_mode) for path in (student.data, *student.data.iterdir())} == {0o700}
+    assert not holds(neighbour, lock)
+
+
+@pytest.mark.usefixtures("provider")
+def test_a_taken_port_is_left_and_nobody_holds_the_locks_of_root(neighbour: User) -> None:
+    before = labkit.up("own", 1)
+    insert(before.primary(), 2)
+    assert not any(holds(neighbour, lock) for lock in paths.clusters().glob(".own.*lock"))
+    before.node("pg1").control.stop()
+    with taken_port(before.node("pg1").port):
+        moved = labkit.up("own", 1)  # its replica runs
+    labkit.down("own")
+    with taken_port(moved.node("pg1").port), taken_port(moved.node("pg2").port):
+        after = labkit.up("own", 1)
+    insert(after.primary())
+    after.wait_for_catchup()
+    assert rows(after.node("pg2")) == 3
+
+
+def test_no_shared_memory_is_left_of_a_killed_server(make_cluster: MakeCluster) -> None:
+    primary = make_cluster(replicas=0).primary()
+    pid = primary.control.describe()["pid"]
+    assert isinstance(pid, int)
+    with contextlib.closing(primary.connect()) as connection:
+        connection.execute("ANALYZE")  # statistics outgrow their first memory
+        mapped = Path(f"/proc/{connection.info.backend_pid}/maps").read_text(encoding="utf-8")
+        members = processes.tree(psutil.Process(pid))
+        processes.signal_all(members, signal.SIGKILL)
+    files = set(re.findall(r"/dev/shm/PostgreSQL\.\d+", mapped))
+    assert len(files) >= 2
+    processes.wait_gone(members, 30, "the server")
+    labkit.down("own", purge=True)
+    assert [file for file in files if Path(file).exists()] == []
+    segments = Path("/proc/sysvipc/shm").read_text(encoding="utf-8").splitlines()
+    assert str(pid) not in [line.split()[4] for line in segments]
+
+
+def test_a_user_id_without_a_name_has_servers_or_is_told_why_not(student: User) -> None:
+    nameless = dataclasses.replace(student, uid=54321, gid=54321, home=student.home / "nameless")
+    nameless.home.mkdir()
+    os.chown(nameless.home, nameless.uid, nameless.gid)
+    try:
+        done = nameless.labkit("up", "--replicas", "0", "--json")
+        if any(Path("/usr/lib").glob("*/libnss_wrapper.so")):
+            assert done.returncode == 0, done.stderr
+            assert json.loads(done.stdout)[0]["nodes"][0]["role"] == "primary"
+        else:
+            assert "user id 54321 has no name" in done.stderr
+            assert "libnss-wrapper" in done.stderr
+    finally:
+        nameless.labkit("down", "--purge")
