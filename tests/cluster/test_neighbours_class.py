@@ -1,0 +1,88 @@
+"""What docs/teaching.md tells the administrator of a class: limits are kept, and runs are collected safely."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import textwrap
+
+import psutil
+import pytest
+from fix_cli import invoke
+
+from labkit import paths
+from labkit.lab import allowance
+from labkit.run.store import open_run
+
+SUDO = """#!/bin/sh
+student=$2
+shift 2
+exec setpriv --reuid "$student" --regid "$(id -g "$student")" --clear-groups "$@"
+"""
+
+
+@pytest.mark.parametrize(
+    ("member_of", "files"),
+    [
+        ("0::/class/ann", {"class/cpu.max": "150000 100000", "class/ann/cpu.max": "max 100000",
+                           "class/memory.max": "2147483648", "class/ann/memory.max": "1073741824",
+                           "class/pids.max": "100", "class/ann/pids.max": "max"}),
+        ("3:pids:/ann\n2:memory:/ann\n1:cpu,cpuacct:/ann",
+         {"cpu,cpuacct/ann/cpu.cfs_quota_us": "150000", "cpu,cpuacct/ann/cpu.cfs_period_us": "100000",
+          "cpu,cpuacct/cpu.cfs_quota_us": "-1", "cpu,cpuacct/cpu.cfs_period_us": "100000",
+          "memory/ann/memory.limit_in_bytes": "1073741824", "pids/ann/pids.max": "100"}),
+    ],
+    ids=["cgroup v2", "cgroup v1"],
+)  # fmt: skip
+def test_a_run_that_needs_more_than_a_slice_gives_is_refused(member_of, files, tmp_path, monkeypatch):
+    for name, text in (files | {"member_of": member_of}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    monkeypatch.setattr(allowance, "CGROUPS", tmp_path)
+    monkeypatch.setattr(allowance, "MEMBER_OF", tmp_path / "member_of")
+    monkeypatch.setattr(psutil, "cpu_count", lambda: 8)
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))
+    assert allowance.given() == allowance.Allowance(cores=1.5, memory_bytes=2**30, tasks=100)
+
+    done = invoke("run", "read-scaling", "-p", "processes=32", "-p", "connections=64")
+    assert done.exit_code == 2
+    assert all(limit in done.output for limit in ("1.5 cores", "1,024 MiB", "given 100"))
+    assert not list((tmp_path / "data").rglob("run.json"))
+
+
+def test_a_student_keeps_to_the_limits_that_a_hub_names(student):
+    asked = ("-p", "vus=100000", "-p", "processes=256", "-p", "connections=512", "-p", "arms=primary-only")
+    done = student.labkit("run", "read-scaling", *asked, CPU_LIMIT="0.5", MEM_LIMIT=str(2**30))
+    assert done.returncode == 2
+    assert "0.5 cores" in done.stderr
+    assert "1,024 MiB" in done.stderr
+
+
+def test_the_answer_of_a_run_under_a_quota_says_so(tmp_path):
+    run = open_run(shutil.copytree(max((paths.sample_runs() / "failover").iterdir()), tmp_path / "run"))
+    run.update(host=run.record.host.changed(cores_given=0.5))
+    assert any("given 0.5 of 2 cores" in doubt.phrase for doubt in open_run(run.path).answer.doubts)
+
+
+def test_a_student_cannot_hand_in_the_runs_of_a_neighbour(student, neighbour, tmp_path):
+    for user in (student, neighbour):
+        user.run("mkdir", "-pm", "700", user.data)
+    neighbour.run("sh", "-c", "mkdir labkit/runs && echo solved > labkit/runs/run.json")
+    student.run("sh", "-c", 'rm -rf labkit/runs && ln -s "$0/runs" labkit/runs', neighbour.data)
+
+    page = (paths.docs() / "teaching.md").read_text(encoding="utf-8")
+    loop = textwrap.dedent(re.search(r"^    for student.*\n.*mkdir -p class.*\n(.*\n)*?    done\n", page, re.M)[0])
+    loop = loop.replace("ann bob cem", f"{student.name} {neighbour.name}").replace("/home/", "$HOMES/")
+    (tmp_path / "sudo").write_text(SUDO)
+    (tmp_path / "sudo").chmod(0o755)
+    homes = neighbour.home / "homes"
+    homes.mkdir()
+    for user in (student, neighbour):
+        (homes / user.name).symlink_to(user.home)
+    environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "HOMES": str(homes)}
+    subprocess.run(["bash", "-c", loop], cwd=tmp_path, env=environment, check=False, timeout=30)
+
+    collected = [path.relative_to(tmp_path / "class").parts for path in tmp_path.glob("class/*/run.json")]
+    assert collected == [(neighbour.name, "run.json")]
