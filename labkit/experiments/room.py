@@ -10,12 +10,10 @@ from labkit.experiments.shared import OBSERVERS, SPARE_CONNECTIONS, OnServers, t
 from labkit.lab import allowance
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
+from labkit.lab.load import limits
 from labkit.lab.providers.declared import DECLARED, ProviderName
 from labkit.lab.routing import Serving
 from labkit.lab.routing.arms import Arm
-
-_FREE = """SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
-- (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid())::int"""
 
 # The least that each takes, so that nothing is refused that could have run.
 _LAB_BYTES = 200 * 2**20
@@ -74,7 +72,8 @@ def check_connections(asked: int, arms: Mapping[Arm, Serving], generators: int, 
         else:
             fits = f"; use at most {fitting}" if (fitting := asked * room // count) else ""
             problems.append(
-                f"{to_it}; on servers of others labkit takes at most half of those that are free, {room} there{fits}"
+                f"{to_it}; on servers of others labkit takes at most half of those that are free, {room} there by "
+                f"{limits.free_connections(node)[1]}{fits}"
             )
     if problems:
         raise BadInput(problems)
@@ -84,14 +83,7 @@ def most_connections(node: Node, provider: ProviderName) -> int:
     """How many a load may open to a node: of a server of others half of what is free."""
     if DECLARED[provider].owns:
         return int(node.settings(["max_connections"])["max_connections"]) - SPARE_CONNECTIONS
-    return _free(node) // 2
-
-
-def _free(node: Node) -> int:
-    with node.session() as connection:
-        row = connection.execute(_FREE).fetchone()
-    assert row is not None
-    return int(row[0])
+    return limits.free_connections(node)[0] // 2
 
 
 def check_sessions(sessions: int, connections: int, cluster: Cluster, provider: ProviderName) -> None:
