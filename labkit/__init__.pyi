@@ -25,6 +25,8 @@ from .errors import RunNotFound as RunNotFound
 from .errors import RunUnreadable as RunUnreadable
 from .experiments.catalogue import report as report
 from .experiments.catalogue import verdicts as verdicts
+from .experiments.cells import given as given
+from .experiments.collected import collect as collect
 from .experiments.concurrency_sweep.drive import concurrency_sweep as concurrency_sweep
 from .experiments.concurrency_sweep.parameters import ConcurrencySweep as ConcurrencySweep
 from .experiments.cpu_budget.drive import cpu_budget as cpu_budget

@@ -75,10 +75,7 @@ class LabkitError(renamed.Members, Exception):
 
     def _render_traceback_(self) -> list[str]:
         """What a notebook shows: where it called labkit, and the error; not the way through labkit's own code."""
-        frames = traceback.extract_tb(self.__traceback__)
-        outside = list(itertools.takewhile(lambda frame: not Path(frame.filename).is_relative_to(_LABKIT), frames))
-        called = [f"line {frame.lineno}: {frame.line}" for frame in outside[-1:] if frame.line]
-        return [*called, f"{type(self).__name__}: {self}", *self.notes]
+        return [*called_at(self), f"{type(self).__name__}: {self}", *self.notes]
 
     def as_dict(self) -> dict[str, Any]:
         """The fields and notes as plain values, which `from_dict` takes."""
@@ -100,6 +97,13 @@ class LabkitError(renamed.Members, Exception):
         for note in plain["notes"]:
             made.add_note(note)
         return made
+
+
+def called_at(error: BaseException) -> list[str]:
+    """The last line on an error's way that lies before labkit's own code; empty if it is not known."""
+    frames = traceback.extract_tb(error.__traceback__)
+    outside = list(itertools.takewhile(lambda frame: not Path(frame.filename).is_relative_to(_LABKIT), frames))
+    return [f"line {frame.lineno}: {frame.line}" for frame in outside[-1:] if frame.line]
 
 
 def _made(kind: type[LabkitError], args: tuple[Any, ...]) -> LabkitError:

@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast, get_args
 from weakref import WeakKeyDictionary
 
 from labkit import paths
@@ -18,7 +18,8 @@ from labkit.analysis.report import findings as in_short
 from labkit.analysis.report.findings import Answers, Findings
 from labkit.analysis.words import Sentences
 from labkit.checkers import evidence
-from labkit.errors import BadInput, LabkitError, RunDamaged
+from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
+from labkit.experiments import collected
 from labkit.experiments.concurrency_sweep import findings as concurrency_sweep
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.cpu_budget import findings as cpu_budget
@@ -33,6 +34,7 @@ from labkit.experiments.max_throughput import findings as max_throughput
 from labkit.experiments.max_throughput.parameters import MaxThroughput
 from labkit.experiments.measuring_honestly import findings as measuring_honestly
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
+from labkit.experiments.parameters import FailIf
 from labkit.experiments.promotion_crash import findings as promotion_crash
 from labkit.experiments.promotion_crash.parameters import PromotionCrash
 from labkit.experiments.quorum_commit import findings as quorum_commit
@@ -170,9 +172,23 @@ def _kept(run: Run, make: Callable[[Run], T]) -> T:
     return cast(T, made[key])
 
 
-def verdicts(run: Run) -> Sentences:
-    """The answer of a run as a list of sentences."""
-    return text.sentences(answer(run))
+def verdicts(run: Run, fail_if: FailIf = "never") -> Sentences:
+    """The answer of a run as a list of sentences.
+
+    With `fail_if` "invalid" it raises RunError for a run that is not valid; with "disturbed" also for one in which
+    other programs took CPU.
+    """
+    if fail_if not in get_args(FailIf):
+        raise BadInput(f"fail_if: {fail_if!r} is not among {', '.join(get_args(FailIf))}")
+    found = answer(run)
+    reasons = [f"is not valid: {'; '.join(found.problems)}"] if found.problems and fail_if != "never" else []
+    if fail_if == "disturbed" and in_short.disturbed(run):
+        reasons.append("was disturbed: other programs took CPU while it was measured")
+    if reasons:
+        error = RunError(f"run {run.id} {', and '.join(reasons)} (fail_if is {fail_if})")
+        error.exit_code = 1
+        raise error
+    return text.sentences(found)
 
 
 def summary(run: Run) -> Summary:
@@ -180,7 +196,7 @@ def summary(run: Run) -> Summary:
     return in_short.summary(run, experiment(run.experiment).findings, answer(run))
 
 
-def shown(run: Run) -> dict[str, str]:
+def shown(run: Run) -> dict[str, Any]:
     """What a notebook shows of a run, by MIME type: its answer, or its state as long as it has none."""
     state = f"run {run.id}: {run.state}"
     if run.state == "running":
@@ -189,7 +205,11 @@ def shown(run: Run) -> dict[str, str]:
         found, figure = answer(run), picture(run)
     except LabkitError:  # the cells that read it say what is wrong
         return {"text/plain": state}
-    return {"text/plain": f"{text.text(found)}\n\n{state}", "text/html": html.in_notebook(found, figure, state)}
+    return {
+        "text/plain": f"{text.text(found)}\n\n{state}",
+        "text/html": html.in_notebook(found, figure, state),
+        collected.FIGURES_MIME: collected.figures(run, found, changed(run)),
+    }
 
 
 def changed(run: Run) -> dict[str, Scalar]:
@@ -213,6 +233,7 @@ def command(run: Run) -> str:
 def report(run: Run) -> Path:
     """Draw a recorded run with the original notebook of its experiment, as one HTML page; returns the page's path.
 
+    A notebook shows the path as a link.
     The page lies in the run's `derived/`, beside the executed notebook. Raises LabkitError, as the notebook does, and
     RunUnreadable if no block was finished; where that is because a part is damaged, or missing of a run that was cut
     off, the error says what is missing, the run's summary says that all is unknown, and an older page is removed.
@@ -225,7 +246,7 @@ def report(run: Run) -> Path:
         if nothing := evidence.nothing_finished(run):
             raise nothing
         executed = pages.execute(kind.notebook_path, {"run_id": run})
-        return pages.publish(executed, run, summary(run), picture(run), command(run))
+        return collected.LinkedPath(pages.publish(executed, run, summary(run), picture(run), command(run)))
     except LabkitError as error:
         if missing := evidence.problems(run):
             error.exit_code = RunDamaged.exit_code

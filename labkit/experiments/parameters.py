@@ -7,9 +7,7 @@ values.py has the types of those that are more than a number or a word.
 
 from __future__ import annotations
 
-import ast
-import difflib
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Set
 from pathlib import Path
 from typing import Any, Literal, Self, get_args, get_origin
 
@@ -27,10 +25,15 @@ from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticKnownError
 
 from labkit import documents
-from labkit.errors import BadInput
+from labkit.errors import BadInput, RunError
+from labkit.experiments import cells
 from labkit.experiments.values import Written
 
 _KINDS: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a text"}
+FailIf = Literal["never", "invalid", "disturbed"]
+_NAMES_A_RUN = ("run_id", "resume")
+_NO_CONDITION = ("cluster", "keep_cluster")
+"""They change no figure: a batch may give them to every job."""
 
 
 def param(default: Any, doc: str, *, low: float | None = None, high: float | None = None) -> Any:
@@ -45,6 +48,11 @@ class Parameters(BaseModel):
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", validate_default=True, allow_inf_nan=False, defer_build=True)
+
+    # What becomes of a run is no condition of it: `as_dict`, and so run.json, leave it out.
+    fail_if: FailIf = Field(
+        "never", description="when the notebook ends with an error; disturbed includes invalid", exclude=True
+    )
 
     @classmethod
     def build(cls, values: Mapping[str, Any]) -> Self:
@@ -63,20 +71,19 @@ class Parameters(BaseModel):
     def from_notebook(cls, namespace: Mapping[str, Any]) -> Self:
         """The parameters as a notebook's cells have set them; pass `globals()`.
 
-        papermill only warns about a parameter that the notebook does not have: it would be ignored without a
-        word in the result. The cell that papermill injects is read back here, so that a misspelt name is an error.
+        A misspelt name is an error, in the parameter cell and in the cell that papermill injects. So is what papermill
+        sets in vain beside a recorded run; the parameter cell always sets everything, and gets a warning.
         """
-        names = cls.model_fields.keys() & namespace.keys()
-        for cell in namespace.get("In", ()):
-            if isinstance(cell, str) and cell.startswith("# Parameters"):
-                names |= {
-                    target.id
-                    for statement in ast.parse(cell).body
-                    if isinstance(statement, ast.Assign)
-                    for target in statement.targets
-                    if isinstance(target, ast.Name)
-                }
-        return cls.build({name: namespace[name] for name in sorted(names)})
+        given = cells.read(namespace, [row["name"] for row in cls.table()])
+        values = given.values
+        if values.get("fail_if") not in (None, "never") and "fail_if" in given.injected - given.in_cell:
+            raise BadInput("fail_if: this notebook does not have it, and would never fail; take a new copy of it")
+        made = cls.model_validate(values, context=given.injected)
+        if any(values.get(name) for name in _NAMES_A_RUN if name not in given.injected):
+            edited = made.as_dict().items() - cells.as_they_come()
+            for problem in _ignored(made, {name for name, _ in edited} & values.keys()):
+                cells.warn(problem)
+        return made
 
     def conflicts(self) -> list[str]:
         """Combinations that cannot work, one sentence each; called on values that are in range themselves."""
@@ -88,7 +95,7 @@ class Parameters(BaseModel):
 
     def replace(self, **changes: Any) -> Self:
         """A validated copy."""
-        return self.build(self.as_dict() | changes)
+        return self.build(self.as_dict() | {"fail_if": self.fail_if} | changes)
 
     @classmethod
     def choices(cls) -> dict[str, tuple[str, ...]]:
@@ -99,7 +106,7 @@ class Parameters(BaseModel):
     def table(cls) -> list[dict[str, Any]]:
         """One row per parameter: name, default, range, meaning."""
         rows, choices = [], cls.choices()
-        for name, field in cls.model_fields.items():
+        for name, field in sorted(cls.model_fields.items(), key=lambda each: each[0] == "fail_if"):
             limits = ", ".join(choices.get(name, ())) or " … ".join(
                 "" if bound is None else f"{bound:,.10g}" for bound in _bounds(field)
             )
@@ -129,8 +136,11 @@ class Parameters(BaseModel):
 
     @model_validator(mode="wrap")
     @classmethod
-    def _all_at_once(cls, values: Any, made: ModelWrapValidatorHandler[Self]) -> Self:
-        """Say what is wrong with single values and what with their combination in one error."""
+    def _all_at_once(cls, values: Any, made: ModelWrapValidatorHandler[Self], info: ValidationInfo) -> Self:
+        """Say what is wrong with single values and what with their combination in one error.
+
+        The context names the values that were asked for, if not all that are given were.
+        """
         if isinstance(values, Mapping):  # null in JSON and YAML is the default
             values = {name: each for name, each in values.items() if each is not None or name not in cls.model_fields}
         problems: list[str] = []
@@ -142,10 +152,38 @@ class Parameters(BaseModel):
             wrong = {each["loc"][0] for each in found}
             # Where a value is wrong, its default stands in for it.
             parameters = made({name: value for name, value in values.items() if name not in wrong})
-        problems += parameters.conflicts()
+        asked = parameters.model_fields_set if info.context is None else info.context
+        problems += parameters.conflicts() + _ignored(parameters, asked)
         if problems:
             raise BadInput(problems)
         return parameters
+
+
+def _ignored(p: Parameters, names: Set[str]) -> list[str]:
+    """What was given beside a recorded run and is not as that run had it: it would stand beside figures of another."""
+    values = p.as_dict()
+    by = next((name for name in _NAMES_A_RUN if values.get(name)), None)
+    # Where every parameter is given, as by `as_dict`, a default is not asked for.
+    whole, fields = names >= values.keys(), type(p).model_fields
+    asked = {
+        name: value
+        for name, value in values.items()
+        if name in names - {by, *_NO_CONDITION} and not (whole and value == fields[name].default)
+    }
+    if by is None or not asked:
+        return []
+    from labkit.run.store import open_run  # with pyarrow, which takes a tenth of a second to load
+
+    try:
+        run = open_run(values[by], getattr(p, "experiment", None))
+    except RunError:  # the experiment says what is wrong with it
+        return []
+    had = {name: run.parameters.get(name, fields[name].default) for name in asked}
+    return [
+        f"{name}: {value!r} would be ignored: {by} names a run that had {had[name]!r}; leave out {name} or {by}"
+        for name, value in asked.items()
+        if value != had[name] and run.experiment == getattr(p, "experiment", None)
+    ]
 
 
 def read_yaml(path: Path) -> dict[str, Any]:
@@ -198,7 +236,7 @@ def _sentences(fields: Mapping[str, FieldInfo], error: ErrorDetails, values: Map
     """What pydantic found wrong in one place, beginning with the parameter's name."""
     name, *place = map(str, error["loc"])
     if error["type"] == "extra_forbidden":
-        return [f"unknown parameter {name!r}{_did_you_mean(name, fields)}"]
+        return [cells.unknown(name, fields)]
     own = error.get("ctx", {}).get("error")
     if isinstance(own, ValueError):
         return [f"{name}: {problem}" for problem in own.args]
@@ -238,8 +276,3 @@ def _bounds(field: FieldInfo) -> tuple[Any, Any]:
         next((getattr(each, name) for each in field.metadata if hasattr(each, name)), None) for name in ("ge", "le")
     )
     return low, high
-
-
-def _did_you_mean(name: str, known: Iterable[str]) -> str:
-    near = difflib.get_close_matches(name, known, n=1)
-    return f", did you mean {near[0]!r}?" if near else f"; there are: {', '.join(known)}"

@@ -84,6 +84,15 @@ def test_a_figure_follows_a_sentence_that_says_what_to_look_for(notebook: nbform
 
 def test_conclusions_are_computed(notebook: nbformat.NotebookNode) -> None:
     assert notebook.cells[-1].cell_type == "code"
+    if "run_id" in code(notebook)[0].source:
+        assert "fail_if" in code(notebook)[0].source
+        assert notebook.cells[-1].source == "labkit.verdicts(run, p.fail_if)"
+
+
+def test_no_later_cell_takes_the_name_of_a_parameter(notebook: nbformat.NotebookNode) -> None:
+    """The check of the parameters would refuse its value when it is run again."""
+    first, *later = ({*re.findall(r"^(\w+) = ", cell.source, re.MULTILINE)} for cell in code(notebook))
+    assert first.isdisjoint(set().union(*later))
 
 
 def test_it_says_how_long_it_takes_and_how_to_keep_it_as_a_page(notebook: nbformat.NotebookNode) -> None:

@@ -191,7 +191,7 @@ def test_a_misspelt_parameter_that_papermill_injected_is_found() -> None:
 
 def test_the_table_explains_every_parameter() -> None:
     rows = ReadScaling.table()
-    assert [row["name"] for row in rows] == list(ReadScaling().as_dict())
+    assert [row["name"] for row in rows] == [*ReadScaling().as_dict(), "fail_if"]
     assert all(row["meaning"] for row in rows)
 
 
@@ -235,7 +235,7 @@ def test_more_connections_than_the_servers_are_configured_for_are_refused_before
         terms.build(alone | {"connections": most + 1})
     # What others own is asked of them; a recorded run needs no server.
     assert ReadScaling.build({"connections": most + 1, "provider": "attach"})
-    assert terms.build({"connections": most + 1, "run_id": "latest"})
+    assert terms.build({"connections": most + 1, "run_id": "from-a-larger-machine"})
 
 
 def test_connections_are_checked_as_one_node_has_them() -> None:
@@ -265,4 +265,4 @@ def test_every_choice_of_every_parameter_is_among_the_choices(name: str) -> None
         found = problems(kind, {parameter: choice})
         assert not [problem for problem in found if "not among" in problem]
         if not found:
-            assert kind.build({parameter: choice}).as_dict()[parameter] == choice
+            assert (kind.build({parameter: choice}).as_dict() | {"fail_if": choice})[parameter] == choice

@@ -1,0 +1,106 @@
+"""What a notebook's parameter cell and papermill have set, read from the cells that were executed."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import difflib
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from labkit import tracebacks
+from labkit.errors import BadInput
+from labkit.experiments import course
+
+_INJECTED = "# Parameters"
+
+
+@dataclass(frozen=True)
+class Given:
+    """`values` has the parameters, and the names that were meant to be some. The others say who set them."""
+
+    values: dict[str, Any]
+    in_cell: frozenset[str]
+    injected: frozenset[str]
+
+
+def read(namespace: Mapping[str, Any], known: Sequence[str]) -> Given:
+    """The parameters among a notebook's variables. Its parameter cell is the last executed one that sets `known[0]`.
+
+    papermill only warns about a parameter that the notebook does not have, and Python not at all. A name in the
+    parameter cell that is unlike any parameter may be a variable of one's own: it gets a warning, not an error.
+    """
+    tracebacks.shorten()
+    sources = [source for source in reversed(namespace.get("In", ())) if isinstance(source, str)]
+    injected = _assigned(next((source for source in sources if source.startswith(_INJECTED)), ""))
+    own = [source for source in sources if not source.startswith(_INJECTED)]
+    source = next((each for names in (known[:1], known) for each in own if _assigned(each).keys() & names), "")
+    cell = _assigned(source)
+    used = {node.id for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Name) and _is_read(node)}
+    others = [
+        name
+        for name in cell
+        if name not in {*known, *used} and isinstance(namespace.get(name), str | int | float) and name[0] != "_"
+    ]
+    misspelt = [name for name in others if difflib.get_close_matches(name, known)]
+    for name in others:
+        if name not in misspelt:
+            warn(f"`{name}` is not a parameter of this notebook: labkit does not use it.")
+    if sources and not namespace.keys() & known:
+        warn("No parameter is set, so all have labkit's defaults. Did you skip the parameter cell?")
+    values = {name: namespace[name] for name in (*known, *misspelt, *injected) if name in namespace}
+    for name in cell.keys() & values.keys():
+        if values[name] is None:  # a notebook may have other defaults than its experiment
+            with contextlib.suppress(ValueError):
+                values[name] = ast.literal_eval(cell[name])
+    return Given(values, frozenset(cell), frozenset(injected))
+
+
+def given(namespace: Mapping[str, Any], *names: str) -> list[str]:
+    """The parameters of a notebook that drives no experiment, as texts; pass `globals()` and all their names.
+
+    Raises BadInput if one is misspelt or not set.
+    """
+    values = read(namespace, names).values
+    problems = [unknown(name, names) for name in values if name not in names]
+    problems += [f"{name}: it is not set; run the parameter cell first" for name in names if values.get(name) is None]
+    if problems:
+        raise BadInput(problems)
+    return [str(values[name]) for name in names]
+
+
+def as_they_come() -> set[tuple[str, Any]]:
+    """The names and values in the parameter cells of the original lessons."""
+    return {(name, ast.literal_eval(to)) for cell in course.parameter_cells() for name, to in _assigned(cell).items()}
+
+
+def unknown(name: str, known: Iterable[str]) -> str:
+    """The problem of a name that is no parameter."""
+    near = difflib.get_close_matches(name, known, n=1)
+    hint = f", did you mean {near[0]!r}?" if near else f"; there are: {', '.join(known)}"
+    return f"unknown parameter {name!r}{hint}"
+
+
+def warn(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def _is_read(name: ast.Name) -> bool:
+    return isinstance(name.ctx, ast.Load)
+
+
+def _assigned(source: str) -> dict[str, ast.expr]:
+    """What a cell assigns to plain names."""
+    try:
+        statements = ast.parse(source).body
+    except SyntaxError:  # IPython keeps such a cell too
+        return {}
+    return {
+        target.id: statement.value
+        for statement in statements
+        if isinstance(statement, ast.Assign | ast.AnnAssign) and statement.value is not None
+        for target in (statement.targets if isinstance(statement, ast.Assign) else [statement.target])
+        if isinstance(target, ast.Name)
+    }

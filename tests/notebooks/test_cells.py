@@ -1,0 +1,109 @@
+"""What a notebook makes of its parameter cell, of cells that are run too early, and of a run that it cannot trust."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from fix_runs import Recipe, build
+from IPython.core.interactiveshell import InteractiveShell
+from traitlets.config import Config
+
+import labkit
+from labkit import paths
+from labkit.analysis.report import report
+from labkit.errors import BadInput, RunError
+
+SAMPLE = "422c93"
+"""A failover with 10 writers."""
+CHECK = "import labkit\np = labkit.Failover.from_notebook(globals())"
+Jupyter = Callable[..., str]
+
+
+@pytest.fixture
+def jupyter(capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Jupyter]:
+    """Executes cells one after another, and gives what the last one showed."""
+    monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
+    shell = InteractiveShell.instance(colors="nocolor", config=Config({"HistoryManager": {"enabled": False}}))
+
+    def execute(*cells: str) -> str:
+        for cell in cells:
+            capsys.readouterr()
+            shell.run_cell(cell, store_history=True)
+        return "".join(capsys.readouterr())
+
+    yield execute
+    shell.restore_sys_module_state()
+    InteractiveShell.clear_instance()
+
+
+def test_a_misspelt_name_in_the_parameter_cell_is_refused_until_it_is_mended(jupyter: Jupyter) -> None:
+    said = jupyter("writer = 'mine'", "run_id = ''\nwritrs = 8\nmode = 'ANY1'", "1 +", CHECK)
+    assert "2 problems" in said
+    assert "unknown parameter 'writrs', did you mean 'writers'?" in said
+    assert "there are: async, " in said
+    assert jupyter("run_id = ''\nn_writers = 4\nwriters = 2 * n_writers\nmode = 'ANY 1'", CHECK) == ""
+    assert jupyter("print(p.writers)") == "8\n"
+    assert jupyter("run_id = ''\ntitle = 'mine'", CHECK).startswith("`title` is not a parameter")
+    compared = "labkit.given(globals(), 'runs_a', 'runs_b')"
+    assert "did you mean 'runs_b'" in jupyter("runs_a = runs_b = 'latest'", "# Parameters\nrun_b = 1", compared)
+
+
+def test_null_is_the_default_of_the_notebook_or_else_of_the_experiment(jupyter: Jupyter) -> None:
+    jupyter("run_id = ''\nwriters = 4", "# Parameters\nrun_id = None\nwriters = None\nmode = None", CHECK)
+    assert jupyter("print(p == labkit.Failover.build({'writers': 4, 'seed': None}))") == "True\n"
+    with pytest.raises(BadInput, match="unknown parameter 'writrs'"):
+        labkit.Failover.build({"writrs": None})
+
+
+def test_what_a_recorded_run_would_ignore_is_refused(jupyter: Jupyter) -> None:
+    with pytest.raises(BadInput, match="writers: 8 would be ignored: run_id names a run that had 10"):
+        labkit.Failover.build({"run_id": SAMPLE, "writers": 8})
+    assert labkit.Failover.build({"run_id": SAMPLE, "writers": 10, "cluster": "job", "fail_if": "invalid"})
+    assert labkit.Failover().replace(run_id=SAMPLE)
+    assert jupyter(f"run_id = {SAMPLE!r}\nwriters = 4", CHECK) == ""  # as the first lesson has it
+    cell = f"run_id = {SAMPLE!r}\nwriters = 5"
+    assert jupyter(cell, CHECK).startswith("writers: 5 would be ignored")  # a warning: the cell sets every parameter
+    assert jupyter(f"# Parameters\nrun_id = {SAMPLE!r}", CHECK) == ""
+    assert "BadInput: writers: 8 would be ignored" in jupyter(f"# Parameters\nrun_id = {SAMPLE!r}\nwriters = 8", CHECK)
+    assert "would never fail" in jupyter("# Parameters\nfail_if = 'invalid'", CHECK)
+
+
+def test_an_interrupt_and_a_cell_that_is_run_too_early_get_a_sentence(jupyter: Jupyter) -> None:
+    assert "skip the parameter cell" in jupyter(CHECK)
+    assert "Run the cells above this one first" in jupyter("labkit.verdicts(run)")
+    assert "name 'mine' is not defined" in jupyter("mine")
+    waiting = "from labkit.lab.cluster.waiting import wait_until\nimport signal"
+    said = jupyter(waiting, "wait_until(lambda: signal.raise_signal(signal.SIGINT), 5, 'Ctrl-C')")
+    assert [line.split(":")[0] for line in said.splitlines()] == ["line 1", "KeyboardInterrupt"]
+
+
+def test_a_folder_of_notebooks_is_one_table_with_those_that_failed(tmp_path: Path) -> None:
+    out, notebook = tmp_path / "out", paths.notebooks() / "15_your_own_queries.ipynb"
+    wrong = build(tmp_path / "runs", Recipe(rounds=3, workloads=("get-user",), wrong=3))
+    assert labkit.verdicts(wrong)
+    with pytest.raises(RunError, match=r"is not valid: .*3 answers were wrong") as failed:
+        report.execute(notebook, {"run_id": wrong, "fail_if": "invalid"}, out / "a.ipynb")
+    assert failed.value.exit_code == 1
+    killed: dict[str, Any] = {"cells": [], "metadata": {"papermill": {"parameters": {"vus": 7}, "end_time": None}}}
+    (out / "b.ipynb").write_text(json.dumps(killed))
+    (out / "c.ipynb").write_text('{"cells": [')
+
+    table = labkit.collect(out).set_index("notebook")
+    row, figure = wrong.answer.rows[0], table.iloc[0]
+    assert (figure["run"], figure["valid"], figure["unit"]) == (wrong.id, False, "requests/s")
+    assert list(figure[["value", "before", "change_low", "change_high"]]) == [row.value, row.before, row.low, row.high]
+    assert "3 answers were wrong" in figure["problem"]
+    assert ("killed" in table.loc["b.ipynb", "problem"], table.loc["b.ipynb", "vus"]) == (True, 7)
+    assert "cannot be read" in table.loc["c.ipynb", "problem"]
+
+
+def test_a_disturbed_run_fails_only_if_that_is_asked() -> None:
+    disturbed = labkit.open_run("5679e8")
+    assert labkit.verdicts(disturbed, "invalid")
+    assert labkit.verdicts(labkit.open_run(SAMPLE), "disturbed")
+    with pytest.raises(RunError, match="was disturbed"):
+        labkit.verdicts(disturbed, "disturbed")
