@@ -62,6 +62,7 @@ def service(
     """
     from labkit.experiments.shared import SPARE_CONNECTIONS  # brings numpy along; no other command needs it
     from labkit.lab.service import ServedNode, ServiceSpec, running
+    from labkit.lab.service.spec import OPEN_TO_ALL
 
     cluster = found(name, provider_name)
     if not any(node.control.running() for node in cluster.nodes):
@@ -83,7 +84,7 @@ def service(
     try:
         with running(spec) as started:
             pools = ", ".join(f"{node.name} ({count(share, 'connection')})" for node, share in nodes)
-            click.echo("The service asks for no password: every user of this machine can read the table `users` by it.")
+            click.echo(OPEN_TO_ALL, err=True)
             click.echo(f"{started.url} serves cluster {name} from {pools}; Ctrl-C ends it. Try")
             click.echo(f"  curl {started.url}/user/get/{user}")
             click.echo(f"  curl '{started.url}/user/search?{search}'")

@@ -170,7 +170,10 @@ def test_a_wrong_password_is_one_message_and_no_service(served: Cluster) -> None
 
 def test_the_command_says_what_to_try_and_ends_with_ctrl_c(served: Cluster) -> None:
     command = subprocess.Popen(
-        [LABKIT, "service", "--name", served.name, "--port", "0"], stdout=subprocess.PIPE, text=True
+        [LABKIT, "service", "--name", served.name, "--port", "0"],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
     )
     assert command.stdout is not None
     first, *examples = [command.stdout.readline() for _ in range(4)]
@@ -179,7 +182,9 @@ def test_the_command_says_what_to_try_and_ends_with_ctrl_c(served: Cluster) -> N
     assert httpx.get(examples[1].split()[1].strip("'"), trust_env=False).status_code == 200
     assert "<form" in httpx.get(f"{url}/docs", trust_env=False).text
     command.send_signal(signal.SIGINT)
-    assert command.communicate(timeout=ANSWER_S)[0] == "the service has ended\n"
+    last, warned = command.communicate(timeout=ANSWER_S)
+    assert last == "the service has ended\n"
+    assert "every user of this machine" in warned
     assert command.returncode == 0
     with pytest.raises(httpx.ConnectError):
         httpx.get(url, trust_env=False)

@@ -22,9 +22,11 @@ from labkit.lab.routing.arms import REPLICAS
 from labkit.lab.routing.pick_cost import pick_costs
 from labkit.lab.sampling.service import ServiceProbe
 from labkit.lab.service import ServedNode, ServiceSpec, running
+from labkit.lab.service.spec import OPEN_TO_ALL
 from labkit.lab.workloads import workload
 from labkit.lab.workloads.base import Workload
 from labkit.names import Policy, direct, pool_of, several
+from labkit.progress import notice
 from labkit.run import layout
 from labkit.run.schema import Cell
 from labkit.run.store import Run
@@ -44,6 +46,7 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
     if p.run_id:
         return recorded(p)
     with on_cluster(p) as (run, cluster):
+        notice(OPEN_TO_ALL)
         services = _Services(run, p)
         made = k6.generators if p.generator == "k6" else None
         with reading(p, run, cluster, ARMS, _seconds(p), p.processes, executor, services.beside, made) as reads:

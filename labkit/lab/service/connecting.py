@@ -12,8 +12,7 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 import asyncpg
 from psycopg.conninfo import conninfo_to_dict
 
-from labkit.lab.cluster.node import SCRAM
-
+_SCRAM = "scram-sha-256"
 _KNOWN = {
     *("host", "port", "dbname", "user", "password", "passfile", "service", "target_session_attrs"),
     *("sslmode", "sslcert", "sslkey", "sslpassword", "sslrootcert", "sslcrl", "sslnegotiation"),
@@ -34,8 +33,8 @@ def dsn(conninfo: str) -> str:
     own = {}
     if given.get("sslrootcert") == "system":
         own["sslrootcert"] = known.pop("sslrootcert")
-    if given.get("require_auth") == SCRAM and given.get("sslmode") == "disable":
-        own["require_auth"] = SCRAM
+    if given.get("require_auth") == _SCRAM and given.get("sslmode") == "disable":
+        own["require_auth"] = _SCRAM
     # With TLS the certificate is checked against the name.
     if given.get("hostaddr") and not (
         "host" in given and (given.get("sslmode") == "verify-full" or "sslrootcert" in own)
@@ -102,6 +101,6 @@ class _ScramLogin(asyncio.Protocol):
 
     def _refuse(self) -> None:
         # As the server's own refusal, of the class "connection exception": the real server may come back.
-        fields = b"SFATAL\0C08001\0Mwhat listens there does not log in by %s\0\0" % SCRAM.encode()
+        fields = b"SFATAL\0C08001\0Mwhat listens there does not log in by %s\0\0" % _SCRAM.encode()
         self.client.data_received(_HEAD.pack(b"E", len(fields) + 4) + fields)
         self._transport.close()

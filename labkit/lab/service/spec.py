@@ -7,6 +7,8 @@ from dataclasses import asdict, dataclass, field
 
 from labkit import names
 
+OPEN_TO_ALL = "The service asks for no password: while it runs, every user of this machine can read the users from it."
+
 
 @dataclass(frozen=True)
 class ServedNode:

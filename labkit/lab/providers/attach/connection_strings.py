@@ -125,12 +125,9 @@ def _from_file(path: Path) -> list[Any] | dict[Any, Any]:
     try:
         content = from_yaml(text)
     except BadInput as error:
-        # What YAML says may quote a password.
-        line = re.search(r"\bline \d+", str(error))
-        where = f" ({line[0]})" if line else ""
-        raise BadInput(
-            f"{VARIABLE}: {path} is not YAML, or has a name twice{where}; put each string in quotes"
-        ) from None
+        # What the parser quotes may be part of a password.
+        said = (re.sub(r"""^(not valid YAML[^'"]*)['"].*['"]""", r"\1…", each) for each in error.problems)
+        raise BadInput([f"{VARIABLE}: {path}: {problem}" for problem in said]) from None
     names = " ".join(map(str, content)) if isinstance(content, dict) else ""
     if not isinstance(content, list | dict) or not content or re.search("://|=", names):
         raise BadInput(f"{VARIABLE}: {path} must hold a list of connection strings, or `name: connection string` lines")

@@ -1,0 +1,90 @@
+"""A neighbour listens on the port of a dead primary and asks for passwords in clear text."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
+import asyncpg
+import pytest
+from fix_cli import invoke
+from fix_cluster import MakeCluster
+from fix_neighbours import User
+from psycopg.conninfo import conninfo_to_dict
+
+from labkit.errors import ClusterError
+from labkit.lab.cluster.node import USERS
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.failover import faults
+from labkit.lab.providers import checks
+from labkit.lab.service.connecting import connect, dsn
+
+LISTENER = r"""
+import socket, sys
+server = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+print("listens", flush=True)
+while True:
+    client, _ = server.accept()
+    with client:
+        try:
+            client.settimeout(5)
+            client.recv(1000)
+            client.sendall(b"R\0\0\0\x08\0\0\0\x03")  # AuthenticationCleartextPassword
+            print(client.recv(1000), flush=True)
+        except OSError:
+            pass
+"""
+BEFORE_16 = Path("/usr/lib/postgresql/15/bin")
+
+
+@pytest.mark.parametrize("libpq", ["the usual one", "without require_auth"])
+def test_whoever_takes_a_dead_server_s_port_gets_no_password(
+    libpq: str, neighbour: User, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_old = libpq == "without require_auth"
+    if is_old:
+        if not (BEFORE_16 / "initdb").exists():
+            pytest.skip("no PostgreSQL 15")
+        monkeypatch.setenv("LABKIT_PG_BIN", str(BEFORE_16))
+    make: MakeCluster = request.getfixturevalue("initdb_cluster" if is_old else "make_cluster")
+    cluster = make(replicas=1)
+    dead, replica = cluster.nodes
+    # As earlier releases have left it: the port, and nothing else.
+    told = f"host=127.0.0.1 port={dead.port} user=labkit_replication passfile={replica.passfile} application_name=pg2"
+    replica.configure({"primary_conninfo": f"{told} sslmode=disable gssencmode=disable"})
+    wait_until(lambda: told in replica.settings(["primary_conninfo"])["primary_conninfo"], 30, "the setting")
+    checks.start_all(cluster, 30)
+    cluster.wait_streaming(30)
+    faults.inject(dead, "kill")
+    passwords = [str(conninfo_to_dict(dead.conninfo(user))["password"]) for user in USERS]
+    command = [sys.executable, "-c", LISTENER, str(dead.port)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, **neighbour.options()) as listener:
+        try:
+            assert listener.stdout.readline() == "listens\n"
+            tried = replica.control.log_tail(10_000).count("could not connect")
+            invoke("status", "--name", cluster.name)
+            invoke("failover", "--name", cluster.name)
+            with pytest.raises(asyncpg.PostgresConnectionError, match="does not log in by scram"):
+                asyncio.run(connect(dsn(dead.own_conninfo("app"))))
+            host, port = dead.upstream
+            with pytest.raises(ClusterError, match="pg_basebackup failed"):
+                replica.control.program(
+                    "pg_basebackup",
+                    "-D",
+                    "copy",
+                    "-U",
+                    "any",
+                    "-d",
+                    f"host={host} port={port} sslmode=disable",
+                    password=passwords[2],
+                )
+            wait_until(lambda: replica.control.log_tail(10_000).count("could not connect") > tried + 1, 30, "its tries")
+            with pytest.raises(ClusterError):
+                dead.connect(password="a test of the listener", require_auth="password")
+        finally:
+            listener.kill()
+        heard = listener.stdout.read()
+    assert "a test of the listener" in heard
+    assert not [password for password in passwords if password in heard]
