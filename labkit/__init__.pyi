@@ -25,7 +25,6 @@ from .errors import RunNotFound as RunNotFound
 from .errors import RunUnreadable as RunUnreadable
 from .experiments.catalogue import report as report
 from .experiments.catalogue import verdicts as verdicts
-from .experiments.cells import given as given
 from .experiments.collected import collect as collect
 from .experiments.concurrency_sweep.drive import concurrency_sweep as concurrency_sweep
 from .experiments.concurrency_sweep.parameters import ConcurrencySweep as ConcurrencySweep
@@ -55,6 +54,7 @@ from .experiments.routing.drive import routing as routing
 from .experiments.routing.parameters import Routing as Routing
 from .experiments.service.drive import through_a_service as through_a_service
 from .experiments.service.parameters import ThroughAService as ThroughAService
+from .experiments.sides import sides_of as sides_of
 from .experiments.streaming_replication.drive import streaming_replication as streaming_replication
 from .experiments.streaming_replication.parameters import StreamingReplication as StreamingReplication
 from .lab.cluster.cluster import Cluster as Cluster

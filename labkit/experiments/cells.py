@@ -59,10 +59,7 @@ def read(namespace: Mapping[str, Any], known: Sequence[str]) -> Given:
 
 
 def given(namespace: Mapping[str, Any], *names: str) -> list[str]:
-    """The parameters of a notebook that drives no experiment, as texts; pass `globals()` and all their names.
-
-    Raises BadInput if one is misspelt or not set.
-    """
+    """The parameters of a notebook that drives no experiment, as texts. Raises BadInput."""
     values = read(namespace, names).values
     problems = [unknown(name, names) for name in values if name not in names]
     problems += [f"{name}: it is not set; run the parameter cell first" for name in names if values.get(name) is None]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -48,7 +49,7 @@ def test_a_misspelt_name_in_the_parameter_cell_is_refused_until_it_is_mended(jup
     assert jupyter("run_id = ''\nn_writers = 4\nwriters = 2 * n_writers\nmode = 'ANY 1'", CHECK) == ""
     assert jupyter("print(p.writers)") == "8\n"
     assert jupyter("run_id = ''\ntitle = 'mine'", CHECK).startswith("`title` is not a parameter")
-    compared = "labkit.given(globals(), 'runs_a', 'runs_b')"
+    compared = "labkit.sides_of(globals(), 'runs_a', 'runs_b')"
     assert "did you mean 'runs_b'" in jupyter("runs_a = runs_b = 'latest'", "# Parameters\nrun_b = 1", compared)
 
 
@@ -107,3 +108,12 @@ def test_a_disturbed_run_fails_only_if_that_is_asked() -> None:
     assert labkit.verdicts(labkit.open_run(SAMPLE), "disturbed")
     with pytest.raises(RunError, match="was disturbed"):
         labkit.verdicts(disturbed, "disturbed")
+
+
+def test_the_last_lesson_compares_the_newest_runs_that_can_be(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
+    defaults = ({"runs_a": "previous", "runs_b": "latest"}, "runs_a", "runs_b")
+    assert labkit.sides_of(*defaults)[1][0].path.is_relative_to(paths.sample_runs())
+    own = {build(paths.runs(), Recipe(rounds=1, workloads=("get-user",), seed=seed)).id for seed in (1, 2)}
+    shutil.copytree(labkit.open_run(SAMPLE).path, paths.runs() / "failover" / "29990101T000000Z-000000")
+    assert {run.id for (run,) in labkit.sides_of(*defaults)} == own
