@@ -52,7 +52,7 @@ class Remedy:
         run           experiment: drive it
         audit         run: judge it again
         report        run: draw it again
-        begin         exercise, name: recreate its servers and set the task
+        begin         exercise, name, discard: recreate its servers and set the task
         again         options: what was just asked for, with these
         install       packages, with blanks between them; system: the same, of Debian and Ubuntu; or kernel: a Jupyter
                       kernel of that name

@@ -18,7 +18,7 @@ from labkit.errors import BadInput, LabkitError, RunNotFound
 from labkit.experiments import course
 from labkit.lab import clusters
 from labkit.lab.exercises import EXERCISES
-from labkit.lab.exercises.exercise import REPLICAS, Exercise, begin, begun_on
+from labkit.lab.exercises.exercise import REPLICAS, Exercise, begin, begun_on, note_solved, unsolved_on
 from labkit.lab.reservation import alone_on, keep
 from labkit.remedies import Remedy, advice
 
@@ -36,11 +36,12 @@ own_cluster = click.option("--name", default=CLUSTER, show_default=True, help="N
 @click.command()
 @click.argument("chosen", metavar="[EXERCISE]", required=False)
 @own_cluster
-def exercise(chosen: str | None, name: str) -> None:
+@click.option("--discard", is_flag=True, help="Delete the servers of an earlier exercise even if it is not solved.")
+def exercise(chosen: str | None, name: str, discard: bool) -> None:
     """Begin EXERCISE, or list all exercises.
 
     An exercise gives you a task on three new servers, or asks you to make a run. A cluster of the same name from an
-    earlier exercise is deleted; no other cluster is touched.
+    earlier exercise is deleted if that is solved; no other cluster is touched.
     """
     if chosen is None:
         for each in sorted(_every().values(), key=lambda each: each.lesson):
@@ -49,7 +50,7 @@ def exercise(chosen: str | None, name: str) -> None:
         return
     task = _named(chosen)
     if isinstance(task, Exercise):
-        _set_up(task, name)
+        _set_up(task, name, discard)
     click.echo(textwrap.fill(task.task, 100))
     where = f" --name {name}"
     if isinstance(task, Exercise):
@@ -65,11 +66,15 @@ def exercise(chosen: str | None, name: str) -> None:
     click.echo(f"When done:    {_checking(task)}{on_another}")
 
 
-def _set_up(task: Exercise, name: str) -> None:
+def _set_up(task: Exercise, name: str, discard: bool) -> None:
     there = clusters.find(name)
     if there is not None and not begun_on(there):
         helps = [Remedy("down", "deletes it", name=name, purge=True), advice("take another name")]
         raise BadInput(f"there is a cluster {name!r} already, which is no exercise", remedy=helps)
+    # No question: nobody can answer one in a notebook's cell.
+    if there is not None and not discard and (unsolved := unsolved_on(there)):
+        helps = [begin(task.name, name, discard=True), advice("take another name with --name")]
+        raise BadInput(f"cluster {name} is the exercise {unsolved}, which no check has found solved", remedy=helps)
     clusters.down(name, purge=True)
     cluster = clusters.up(name, REPLICAS)
     keep(cluster.provider, name)
@@ -81,7 +86,9 @@ def _set_up(task: Exercise, name: str) -> None:
 @click.argument("chosen", metavar="EXERCISE")
 @click.argument("answer", nargs=-1, metavar="[ANSWER]...")
 @own_cluster
-@click.option("--run", "run_name", help="The run to check, if the exercise needs one.  [default: your newest]")
+@click.option(
+    "--run", "run_name", help="The run to check, if the exercise needs one.  [default: your newest that fits]"
+)
 @click.option("--again", is_flag=True, help="Repeat the last check: the same answer, cluster and run.")
 @as_json_option
 def check(chosen: str, answer: tuple[str, ...], name: str, run_name: str | None, again: bool, as_json: bool) -> None:
@@ -136,21 +143,23 @@ def _judged(task: Exercise | RunExercise, question: _Question) -> tuple[str, lis
         task.check_begun(cluster)
         with alone_on(cluster.provider, name):
             points = task.check(cluster, answer)
+        if all(point.right for point in points):
+            note_solved(cluster)
         _note(task, question)
         return f"cluster {name}", points
-    from labkit.experiments.run_exercises.judging import made_before
     from labkit.run.store import RunStore, open_run  # with pyarrow, which takes a tenth of a second to load
 
     try:
         # A sample that comes with labkit is no student's work: it is judged only if it is named.
-        run = open_run(run_name, task.experiment) if run_name else RunStore(paths.runs()).latest(task.experiment)
-        if not run_name:
-            made_before(run)
+        if run_name:
+            run = open_run(run_name, task.experiment)
+            points = task.check(run, answer)
+        else:
+            run, points = task.judge_own(RunStore(paths.runs()), answer)
     except RunNotFound as error:
         error.add_note("After `labkit lab DIR` runs are in DIR/data: set LABKIT_DATA to that in other terminals.")
         error.add_note("If you cannot make a run, --run latest checks the sample that comes with labkit.")
         raise
-    points = task.check(run, answer)
     _note(task, replace(question, run=str(run.path)))
     return f"run {run.id}", points
 

@@ -19,7 +19,7 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.exercises import EXERCISES
-from labkit.lab.exercises.exercise import note
+from labkit.lab.exercises.exercise import note, unsolved_on
 from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.protocol import ClusterSpec
@@ -184,7 +184,11 @@ def test_servers_are_judged_for_the_task_that_they_were_given(servers: Cluster) 
     note(servers, "make-it-promotable")
     asked = invoke("check", "bring-a-replica-back", "--name", NAME)
     assert asked.exit_code == 2
-    assert "is the exercise make-it-promotable; `labkit exercise bring-a-replica-back --name" in asked.output
+    assert "is the exercise make-it-promotable; `labkit exercise bring-a-replica-back --discard" in asked.output
+    kept = invoke("exercise", "bring-a-replica-back", "--name", NAME)
+    assert kept.exit_code == 2
+    assert f"has found solved; `labkit exercise bring-a-replica-back --discard --name {NAME}`" in kept.output
+    assert all(node.control.running() for node in servers.nodes)
     with pytest.raises(BadInput, match="has 2 servers, and the exercise began with 3"):
         EXERCISES["make-it-promotable"].check_begun(servers.without("pg3"))
     for words in (["failover"], ["rejoin", "pg2"], ["replicas", "rebuild"], ["replicas", "clean", "--purge"]):
@@ -223,7 +227,9 @@ def test_promote_by_hand(servers: Cluster) -> None:
     either = {"host": "127.0.0.1,127.0.0.1", "port": f"{lost.port},{best.port}", "target_session_attrs": "read-write"}
     behind.configure({"primary_conninfo": make_conninfo("", **told | either), "primary_slot_name": None})
     say(best, "INSERT INTO exercise VALUES (1000, 'does it take writes?')")
+    assert unsolved_on(servers)
     assert judged("promote-by-hand") == [True, True, True, True]
+    assert not unsolved_on(servers)
     say(best, "DELETE FROM exercise WHERE id = 399")  # as if the other one had been promoted
     assert judged("promote-by-hand") == [True, True, False, True]
     say(behind, "SELECT pg_promote()")

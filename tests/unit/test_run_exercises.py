@@ -74,6 +74,20 @@ def test_a_prediction_is_compared_with_the_run(expect: Callable[..., None]) -> N
     assert any("You expected" in note and "1.5" in note for note in open_run(sample("quorum-commit")).answer.notes)
 
 
+def test_a_prediction_counts_after_further_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Here one without a prediction, and one that was interrupted at once."""
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
+    for name in ("20200101T000000Z-000001", "20200101T000001Z-000002"):
+        shutil.copytree(sample("failover"), paths.runs() / "failover" / name)
+    store.RunStore(paths.runs()).create("failover", {}).mark("failed", "interrupted")
+    for expected, points in ((120, [True, True]), (60_000, [True, False])):
+        first = property(
+            lambda run, ms=expected: run.record.parameters | {"expect_outage_ms": ms * run.id.endswith("1")}
+        )
+        monkeypatch.setattr(Run, "parameters", first)
+        assert judged("predict-the-outage") == points
+
+
 def test_a_prediction_is_not_made_afterwards(tmp_path: Path) -> None:
     """A run knows what it was when it was recorded."""
     run = shutil.copytree(sample("failover"), tmp_path / "failover" / "edited")

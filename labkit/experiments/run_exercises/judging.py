@@ -9,7 +9,7 @@ from labkit.analysis.words import number
 from labkit.checkers.points import Point
 from labkit.errors import BadInput, RunError
 from labkit.remedies import Remedy
-from labkit.run.store import Run
+from labkit.run.store import Run, RunStore
 
 NEAR = 2.0
 """A prediction is right if it is off by no more than this factor: knowing what takes the time gets you closer."""
@@ -32,6 +32,29 @@ class RunExercise:
     answer: tuple[str, ...] = ()
     parameters: tuple[str, ...] = ()
     caution: str = ""
+
+    def judge_own(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[Point]]:
+        """The run that is meant where none is named, and its points. Raises RunError if no run can be judged.
+
+        An answer is about the newest run that can judge it. Where the run itself is the solution, the best one counts:
+        the lesson goes on to further runs.
+        """
+        judged: list[tuple[Run, list[Point]]] = []
+        refused: list[RunError] = []
+        for name in store.ids(self.experiment)[::-1] or [store.latest(self.experiment).id]:  # which says there is none
+            try:
+                run = store.open(name)
+                made_before(run)
+                points = self.check(run, answer)
+            except RunError as error:
+                refused.append(error)
+                continue
+            if self.answer or all(point.right for point in points):
+                return run, points
+            judged.append((run, points))
+        if not judged:
+            raise refused[0]
+        return max(judged, key=lambda each: sum(point.right for point in each[1]))
 
 
 def figure(said: str, measured: Callable[[Run], tuple[float, float]], hint: str) -> Check:

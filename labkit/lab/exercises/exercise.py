@@ -74,21 +74,36 @@ class Exercise:
             found = f"has {len(cluster.nodes)} servers, and the exercise began with {servers}"
         else:
             return
-        raise BadInput(f"cluster {cluster.name} {found}", remedy=begin(self.name, cluster.name if begun else ""))
+        helps = begin(self.name, cluster.name if begun else "", discard=bool(unsolved_on(cluster)))
+        raise BadInput(f"cluster {cluster.name} {found}", remedy=helps)
 
 
 _UNFINISHED = "that was cut off while it was set up"
 
 
-def begin(exercise: str, cluster: str = "") -> Remedy:
+def begin(exercise: str, cluster: str = "", *, discard: bool = False) -> Remedy:
     """To set an exercise, which `begun_on` may have named, on the cluster of that name or the usual one."""
     named = "EXERCISE" if exercise == _UNFINISHED else exercise
-    return Remedy("begin", "sets its task again", exercise=named, **({"name": cluster} if cluster else {}))
+    how: dict[str, str | bool] = {"name": cluster, "discard": discard}
+    effect = "deletes its servers and sets the task" if discard else "sets its task again"
+    return Remedy("begin", effect, exercise=named, **{option: value for option, value in how.items() if value})
 
 
 def note(cluster: Cluster, exercise: str) -> None:
     """Which exercise the cluster's servers are set up for. It is deleted with their data."""
+    _solved(cluster).unlink(missing_ok=True)
     files.replace(_note(cluster), exercise)
+
+
+def note_solved(cluster: Cluster) -> None:
+    """The next exercise may delete these servers."""
+    _solved(cluster).touch()
+
+
+def unsolved_on(cluster: Cluster) -> str:
+    """The exercise that somebody may be working on there; empty if there is none."""
+    begun = begun_on(cluster)
+    return "" if begun in ("", _UNFINISHED) or _solved(cluster).exists() else begun
 
 
 def begun_on(cluster: Cluster) -> str:
@@ -104,12 +119,17 @@ def begun_on(cluster: Cluster) -> str:
 def check_by_hand(cluster: Cluster) -> None:
     """Raises BadInput where a command would do what an exercise asks for."""
     if task := begun_on(cluster):
-        helps = [advice("ask its servers, and change them, in SQL"), begin(task, cluster.name)]
+        again = begin(task, cluster.name, discard=bool(unsolved_on(cluster)))
+        helps = [advice("ask its servers, and change them, in SQL"), again]
         raise BadInput(f"cluster {cluster.name} is the exercise {task}, which is done by hand", remedy=helps)
 
 
 def _note(cluster: Cluster) -> Path:
     return state.folder(paths.clusters(), cluster.name) / "exercise"
+
+
+def _solved(cluster: Cluster) -> Path:
+    return _note(cluster).with_suffix(".solved")
 
 
 class Rows:
