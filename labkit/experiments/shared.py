@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import functools
 import math
+import os
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, ClassVar, get_args
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self, get_args
 
 from pydantic import Field
 
@@ -14,11 +15,11 @@ from labkit import paths
 from labkit.checkers import comparisons
 from labkit.errors import BadInput
 from labkit.experiments.parameters import Parameters, param
-from labkit.experiments.values import one_of
+from labkit.experiments.values import joined, one_of
 from labkit.lab.dataset.locales import Locale
 from labkit.lab.failover.fault import FAULTS, NEEDS, Fault
 from labkit.lab.providers import names
-from labkit.lab.providers.declared import DECLARED, Owned, ProviderName, lacking
+from labkit.lab.providers.declared import ATTACH, DECLARED, Owned, ProviderName, lacking
 from labkit.lab.routing.arms import ALL_NODES, PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE, Arm
 from labkit.lab.workloads.script.mix import Mix, definitions, read_mix, read_setup
 from labkit.names import GET_USER, Policy, ReadWorkload
@@ -31,6 +32,9 @@ Users = Annotated[int, Field(ge=1)]
 AnyFault = Annotated[Fault, one_of(*FAULTS)]
 Mode = Annotated[Replication, one_of(*map(Replication.parse, (ASYNC, "FIRST 1", "ANY 1", "ANY 2")))]
 """Which replicas commits wait for; the level is a parameter of its own."""
+
+Fit = tuple[str, object, str]
+"""A parameter, a value for it, and why: `as …`."""
 
 SCRIPTS = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
 SPARE_CONNECTIONS = 10  # for the sampler, replication and a reader
@@ -53,8 +57,30 @@ class OnServers(Parameters):
         return {}
 
     def adapted(self) -> list[str]:
-        """Where the run has to deviate from these parameters, because they cannot be met; one line each."""
-        return []
+        """Where the run deviates from a default, because it does not go with what was given; one line each."""
+        return [
+            f"{name}: {_written(getattr(self, name))} in place of {_written(default)}, {why}"
+            for name, (default, why) in self._gave_way.items()
+        ]
+
+    def fitting(self) -> Iterator[Fit]:
+        """What would go with the other parameters where a parameter does not. It counts only in place of a default,
+        also one that a notebook spells out, and does so at once: what is yielded later sees it."""
+        return iter(())
+
+    def model_post_init(self, _context: object, /) -> None:
+        for name, value, why in () if self.run_id else self.fitting():
+            default = type(self).model_fields[name].default
+            if _written(getattr(self, name)) == _written(default) != _written(value):
+                vars(self)[name], self._gave_way[name] = value, (default, why)
+
+    def replace(self, **changes: Any) -> Self:
+        """A validated copy, in which defaults adapt anew."""
+        return super().replace(**{name: default for name, (default, _) in self._gave_way.items()} | changes)
+
+    @functools.cached_property
+    def _gave_way(self) -> dict[str, tuple[object, str]]:
+        return {}
 
     def conflicts(self) -> list[str]:
         named = [f"cluster: {problem}" for problem in names.problems(self.cluster)]
@@ -66,6 +92,15 @@ class OnACluster(OnServers):
 
     replicas: int = param(2, "streaming replicas beside the primary", low=0, high=8)
     keep_cluster: bool = param(False, "leave a cluster that this run started running afterwards")
+
+    @classmethod
+    def build(cls, values: Mapping[str, Any]) -> Self:
+        """Of attached servers there are as many replicas as are named, unless a number is given."""
+        if values.get("provider") == ATTACH.name and values.get("replicas") is None:
+            from labkit.lab.providers.attach.connection_strings import replicas_named  # brings psycopg along
+
+            values = {**values, **replicas_named(os.environ)}
+        return super().build(values)
 
     @property
     def makes_tables(self) -> bool:
@@ -274,6 +309,10 @@ class OneWorkload(OwnQueries):
         f"what a request asks for: {', '.join(get_args(ReadWorkload))}, or your own: {SCRIPTS}",
     )
     warmup_s: float = param(0.5, "seconds at the start of every block that are not counted", low=0, high=600)
+
+
+def _written(value: object) -> str:
+    return joined(value) if isinstance(value, tuple) else f"{value:g}" if isinstance(value, int | float) else str(value)
 
 
 def _problems(name: str, read: Callable[[], object]) -> list[str]:

@@ -71,14 +71,14 @@ def built(kind: type[Parameters], values: dict[str, Any]) -> tuple[Parameters | 
 @settings(suppress_health_check=[HealthCheck.filter_too_much, HealthCheck.too_slow])
 def test_what_is_written_down_is_read_as_the_same(name: str, data: st.DataObject) -> None:
     kind = KINDS[name]
-    names = data.draw(st.sets(st.sampled_from(sorted(kind.model_fields)), min_size=1, max_size=4), "which")
+    names = data.draw(st.sets(st.sampled_from(sorted(kind().as_dict())), min_size=1, max_size=4), "which")
     asked = {each: data.draw(scalars(kind, each), each) for each in sorted(names)}
     made, problems = built(kind, asked)
     assert not [problem for problem in problems if "out of range" in problem or "is not" in problem]
     if made is None:
         reject()
     written = made.as_dict()
-    assert list(written) == list(kind.model_fields)
+    assert ["fail_if", *written] == list(kind.model_fields)
     assert all(type(value) in (str, int, float, bool) for value in written.values())
     assert kind.build(written) == made
     assert kind.build(json.loads(json.dumps(written))) == made
@@ -96,7 +96,7 @@ def test_every_choice_round_trips_alone_and_with_all_others(name: str) -> None:
         for text in (*words, ",".join(words)) if several else words:
             made, problems = built(kind, {parameter: text})
             assert not [problem for problem in problems if "is not among" in problem]
-            if made is not None:
+            if made is not None and parameter != "fail_if":  # which is not written down
                 assert made.as_dict()[parameter] == text
                 assert kind.build(made.as_dict()) == made
 
@@ -173,7 +173,7 @@ def test_however_they_are_made_they_are_checked_and_do_not_change() -> None:
     with pytest.raises(BadInput, match="vus: -1 is out of range"):
         ReadScaling(vus=-1)
     with pytest.raises(BadInput, match="exclude each other"):
-        ReadScaling().replace(rate=5)
+        ReadScaling(vus=9).replace(rate=5)
     with pytest.raises(pydantic.ValidationError, match="frozen"):
         ReadScaling().vus = 5
     with pytest.raises(TypeError):

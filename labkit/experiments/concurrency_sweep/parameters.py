@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterator
 
 from labkit import renamed
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import InRounds, OneWorkload, ReadArm, Users
-from labkit.experiments.values import Several, joined
+from labkit.experiments.shared import Fit, InRounds, OneWorkload, ReadArm, Users
+from labkit.experiments.values import Several, Values, joined
 from labkit.lab.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 from labkit.units import count
 
@@ -23,6 +24,11 @@ class ConcurrencySweep(renamed.Members, OneWorkload, InRounds):
     step_s: float = param(1.5, "measured seconds of one level in one round", low=0.5, high=3600)
     processes: int = param(1, "load generator processes; each takes its share of the load", low=1, high=256)
     up_to_nodes: int = param(8, "nodes up to which the model is extrapolated", low=2, high=64)
+
+    def fitting(self) -> Iterator[Fit]:
+        yield from super().fitting()
+        if len(shared := Values(level for level in self.levels if level >= self.processes)) >= 4:
+            yield "levels", shared, "as every load generator needs a user"
 
     def conflicts(self) -> list[str]:
         found = super().conflicts()

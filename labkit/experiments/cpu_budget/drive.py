@@ -58,7 +58,7 @@ def _order(p: CpuBudget) -> list[tuple[str, Budget, Arm, int]]:
     return [
         (name, budget, arm, r)
         for name in p.asked
-        for r in range(p.paired_rounds)
+        for r in range(p.rounds)
         for budget in (p.budgets if r % 2 == 0 else p.budgets[::-1])
         for arm in (p.measured if r % 2 == 0 else p.measured[::-1])
     ]

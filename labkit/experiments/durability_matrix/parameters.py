@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import AnyFault, Mode, OnServers, impossible_modes, powers_for
-from labkit.experiments.values import Several, joined
+from labkit.experiments.shared import AnyFault, Fit, Mode, OnServers, impossible_modes, powers_for
+from labkit.experiments.values import Several, Values, joined
 from labkit.lab.failover.fault import Fault
 from labkit.replication import LEVELS, Level, Replication
 
@@ -34,6 +34,11 @@ class DurabilityMatrix(OnServers):
     )
     seed: int = param(20230604, "seed of every random choice", low=0, high=2**31 - 1)
     timeout_s: float = param(20.0, "deadline of one transaction", low=0.1, high=600)
+
+    def fitting(self) -> Iterator[Fit]:
+        yield from super().fitting()
+        possible = Values(mode for mode in self.modes if not impossible_modes("modes", [mode], self.replicas))
+        yield "modes", possible, "as no commit can wait for more replicas than there are"
 
     def conflicts(self) -> list[str]:
         return super().conflicts() + impossible_modes("modes", self.modes, self.replicas)

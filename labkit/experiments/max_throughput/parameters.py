@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import OneWorkload, ReadArm, too_many_processes
+from labkit.experiments.shared import Fit, OneWorkload, ReadArm, too_many_processes
 from labkit.lab.load.arrivals import ArrivalKind
 from labkit.lab.routing.arms import PRIMARY_ONLY, Arm
 
@@ -23,6 +25,12 @@ class MaxThroughput(OneWorkload):
     arrival: ArrivalKind = param("poisson", "how requests are spaced")
     processes: int = param(1, "load generator processes; each takes its share of the load", low=1, high=256)
     max_in_flight: int = param(1000, "requests under way at once; more are dropped, and a drop fails", low=1, high=1e6)
+
+    def fitting(self) -> Iterator[Fit]:
+        yield from super().fitting()
+        if self.rate_low >= self.rate_high:
+            yield "rate_low", max(1.0, self.rate_high / 4), "as the search begins below rate_high"
+            yield "rate_high", min(1e6, 4 * self.rate_low), "as the search ends above rate_low"
 
     def conflicts(self) -> list[str]:
         found = super().conflicts()

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import OneWorkload, Users
+from labkit.experiments.shared import Fit, OneWorkload, Users
 from labkit.experiments.values import Several
 from labkit.lab.cluster.powers import Killable
 
@@ -29,6 +29,14 @@ class MeasuringHonestly(OneWorkload):
     comparisons: int = param(40, "comparisons of the server with itself", low=2, high=1000)
     pairs: int = param(5, "paired rounds of each of them", low=3, high=100)
     pair_block_s: float = param(0.25, "measured seconds of each side of such a pair", low=0.1, high=60)
+
+    def fitting(self) -> Iterator[Fit]:
+        yield from super().fitting()
+        if self.timeout_s <= self.stall_s:
+            yield "stall_s", max(0.05, self.timeout_s / 2), "as requests have to outlast a stall"
+            yield "timeout_s", 2 * self.stall_s, "as requests have to outlast a stall"
+        if self.stall_s > self.block_s / 2:
+            yield "block_s", 2 * self.stall_s, "as a stall takes at most half of a block"
 
     def conflicts(self) -> list[str]:
         found = super().conflicts()

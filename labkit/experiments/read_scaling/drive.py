@@ -27,7 +27,7 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
     order = [
         (name, arm, r)
         for name in p.asked
-        for r in range(p.paired_rounds)
+        for r in range(p.rounds)
         for arm in (p.measured if r % 2 == 0 else p.measured[::-1])
     ]
     seconds = len(order) * (p.warmup_s + p.block_s) + p.interventions_s

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from typing import Annotated
 
+from labkit.experiments.paired import Paired
 from labkit.experiments.parameters import param
 from labkit.experiments.shared import (
     SCRIPTS,
     SPARE_CONNECTIONS,
+    Fit,
     InRounds,
     OwnQueries,
     ReadArm,
@@ -20,14 +23,11 @@ from labkit.lab.load.arrivals import ArrivalKind, Stage, parse_stages
 from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
 from labkit.names import GET_USER, SEARCH_USERS, ReadWorkload
-from labkit.units import count
 
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
-_LEAST_S = 0.5  # of a round
-_FEWEST = 3  # rounds that give an interval
 
 
-class ReadScaling(OwnQueries, InRounds):
+class ReadScaling(OwnQueries, InRounds, Paired):
     """Read load against the primary only and against the replicas, in interleaved rounds."""
 
     experiment = "read-scaling"
@@ -58,17 +58,13 @@ class ReadScaling(OwnQueries, InRounds):
     )
     rounds: int = param(12, "paired rounds; order alternates A B, B A, …", low=1, high=1000)
 
+    def fitting(self) -> Iterator[Fit]:
+        yield from super().fitting()
+        if self.rate:
+            yield "vus", 0, "as a rate is asked for"
+
     def conflicts(self) -> list[str]:
         found = super().conflicts()
-        if self.block_s < _LEAST_S:
-            found.append(
-                f"rounds: {count(self.paired_rounds, 'round')} of {self.block_s:.2g} s: too short to measure; at least "
-                f"{_LEAST_S:g} s per round, so raise duration_s to {self.paired_rounds * _LEAST_S:g} or lower rounds"
-            )
-        return found + self._load_conflicts()
-
-    def _load_conflicts(self) -> list[str]:
-        found = []
         if self.rate and self.vus:
             found.append(
                 f"rate: {self.rate:g} requests per second and vus: {self.vus} exclude each other; "
@@ -84,14 +80,12 @@ class ReadScaling(OwnQueries, InRounds):
             found.append(
                 f"stages: they take {self._staged_s + self.warmup_s:g} s, but a block ends after "
                 f"{self.block_s + self.warmup_s:g} s (warm-up included); "
-                f"raise duration_s to {math.ceil(self._staged_s * self.paired_rounds):g}"
+                f"raise duration_s to {math.ceil(self._staged_s * self.rounds):g}"
             )
         return found
 
     def adapted(self) -> list[str]:
         found = super().adapted()
-        if self.paired_rounds < self.rounds:
-            found.append(f"rounds: {self.paired_rounds} in place of {self.rounds}, which would be too short")
         if len(self.measured) < len(self.arms) and self.replicas > 1 and DECLARED[self.provider].owns:
             found.append(f"arms: without {PRIMARY_ONLY_MORE}, which needs more connections than the servers take")
         return found
@@ -120,18 +114,10 @@ class ReadScaling(OwnQueries, InRounds):
         return self.processes
 
     @property
-    def paired_rounds(self) -> int:
-        """How many rounds are measured: fewer than usual where as many would be too short for the load."""
-        if self.rounds != type(self).model_fields["rounds"].default:
-            return self.rounds
-        return max(_FEWEST, min(self.rounds, int(self.duration_s / max(_LEAST_S, self._staged_s))))
+    def least_s(self) -> float:
+        return max(super().least_s, self._staged_s)
 
     @property
     def _staged_s(self) -> float:
         """How long the stages take after the warm-up."""
         return sum(stage.seconds for stage in self.stages) - self.warmup_s
-
-    @property
-    def block_s(self) -> float:
-        """Measured seconds of one block: one workload on one arm in one round."""
-        return self.duration_s / self.paired_rounds

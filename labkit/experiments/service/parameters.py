@@ -10,20 +10,20 @@ from pydantic import Field
 
 from labkit import paths
 from labkit.checkers.comparisons import IN_TURN
+from labkit.experiments.paired import Paired
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import SPARE_CONNECTIONS, Repeated, max_connections, too_many_processes
+from labkit.experiments.shared import SPARE_CONNECTIONS, max_connections, too_many_processes
 from labkit.experiments.values import Several, joined
 from labkit.lab.load import k6_program
 from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 from labkit.names import GET_USER, SEARCH_USERS, Policy, ReadWorkload
-from labkit.units import count
 
 ARMS = (PRIMARY_ONLY, REPLICAS)
 PoolSize = Annotated[int, Field(ge=1)]
 
 
-class ThroughAService(Repeated):
+class ThroughAService(Paired):
     """Read load through an HTTP service: with and without replicas, with several pool sizes and policies."""
 
     experiment = "service"
@@ -81,11 +81,6 @@ class ThroughAService(Repeated):
         return self.processes
 
     @property
-    def block_s(self) -> float:
-        """Measured seconds of one block: one workload on one arm in one round."""
-        return self.duration_s / self.rounds
-
-    @property
     def goes_past(self) -> bool:
         """Whether the nodes are asked directly as well: k6 speaks HTTP alone."""
         return self.generator != "k6"
@@ -125,11 +120,6 @@ class ThroughAService(Repeated):
 
     def conflicts(self) -> list[str]:
         found = super().conflicts()
-        if self.block_s < 0.5:
-            found.append(
-                f"rounds: {count(self.rounds, 'round')} of {self.block_s:.2g} s: too short to measure; at least 0.5 s "
-                f"per round, so raise duration_s to {self.rounds * 0.5:g} or lower rounds"
-            )
         if 0 < self.step_s < 0.5:
             found.append(f"step_s: {self.step_s:g} s are too short to measure; at least 0.5 s, or 0 for none")
         if any(a >= b for a, b in itertools.pairwise(self.pool_sizes)):

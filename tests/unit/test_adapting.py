@@ -1,0 +1,43 @@
+"""A default gives way to what was given, and one line says so."""
+
+from __future__ import annotations
+
+import pytest
+
+from labkit import ConcurrencySweep, DurabilityMatrix, MaxThroughput, MeasuringHonestly, ReadScaling, ThroughAService
+from labkit.errors import BadInput
+from labkit.experiments.shared import OnServers
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "adapted"),
+    [
+        (ReadScaling, {"users": 20_000, "vus": 200, "duration_s": 4}, {"rounds": 8}),
+        (ReadScaling, {"duration_s": 1}, {"rounds": 2}),
+        (ReadScaling, {"rounds": 48}, {"duration_s": 24}),
+        (ReadScaling, {"vus": 1, "stages": "1000:5", "duration_s": 24}, {"rounds": 5}),
+        (ReadScaling, {"vus": 1, "stages": "1000:30.5"}, {"duration_s": 90, "rounds": 3}),
+        (ReadScaling, {"rate": 5}, {"vus": 0}),
+        (ThroughAService, {"duration_s": 2}, {"rounds": 4}),
+        (MeasuringHonestly, {"stall_s": 40}, {"block_s": 80, "timeout_s": 80}),
+        (MeasuringHonestly, {"timeout_s": 0.4}, {"stall_s": 0.2}),
+        (MaxThroughput, {"rate_high": 400}, {"rate_low": 100}),
+        (ConcurrencySweep, {"processes": 10}, {"levels": "10,20,50,100,200,500,1000"}),
+        (DurabilityMatrix, {"replicas": 1}, {"modes": "async,FIRST 1,ANY 1"}),
+    ],
+)
+def test_what_was_not_given_adapts_to_what_was(
+    kind: type[OnServers], given: dict[str, object], adapted: dict[str, object]
+) -> None:
+    defaults, p = kind().as_dict(), kind.build(given)
+    assert p.as_dict() == defaults | given | adapted
+    assert {line.partition(":")[0] for line in p.adapted()} == adapted.keys()
+    assert kind().adapted() == []
+    assert kind.from_notebook(defaults | given) == p, "a notebook spells out the defaults"
+    assert kind.build(p.as_dict()) == p, "what a run records can be run again"
+    assert p.replace(**{name: defaults[name] for name in given}) == kind()
+
+
+def test_what_was_given_does_not_give_way() -> None:
+    with pytest.raises(BadInput, match=r"20 rounds of 0\.2 s: too short to measure"):
+        ReadScaling.build({"duration_s": 4, "rounds": 20})
