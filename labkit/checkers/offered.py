@@ -6,8 +6,9 @@ import math
 from collections.abc import Sequence
 
 from labkit.checkers.host_cpu import pooled
-from labkit.run.schema import LoadBlock
+from labkit.run.schema import DROPPED, LoadBlock
 
+ERROR_LIMIT = 0.01  # share of requests
 _LATE = 0.99  # of the rate that was asked for: below it, requests pile up
 _THINKING = 0.9  # of the users' time
 
@@ -19,6 +20,12 @@ def met(answered: float, offered_per_s: float, seconds: float) -> bool:
     return answered >= _LATE * expected - 5 * math.sqrt(expected)
 
 
+def failing(blocks: Sequence[LoadBlock]) -> bool:
+    """Whether so many of the requests that were sent failed that these blocks show nothing of what servers can do."""
+    failed = sum(count for block in blocks for state, count in block.sqlstates.items() if state != DROPPED)
+    return failed > ERROR_LIMIT * sum(block.requests for block in blocks)
+
+
 def limit(blocks: Sequence[LoadBlock]) -> str | None:
     """Why nothing but the load that was offered limited these blocks of one load, in words; None if something else did.
 
@@ -26,6 +33,8 @@ def limit(blocks: Sequence[LoadBlock]) -> str | None:
     stray far. Users who think: they thought for more than 90 % of their time while
     the machine had CPU left, so that answers in no time at all would raise throughput by a ninth at most.
     """
+    if failing(blocks):
+        return None
     seconds = sum(block.measured_s for block in blocks)
     answered = sum(block.measured for block in blocks)
     rates = [block.offered_per_s for block in blocks if block.offered_per_s is not None]

@@ -37,8 +37,8 @@ def intervene(reads: Reads, plan: Sequence[Planned[Serving]], p: InRounds) -> No
     """Drive short rounds of what a plan asked, for about `interventions_s` in all, with one thing changed in each.
 
     The workloads have their turn on the plan's first arm, then on the others, as far as time suffices; in a sweep with
-    the most users. Where the load that was offered was the limit, or other programs used the machine, there is nothing
-    to find out. Raises LoadInterrupted.
+    the most users. Where the load that was offered was the limit, requests failed, or other programs used the machine,
+    there is nothing to find out. Raises LoadInterrupted.
     """
     cells = _cells(reads, plan)[: max(1, int(p.interventions_s // LEAST_S))]
     if not p.interventions_s or not cells:
@@ -64,7 +64,7 @@ def _cells(reads: Reads, plan: Sequence[Planned[Serving]]) -> list[Planned[Servi
 def _open_question(blocks: Sequence[LoadBlock]) -> bool:
     known = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
     disturbed = bool(known) and pooled(known).disturbed
-    return not disturbed and offered.limit(blocks) is None
+    return not disturbed and not offered.failing(blocks) and offered.limit(blocks) is None
 
 
 def _users(when: Arrivals) -> int:

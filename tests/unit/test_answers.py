@@ -180,7 +180,8 @@ def test_a_loss_with_one_load_is_not_hidden_by_another_that_shows_nothing(make_r
 
 def test_rounds_in_which_an_arm_answered_nothing_are_not_too_few_rounds(make_run):
     run = make_run(workloads=("get-user",), rounds=4, failures={("get-user", "replicas-round-robin"): 10**6})
-    assert run.answer.heading == "Cannot tell. No round gave figures to compare."
+    assert run.answer.says == "Cannot tell."
+    assert run.answer.adds.endswith("requests to the replicas failed.")
     assert "0 rounds" not in str(labkit.verdicts(run))
 
 

@@ -192,9 +192,10 @@ def test_with_fewer_than_three_runs_a_side_nothing_is_claimed(make_run: MakeRun,
 
 
 @pytest.mark.parametrize("others", [0.9, None])
-def test_runs_that_others_may_have_disturbed_are_named_and_prove_no_difference(
+def test_disturbed_runs_prove_no_difference_and_where_that_is_unknown_it_is_a_doubt(
     runs_at: RunsAt, others: float | None
 ) -> None:
+    """It is unknown for servers that are attached on this machine."""
     a, b = (runs_at(rates, 4, 10 * side) for side, rates in SIDES)
     b[1].update(blocks=[block.changed(host_cpu=a_host_cpu(others=others, idle=0.0)) for block in b[1].blocks])
     found = two_runs.answer(a, b)
@@ -202,8 +203,8 @@ def test_runs_that_others_may_have_disturbed_are_named_and_prove_no_difference(
     assert named.startswith(f"B ({b[1].id}): ")
     what = "this run carries no account of other programs' CPU" if others is None else "disturbed: in 8 of 8 blocks"
     assert what in named
-    assert found.says == "Cannot tell."
-    assert "%" not in found.heading
+    assert found.says.startswith("B has ") if others is None else found.says == "Cannot tell."
+    assert ("%" in found.heading) == (others is None)
     assert "1 of 6 runs" in found.doubt
 
 
@@ -272,7 +273,16 @@ def test_the_sentences_of_earlier_releases_are_still_there(make_run: MakeRun) ->
 
 def test_a_side_whose_requests_failed_is_named(make_run: MakeRun) -> None:
     failing = make_run(**SHORT, failures={("get-user", "replicas-round-robin"): 10**6})
-    assert two_runs.answer(make_run(**SHORT), failing).doubt.startswith("Up to 100 % of the requests of B failed")
+    found = two_runs.answer(make_run(**SHORT), failing)
+    assert found.doubt.startswith("Up to 100 % of the requests of B failed")
+    assert found.problems == (f"{failing.id}: {failing.answer.problems[0]}",)
+
+
+def test_a_few_errors_are_a_doubt_and_no_reason_to_withhold_the_answer(make_run: MakeRun) -> None:
+    found = make_run(workloads=("get-user",), failures={("get-user", "primary-only"): 2}).answer
+    assert (found.problems, found.tag) == ((), "errors")
+    assert found.doubt.startswith("6 of ")
+    assert found.rows[0].low is not None
 
 
 def test_a_rate_that_one_side_was_asked_for_is_not_compared_as_throughput(make_run: MakeRun) -> None:

@@ -6,8 +6,11 @@ from collections.abc import Sequence
 
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits
+from labkit.analysis.answers.lines import cut
 from labkit.analysis.frames import single_blocks
+from labkit.analysis.frames.diagnosis import ERROR_LIMIT, first_error
 from labkit.analysis.frames.host_cpu import shared, slowest
+from labkit.analysis.frames.recorded import counted
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_in_prose
@@ -15,14 +18,16 @@ from labkit.run.schema.answer import Doubt
 from labkit.run.store import Run
 from labkit.units import count
 
+_LONGEST = 140  # characters of a phrase that quotes a server
 BY_HAND = "by hand"
 """The tag of a doubt that outweighs other programs: a reader's pauses are longer than any delay that they cause."""
 
 
 def with_disturbance(run: Run, own: Sequence[Doubt]) -> list[Doubt]:
     """An answer's own doubts, and that others took CPU: first if they did in half of the measurements or more."""
+    own = [*own, *_quota(run)]
     if (found := shared(run)) is None:
-        return [*own]
+        return own
     blocks, every, mean = found
     who = "Other virtual machines" if (mean.stolen or 0) > (mean.others or 0) else "Other programs"
     when = "" if blocks == every else f" in {blocks} of {every} measurements"
@@ -30,6 +35,13 @@ def with_disturbance(run: Run, own: Sequence[Doubt]) -> list[Doubt]:
     doubt = Doubt(phrase=f"{used}: times and rates may be off", tag="shared CPU")
     first = 2 * blocks >= every and all(mine.tag != BY_HAND for mine in own)
     return [doubt, *own] if first else [*own, doubt]
+
+
+def _quota(run: Run) -> list[Doubt]:
+    if (host := run.record.host) is None or host.cores_given is None:
+        return []
+    phrase = f"The run was given {host.cores_given:g} of {host.cores} cores: times and rates are those of that share"
+    return [Doubt(phrase=phrase, tag="CPU quota")]
 
 
 def unaccounted(run: Run) -> list[Doubt]:
@@ -82,7 +94,16 @@ def of_the_load(run: Run) -> list[Doubt]:
         for row in each(frames.littles_law(run))
         if not row.ok and digits.known(row.deviation_percent) is not None
     ][:1]
-    return found + generator_busy(run)
+    return found + few_errors(run) + generator_busy(run)
+
+
+def few_errors(run: Run) -> list[Doubt]:
+    """That some requests failed, though too few to make the run worthless."""
+    loads = [load for load in each(frames.headline(run)) if load.errors]
+    if not loads or any(load.errors > ERROR_LIMIT * load.requests for load in loads):
+        return []
+    failed = f"{sum(load.errors for load in loads):,} of {frames.headline(run)['requests'].sum():,} requests failed"
+    return [Doubt(phrase=cut(f"{failed}{first_error(counted(run))}", _LONGEST), tag="errors")]
 
 
 def generator_busy(run: Run) -> list[Doubt]:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import functools
+from collections.abc import Callable, Sequence
 
 from labkit.analysis.answers import changes, digits
 from labkit.analysis.charts import Bar, Bars, Chart
 from labkit.analysis.frames.host_cpu import account_of
-from labkit.analysis.frames.recorded import counted
+from labkit.analysis.frames.recorded import counted, groups
 from labkit.analysis.statistics.bottleneck import UNKNOWN, WORDS, bottleneck
 from labkit.analysis.statistics.intervals import FEWEST
-from labkit.analysis.words import capital
-from labkit.run.schema.answer import Next, Row
+from labkit.analysis.words import arm_in_prose, capital
+from labkit.checkers import offered
+from labkit.run.schema import DROPPED
+from labkit.run.schema.answer import Answer, Next, Row
 from labkit.run.store import Run
 from labkit.units import count
 
@@ -23,6 +26,28 @@ _KNOWN_BY = {
     "servers": "A higher one raised throughput.",
     "host": "It was used up, and nothing else that was tried helped.",
 }
+
+
+def if_answered(answer: Callable[[Run], Answer]) -> Callable[[Run], Answer]:
+    """For an experiment's `answer`: no verdict where an arm failed its requests. Those have no latency, and cost the
+    servers nothing, so such an arm can look better as well as worse."""
+
+    @functools.wraps(answer)
+    def checked(run: Run) -> Answer:
+        found = answer(run)
+        for _, arm, blocks in groups(run):
+            sent = sum(block.requests - block.errors[DROPPED] for block in blocks)
+            failed = sent - sum(block.right for block in blocks)
+            if failed > offered.ERROR_LIMIT * sent or (not sent and offered.failing([each.facts for each in blocks])):
+                how_many = f"{failed:,} of {sent:,} requests" if sent else "Requests"
+                rows = tuple(row.changed(change=None, low=None, high=None) for row in found.rows)
+                adds = f"{how_many} to {arm_in_prose(arm)} failed."
+                return found.changed(
+                    says="Cannot tell.", adds=adds, short="requests failed", rows=rows, next=(), notes=()
+                )
+        return found
+
+    return checked
 
 
 def setup(run: Run) -> str:

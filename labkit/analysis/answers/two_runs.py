@@ -17,7 +17,6 @@ from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.compare import FEWEST, Side
 from labkit.analysis.words import arm_words
-from labkit.checkers import evidence
 from labkit.run.schema.answer import Answer, Better, Doubt, Next, Row
 from labkit.units import count
 
@@ -69,15 +68,18 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
     shown = sorted(sorted(every, key=lambda row: row.shows == "nothing")[:_MOST_ROWS], key=every.index)
     n = min(len(a), len(b))
     itself = len(a) == len(b) == 1 and bool(compare.one_run(a[0], b[0]))
-    disturbed = [] if itself else _disturbed(a, b)
+    disturbed, errors = [] if itself else _disturbed(a, b), _errors(a, b)
+    problems = tuple(dict.fromkeys(f"{run.id}: {why}" for run in (*a, *b) for why in run.answer.problems))
     if itself:
         said = _Said("A and B are the same run.", "Name two different runs.", "the same run")
     elif not every:
         said = _Said("Nothing was compared.", "No workload and arm is in all runs.", "nothing compared")
     elif n < FEWEST:
         said = _Said(f"Cannot tell from {_runs(a, b)}.", f"It takes {FEWEST} runs of each.", "cannot tell")
+    elif errors and problems:
+        said = _Said("Cannot tell.", "Too many requests failed.", "cannot tell")
     else:
-        said = _said(found, disturbed=bool(disturbed))
+        said = _said(found, disturbed=any(shared(run) is not None for run in (*a, *b)))
     return Answer(
         question=QUESTION,
         says=said.says,
@@ -86,10 +88,10 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
         setup=f"{count(len(a), 'run')} of A and {len(b)} of B",
         rows=tuple(shown),
         sides=_SIDES,
-        doubts=(*_errors(a, b), *_confounded(a, b), *disturbed),
+        doubts=(*errors, *_confounded(a, b), *disturbed),
         next=() if itself else (_what_differs(a, b), _how_sure(a, b)),
         notes=() if itself else tuple(compare.disturbances(a, b)),
-        problems=tuple(dict.fromkeys(f"{run.id}: {why}" for run in (*a, *b) for why in evidence.problems(run))),
+        problems=problems,
     )
 
 
@@ -129,7 +131,10 @@ def _rows(a: Side, b: Side, metric: str) -> list[Row]:
 
 
 def _said(found: dict[_Measure, list[Row]], *, disturbed: bool) -> _Said:
-    """What the ranges show. Runs are not paired as rounds are, so other programs can cause or hide any difference."""
+    """What the ranges show. Runs are not paired as rounds are, so other programs can cause or hide any difference.
+
+    That it is unknown whether there were any, as with servers attached on this machine, is only a doubt.
+    """
     differences = [said for measure, rows in found.items() if (said := _difference(measure, rows))]
     if disturbed:
         seen = "The runs differ, but other programs may be the cause." if differences else ""

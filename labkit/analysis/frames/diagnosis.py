@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
 import pandas as pd
 
 from labkit.analysis.frames.host_cpu import account_of, in_cores
-from labkit.analysis.frames.recorded import Block, groups
+from labkit.analysis.frames.recorded import Block, counted, groups
 from labkit.analysis.frames.requests import errors, headline
 from labkit.analysis.frames.rows import each
 from labkit.analysis.frames.samples import resources
 from labkit.analysis.words import percent
 from labkit.checkers import evidence, offered
+from labkit.checkers.offered import ERROR_LIMIT as ERROR_LIMIT
 from labkit.run.schema import WRONG_ANSWER, LoadBlock
 from labkit.run.store import Run
 from labkit.units import count
 
 GENERATOR_LIMIT = 90.0  # percent of the one core that the load generator's event loop can use
-ERROR_LIMIT = 0.01  # share of requests
 DEVIATION_LIMIT = 5.0  # percent
 _LONGER = 1.25  # times: what waits in a queue that grows
 
@@ -179,16 +180,25 @@ def validity(run: Run) -> list[str]:
     found = validity_problems(run)
     for row in each(headline(run)):
         where = f"{row.workload}, {row.arm}"
-        if row.errors and not row.requests_per_s and row.requests == row.errors:
-            found.append(f"{where}: not one right answer was measured")
+        blocks = [block for block in counted(run) if (block.workload, block.arm) == (row.workload, row.arm)]
+        # Users of a server that hangs have all asked in the warm-up, so that none of their errors is counted.
+        if not row.requests_per_s and row.requests == row.errors and (row.errors or offered.failing(blocks)):
+            found.append(f"{where}: not one right answer was measured{first_error(blocks)}")
         elif not row.requests_per_s or not row.requests:
             found.append(
                 f"{where}: requests take longer than the blocks in which they are measured; make the blocks longer"
             )
         elif (share := row.errors / row.requests) > ERROR_LIMIT:
             were = f"{percent(share, signed=False)} of the requests were errors"
-            found.append(f"{where}: {were}, more than {100 * ERROR_LIMIT:g} %")
+            found.append(f"{where}: {were}, more than {100 * ERROR_LIMIT:g} %{first_error(blocks)}")
     return found
+
+
+def first_error(blocks: Sequence[LoadBlock]) -> str:
+    """The end of a sentence: `; on pg2: …`, the first message of the commonest error. Empty if none was noted."""
+    states = sum((Counter(block.sqlstates) for block in blocks), Counter[str]())
+    said = (block.problems[state] for state, _ in states.most_common(1) for block in blocks if state in block.problems)
+    return next((f"; on {' '.join(message.split()).rstrip('.')}" for message in said), "")
 
 
 def validity_problems(run: Run) -> list[str]:

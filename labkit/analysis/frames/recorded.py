@@ -161,7 +161,7 @@ class Block:
                 number = np.clip(np.floor(when / np.float32(width_s)), 0, last_span)
                 inside = (number >= first) & (number < end) & (rows.due if asked else rows.came)
                 parts.append((number[inside], rows.at(inside)))
-            if not parts:
+            if not any(len(number) for number, _ in parts):
                 continue
             number, rows = np.concatenate([part[0] for part in parts]), Rows.joined(part[1] for part in parts)
             order = np.argsort(number, kind="stable")

@@ -231,6 +231,8 @@ def _limit(
 ) -> tuple[str, str]:
     """`shown`: the blocks that the verdict rests on, and when they were, those that it is about first."""
     measured = next(iter(shown.values()))
+    if offered.failing(measured):
+        return UNKNOWN, "too many requests failed"
     if reason := offered.limit(measured):
         return "offered", reason
     account = account_of(run, measured)

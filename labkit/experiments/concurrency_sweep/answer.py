@@ -54,6 +54,7 @@ class _Curve:
         return digits.known(self.levels[column].loc[users])
 
 
+@loads.if_answered
 def answer(run: Run) -> Answer:
     """What was measured comes first. A knee is named only where the law fits and the rounds show a fall."""
     curves = _curves(run)
@@ -71,7 +72,7 @@ def answer(run: Run) -> Answer:
         short="at best " + ", ".join(named),
         setup=f"{searches.label(run, run.blocks_of(LoadBlock)[0].workload)}, {_users(first.levels.index.tolist())}",
         rows=tuple([*map(_highest, curves), *map(_slowest, curves)][:6]),
-        doubts=(*doubts.confounded(run), *doubts.generator_busy(run), *few),
+        doubts=(*doubts.confounded(run), *doubts.few_errors(run), *doubts.generator_busy(run), *few),
         next=(
             *_latency(first),
             loads.limit(run, first.arm, f"What limited {arm_in_prose(first.arm)} at {count(first.most, 'user')}?"),

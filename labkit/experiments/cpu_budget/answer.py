@@ -42,6 +42,7 @@ class _Case:
         return "shared CPU" if self.cpus is None else f"{self.cpus:g} CPU each"
 
 
+@loads.if_answered
 def answer(run: Run) -> Answer:
     """Of the first workload and the arm with most nodes; the budget of each node's own comes first."""
     cases = _cases(run)

@@ -22,6 +22,7 @@ from labkit.lab.managers.declared import DECLARED
 from labkit.lab.managers.protocol import ManagedCluster, ManagedSpec
 from labkit.names import Manager
 from labkit.progress import Progress, notice
+from labkit.run.places import place
 from labkit.run.schema import FaultKind, LeftOut, Watched, events
 from labkit.run.store import Run
 
@@ -165,7 +166,7 @@ def _watched(manager: Manager, preset: str, version: str) -> Watched:
         preset=preset,
         title=declared.title,
         store=declared.store,
-        version=version,
+        version=place(version),
         timings=dict(chosen.timings),
         promises=dict(chosen.promises),
         phases={fault: dict(phases) for fault, phases in chosen.phases.items()},

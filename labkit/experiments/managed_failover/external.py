@@ -8,7 +8,7 @@ from labkit.errors import WaitTimeout
 from labkit.experiments.managed_failover.observing import Observed
 from labkit.experiments.managed_failover.parameters import EXTERNAL, ManagedFailover
 from labkit.experiments.stage import accounted, on_others
-from labkit.lab.cluster import synchronize
+from labkit.lab.cluster import stalls, synchronize
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import limits
@@ -34,6 +34,7 @@ def watch_external(p: ManagedFailover) -> Run:
     """
     cluster = ExternalManager().up(ManagedSpec(p.cluster))
     check_room(cluster, p.writers)
+    stalls.check_commits(cluster.primary())
     for said in limits.stricter(cluster.nodes, p.timeout_s):
         notice(said)
     with cluster.primary().session() as connection:

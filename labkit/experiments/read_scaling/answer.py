@@ -22,6 +22,7 @@ _HELP = Next(
 )
 
 
+@loads.if_answered
 def answer(run: Run) -> Answer:
     """Of the first comparison in which the nodes differ, else of the first of all."""
     pair = _pair(run)

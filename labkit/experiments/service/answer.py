@@ -32,6 +32,7 @@ _PARTS: dict[service.Part, tuple[str, Tone]] = {
 }
 
 
+@loads.if_answered
 def answer(run: Run) -> Answer:
     """Of one process of the service; its last rows are those of several."""
     rates = changes.of_arms(run, REPLICAS, PRIMARY, _RATE)
