@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import tempfile
 from typing import Any
 
@@ -23,3 +24,9 @@ class PrivateKernel(ServerKernelManager):  # type: ignore[misc]
         place = usual if len(os.fsencode(usual)) <= _LONGEST_FOLDER else "/tmp"
         self._sockets = tempfile.TemporaryDirectory(prefix="labkit-kernel-", dir=place)
         self.transport, self.ip = "ipc", f"{self._sockets.name}/ipc"
+
+    def format_kernel_cmd(self, extra_arguments: list[str] | None = None) -> list[str]:
+        """The command of a kernel; one of this Python says in a sentence that a cell was run too early."""
+        command: list[str] = super().format_kernel_cmd(extra_arguments)
+        ours = command[0] == sys.executable and "ipykernel_launcher" in command
+        return [*command, "--ext", "labkit.tracebacks"] if ours else command

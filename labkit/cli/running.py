@@ -87,6 +87,7 @@ def run(experiment: str, pairs: tuple[str, ...], file: Path | None, dry_run: boo
         catalogue.command(executed.run),
     )
     showing.finish(executed.run, page, as_json=as_json, full=full)
+    catalogue.verdicts(executed.run, parameters.fail_if)  # raises for a disturbed run, if that was asked
 
 
 def _how_long(kind: Experiment, parameters: Parameters) -> str:

@@ -61,7 +61,8 @@ def test_a_kernel_works_and_the_neighbour_cannot_connect_to_it(kernel: Path, stu
     assert client.transport == "ipc"
     client.start_channels()
     try:
-        assert client.execute("1 + 1", reply=True, timeout=START_S)["content"]["status"] == "ok"
+        too_early = client.execute("labkit.verdicts(run)", reply=True, timeout=START_S)
+        assert "Run the cells above" in too_early["content"]["traceback"][-1]
     finally:
         client.stop_channels()
     output = f"{client.ip}-{client.iopub_port}"

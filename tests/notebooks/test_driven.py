@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -76,6 +77,7 @@ def test_sigterm_keeps_what_was_measured_and_leaves_no_process(data: Path) -> No
     done, run = interrupted(words, within_a_block, BEGIN_S, END_S, everywhere_and_again)
     assert done.returncode == 143, done.stderr
     assert done.stderr.splitlines()[-1].startswith("interrupted by SIGTERM; what was measured until then")
+    assert re.search(r"(?m)^[^:]+: about \d+ min$", done.stderr), "progress, where there is no terminal"
     assert "Traceback" not in done.stderr
     assert (run.status, run.problem) == ("failed", "interrupted by SIGTERM")
     assert run.blocks[-1].interrupted, "the load generator has written what it had"

@@ -27,7 +27,8 @@ class _InProcess(Engine):  # type: ignore[misc]
                 raise
             finally:
                 nb_man.cell_complete(cell)
-            cell.update(nbformat.from_dict(cell))  # papermill reads the outputs by attribute
+            # papermill reads the outputs by attribute.
+            cell.update(nbformat.from_dict(cell))  # type: ignore[no-untyped-call]
 
 
 papermill_engines.register("labkit", _InProcess)
