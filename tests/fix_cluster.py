@@ -139,6 +139,8 @@ def provider(lab_data: Path) -> Iterator[EmbeddedProvider]:
     for name in made.names():
         if name != "shared":
             made.down(name, purge=True)
+    for note in [*paths.clusters().glob(".*.own"), *paths.clusters().glob(".*.unfinished")]:
+        note.unlink()
 
 
 def _maker(provider: EmbeddedProvider) -> MakeCluster:

@@ -103,7 +103,8 @@ def will_take_down(provider: ProviderName, run: str, *clusters: str, purge: bool
 
 def left_by(provider: ProviderName, cluster: str) -> str:
     """The run that was killed before it could take a cluster down; empty if there is none."""
-    return "" if files.is_locked(_file(provider, cluster, "experiment.lock")) else noted(provider, cluster, "run")
+    run = noted(provider, cluster, "run")
+    return "" if run and files.is_locked(_file(provider, cluster, "experiment.lock")) else run
 
 
 def keep(provider: ProviderName, cluster: str) -> None:

@@ -144,8 +144,9 @@ for _ in range(2000):  # signal.pause() would miss a signal that comes just befo
 """
 
 
+@pytest.mark.usefixtures("provider")
 def test_a_drill_that_is_left_with_its_process_leaves_no_writer_and_no_server(
-    lab_data: Path, prepared: Prepared, provider: EmbeddedProvider
+    lab_data: Path, prepared: Prepared
 ) -> None:
     """Between route and repoint: writers wait on a primary that acknowledges nothing yet."""
     prepared.copy(lab_data / "clusters", NAME)
@@ -170,7 +171,7 @@ def test_a_drill_that_is_left_with_its_process_leaves_no_writer_and_no_server(
     assert (ledger.written(run)["outcome"] == "ok").sum() > 10, "the ledger of the writers is kept"
     with pytest.raises(ClusterError, match=r"is not whole.*labkit\.down\(.*purge=True\)"):
         FailoverDrill(labkit.Failover.build(SMALL))
-    provider.down(NAME, purge=True)
+    labkit.down(NAME, purge=True)
 
 
 def test_killed_with_its_lab_no_writer_is_left_and_the_run_says_what_became_of_it(
