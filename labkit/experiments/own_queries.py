@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-import psycopg
-
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.room import check_connections, check_sessions
 from labkit.experiments.shared import OwnQueries, ReadingUsers, TakesScripts
 from labkit.lab import clusters, routing
-from labkit.lab.cluster import sql
+from labkit.lab.cluster import stalls
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.dataset import pgbench
+from labkit.lab.load import limits
 from labkit.lab.load.sessions import registers
 from labkit.lab.load.spec import LoadSpec
 from labkit.lab.providers.declared import DECLARED
@@ -24,6 +23,7 @@ from labkit.lab.workloads.script import asking
 from labkit.lab.workloads.script.builtins import BUILTINS
 from labkit.lab.workloads.script.commands import Script, Values
 from labkit.lab.workloads.script.mix import definitions, read_setup
+from labkit.lab.workloads.script.setup import make_tables
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.progress import notice
 from labkit.remedies import Remedy, advice
@@ -33,9 +33,6 @@ from labkit.run.store import Run
 _CATCHUP_S = 600.0
 _SCALE = 10
 """The scale of pgbench's tables if none is asked for: a million accounts."""
-_TABLES = """
-SELECT oid, oid::regclass::text FROM pg_class
-WHERE relkind IN ('r', 'm', 'p') AND NOT relispartition AND relpersistence <> 't' AND pg_has_role(relowner, 'USAGE')"""
 
 
 @dataclass(frozen=True)
@@ -61,7 +58,7 @@ def prepared(
     Raises BadInput with everything that a server refuses, and if all scripts write where replicas are to serve.
     """
     if isinstance(p, OwnQueries):
-        _announce(p)
+        _announce(p, cluster)
         if p.own is not None:
             _make_ready(p, run, cluster)
             load, serving = asked(p, cluster, serving)
@@ -74,14 +71,17 @@ def _careful(p: ReadingUsers, cluster: Cluster, serving: Mapping[Arm, Serving]) 
     """The same arms for a load of labkit's own on servers of others, where it only reads. Says which table it needs."""
     primary = cluster.primary().name
     notice(f"needs a table users of {p.users:,} rows on {primary}: it is made if it is not there, and stays")
-    settings = f"-c default_transaction_read_only=on -c statement_timeout={int(1000 * p.timeout_s)}"
+    timeout_ms = limits.statement_timeout_ms(cluster.nodes, p.timeout_s)
+    settings = f"-c default_transaction_read_only=on -c statement_timeout={timeout_ms}"
     return {arm: replace(who, settings=settings) for arm, who in serving.items()}
 
 
-def _announce(p: TakesScripts) -> None:
+def _announce(p: TakesScripts, cluster: Cluster) -> None:
     """Say how much servers of others will be asked for."""
     if not DECLARED[p.provider].owns:
         notice(f"asks the attached servers for {p.pace}; Ctrl-C ends all load within a second")
+        for said in limits.stricter(cluster.nodes, p.timeout_s):
+            notice(said)
 
 
 def _announce_writes(p: TakesScripts, load: Scripted, cluster: Cluster) -> None:
@@ -96,7 +96,7 @@ def for_sessions(p: TakesScripts, run: Run, cluster: Cluster) -> Scripted:
 
     Raises BadInput with everything that a server refuses, and if all scripts write.
     """
-    _announce(p)
+    _announce(p, cluster)
     _make_ready(p, run, cluster)
     load = in_sessions(p, cluster)
     _announce_writes(p, load, cluster)
@@ -151,8 +151,9 @@ def _taken(p: TakesScripts, primary: Node, replicas: Sequence[Node]) -> tuple[Sc
     variables = {"random_seed": p.seed, "default_seed": p.seed, **definitions(p.define)}
     if "scale" not in variables and any("scale" in script.uses for script in mix.scripts):
         variables["scale"] = pgbench.scale(primary) or 1
+    timeout_s = limits.statement_timeout_ms([primary, *replicas], p.timeout_s) / 1000
     try:
-        found = asking.ask(mix.scripts, [primary, *replicas[:1]], variables, p.timeout_s)
+        found = asking.ask(mix.scripts, [primary, *replicas], variables, timeout_s)
     except BadInput as error:
         helps = _what_makes_tables(error.problems, owned=owned) if not p.tables_from else ()
         raise BadInput([f"workload: {problem}" for problem in error.problems], remedy=helps) from error
@@ -162,19 +163,23 @@ def _taken(p: TakesScripts, primary: Node, replicas: Sequence[Node]) -> tuple[Sc
         raise BadInput(
             [f"{words}; without `setup` labkit only reads on servers of others" for words in said], remedy=helps
         )
+    if said:
+        stalls.check_commits(primary)
     load = Scripted(
         mix.name,
         found.scripts,
         mix.weights,
         tuple(variables.items()),
         writing=found.writes,
-        first=protection(primary, p.timeout_s, writes=owned or bool(said)),
+        first=protection(primary, timeout_s, writes=owned or bool(said)),
     )
     return load, said
 
 
 def _what_makes_tables(problems: Sequence[str], *, owned: bool) -> Remedy | tuple[()]:
     """If some of the problems are tables that are not there."""
+    if any(", a replica, " in problem for problem in problems):  # the primary has them
+        return ()
     if any('relation "pgbench_' in problem for problem in problems):
         return advice("have pgbench's tables made: give `setup` their scale, such as 10")
     if owned and any(': relation "' in problem for problem in problems):  # not a column of one
@@ -267,41 +272,9 @@ def _there(p: TakesScripts) -> Cluster:
 def set_up(setup: str, cluster: Cluster) -> None:
     """Make tables on the primary, and wait until replicas have them. Raises BadInput, ClusterError."""
     primary = cluster.primary()
+    stalls.check_commits(primary)
     if setup.isdigit():
         pgbench.make(primary, int(setup))
     else:
-        script, before = read_setup(setup), _tables(primary)
-        _run(script, primary)
-        _finish(primary, before, owned=DECLARED[cluster.provider].owns)
+        make_tables(read_setup(setup), primary, owned=DECLARED[cluster.provider].owns)
     cluster.wait_for_catchup(_CATCHUP_S)
-
-
-def _run(script: Script, primary: Node) -> None:
-    """Run its statements one after the other, each by itself."""
-    with primary.session(client_encoding="UTF8") as connection:
-        for step in script.statements:
-            try:
-                connection.execute(step.sql.encode())
-            except psycopg.Error as error:
-                said = " ".join(str(error.diag.message_primary or error).split())
-                place = f"{script.name}:{step.place(error.diag.statement_position)}"
-                raise ClusterError(f"setup: {place}: {said}", node=primary.name) from error
-        if connection.info.transaction_status != psycopg.pq.TransactionStatus.IDLE:
-            raise BadInput(f"setup: {script.name} ends within a transaction, which is undone; end it with COMMIT")
-
-
-def _tables(primary: Node) -> set[tuple[int, str]]:
-    """The tables that are this user's, by OID and name: one that is made again has another OID."""
-    with primary.session() as connection:
-        return {(oid, name) for oid, name in connection.execute(_TABLES)}
-
-
-def _finish(primary: Node, before: set[tuple[int, str]], *, owned: bool) -> None:
-    """Let the load use what a file made, and collect statistics: autovacuum would do so in the middle of it."""
-    made = ", ".join(name for _, name in sorted(_tables(primary) - before))
-    with primary.session() as connection:
-        if owned:
-            sql.grant_rows_everywhere(connection)
-            connection.execute("VACUUM ANALYZE")
-        elif made:
-            connection.execute(f"ANALYZE {made}".encode())

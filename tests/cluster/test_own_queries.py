@@ -86,7 +86,7 @@ def test_servers_of_others_are_only_read_by_a_user_with_few_rights(
     with pytest.raises(BadInput, match=r"towns\.sql:1:29: syntax error"):
         labkit.read_scaling(labkit.ReadScaling.build(there))
     script.write_text("BEGIN ISOLATION LEVEL SERIALIZABLE;\nSELECT 1;\nEND;")
-    with pytest.raises(BadInput, match=r"towns\.sql:1: cannot use serializable mode in a hot standby"):
+    with pytest.raises(BadInput, match=r"towns\.sql:1: pg2, a replica, refuses it: cannot use serializable mode"):
         labkit.read_scaling(labkit.ReadScaling.build(there))
     script.write_text("SELECT pg_current_wal_lsn();")
     with pytest.raises(

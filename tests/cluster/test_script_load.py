@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -13,7 +14,7 @@ import pandas as pd
 import pytest
 from fix_load import drive, in_background, targets
 
-from labkit.errors import BadInput, ClusterError, LoadError
+from labkit.errors import BadInput, LoadError
 from labkit.experiments import own_queries
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
@@ -21,8 +22,9 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import records
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.spec import LoadResult, LoadSpec
-from labkit.lab.providers.attach.provider import AttachedCluster, AttachedNode
+from labkit.lab.providers.attach.provider import AttachedNode
 from labkit.lab.workloads.script import asking
+from labkit.lab.workloads.script.mix import definitions
 from labkit.lab.workloads.script.reading import read
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.run.parts import Tables
@@ -109,6 +111,84 @@ def test_scripts_are_chosen_by_weight_and_each_request_says_which_it_was(
     assert scripts["script"].tolist() == ops["rows"].map({1: "1.sql", 2: "2.sql", 0: "3.sql"}).tolist()
     same = ["block", "start_ns", "latency_ns", "outcome"]
     assert scripts[same].equals(ops[same])
+
+
+AS_PGBENCH = r"""\set nine 9
+\set ten 10
+\set minus -3 - :client_id
+\set big 4000000000 + :client_id
+\set edge 2147483646 + :client_id
+\set half :client_id / 2.0
+\set tiny 1.5e-7
+\set yes :client_id < 2
+\set none null
+SELECT 9::bigint AS a, 10 AS b, 2.50 AS price, '9' AS digits, :client_id / 2.0::float8 AS ratio \gset
+INSERT INTO noted VALUES (-1, 'begun') RETURNING 9 AS made, 10 AS later \gset
+\set next :made + 1
+"""
+EXPRESSIONS = r""":nine < :ten; :a < :b; :digits < :ten; :made < :later; :made < :next; :low < :ten; :nine + :nine
+greatest(:nine, :ten); :ten / 4; :minus / 2; :minus % 2; abs(:minus); :minus < -:nine; 2 ^ :minus; :nine << 29
+substring('abcdefghijklmno', :nine, :client_id); substring('a10' FROM :ten); left('abcdefgh', :minus)
+format('user-%s', :nine); date '2026-01-01' + :ten; '["a", "b"]'::jsonb -> :client_id; to_jsonb(:nine); :nine || 'th'
+:big * 2; pg_typeof(:big); :edge / 2; pg_typeof(:edge); to_hex(:minus)
+(SELECT sum(i) / 2 FROM generate_series(1, :ten) i)
+:half / 2; pg_typeof(:half); round(:half); :tiny * 3; :price * 3; :ratio / 4; :share / 2; :price < :ten
+:yes AND true; :yes::int; to_jsonb(:yes); :none IS NULL; coalesce(:none, :nine); :nine IN (:ten, :nine)
+(ARRAY[1, 2, 3])[1:cardinality(ARRAY[1, 2])]; (ARRAY[1, 2, 3])[:client_id : :nine]; ARRAY[:nine, :ten]"""
+
+
+def test_statements_answer_as_they_do_for_plain_pgbench(accounts: Node, cluster: Cluster, tmp_path: Path) -> None:
+    """Which writes values into their text. Some are of another type for each client."""
+    asked = EXPRESSIONS.replace("\n", "; ").split("; ")
+    note = "INSERT INTO noted SELECT :client_id, concat({}, ' is ', {});\n"
+    text = AS_PGBENCH + "".join(note.format(number, each) for number, each in enumerate(asked))
+    (file := tmp_path / "1.sql").write_text(text, encoding="utf-8")
+    options = ["-n", "-c4", "-t1", "-Dlow=9", "-Dshare=0.5", "-f", str(file), accounts.conninfo("app")]
+    subprocess.run([Path(cluster.binaries) / "pgbench", *options], check=True, timeout=60)
+    theirs = {row[:2] for row in noted(accounts)}
+
+    defined = definitions("low=9,share=0.5")
+    found = asking.ask([read(text, "1.sql", defined)], [accounts], defined, 5.0)
+    workload = Scripted("mine", found.scripts, (1,), tuple(defined.items()), writing=(True,))
+    spec = load(tmp_path, accounts, "SELECT 1")
+    result, _ = drive(replace(spec, workload=workload, arrivals=Closed(4), duration_s=0.1, timeout_s=30))
+    assert not result.problems
+    wait_until(lambda: not active(accounts, "INSERT INTO noted%"), 20, "the last statements")
+    assert {row[:2] for row in noted(accounts)} == theirs
+    assert len(theirs) == 4 * len(asked) + 1
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("SELECT 'Riga' AS town \\gset\nSELECT ':town';", "2:9: .* write :town instead of ':town'"),
+        ("SELECT 2 AS hi \\gset\nSELECT (ARRAY[1])[1:hi];", "2:20: .* write `: :hi`"),
+        ("SELECT quote_literal('Riga') AS town \\gset\nSELECT :town;", "2: pgbench reads the value of :town as SQL"),
+        ("SELECT * FROM account ORDER BY :by;", "1: pgbench reads the value of :by as SQL"),
+        ("SELECT * FROM account ORDER BY :n DESC;", "1: a variable alone in ORDER BY"),
+        ("SELECT id / :n FROM account GROUP BY id / :n;", "1:8: .* as in GROUP BY 1"),
+        ("SET work_mem = :n;", "1:16: .* write SELECT set_config"),
+        ("SELECT format('%s', :by);", "1: .* parameter :by; give it a type, as in :by::text"),
+    ],
+)
+def test_what_would_answer_otherwise_than_for_pgbench_is_refused(accounts: Node, text: str, said: str) -> None:
+    defined = definitions("by=balance,n=2")
+    with pytest.raises(BadInput, match=rf"1\.sql:{said}"):
+        asking.ask([read(text, "1.sql", defined)], [accounts], defined, 5.0)
+
+
+def test_what_only_runs_as_a_prepared_statement_runs_too(accounts: Node, tmp_path: Path) -> None:
+    text = r"""-- values code, part from SELECT i::text, 1.1::real FROM generate_series(1, 3) AS i
+\set n 7
+SELECT '7'::text AS seven, 'Riga' AS town, '007' AS bond \gset
+SELECT WHERE '7'::text = :n AND :n < :n + 3 AND upper(:town) = 'RIGA' AND '7'::text = :seven AND :bond::text = '007'
+AND :code > '09' AND :part = 1.1::real;
+-- expect rows=1
+"""
+    spec, found = load(tmp_path, accounts, text), asking.ask([read(text, "1.sql")], [accounts], {}, 5.0)
+    result, ops = drive(replace(spec, workload=replace(spec.workload, scripts=found.scripts)))
+    assert not result.problems
+    assert len(ops)
 
 
 def test_a_pipeline_is_answered_as_a_whole(accounts: Node, tmp_path: Path) -> None:
@@ -199,13 +279,15 @@ def test_a_server_that_refuses_a_statement_says_so_before_the_load(accounts: Nod
         run(tmp_path, accounts, "SELECT * FROM nowhere;")
 
 
-def asleep(node: Node) -> int:
-    """How many connections sleep for a minute."""
+def active(node: Node, like: str) -> int:
+    """How many connections run such a statement."""
     with node.session() as connection:
-        found = connection.execute(
-            "SELECT count(*) FROM pg_stat_activity WHERE state = 'active' AND query = 'SELECT pg_sleep(60)'"
-        )
-        return int((found.fetchone() or (0,))[0])
+        found = connection.execute("SELECT 1 FROM pg_stat_activity WHERE state = 'active' AND query LIKE %s", [like])
+        return found.rowcount
+
+
+def asleep(node: Node) -> int:
+    return active(node, "SELECT pg_sleep(60)")
 
 
 def test_a_load_that_is_stopped_leaves_no_statement_behind(accounts: Node, tmp_path: Path) -> None:
@@ -270,38 +352,3 @@ SELECT 1 FROM towns WHERE name = :name AND name = {known};
             connection.execute("DROP DATABASE other WITH (FORCE)")
     assert not result.problems
     assert len(ops)
-
-
-SHOP = """CREATE SCHEMA shop;
-/* Numbers
-   from 1 */
-CREATE TABLE shop.orders (id serial, total int);
-INSERT INTO shop.orders (total) SELECT i FROM generate_series(1, 100) AS i;
-CREATE FUNCTION shop.largest() RETURNS int BEGIN ATOMIC SELECT max(total) FROM shop.orders; END;
-"""
-
-
-def test_a_file_makes_tables_that_a_load_may_use_at_once(cluster: Cluster, tmp_path: Path) -> None:
-    """Whatever their schema; and they have statistics, which autovacuum would collect in the middle of the load."""
-    (file := tmp_path / "shop.sql").write_text(SHOP, encoding="utf-8")
-    primary = cluster.primary()
-    others = AttachedCluster("others", "attach", [AttachedNode("pg1", primary.conninfo())], binaries="", version="")
-    for user, servers in {"app": cluster, "admin": others}.items():
-        own_queries.set_up(str(file), servers)
-        with primary.connect(user) as connection:
-            connection.execute("INSERT INTO shop.orders (total) SELECT shop.largest() + 1")
-            found = connection.execute("SELECT reltuples FROM pg_class WHERE oid = 'shop.orders'::regclass").fetchone()
-        assert found == (100,)
-        file.write_text("DROP SCHEMA shop CASCADE;" + SHOP, encoding="utf-8")
-
-    file.write_text("/* again */ BEGIN;" + SHOP, encoding="utf-8")
-    with pytest.raises(ClusterError, match=r'setup: shop\.sql:1: schema "shop" already exists'):
-        own_queries.set_up(str(file), cluster)
-    file.write_text("BEGIN;\nDROP SCHEMA shop CASCADE;\nSELECT 1,\n  total FROM shop.orders;", encoding="utf-8")
-    with pytest.raises(ClusterError, match=r'setup: shop\.sql:4:14: relation "shop.orders" does not exist'):
-        own_queries.set_up(str(file), cluster)
-    file.write_text("BEGIN;\nDROP SCHEMA shop CASCADE;", encoding="utf-8")
-    with pytest.raises(BadInput, match=r"shop\.sql ends within a transaction"):
-        own_queries.set_up(str(file), cluster)
-    file.write_text("DROP SCHEMA shop CASCADE;", encoding="utf-8")
-    own_queries.set_up(str(file), cluster)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
 
+from labkit import paths
 from labkit.errors import BadInput
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.read_scaling.parameters import ReadScaling
+from labkit.lab.workloads.script.mix import read_mix, read_setup
 
 
 @pytest.fixture
@@ -37,7 +40,7 @@ def test_a_script_takes_the_place_of_the_workloads(script: str) -> None:
 
 def test_a_weight_is_the_number_behind_the_last_at_sign(tmp_path: Path) -> None:
     (folder := tmp_path / "me@home").mkdir()
-    (folder / "mine.sql").write_text("\ufeffSELECT 1;", encoding="utf-8")  # some editors begin a file with that mark
+    (folder / "mine.sql").write_text("SELECT 1;", encoding="utf-8")
     for named, weight in {"mine.sql": 1, "mine.sql@3": 3}.items():
         p = ReadScaling.build({"workload": f"{folder}/{named}"})
         assert p.own is not None
@@ -60,7 +63,7 @@ def test_what_is_wrong_with_a_script_is_told_at_once(script: str) -> None:
     ]
     assert problems(workload="selct-only,nowhere.sql,a@0") == [
         "workload: 'selct-only' is no workload; did you mean 'select-only'?",
-        "workload: script nowhere.sql cannot be read: No such file or directory",
+        f"workload: {paths.from_here(Path('nowhere.sql'))} cannot be read: No such file or directory",
         "workload: 'a@0': a weight is a whole number from 1, as in a@3",
     ]
     assert problems(setup="10") == ["setup: it is for a script, and `workload` names none"]
@@ -70,5 +73,30 @@ def test_what_is_wrong_with_a_script_is_told_at_once(script: str) -> None:
     ]
     assert problems(workload="selct-only", setup=script) == [
         "workload: 'selct-only' is no workload; did you mean 'select-only'?",
-        "setup: mine.sql:1:8: variable :low is not set before this",
+        "setup: mine.sql:1:1: \\set is not SQL; remove it, or run the file with psql and leave `setup` out",
+        "setup: mine.sql:2:1: \\sleep is not SQL; remove it, or run the file with psql and leave `setup` out",
+        "setup: mine.sql:3:8: :x is a variable, and only scripts have variables; write its value",
     ]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_files_from_windows_say_the_same(tmp_path: Path, encoding: str) -> None:
+    (file := tmp_path / "mine.sql").write_text("SELECT 'Z\u00fcrich\n';\n-- writes\n", encoding, newline="\r\n")
+    (script,) = read_mix(str(file)).scripts
+    assert script.is_marked
+    assert script.statements[0].sql == read_setup(str(file)).statements[0].sql == "SELECT 'Z\u00fcrich\n'"
+
+
+def test_what_is_no_file_of_text_is_refused_at_once(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "old.sql").write_text("SELECT 'Z\u00fcrich';", "latin-1")
+    (tmp_path / "red\x1b[31m.sql").write_text("SELECT 1;")
+    reasons = {
+        "/dev/zero": "larger than",
+        "pipe": "it is a pipe",
+        "old.sql": "line 1 is not text in UTF-8",
+        "red\x1b[31m.sql": "red\\x1b[31m.sql' holds a control character",
+    }
+    for name, reason in reasons.items():
+        found = problems(workload=str(tmp_path / name), setup=str(tmp_path / name))
+        assert [reason in problem and problem.isprintable() for problem in found] == [True, True], found

@@ -8,6 +8,7 @@ from labkit.errors import BadInput
 from labkit.lab.workloads.script.builtins import BUILTINS
 from labkit.lab.workloads.script.commands import Jump, NotNull, Pipeline, Rows, Set, Sleep, Statement, Values
 from labkit.lab.workloads.script.reading import read
+from labkit.lab.workloads.script.setup import read_statements
 
 GOOD = r"""-- values id, city from SELECT id, city FROM users LIMIT 10;
 /* a comment /* within another */ */
@@ -77,6 +78,27 @@ def test_a_statement_ends_where_pgbench_ends_it() -> None:
     assert [step.sql for step in read(";\n".join(texts), "a.sql").statements] == texts
 
 
+ORDINARY = """-- Expected rows: 3
+-- expect this to be slow
+-- values come from the catalogue
+SELECT a[1:cardinality(a) - 1], a[lo:hi], a[f(1):hi], a[2 :"Hi"], json_object('k':v, 'l':'w'), f(x := 1), 'HH24:MI'"""
+
+
+@pytest.mark.parametrize("before", ["", "SELECT 1 AS one \\gset\n"])
+def test_ordinary_sql_is_sent_as_it_is(before: str) -> None:
+    last = read(before + ORDINARY, "a.sql").steps[-1]
+    assert isinstance(last, Statement)
+    assert (last.sql, last.variables, last.expects) == (ORDINARY.splitlines()[-1], (), ())
+
+
+def test_a_file_that_makes_tables_has_none_of_the_language_of_scripts() -> None:
+    texts = ["SELECT a[:hi], ':scale'", "CREATE FUNCTION f(int) RETURNS int RETURN $1", "DO $x$ a[1:scale]; \\d $x$"]
+    text = "-- expect rows=1\n-- values a from SELECT 1\n\\set ON_ERROR_STOP on\n" + ";\n".join(texts)
+    assert [step.sql for step in read_statements(text, "a.sql").statements] == texts
+    with pytest.raises(BadInput, match=r"a.sql:1:1: \\connect is not SQL; remove it, or run the file with psql"):
+        read_statements("\\connect shop\nSELECT 1;", "a.sql")
+
+
 def test_how_long_a_script_sleeps_is_added_up() -> None:
     rest = "\\sleep 2\n\\if :client_id\n\\sleep 9\n\\endif\n\\sleep 3\nSELECT 1"
     assert read(rest, "a.sql").sleeps_s == 9
@@ -138,13 +160,16 @@ def test_all_problems_are_told_at_once_each_with_its_place() -> None:
         ("\\set x 1\n", "1:1: there is no SQL statement, so nothing would be asked of a server"),
         ("\\gset\n", "1:1: \\gset must follow an SQL statement"),
         ("\\startpipeline\nSELECT 1 \\gset\n\\endpipeline\n", "2:10: \\gset cannot be used in a pipeline"),
-        ("SELECT :'x';", "1:8: ':' has no meaning in a script; a variable is written as :name"),
+        ("SELECT :'x';", "1:8: variables in quotation marks are psql's; a script's variable is written as :name"),
+        ("SELECT $1;", "1:8: '$1' has no meaning in a script; a variable is written as :name"),
+        ("\\set n 2\nSELECT a[1:n]", "2:11: the variable :n takes the colon with it; write `: :n`, or `: n` for a"),
+        ("\\setrandom a 1 :n\nSELECT :a", "1:1: \\setrandom was removed in pgbench 9.6; write \\set a random(1, :n)"),
         ("SELECT 1 /* x", "1:10: the comment that begins with /* is not closed"),
         ("\\set x 9223372036854775808\nSELECT 1", "1:8: 9223372036854775808 does not fit into a bigint"),
         ("\\set x hash()\nSELECT 1", "1:8: hash takes 1 to 2 arguments, not 0"),
         ("SELECT 1\n-- expect rows=1\n;", "2:1: -- expect is inside a statement; end the statement with a semicolon"),
         ("SELECT 1;\n-- Expect: row=1", "2:1: 'row=1' is not of the form `rows=1`"),
-        ("SELECT 1;\n-- expected columns a, b", "2:1: 'columns a, b' is not of the form `rows=1`"),
+        ("SELECT 1;\n-- expect columns a, b", "2:1: 'columns a, b' is not of the form `rows=1`"),
         (
             "\\set n 1\nSELECT interval ':n days'",
             "2:18: :n within quotation marks is plain text; write (:n || ' days')::interval instead of interval '",

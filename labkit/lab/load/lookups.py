@@ -19,6 +19,7 @@ from labkit.lab.load.script_slot import RIGHT, ScriptSlot
 from labkit.lab.load.script_steps import Ask, statement_name
 from labkit.lab.workloads.base import CHUNK
 from labkit.lab.workloads.script.commands import Script, Set, Statement, Values
+from labkit.lab.workloads.script.constants import types_for
 from labkit.lab.workloads.script.evaluation import Evaluator
 from labkit.lab.workloads.script.values import ScriptError
 from labkit.lab.workloads.script.workload import Scripted
@@ -117,7 +118,11 @@ def drawn(workload: Scripted) -> Drawn | None:
             return None
         sets = {step.name: evaluator.limits(step.value) for step in script.steps if isinstance(step, Set)}
         known = {name: found for name, found in sets.items() if found is not None}
-        if len(known) + 1 < len(script.steps) or not known.keys() >= {*script.statements[0].variables}:
+        (statement,) = script.statements
+        if len(known) + 1 < len(script.steps) or not known.keys() >= {*statement.variables}:
+            return None
+        ends = ([b"%d" % known[name][end] for name in statement.variables] for end in (0, 1))
+        if statement.types and any(types_for(statement.types, values) != statement.types for values in ends):
             return None
         limits.append(known)
     return Drawn(workload, limits)

@@ -36,6 +36,9 @@ _NOTHING_MORE: Final = itertools.repeat(None).__next__
 _ROLLBACK: Final = Ask(Statement("ROLLBACK", (), 0), b"", 0, in_pipeline=False)
 _NO_TRANSACTION: Final = int(pq.TransactionStatus.IDLE)
 
+First = tuple[bytes | None, bytes, *tuple[int, ...]]
+"""What a new connection runs; with a name, what it prepares, and the types of the parameters."""
+
 
 class Alarms:
     """A poller that also wakes the connections whose scripts sleep, as if their sockets had news."""
@@ -90,6 +93,7 @@ class ScriptSlot(PostgresSlot):
         "next_course",
         "queued",
         "send_prepared",
+        "send_unprepared",
         "variables",
         "wakes_ns",
     )
@@ -98,13 +102,13 @@ class ScriptSlot(PostgresSlot):
         self,
         hosts: Hosts,
         workload: Scripted,
-        statements: Sequence[tuple[bytes | None, bytes]],
+        statements: Sequence[First],
         variables: Variables,
     ) -> None:
         super().__init__(hosts, workload)
         self.alarms: Alarms
         self._statements, self.variables = statements, variables
-        self._unprepared: list[tuple[bytes | None, bytes]] = []
+        self._unprepared: list[First] = []
         self._answer = _Answer()
         self._course: Course
         self.next_course: Callable[[], Course]
@@ -124,13 +128,14 @@ class ScriptSlot(PostgresSlot):
             return mask
         assert self._pgconn is not None
         if self._unprepared:
-            name, sql = self._unprepared.pop(0)
+            name, sql, *types = self._unprepared.pop(0)
             if name is None:
                 self._pgconn.send_query(sql)
             else:
-                self._pgconn.send_prepare(name, sql)
+                self._pgconn.send_prepare(name, sql, types)
             return IN | OUT if self.flush() else IN
         self._open, self.send_prepared = self._pgconn, self._pgconn.send_query_prepared
+        self.send_unprepared = self._pgconn.send_query_params
         self._take_requests()
         return 0
 

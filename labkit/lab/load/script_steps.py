@@ -11,6 +11,7 @@ from typing import Final, Protocol
 from psycopg import pq
 
 from labkit.lab.workloads.script.commands import Comparison, Jump, Pipeline, Rows, Script, Set, Sleep, Statement
+from labkit.lab.workloads.script.constants import types_for
 from labkit.lab.workloads.script.evaluation import Evaluated, Evaluator, Variables
 from labkit.lab.workloads.script.values import ScriptError, Value, as_text, decoded, double, truth
 
@@ -30,6 +31,7 @@ class Client(Protocol):
     variables: Variables
     send_prepared: Callable[..., None]
     """libpq's own call: a statement passes no other."""
+    send_unprepared: Callable[..., None]
     asked: Ask | None
     """The statement whose answer is to come."""
     queued: deque[Ask]
@@ -107,6 +109,8 @@ class Ask:
         "_into",
         "_names",
         "_one_row",
+        "_sql",
+        "_types",
         "is_plain",
         "name",
         "result_format",
@@ -116,6 +120,7 @@ class Ask:
     def __init__(self, statement: Statement, name: bytes, after: int, *, in_pipeline: bool, script: str = "") -> None:
         self.name, self.where, self.result_format = name, f"{script}:{statement.line}", int(statement.binary)
         self._names, self._in_pipeline = statement.variables, in_pipeline
+        self._sql, self._types = statement.sql.encode(), statement.types
         self._after = after if in_pipeline else ~after
         self._expects, self._into, self._one_row = statement.expects, statement.into, statement.one_row
         self.is_plain = not statement.expects and statement.into is None
@@ -134,7 +139,10 @@ class Ask:
                 ]
             except KeyError as error:
                 raise ScriptError(f"variable :{error.args[0]} has no value yet") from None
-        client.send_prepared(self.name, parameters, None, self.result_format)
+        if parameters and self._types and (types := types_for(self._types, parameters)) is not self._types:
+            client.send_unprepared(self._sql, parameters, types, None, self.result_format)
+        else:
+            client.send_prepared(self.name, parameters, None, self.result_format)
         if self._in_pipeline:
             client.queued.append(self)
         else:

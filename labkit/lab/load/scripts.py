@@ -12,17 +12,18 @@ import numpy as np
 from labkit.lab.load import lookups
 from labkit.lab.load.polling import Poller, poller
 from labkit.lab.load.postgres import Hosts
-from labkit.lab.load.script_slot import Alarms, ScriptSlot
+from labkit.lab.load.script_slot import Alarms, First, ScriptSlot
 from labkit.lab.load.script_steps import Course, statement_name
 from labkit.lab.load.targets import Target
 from labkit.lab.workloads.script.commands import Statement
 from labkit.lab.workloads.script.workload import Scripted
 
 
-def statements(workload: Scripted) -> list[tuple[bytes | None, bytes]]:
+def statements(workload: Scripted) -> list[First]:
     """What every connection runs before its first script, and then prepares, which has a name."""
-    return [(None, sql.encode()) for sql in workload.first] + [
-        (statement_name(number, i), step.sql.encode())
+    first: list[First] = [(None, sql.encode()) for sql in workload.first]
+    return first + [
+        (statement_name(number, i), step.sql.encode(), *step.types)
         for number, script in enumerate(workload.scripts)
         for i, step in enumerate(script.steps)
         if isinstance(step, Statement)

@@ -9,23 +9,28 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import re
 from collections.abc import Mapping, Sequence
 from random import Random
-from typing import Final, cast
+from typing import Final
 
 from psycopg import generators, pq
 
 from labkit.errors import BadInput
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.sql import Connection
+from labkit.lab.workloads.script import constants
 from labkit.lab.workloads.script.commands import NotNull, Script, Set, Statement, Values
 from labkit.lab.workloads.script.evaluation import Evaluator, Variables
+from labkit.lab.workloads.script.reading import read
 from labkit.lab.workloads.script.values import ScriptError, Value, as_text, decoded
+from labkit.units import count
 
 MOST_VALUES: Final = 1_000_000
 _WRITES: Final = (b"25006", b"25001", b"2D000")
 """read_only_sql_transaction; what takes no transaction at all, such as VACUUM; a procedure that commits by itself."""
 _TIMED_OUT: Final = b"57014"
+_TIMEOUTS: Final = "timeout_s and the role's statement_timeout"
 _LOCKED: Final = b"55P03"
 _LOCK_MS: Final = 1000
 """How long to wait for a lock: later statements queue behind one that waits."""
@@ -36,6 +41,16 @@ _OF_THE_TEXT: Final = (b"42", b"0A", b"3F")
 _OF_OTHERS: Final = (b"34", b"40")
 """Those that say nothing of the statement itself: no such cursor, as an earlier one opens it; a conflict."""
 _WHOLE_NUMBERS: Final = (20, 21, 23)  # OIDs of int8, int2, int4
+_FLOATS: Final = (700, 701)
+_TEXTS: Final = (19, 25, 1042, 1043)
+_STAND_INS: Final[dict[int, Value]] = {
+    **dict.fromkeys(_WHOLE_NUMBERS, 1),
+    **dict.fromkeys((*_FLOATS, constants.NUMERIC), 0.5),
+}
+"""For a column's value where the trial gives none, as when its statement writes."""
+_DRAWS: Final = 100
+"""How often variables are given values, to see of which types they are."""
+_NO_SUCH_POSITION: Final = b"42P10"
 _WITHOUT_BINARY: Final = b"SELECT oid FROM pg_type WHERE typsend = 0"
 _LOOKS: Final = "SET client_connection_check_interval = 500"
 """In ms: a server that looks for its client that often ends a statement soon after the load. Some systems cannot."""
@@ -66,7 +81,7 @@ def settings(connection: Connection, timeout_s: float, *, writes: bool) -> tuple
     return (
         *(["SET client_encoding = 'UTF8'"] if has_encoding and not in_utf8 else []),
         *([] if writes else ["SET default_transaction_read_only = on"]),
-        f"SET statement_timeout = {int(1000 * timeout_s)}",
+        f"SET statement_timeout = {round(1000 * timeout_s)}",
         *([_LOOKS] if looks else []),
     )
 
@@ -76,7 +91,6 @@ def ask(scripts: Sequence[Script], nodes: Sequence[Node], variables: Mapping[str
 
     Ctrl-C ends what is asked on the server too. Raises BadInput with everything that they refuse, ClusterError.
     """
-    problems: dict[str, None] = {}
     refused: list[dict[str, None]] = [{} for _ in scripts]
     found: Sequence[Script] = scripts
     tried: _Tried = {}
@@ -92,11 +106,30 @@ def ask(scripts: Sequence[Script], nodes: Sequence[Node], variables: Mapping[str
                     known[f"{script.name}: a comment says that it writes"] = None
                 known |= dict.fromkeys(asking.writes)
                 asking.writes.clear()
-        found = found if i else answered  # values are those of the first
-        problems |= dict.fromkeys(asking.problems)
-    if problems:
-        raise BadInput(list(problems))
+        problems = asking.problems if i else _misread(scripts, asking.names) + asking.problems
+        if problems:
+            lag = _lag(node, nodes[0]) if i else []
+            raise BadInput([*dict.fromkeys(problems), *lag])
+        found = found if i else answered  # values and types are those of the first
     return Asked(tuple(found), tuple(map(tuple, refused)))
+
+
+def _misread(scripts: Sequence[Script], names: set[str]) -> list[str]:
+    """What is wrong with them once all variables are known: those of \\gset, and those that an earlier run leaves."""
+    problems = []
+    for script in scripts:
+        try:
+            read(script.text, script.name, names | script.uses)
+        except BadInput as error:
+            problems += error.problems
+    return problems
+
+
+def _lag(replica: Node, primary: Node) -> list[str]:
+    """That it is behind, if it is: a table may not have reached it."""
+    behind = (primary.lsn().flushed or 0) - (replica.lsn().replayed or 0)
+    said = f"{replica.name} is {count(behind, 'byte')} of WAL behind {primary.name}"
+    return [f"{said}; if it lacks something that is new, let it catch up, or leave it out"] if behind > 0 else []
 
 
 _Tried = dict[tuple[str, int], tuple[Sequence[bytes | None], bytes]]
@@ -113,8 +146,12 @@ class _Asking:
         """`tried`: on the primary. `replica`: the name of this server if it is another one."""
         self._connection, self._pgconn, self._timeout_s = connection, connection.pgconn, timeout_s
         self._tried, self._replica = tried, replica
-        self._variables: Variables = {**variables, "client_id": 0}
-        self._set = {*self._variables}
+        self._who = f"{replica}, a replica, refuses it: " if replica else ""
+        self._draws: list[Variables] = [{**variables, "client_id": 0} for _ in range(_DRAWS)]
+        self._variables = self._draws[0]  # statements are tried with these
+        self.names = {*self._variables}
+        self._columns: dict[str, int] = {}  # types of the variables of `-- values` whose values do not decide that
+        self._texts = {*variables}  # variables that pgbench has as a text, which may be SQL to it
         self._unsure = False  # whether a refused statement would have set variables too
         self._misses = False  # whether an earlier statement of the script set something, which is rolled back here
         self._evaluator = Evaluator(Random(0), {})
@@ -143,17 +180,26 @@ class _Asking:
                 steps[i] = self._statement(step, (script.name, i))
                 self._misses = self._misses or step.sets
             elif isinstance(step, Values):
-                self._set.update(step.names)
+                self._note(step.names)
                 steps[i] = drawn = step if step.rows else self._values(step, script.name)
-                if drawn.rows:
-                    self._variables.update(zip(step.names, drawn.rows[0], strict=True))
+                for draw, variables in enumerate(self._draws if drawn.rows else ()):
+                    variables.update(zip(step.names, drawn.rows[draw * len(drawn.rows) // _DRAWS], strict=True))
             elif isinstance(step, Set):
-                self._set.add(step.name)
-                try:
-                    self._variables[step.name] = self._evaluator.function(step.value)(self._variables)
-                except ScriptError:
-                    self._variables.pop(step.name, None)  # in a branch that is not taken, or a load will tell
+                self._note([step.name])
+                value = self._evaluator.function(step.value)
+                for variables in self._draws:
+                    try:
+                        variables[step.name] = value(variables)
+                    except ScriptError:
+                        variables.pop(step.name, None)  # in a branch that is not taken, or a load will tell
         return dataclasses.replace(script, steps=tuple(steps))
+
+    def _note(self, names: Sequence[str]) -> None:
+        """These variables get new values."""
+        self.names.update(names)
+        self._texts.difference_update(names)
+        for name in names:
+            self._columns.pop(name, None)
 
     def _values(self, step: Values, name: str) -> Values:
         # As a part of a query that is sent alone it can only be one that reads.
@@ -176,6 +222,9 @@ class _Asking:
             self.problems.append(f"{place}: more than {MOST_VALUES:,} rows are too many; add LIMIT {MOST_VALUES}")
         else:
             whole = [answer.ftype(column) in _WHOLE_NUMBERS for column in range(answer.nfields)]
+            for column, variable in enumerate(step.names):
+                if (kind := answer.ftype(column)) not in (*_WHOLE_NUMBERS, constants.NUMERIC):
+                    self._columns[variable] = kind if kind in _FLOATS else constants.UNTYPED
             rows = (
                 tuple(_value(answer.get_value(row, column), number) for column, number in enumerate(whole))
                 for row in range(answer.ntuples)
@@ -188,14 +237,16 @@ class _Asking:
         if step.copies:
             self.problems.append(f"{place}: COPY is not supported")
             return step
-        pgconn.send_prepare(prepared, step.sql.encode())
-        refused = self._answer()
-        unknown = [name for name in dict.fromkeys(step.variables) if name not in self._set and not self._unsure]
+        step = step if self._replica else dataclasses.replace(step, types=self._types(step))
+        refused = self._prepare(step.sql, step.types, prepared)
+        unknown = [name for name in dict.fromkeys(step.variables) if name not in self.names and not self._unsure]
         self.problems += [f"{place}: variable :{name} is not set before this" for name in unknown]
         if refused.status != pq.ExecStatus.COMMAND_OK:
-            self.problems.append(f"{_place(step, key[0], refused)}: {_said(refused, step.variables)}")
+            self.problems.append(f"{_place(step, key[0], refused)}: {self._who}{_said(refused, step)}")
             self._unsure = self._unsure or step.into is not None
             return step
+        if not self._replica:
+            self.problems += [f"{place}: {why}" for why in self._read_otherwise(step)]
         pgconn.send_describe_prepared(prepared)
         described = self._answer()
         columns = {decoded(described.fname(i) or b""): described.ftype(i) for i in range(described.nfields)}
@@ -204,13 +255,55 @@ class _Asking:
             for expected in step.expects
             if isinstance(expected, NotNull) and expected.column not in columns
         ]
+        parameters = [as_text(self._variables.get(name)) for name in step.variables]
+        for column, kind in columns.items() if step.into is not None else ():
+            self._note([name := f"{step.into}{column}"])
+            self._texts.update([name] if kind in _TEXTS else [])
+            for variables in self._draws:
+                variables[name] = None if variables is self._variables else _STAND_INS.get(kind, "")
         if step.begins_transaction:
             self._begin(step, place)
         elif not step.changes_transaction and not unknown:
-            self._try(step, prepared, key)
-        if step.into is not None:
-            self._set.update(step.into + column for column in columns)
+            self._try(step, prepared, key, parameters)
         return dataclasses.replace(step, binary=step.into is None and self._no_binary.isdisjoint(columns.values()))
+
+    def _prepare(self, sql: str, types: Sequence[int], name: bytes = b"") -> pq.abc.PGresult:
+        self._pgconn.send_prepare(name, sql.encode(errors="surrogateescape"), types)
+        return self._answer()
+
+    def _takes(self, sql: str, types: Sequence[int]) -> bool:
+        return self._prepare(sql, types).status == pq.ExecStatus.COMMAND_OK
+
+    def _types(self, step: Statement) -> tuple[int, ...]:
+        """Those of constants. Where the server refuses one, as in `name = 9`, it chooses as for `-M prepared`."""
+        usual = {name: constants.usual_type(as_text(each.get(name)) for each in self._draws) for name in step.variables}
+        wanted = tuple(self._columns.get(name, usual[name]) for name in step.variables)
+        types = (constants.UNTYPED,) * len(wanted)
+        if wanted == types or self._takes(step.sql, wanted) or not self._takes(step.sql, types):
+            return wanted
+        for at, kind in enumerate(wanted):
+            more = (*types[:at], kind, *types[at + 1 :])
+            types = more if self._takes(step.sql, more) else types
+        return types
+
+    def _read_otherwise(self, step: Statement) -> list[str]:
+        """Where a value that pgbench writes into the statement is no constant to the server. Nothing is run."""
+        found = []
+        zeros = {at: "0" for at, kind in enumerate(step.types) if kind in constants.WHOLE}
+        if zeros and _state(self._prepare(step.written_with(zeros), step.types)) == _NO_SUCH_POSITION:
+            why = "a variable alone in ORDER BY, GROUP BY or DISTINCT ON is a column's number to pgbench, and not here"
+            found.append(f"{why}; write the number, or choose between statements with \\if")
+        for at, name in enumerate(step.variables):
+            text = self._variables.get(name)
+            if name not in self._texts or not isinstance(text, str) or not text.strip() or text.isdigit():
+                continue
+            is_cast = step.sql.startswith("::", step.marks[at] + len(f"${at + 1}"))
+            if constants.type_of(as_text(text) or b"") or (is_cast and not text.endswith(("'", ")"))):
+                continue
+            if self._takes(step.written_with({at: text}), (*step.types[:at], constants.INT4, *step.types[at + 1 :])):
+                helps = f"write that SQL in its place; for a text, give it without quotes and write :{name}::text"
+                found.append(f"pgbench reads the value of :{name} as SQL, and labkit sends it as a text; {helps}")
+        return found
 
     def _begin(self, step: Statement, place: str) -> None:
         """Begin a transaction of the script's kind: a replica gives none that is serializable, or may write."""
@@ -218,16 +311,15 @@ class _Asking:
         answer = answer if answer.status != pq.ExecStatus.COMMAND_OK else self._run(_MAY_WRITE)
         self._run(b"ROLLBACK")
         if answer.status != pq.ExecStatus.TUPLES_OK:
-            self.problems.append(f"{place}: {_said(answer)}")
+            self.problems.append(f"{place}: {self._who}{_said(answer)}")
         elif answer.get_value(0, 0) == b"t":
             self.writes.append(f"{place}: it begins a transaction that may write")
 
-    def _try(self, step: Statement, prepared: bytes, key: tuple[str, int]) -> None:
+    def _try(self, step: Statement, prepared: bytes, key: tuple[str, int], values: Sequence[bytes | None]) -> None:
         """Run it where it cannot write."""
-        variables = self._variables
-        parameters, before = self._tried.get(key, ([as_text(variables.get(name)) for name in step.variables], b""))
+        parameters, before = self._tried.get(key, (values, b""))
         self._run(b"BEGIN READ ONLY")
-        self._pgconn.send_query_prepared(prepared, cast("list[bytes]", parameters))  # None is NULL
+        self._pgconn.send_query_params(step.sql.encode(), parameters, constants.types_for(step.types, parameters))
         answer = self._answer()
         after = self._run(_MAY_WRITE)
         self._run(b"ROLLBACK")
@@ -235,22 +327,22 @@ class _Asking:
         may_write = after.status == pq.ExecStatus.TUPLES_OK and after.get_value(0, 0) == b"t"
         if may_write or step.may_allow_writes:
             self.writes.append(f"{place}: it allows what comes after it to write")
-        state = answer.error_field(pq.DiagnosticField.SQLSTATE) or b""
+        state = _state(answer)
         if state in _WRITES:
             self.writes.append(f"{place}: {_said(answer)}")
             # Whether the user may write is a question that was not reached; planning asks it, and runs nothing.
             nulls = b", ".join([b"NULL"] * len(parameters))
             answer = self._run(b"EXPLAIN EXECUTE %b%b" % (prepared, b"(%b)" % nulls if nulls else b""))
-            state = answer.error_field(pq.DiagnosticField.SQLSTATE) or b""
+            state = _state(answer)
         if not self._replica:
             self._tried[key] = parameters, state
         if state == _TIMED_OUT:
-            self.problems.append(f"{place}: no answer within timeout_s, {self._timeout_s:g} s")
+            self.problems.append(f"{place}: no answer within {self._timeout_s:g} s, the shorter of {_TIMEOUTS}")
         elif state == _LOCKED:
             self.problems.append(f"{place}: it waits for a lock that another session has")
         elif self._replica and state not in (b"", before) and not state.startswith(_OF_OTHERS):
             helps = "measure it on the primary alone, or keep the script there with a comment `-- writes`"
-            self.problems.append(f"{place}: {self._replica}, a replica, refuses it: {_said(answer)}; {helps}")
+            self.problems.append(f"{place}: {self._who}{_said(answer)}; {helps}")
         elif state.startswith(_OF_THE_TEXT) or (
             # After something that would have written, or set something, what is not there may be the reason.
             state and not step.variables and not (self.writes or self._misses) and not state.startswith(_OF_OTHERS)
@@ -258,9 +350,13 @@ class _Asking:
             self.problems.append(f"{place}: {_said(answer)}")
         elif not state and step.into is not None and answer.ntuples:
             for column in range(answer.nfields):
-                value = answer.get_value(answer.ntuples - 1, column)
-                name = step.into + decoded(answer.fname(column) or b"")
-                variables[name] = None if value is None else decoded(value)
+                if (value := answer.get_value(answer.ntuples - 1, column)) is not None:
+                    for variables in self._draws:
+                        variables[step.into + decoded(answer.fname(column) or b"")] = decoded(value)
+
+
+def _state(answer: pq.abc.PGresult) -> bytes:
+    return answer.error_field(pq.DiagnosticField.SQLSTATE) or b""
 
 
 def _place(step: Statement, name: str, answer: pq.abc.PGresult) -> str:
@@ -268,13 +364,24 @@ def _place(step: Statement, name: str, answer: pq.abc.PGresult) -> str:
     return f"{name}:{step.place(answer.error_field(pq.DiagnosticField.STATEMENT_POSITION))}"
 
 
-def _said(answer: pq.abc.PGresult, variables: Sequence[str] = ()) -> str:
-    """The server's words, in one line, with what it advises; `variables` are the names of $1, $2, …"""
+def _said(answer: pq.abc.PGresult, step: Statement | None = None) -> str:
+    """The server's words, in one line, with what it advises, or what helps with the variables of `step`."""
     fields = (pq.DiagnosticField.MESSAGE_PRIMARY, pq.DiagnosticField.MESSAGE_HINT)
     said = [(answer.error_field(field) or b"").decode(errors="replace").rstrip(".") for field in fields]
-    for number, name in enumerate(variables, 1):
-        if said[0].endswith(f'"${number}"'):  # a syntax error is at or near it
-            said = [said[0].replace(f"${number}", f":{name}"), "a variable stands for a value, not for a name"]
+    if step is None or not step.variables:
+        return "; ".join(filter(None, said))
+    names = {f"${number}": f":{name}" for number, name in enumerate(step.variables, 1)}
+    named = re.search(r"\$\d+", said[0])
+    if named and (name := names.get(named[0])):
+        said[0] = said[0].replace(named[0], name)
+        if _state(answer) != b"42601":
+            said[1] = f"give it a type, as in {name}::text"
+        elif step.sets:
+            said[1] = f"SET takes no variable: write SELECT set_config('setting', {name}::text, false)"
+        else:
+            said[1] = "a variable stands for a value, not for a name"
+    elif _state(answer) == b"42803":
+        said[1] = "if what is grouped by has a variable, name it by its column's number, as in GROUP BY 1"
     return "; ".join(filter(None, said))
 
 

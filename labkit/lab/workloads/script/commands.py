@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bisect
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Literal
 
@@ -59,6 +60,23 @@ class Statement:
 
     places: tuple[tuple[int, int, int], ...] = ()
     """Where its parts are in the script, as $1 may be longer there: offset in `sql`, line, column."""
+
+    marks: tuple[int, ...] = ()
+    """Where $1, $2, … are in `sql`."""
+
+    types: tuple[int, ...] = ()
+    """The OIDs that it is prepared with, once a server was asked; else the server chooses them."""
+
+    rows: str | None = None
+    """What COPY FROM stdin reads, in a file that makes tables."""
+
+    def written_with(self, values: Mapping[int, str]) -> str:
+        """As plain pgbench sends it, with these values in the place of parameters, which are counted from 0."""
+        sql = self.sql
+        for number in sorted(values, reverse=True):
+            at = self.marks[number]
+            sql = sql[:at] + values[number] + sql[at + len(f"${number + 1}") :]
+        return sql
 
     def place(self, position: bytes | str | None) -> str:
         """Line and column of a character of `sql` that a server names, counted from 1; its line if it names none."""
@@ -151,6 +169,8 @@ class Script:
 
     is_marked: bool = False
     """Whether a comment says that it writes, whatever servers say of its statements."""
+
+    text: str = ""
 
     @property
     def sleeps_s(self) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import os
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -10,13 +11,18 @@ from pathlib import Path
 
 from labkit import paths
 from labkit.checkers.expectations import NAME
+from labkit.documents import read_text
 from labkit.errors import BadInput
 from labkit.lab.workloads.script.builtins import BUILTINS
-from labkit.lab.workloads.script.commands import Script, Statement
+from labkit.lab.workloads.script.commands import Script
 from labkit.lab.workloads.script.reading import read
+from labkit.lab.workloads.script.setup import read_statements
 from labkit.lab.workloads.script.values import Value
 
 _MOST = 128
+_SCRIPT_MIB, _SETUP_MIB = 16, 128
+_NO_TEXT = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
+"""Control characters, and what stands for bytes of a path that are not UTF-8."""
 
 
 @dataclass(frozen=True)
@@ -43,6 +49,9 @@ def read_mix(named: str, defined: Collection[str] = (), known: Collection[str] =
     problems: list[str] = []
     scripts, weights, texts = list[Script](), list[int](), list[tuple[str, str]]()
     for part in filter(None, (part.strip() for part in named.split(","))):
+        if _NO_TEXT.search(part):
+            problems.append(_unprintable(part))
+            continue
         source, _, weight = part.rpartition("@")
         if not weight.isdecimal() or not source:
             source, weight = part, "1"  # a path may have an @ too
@@ -69,15 +78,12 @@ def read_mix(named: str, defined: Collection[str] = (), known: Collection[str] =
 
 def read_setup(setup: str) -> Script:
     """The statements of a file that makes tables. Raises BadInput."""
+    if _NO_TEXT.search(setup):
+        raise BadInput(_unprintable(setup))
     path = paths.from_here(Path(setup).expanduser())
-    try:
-        script = read(path.read_text(encoding="utf-8-sig"), path.name)
-    except (OSError, UnicodeDecodeError) as error:
-        raise BadInput(f"{path} cannot be read: {_reason(error)}") from error
-    if wrong := [step.line for step in script.steps if not isinstance(step, Statement) or step.variables]:
-        reason = "only SQL statements without variables make tables"
-        raise BadInput([f"{path.name}:{line}: {reason}" for line in wrong])
-    return script
+    if _is_pipe(path):  # it is read when parameters are checked, and again when there are servers
+        raise BadInput(_no_file(path))
+    return read_statements(read_text(path, _SETUP_MIB), path.name)
 
 
 def _text(source: str, known: Collection[str]) -> tuple[str, str]:
@@ -85,20 +91,26 @@ def _text(source: str, known: Collection[str]) -> tuple[str, str]:
     if source in BUILTINS:
         return source, BUILTINS[source]
     path = paths.from_here(Path(source).expanduser())
-    try:
-        return path.name, path.read_text(encoding="utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
-        if path.suffix or path.exists():
-            raise BadInput(f"script {source} cannot be read: {_reason(error)}") from error
-        words = [*known, *BUILTINS]
-        near = difflib.get_close_matches(source, words, n=1)
-        hint = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(words)}, and paths of scripts"
-        raise BadInput(f"{source!r} is no workload; {hint}") from error
+    if _is_pipe(Path(os.path.realpath(path))):  # one with a name waits for a writer; a shell's <(…) has one
+        raise BadInput(_no_file(path))
+    if path.suffix or os.access(path, os.F_OK):
+        return path.name, read_text(path, _SCRIPT_MIB)
+    words = [*known, *BUILTINS]
+    near = difflib.get_close_matches(source, words, n=1)
+    hint = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(words)}, and paths of scripts"
+    raise BadInput(f"{source!r} is no workload; {hint}")
 
 
-def _reason(error: OSError | UnicodeDecodeError) -> str | None:
-    """Why a file of SQL cannot be read."""
-    return error.strerror if isinstance(error, OSError) else "it is not UTF-8"
+def _unprintable(name: str) -> str:
+    return f"{name!r} holds a control character, or a byte that is not UTF-8; rename the file"
+
+
+def _is_pipe(path: Path) -> bool:
+    return os.access(path, os.F_OK) and path.is_fifo()  # which alone raises where a folder may not be entered
+
+
+def _no_file(pipe: Path) -> str:
+    return f"{pipe} cannot be read: it is a pipe; save its text in a file"
 
 
 def definitions(text: str) -> dict[str, Value]:

@@ -7,7 +7,6 @@ both.
 
 from __future__ import annotations
 
-import bisect
 import dataclasses
 import difflib
 import re
@@ -15,7 +14,6 @@ from collections.abc import Callable, Collection
 from typing import Final, Literal, cast
 
 from labkit.checkers.expectations import NAME, expected
-from labkit.errors import BadInput
 from labkit.lab.workloads.script.commands import (
     Comparison,
     Jump,
@@ -26,7 +24,6 @@ from labkit.lab.workloads.script.commands import (
     Set,
     Sleep,
     Statement,
-    Step,
     Values,
 )
 from labkit.lab.workloads.script.expressions import (
@@ -38,12 +35,11 @@ from labkit.lab.workloads.script.expressions import (
     Wrong,
     parse,
 )
-from labkit.lab.workloads.script.statements import TOKEN, Draft, misplaced
+from labkit.lab.workloads.script.statements import Draft, SqlReader
 
 AUTOMATIC: Final = ("client_id", "scale", "random_seed", DEFAULT_SEED)
 """Variables that every script has."""
 
-_LINE: Final = re.compile(r"(?:\\\r?\n|[^\n])*")
 _WORD: Final = re.compile(r"[^\s\\]+(?:\\(?!\r?\n)[^\s\\]*)*")
 _COMMAND: Final = re.compile(r"\\([A-Za-z]+|.)", re.DOTALL)
 _UNITS: Final = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
@@ -52,8 +48,9 @@ _REFUSED: Final = {
     "setshell": "a shell's time would be measured with the server's; take the value from \\set or `-- values`",
     ";": "each statement is sent by itself; end it with a semicolon alone",
 }
-_EXPECTS: Final = re.compile(r"expect\w*\W+(?:row|column)", re.IGNORECASE)
-"""What is meant as an expectation, however it is written."""
+_EXPECTS: Final = re.compile(r"(?-i:expect\s+(?:rows?|columns?)\b)|expect\w*\W+rows?\s*[=<>!]+\s*\d+$", re.IGNORECASE)
+"""What is meant as an expectation, and is not prose such as `Expected rows: 3`."""
+_QUERY: Final = re.compile(r"(?:select|with)\b", re.IGNORECASE)
 _VALUES: Final = re.compile(
     rf"--\s*values\s+(?P<names>{NAME}(?:\s*,\s*{NAME})*)\s+from\s+(?P<query>\S.*?)\s*;?\s*$", re.IGNORECASE
 )
@@ -65,10 +62,7 @@ def read(text: str, name: str, defined: Collection[str] = ()) -> Script:
     Raises BadInput with every problem, each with file, line and column.
     """
     reader = _Reader(text, [*AUTOMATIC, *defined])
-    script = Script(name, reader.read(), frozenset(reader.used), reader.is_marked)
-    if reader.problems:
-        raise BadInput([f"{name}:{reader.place(at)}: {why}" for at, why in sorted(reader.problems)])
-    return script
+    return Script(name, reader.read(name), frozenset(reader.used), reader.is_marked, text)
 
 
 @dataclasses.dataclass
@@ -80,106 +74,36 @@ class _Branch:
     to_end: list[int] = dataclasses.field(default_factory=list)
 
 
-class _Reader:
+class _Reader(SqlReader):
     def __init__(self, text: str, known: Collection[str]) -> None:
-        self._text = text
-        self._lines = [0, *(match.end() for match in re.finditer("\n", text))]
-        self._steps: list[Step] = []
-        self._known = set(known)
+        super().__init__(text, known)
         self._prefixes: list[str] = []  # of variables that \gset makes
         self._branches: list[_Branch] = []
         self._pipeline: int | None = None
         self.used: set[str] = set()
         self.is_marked = False
-        self.problems: list[tuple[int, str]] = []
 
-    def place(self, at: int) -> str:
-        """Line and column, from 1."""
-        return "{}:{}".format(*self._place(at))
+    def _left_open(self) -> list[tuple[int, str]]:
+        pipeline = [] if self._pipeline is None else [(self._pipeline, "\\startpipeline without \\endpipeline")]
+        return [(branch.at, "\\if without \\endif") for branch in self._branches] + pipeline
 
-    def _place(self, at: int) -> tuple[int, int]:
-        line = self._line(at)
-        return line, at - self._lines[line - 1] + 1
+    # -- comments ---------------------------------------------------------------------------------------------
 
-    def _line(self, at: int) -> int:
-        return bisect.bisect_right(self._lines, at)
-
-    def read(self) -> tuple[Step, ...]:
-        at, end = 0, len(self._text)
-        while at < end:
-            try:
-                at = self._statement(at)
-            except Wrong as wrong:
-                self.problems.append((wrong.at, wrong.why))
-                at = self._end_of_line(wrong.at) + 1
-        for branch in self._branches:
-            self.problems.append((branch.at, "\\if without \\endif"))
-        if self._pipeline is not None:
-            self.problems.append((self._pipeline, "\\startpipeline without \\endpipeline"))
-        if not self.problems and not any(isinstance(step, Statement) for step in self._steps):
-            self.problems.append((0, "there is no SQL statement, so nothing would be asked of a server"))
-        return tuple(self._steps)
-
-    # -- SQL --------------------------------------------------------------------------------------------------
-
-    def _statement(self, at: int) -> int:
-        """Read from `at` to the end of a statement, or of the command that ends it; gives where to go on."""
-        draft = Draft()
-        while match := TOKEN.match(self._text, at):
-            kind, piece, begin = match.lastgroup, match[0], match.start()
-            at = match.end()
-            if kind == "variable":
-                self._put(match["variable"], begin, draft)
-                continue
-            if kind == "comment":
-                self._comment(begin, piece, within=draft.has_begun)
-            elif kind == "block":
-                at = self._end_of_block(begin)
-                piece = self._text[begin:at]
-            elif kind == "command":
-                self._end(draft)
-                return self._command(begin)
-            elif kind == "end" and draft.may_end:
-                break
-            elif kind in ("psql", "parameter"):
-                raise Wrong(begin, f"{piece!r} has no meaning in a script; a variable is written as :name")
-            elif piece in ("'", '"'):
-                raise Wrong(begin, f"the quotation mark {piece} is not closed")
-            elif kind in ("quoted", "tag") and (wrong := misplaced(piece, draft.word, self._known)):
-                self.problems.append((begin + wrong[0], wrong[1]))
-            draft.add(begin, piece, kind)
-        self._end(draft)
-        return at
-
-    def _put(self, name: str, at: int, draft: Draft) -> None:
-        """A variable of that name."""
-        if draft.word and draft.word_ends == at:
-            why = f"{draft.word}:{name} is not a name: a variable stands for a whole value; choose a name with \\if"
-            self.problems.append((at, why))
-        else:
-            self._use(name, at)
-        draft.add_variable(at, name)
-
-    def _end(self, draft: Draft) -> None:
-        if statement := draft.statement(self._place):
-            self._steps.append(statement)
-
-    def _end_of_block(self, begin: int) -> int:
-        """Comments of this kind may hold others."""
-        depth = 0
-        for match in re.compile(r"/\*|\*/").finditer(self._text, begin):
-            depth += 1 if match[0] == "/*" else -1
-            if not depth:
-                return match.end()
-        raise Wrong(begin, "the comment that begins with /* is not closed")
+    def _look_at(self, token: re.Match[str], draft: Draft) -> None:
+        if token.lastgroup == "parameter":
+            raise Wrong(token.start(), f"{token[0]!r} has no meaning in a script; a variable is written as :name")
+        self._comment(token.start(), token[0], within=draft.has_begun)
 
     def _comment(self, at: int, text: str, *, within: bool) -> None:
         """A comment may mean something to labkit; `within` a statement it has no place then."""
         said = text.removeprefix("--").strip()
         word, _, rest = said.partition(" ")
         match = expected(said)
-        expects = match or word == "expect" or _EXPECTS.match(said)
+        expects = match or _EXPECTS.match(said)
         values = _VALUES.fullmatch(text) if word == "values" else None
+        names = tuple(name.strip() for name in values["names"].split(",")) if values else ()
+        if values and not _QUERY.match(values["query"]) and not any(f":{name}" in self._text for name in names):
+            return  # such as `values come from the catalogue`
         if within:
             if expects or values:
                 raise Wrong(at, f"-- {word} is inside a statement; end the statement with a semicolon first")
@@ -195,7 +119,6 @@ class _Reader:
             last = self._last_statement(at, "-- expect")
             self._steps[-1] = dataclasses.replace(last, expects=(*last.expects, must))
         elif values:
-            names = tuple(name.strip() for name in values["names"].split(","))
             self._steps.append(Values(names, values["query"], *self._place(at + values.start("query"))))
             self._known.update(names)
         elif said == "writes":
@@ -209,6 +132,8 @@ class _Reader:
         end = self._end_of_line(at)
         if name in _REFUSED:
             raise Wrong(at, f"\\{name} is not supported: {_REFUSED[name]}")
+        if name == "setrandom":
+            self._setrandom(at, self._text[begin:end].split())
         if name not in _COMMANDS:
             near = difflib.get_close_matches(name, _COMMANDS, n=1)
             hint = f"did you mean \\{near[0]}?" if near else "there are: \\" + ", \\".join(_COMMANDS)
@@ -216,9 +141,13 @@ class _Reader:
         _COMMANDS[name](self, at, begin, end)
         return end + 1
 
-    def _end_of_line(self, at: int) -> int:
-        match = _LINE.match(self._text, at)
-        return match.end() if match else at
+    def _setrandom(self, at: int, words: list[str]) -> None:
+        """Raises Wrong with the same in today's words."""
+        name, *numbers = words if len(words) >= 3 else ("name", "1", "1000")
+        self._known.add(name)
+        kind = numbers.pop(2).lower() if len(numbers) > 2 else "uniform"
+        function = "random" if kind == "uniform" else f"random_{kind}"
+        raise Wrong(at, f"\\setrandom was removed in pgbench 9.6; write \\set {name} {function}({', '.join(numbers)})")
 
     def _words(self, begin: int, end: int, most: int) -> list[re.Match[str]]:
         """The words of a command. Raises Wrong if there are more than it takes."""
@@ -342,14 +271,18 @@ class _Reader:
             for argument in of.arguments:
                 self._use_all(argument)
 
+    def _may_be_set(self, name: str) -> bool:
+        """Only a server knows the names of the columns that \\gset takes."""
+        return name in self._known or name.startswith(tuple(self._prefixes))
+
     def _use(self, name: str, at: int) -> None:
         """Note a variable, and whether anything before this place can have set it."""
         self.used.add(name)
-        if name in self._known or any(name.startswith(prefix) for prefix in self._prefixes):
+        if self._may_be_set(name):
             return
         near = difflib.get_close_matches(name, self._known, n=1)
         hint = f"; did you mean :{near[0]}?" if near else ""
-        self.problems.append((at, f"variable :{name} is not set before this{hint}"))
+        self._problems.append((at, f"variable :{name} is not set before this{hint}"))
 
 
 _PIPELINE: Final[dict[str, Literal["start", "sync", "end"]]] = {

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import bisect
 import re
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from typing import Final
 
 from labkit.checkers.expectations import NAME, WORD
-from labkit.lab.workloads.script.commands import Statement
+from labkit.errors import BadInput
+from labkit.lab.workloads.script.commands import Statement, Step
+from labkit.lab.workloads.script.expressions import Wrong
 
 TOKEN: Final = re.compile(
     rf"""(?P<comment>--[^\n]*)
@@ -24,6 +28,7 @@ TOKEN: Final = re.compile(
       | (?P<other>{WORD}|.)""",
     re.VERBOSE | re.DOTALL,
 )
+_LINE: Final = re.compile(r"(?:\\\r?\n|[^\n])*")
 _ROUTINE: Final = re.compile(r"create (?:or replace )?(?:function|procedure)\b")
 _TYPES: Final = ("date", "interval", "time", "timestamp", "timestamptz")
 """Types whose constants may be written as the type's name followed by a string."""
@@ -37,11 +42,27 @@ class Draft:
         self._length = 0
         self._moves: list[tuple[int, int]] = []
         self._names: list[str] = []
+        self._marks: list[int] = []
         self._head: list[str] = []
-        self._parentheses = self._blocks = 0
+        self._parentheses = self._blocks = self._brackets = 0
         self._begin: tuple[int, int] | None = None
-        self.word, self.word_ends = "", -1
-        """The word that it ends with so far, if it does, and where that ended in the script."""
+        self._kind: str | None = None
+        self._last, self._ends = "", -1  # the last token so far, and where it ended in the script
+
+    @property
+    def word(self) -> str:
+        """The word that it ends with so far, if it does."""
+        return self._last if self._kind == "word" else ""
+
+    @property
+    def in_brackets(self) -> bool:
+        return self._brackets > 0
+
+    def follows_value(self, at: int) -> bool:
+        """Whether a colon there comes after a value or a name, as SQL's own do: `a[1:n]`, `json_object('a':b)`."""
+        if self._kind == "word" or self._last == ")":  # else it may be a keyword, or DISTINCT ON (…)
+            return self._ends == at
+        return self._kind in ("quoted", "tag", "variable") or self._last == "]" or self._last[:1].isdigit()
 
     @property
     def has_begun(self) -> bool:
@@ -61,13 +82,14 @@ class Draft:
             self._moves.append((self._length, at))
         if kind not in ("blank", "comment", "block"):
             self._begin = self._begin or (self._length, at)
-            self.word, self.word_ends = piece if kind == "word" else "", at + len(piece)
+            self._kind, self._last, self._ends = kind, piece, at + len(piece)
             self._count(piece, kind)
         self._pieces.append(piece)
         self._length += len(piece)
 
     def add_variable(self, at: int, name: str) -> None:
         self._names.append(name)  # each place has a type of its own
+        self._marks.append(self._length)
         self.add(at, f"${len(self._names)}", "variable")
 
     def statement(self, place: Callable[[int], tuple[int, int]]) -> Statement | None:
@@ -76,11 +98,13 @@ class Draft:
             return None
         first, at = self._begin
         places = tuple((offset, *place(there)) for offset, there in self._moves)
-        return Statement("".join(self._pieces).rstrip(), tuple(self._names), place(at)[0], first=first, places=places)
+        sql, marks = "".join(self._pieces).rstrip(), tuple(self._marks)
+        return Statement(sql, tuple(self._names), place(at)[0], first=first, places=places, marks=marks)
 
     def _count(self, piece: str, kind: str | None) -> None:
         if kind != "word":
             self._parentheses = max(0, self._parentheses + (piece == "(") - (piece == ")"))
+            self._brackets = max(0, self._brackets + (piece == "[") - (piece == "]"))
             return
         word = piece.lower()
         if len(self._head) < 4:
@@ -93,7 +117,125 @@ class Draft:
             self._blocks -= 1
 
 
-def misplaced(quoted: str, word: str, known: Collection[str]) -> tuple[int, str] | None:
+class SqlReader(ABC):
+    """Reads statements, and notes every problem. What a backslash or a comment means is up to the kind of file."""
+
+    def __init__(self, text: str, known: Collection[str]) -> None:
+        self._text = text
+        self._lines = [0, *(match.end() for match in re.finditer("\n", text))]
+        self._steps: list[Step] = []
+        self._known = set(known)
+        self._problems: list[tuple[int, str]] = []
+
+    def read(self, name: str) -> tuple[Step, ...]:
+        """Raises BadInput with every problem, each with file, line and column."""
+        at, end = 0, len(self._text)
+        while at < end:
+            try:
+                at = self._statement(at)
+            except Wrong as wrong:
+                self._problems.append((wrong.at, wrong.why))
+                at = self._end_of_line(wrong.at) + 1
+        problems = self._problems + self._left_open()
+        if not problems and not any(isinstance(step, Statement) for step in self._steps):
+            problems.append((0, "there is no SQL statement, so nothing would be asked of a server"))
+        if problems:
+            raise BadInput(["{}:{}:{}: {}".format(name, *self._place(at), why) for at, why in sorted(problems)])
+        return tuple(self._steps)
+
+    @abstractmethod
+    def _command(self, at: int) -> int:
+        """Read what begins with a backslash; gives where to go on."""
+
+    @abstractmethod
+    def _use(self, name: str, at: int) -> None:
+        """Note a variable."""
+
+    def _look_at(self, token: re.Match[str], draft: Draft) -> None:  # noqa: B027
+        """A comment or a $1 is about to be added."""
+
+    def _left_open(self) -> list[tuple[int, str]]:
+        """The problems that only the end of the file shows."""
+        return []
+
+    def _may_be_set(self, name: str) -> bool:
+        return name in self._known
+
+    def _place(self, at: int) -> tuple[int, int]:
+        """Line and column, from 1."""
+        line = self._line(at)
+        return line, at - self._lines[line - 1] + 1
+
+    def _line(self, at: int) -> int:
+        return bisect.bisect_right(self._lines, at)
+
+    def _end_of_line(self, at: int) -> int:
+        match = _LINE.match(self._text, at)
+        return match.end() if match else at
+
+    def _statement(self, at: int) -> int:
+        """Read from `at` to the end of a statement, or of the command that ends it; gives where to go on."""
+        draft = Draft()
+        while match := TOKEN.match(self._text, at):
+            kind, piece, begin = match.lastgroup, match[0], match.start()
+            at = match.end()
+            if kind == "variable":
+                self._colon(match, draft)
+                continue
+            if kind in ("comment", "parameter"):
+                self._look_at(match, draft)
+            elif kind == "block":
+                at = self._end_of_block(begin)
+                piece = self._text[begin:at]
+            elif kind == "command":
+                self._end(draft, begin)
+                return self._command(begin)
+            elif kind == "end" and draft.may_end:
+                break
+            elif kind == "psql" and not draft.follows_value(begin):
+                raise Wrong(begin, "variables in quotation marks are psql's; a script's variable is written as :name")
+            elif piece in ("'", '"'):
+                raise Wrong(begin, f"the quotation mark {piece} is not closed")
+            elif kind in ("quoted", "tag") and (wrong := _misplaced(piece, draft.word, self._known)):
+                self._problems.append((begin + wrong[0], wrong[1]))
+            draft.add(begin, piece, kind)
+        return self._end(draft, at)
+
+    def _colon(self, token: re.Match[str], draft: Draft) -> None:
+        """A colon and a name: a variable, unless there is no such variable and SQL has a use for the colon."""
+        name, at = token["variable"], token.start()
+        follows = draft.follows_value(at)
+        if name not in self._known and (follows or (draft.in_brackets and not self._may_be_set(name))):
+            draft.add(at, ":", "other")
+            draft.add(at + 1, name, "word")
+            return
+        if not follows:
+            self._use(name, at)
+        elif draft.word and not draft.in_brackets:
+            why = f"{draft.word}:{name} is not a name: a variable stands for a whole value; choose a name with \\if"
+            self._problems.append((at, why))
+        else:
+            why = f"the variable :{name} takes the colon with it; write `: :{name}`, or `: {name}` for a column"
+            self._problems.append((at, why))
+        draft.add_variable(at, name)
+
+    def _end(self, draft: Draft, at: int) -> int:
+        """The statement has ended at `at`; gives where to go on."""
+        if statement := draft.statement(self._place):
+            self._steps.append(statement)
+        return at
+
+    def _end_of_block(self, begin: int) -> int:
+        """Comments of this kind may hold others."""
+        depth = 0
+        for match in re.compile(r"/\*|\*/").finditer(self._text, begin):
+            depth += 1 if match[0] == "/*" else -1
+            if not depth:
+                return match.end()
+        raise Wrong(begin, "the comment that begins with /* is not closed")
+
+
+def _misplaced(quoted: str, word: str, known: Collection[str]) -> tuple[int, str] | None:
     """What is wrong with a text that has variables within its quotation marks, and where in it; None if it has none.
 
     `word` comes before the text.

@@ -1,0 +1,119 @@
+"""Files that make tables, on real servers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from labkit.errors import BadInput, ClusterError
+from labkit.experiments import own_queries
+from labkit.lab.cluster import sql
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.providers.attach.provider import AttachedCluster, AttachedNode
+from labkit.lab.workloads.script import asking
+from labkit.lab.workloads.script.reading import read
+
+SHOP = """CREATE SCHEMA shop;
+/* Numbers
+   from 1 */
+CREATE TABLE shop.orders (id serial, total int);
+INSERT INTO shop.orders (total) SELECT i FROM generate_series(1, 100) AS i;
+CREATE FUNCTION shop.largest() RETURNS int BEGIN ATOMIC SELECT max(total) FROM shop.orders; END;
+"""
+
+
+def test_a_file_makes_tables_that_a_load_may_use_at_once(cluster: Cluster, tmp_path: Path) -> None:
+    """Whatever their schema; and they have statistics, which autovacuum would collect in the middle of the load."""
+    (file := tmp_path / "shop.sql").write_text(SHOP, encoding="utf-8")
+    primary = cluster.primary()
+    others = AttachedCluster("others", "attach", [AttachedNode("pg1", primary.conninfo())], binaries="", version="")
+    for user, servers in {"app": cluster, "admin": others}.items():
+        own_queries.set_up(str(file), servers)
+        with primary.connect(user) as connection:
+            connection.execute("INSERT INTO shop.orders (total) SELECT shop.largest() + 1")
+            found = connection.execute("SELECT reltuples FROM pg_class WHERE oid = 'shop.orders'::regclass").fetchone()
+        assert found == (100,)
+        file.write_text("DROP SCHEMA shop CASCADE;" + SHOP, encoding="utf-8")
+
+    file.write_text("/* again */ BEGIN;" + SHOP, encoding="utf-8")
+    with pytest.raises(ClusterError, match=r'setup: shop\.sql:1: schema "shop" already exists') as refused:
+        own_queries.set_up(str(file), others)
+    assert "DROP … IF EXISTS" in str(refused.value)
+    file.write_text("BEGIN;\nDROP SCHEMA shop CASCADE;\nSELECT 1,\n  total FROM shop.orders;", encoding="utf-8")
+    with pytest.raises(ClusterError, match=r'setup: shop\.sql:4:14: relation "shop.orders" does not exist'):
+        own_queries.set_up(str(file), cluster)
+    file.write_text("BEGIN;\nDROP SCHEMA shop CASCADE;", encoding="utf-8")
+    with pytest.raises(BadInput, match=r"shop\.sql ends within a transaction"):
+        own_queries.set_up(str(file), cluster)
+    file.write_text("DROP SCHEMA shop CASCADE;", encoding="utf-8")
+    own_queries.set_up(str(file), cluster)
+
+
+DUMP = r"""-- Expected rows: 2
+\restrict 4kQm2Zs7
+SELECT pg_catalog.set_config('search_path', '', false);
+CREATE TYPE public.flow AS ENUM ('slow');
+CREATE FUNCTION public.twice(integer) RETURNS integer LANGUAGE sql RETURN ($1 * 2);
+CREATE FUNCTION public.twice(text) RETURNS text LANGUAGE sql AS $_$ SELECT $1 || $1; $_$;
+CREATE TABLE public."Rivers" (id integer NOT NULL, name text, how public.flow);
+CREATE SEQUENCE public.rivers_id_seq;
+COPY public."Rivers" (id, name) FROM stdin;
+1	it's :here; -- /*
+2	\N
+\.
+
+CREATE INDEX by_id ON public."Rivers" USING btree (id);
+\unrestrict 4kQm2Zs7
+"""
+
+
+def test_a_dump_runs_again_and_again_and_what_was_made_by_hand_stays(cluster: Cluster, tmp_path: Path) -> None:
+    file = tmp_path / "dump.sql"
+    with cluster.primary().session() as connection:
+        connection.execute("CREATE TABLE lakes AS SELECT 1 AS id")
+        file.write_text(DUMP + "CREATE TABLE public.lakes ();", encoding="utf-8")
+        with pytest.raises(ClusterError, match=r'dump\.sql:16: relation "lakes" already exists'):
+            own_queries.set_up(str(file), cluster)
+        file.write_text(DUMP, encoding="utf-8")
+        for _ in range(2):
+            own_queries.set_up(str(file), cluster)
+        found = connection.execute('SELECT twice("Rivers".id), name FROM "Rivers", lakes ORDER BY 1').fetchall()
+        connection.execute('DROP TABLE "Rivers", lakes; DROP TYPE flow; DROP SEQUENCE rivers_id_seq')
+        connection.execute("DROP FUNCTION twice(int), twice(text)")
+    assert found == [(2, "it's :here; -- /*"), (4, None)]
+
+
+def test_a_replica_that_lacks_a_table_is_named_with_its_lag(cluster: Cluster) -> None:
+    primary, (first, last) = cluster.primary(), cluster.replicas()
+    with primary.session() as connection, last.session() as there:
+        there.execute("SELECT pg_wal_replay_pause()")
+        try:
+            paused = "SELECT WHERE pg_get_wal_replay_pause_state() = 'paused'"
+            wait_until(lambda: there.execute(paused).rowcount == 1, 20, "the pause")
+            connection.execute("CREATE TABLE fresh ()")
+            made = sql.flush_wal(connection)
+            wait_until(lambda: (first.lsn().replayed or 0) >= made, 20, "the table")
+            with pytest.raises(BadInput) as refused:
+                asking.ask([read("TABLE fresh", "1.sql")], [primary, first, last], {}, 5.0)
+        finally:
+            there.execute("SELECT pg_wal_replay_resume()")
+            connection.execute("DROP TABLE IF EXISTS fresh")
+    lacks, why = refused.value.problems
+    assert lacks == f'1.sql:1:7: {last.name}, a replica, refuses it: relation "fresh" does not exist'
+    assert f"bytes of WAL behind {primary.name}" in why
+
+
+def test_commits_that_would_wait_for_nobody_are_refused_at_once(cluster: Cluster, tmp_path: Path) -> None:
+    (file := tmp_path / "a.sql").write_text("SET statement_timeout = 1; SELECT pg_sleep(1);", encoding="utf-8")
+    primary, waiting = cluster.primary(), {"synchronous_standby_names": "nobody", "synchronous_commit": "on"}
+    before = primary.settings(waiting)
+    primary.configure(waiting)
+    try:
+        wait_until(lambda: primary.settings(waiting) == waiting, 20, "the settings")
+        with pytest.raises(ClusterError, match="no commit would end"):
+            own_queries.set_up(str(file), cluster)
+    finally:
+        primary.configure(before)
+        wait_until(lambda: primary.settings(waiting) == before, 20, "the old settings")
