@@ -1,57 +1,68 @@
-"""Answers that `labkit runs` had to compute, kept for the next time: the samples alone take seconds."""
+"""What `labkit runs` has said of runs that have ended, kept for the next time: the samples alone take seconds."""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import os
+from collections.abc import Callable
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import labkit
 from labkit import files, paths
-from labkit.run.schema.answer import Answer
-from labkit.run.store import Run
+
+Row = dict[str, Any]
+"""Plain values, among them the run's `state`."""
 
 
 class KnownAnswers:
     """A context manager over cache/answers.json of the data folder, which may be deleted at any time.
 
-    An answer is computed again when a file of its run or of labkit has changed. Nothing is written into a run.
+    `read` gives the row of a run's directory in a form. It is asked again when a file of that run or of labkit has
+    changed. Nothing is written into a run.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, read: Callable[[str, Path], Row]) -> None:
+        self._read = read
         self._file = paths.data() / "cache" / "answers.json"
-        self._code = _stamp(Path(labkit.__file__).parent, "*.py")
-        self._known: dict[str, tuple[str, Answer]] = {}
+        self._code = _stamp(Path(labkit.__file__).parent, ".py")
+        self._known: dict[tuple[str, str], tuple[str, Row]] = {}
         self._changed = False
 
     def __enter__(self) -> Self:
         with contextlib.suppress(OSError, ValueError, TypeError):
-            rows = json.loads(self._file.read_text(encoding="utf-8"))
-            self._known = {path: (stamp, Answer.model_validate(answer)) for path, stamp, answer in rows}
+            kept = json.loads(self._file.read_text(encoding="utf-8"))
+            self._known = {(form, path): (stamp, row) for form, path, stamp, row in kept}
         return self
 
-    def of(self, run: Run) -> Answer:
-        """The answer of a run. Raises LabkitError, as `catalogue.answer` does."""
-        path, stamp = str(run.path), f"{self._code} {_stamp(run.path, '*')}"
-        if path not in self._known or self._known[path][0] != stamp:
-            from labkit.experiments import catalogue  # with pandas
-
-            self._known[path], self._changed = (stamp, catalogue.answer(run)), True
-        return self._known[path][1]
+    def of(self, form: str, path: Path) -> Row:
+        """The row of a run's directory."""
+        key, stamp = (form, str(path)), f"{self._code} {_stamp(path)}"
+        if key in self._known and self._known[key][0] == stamp:
+            return self._known[key][1]
+        row = self._read(form, path)
+        if row["state"] in ("complete", "failed"):  # the others can change while no file does
+            self._known[key], self._changed = (stamp, row), True
+        return row
 
     def __exit__(self, *_: object) -> None:
         if not self._changed:
             return
-        known = self._known.items()
-        rows = [(path, stamp, answer.model_dump(mode="json")) for path, (stamp, answer) in known if Path(path).is_dir()]
-        with contextlib.suppress(OSError):  # a data folder that is missing or read-only makes the list slower, no more
-            self._file.parent.mkdir(mode=0o700, exist_ok=True)
+        kept = [(form, path, *known) for (form, path), known in self._known.items() if Path(path).is_dir()]
+        with contextlib.suppress(OSError):  # a data folder that is read-only makes the list slower, no more
+            for folder in (paths.data(), self._file.parent):
+                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             (self._file.parent / ".gitignore").write_text("*\n", encoding="utf-8")
-            files.replace(self._file, json.dumps(rows), durable=False)
+            files.replace(self._file, json.dumps(kept), durable=False)
 
 
-def _stamp(folder: Path, pattern: str) -> str:
-    """What changes when one of the files is changed, added or removed."""
-    times = [file.stat().st_mtime_ns for file in folder.rglob(pattern) if file.is_file()]
+def _stamp(folder: Path, ending: str = "") -> str:
+    """What changes when a file or folder with this ending is changed, added or removed."""
+    times = []
+    for place, folders, names in os.walk(folder):
+        for name in (*folders, *names):
+            if name.endswith(ending):
+                with contextlib.suppress(OSError):  # a run that is under way removes files of its own
+                    times.append(os.lstat(f"{place}/{name}").st_ctime_ns)
     return f"{len(times)}:{sum(times)}"

@@ -2,33 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import json
 import re
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import click
 
 from labkit import paths
 from labkit.analysis.answers.lines import WIDTH, cut
-from labkit.checkers import evidence
 from labkit.cli import run_names, wording
-from labkit.cli.known_answers import KnownAnswers
+from labkit.cli.known_answers import KnownAnswers, Row
 from labkit.cli.options import as_json_option
-from labkit.errors import LabkitError
 from labkit.progress import Progress
 from labkit.remedies import Remedy
-from labkit.run import cleaning, unknown
-from labkit.run.schema import Summary
-from labkit.run.schema.answer import Answer
-from labkit.run.store import Run, RunStore, read_run
+from labkit.run import cleaning, layout, unknown
 from labkit.units import UNKNOWN, count
 from labkit.wording import printable
 
-_MEASURED = ("measured", "complete")
 _UNITS = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 _SHORT_KIND = 17  # of an experiment's name, where the answers need the room
 _LONGEST_NAME = 22  # of a run; one that needs more to be found stands out of its column
@@ -53,18 +48,18 @@ def runs_command(last: int, as_json: bool) -> None:
     Your own runs come first, then the samples that come with labkit. The first column is a name that `labkit report`
     accepts. --json lists only your own runs, oldest first.
     """
-    own = list(RunStore(paths.runs()).paths())
+    own = layout.runs(paths.runs())
     if as_json:
-        with KnownAnswers() as known:
-            rows = [_for_scripts(path, known) for path in own[-last:]]
+        with KnownAnswers(_row) as known:
+            rows = [known.of("json", path) for path in own[-last:]]
         click.echo(json.dumps(rows, ensure_ascii=False, indent=1))
         return
-    every = [*reversed(own), *reversed(list(RunStore(paths.sample_runs()).paths()))]
+    every = [*reversed(own), *reversed(layout.runs(paths.sample_runs()))]
     name = run_names.namer()
     chosen, listed = every[: last or None], []
-    with KnownAnswers() as known, Progress("reading", len(chosen), "runs") as bar:
+    with KnownAnswers(_row) as known, Progress("reading", len(chosen), "runs") as bar:
         for path in chosen:
-            listed.append(_line(path, name(path), known))
+            listed.append(_line(path, name(path), known.of("words", path)))
             bar.update(len(listed))
     if listed:
         lines = _set_out(listed, max(WIDTH, shutil.get_terminal_size().columns))
@@ -78,44 +73,19 @@ def runs_command(last: int, as_json: bool) -> None:
         click.echo(f"You have no runs yet; {wording.suggest([makes])}.")
 
 
-def _line(path: Path, name: str, known: KnownAnswers) -> _Line:
-    """A run that has no answer says why."""
+def _row(form: str, path: Path) -> Row:
+    from labkit.cli import run_rows  # with pydantic, numpy and pyarrow, which a list of known runs does without
+
+    return run_rows.for_scripts(path) if form == "json" else run_rows.in_words(path)
+
+
+def _line(path: Path, name: str, row: Row) -> _Line:
     when = None
-    try:
-        run = read_run(path)
-        when = _began(run)
-        if run.state == "running":
-            result, note = f"{count(len(run.blocks), 'block')} finished so far", "running"
-        elif run.state != "complete":
-            result, note = evidence.why_no_end(run), run.state
-        elif answer := _answer(run, known):
-            result, note = answer.short, answer.tag
-        else:
-            result, note = "nothing was measured", "not valid"
-    except LabkitError as error:
-        result, note = error.reason.replace(f"{path}/", ""), "unreadable"
-    name, kind, result, note = (printable(text, keep="") for text in (name, path.parent.name, result, note))
+    with contextlib.suppress(ValueError):
+        when = dt.datetime.fromisoformat(row["when"]).astimezone()
+    texts = (name, path.parent.name, row["result"], row["note"])
+    name, kind, result, note = (printable(text, keep="") for text in texts)
     return _Line(name, kind, when, result, note)
-
-
-def _began(run: Run) -> dt.datetime | None:
-    try:
-        return dt.datetime.fromisoformat(run.record.epoch.utc).astimezone()
-    except ValueError:
-        return None
-
-
-def _kept(run: Run) -> Summary | None:
-    """The summary of its report, unless the run went on after that."""
-    kept = run.summary()
-    return kept if kept is not None and kept.status == run.status else None
-
-
-def _answer(run: Run, known: KnownAnswers) -> Answer | None:
-    """Reading every request again is for runs that have no answer kept. Raises LabkitError."""
-    if (kept := _kept(run)) is not None and kept.answer is not None:
-        return kept.answer
-    return None if evidence.nothing_finished(run) else known.of(run)
 
 
 def _set_out(lines: Sequence[_Line], width: int) -> list[str]:
@@ -147,41 +117,6 @@ def _when(moment: dt.datetime | None, *, brief: bool) -> str:
     if brief:
         return f"{moment:%H:%M}" if moment.date() == now.date() else f"{moment:%d %b}"
     return f"{moment:%d %b %H:%M}"
-
-
-def _for_scripts(path: Path, known: KnownAnswers) -> dict[str, Any]:
-    """One run as plain values; one that cannot be read is listed with the reason."""
-    # With pandas, which a list of known answers does without.
-    from labkit.analysis.report.findings import disturbed, records
-    from labkit.experiments import catalogue
-
-    row: dict[str, Any] = {
-        "id": printable(f"{path.parent.name}/{path.name}"),
-        "status": "unreadable",
-        "state": "unreadable",
-        "when": None,
-        "sample": False,
-    }
-    row |= {"parameters": {}, "headline": [], "problem": None, "answer": None}
-    row |= {"valid": False, "problems": [], "disturbed": None}
-    try:
-        run = read_run(path)
-        kind = catalogue.experiment(run.experiment)
-        row |= {"status": run.status, "state": run.state, "when": run.record.epoch.utc}
-        row |= {"problem": evidence.why_no_end(run) if run.state in ("cut off", "failed") else None}
-        row["parameters"] = {name: run.parameters.get(name) for name in kind.key_parameters}
-        if run.status in _MEASURED:
-            kept = _kept(run)
-            row["headline"] = kept.headline if kept is not None else records(kind.findings.headline(run))
-            row["answer"] = answer.model_dump(mode="json") if (answer := _answer(run, known)) else None
-            row["problems"] = list(answer.problems) if answer else ["nothing was measured"]
-            row["valid"] = run.state == "complete" and not row["problems"]
-        row["disturbed"] = disturbed(run)
-    except LabkitError as error:
-        row |= {"problem": wording.explain(error), "valid": False}
-    if not row["valid"] and not row["problems"]:
-        row["problems"] = [row["problem"] or "it is still running"]
-    return row
 
 
 def _age(_context: click.Context, _option: click.Parameter, text: str) -> dt.timedelta:

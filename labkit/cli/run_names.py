@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from labkit import paths
-from labkit.run.store import RunStore
+from labkit.run import layout
 
 
 def near(path: Path) -> str:
@@ -18,8 +18,8 @@ def near(path: Path) -> str:
 
 def namer() -> Callable[[Path], str]:
     """What gives a run's directory the shortest name by which `labkit report` finds that run and no other."""
-    stores = [RunStore(paths.runs()), RunStore(paths.sample_runs())]
-    known = [(f"{path.parent.name}/{path.name}", path.resolve()) for store in stores for path in store.paths()]
+    every = [*layout.runs(paths.runs()), *layout.runs(paths.sample_runs())]
+    known = [(f"{path.parent.name}/{path.name}", path.resolve()) for path in every]
 
     def name(path: Path) -> str:
         for part in (path.name.rpartition("-")[2], path.name):

@@ -30,6 +30,12 @@ _PART, _PARTIAL, _LEDGER, _ROUTE = ".parquet", ".partial", ".ledger", ".route"
 _BLOCK = "block-"
 
 
+def runs(root: Path) -> list[Path]:
+    """Every run directory below a folder of runs, oldest first."""
+    found = (record.parent for record in root.glob(f"*/*/{RECORD}") if not record.parent.is_symlink())
+    return sorted(found, key=lambda path: path.name)
+
+
 def of_block(block: int, view: View | None = None) -> str:
     """How the names of a block's files begin; of what was read back, those of one view."""
     return f"{_BLOCK}{block:05d}" + (f"-{view}" if view else "")

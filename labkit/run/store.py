@@ -321,8 +321,7 @@ class RunStore:
 
     def paths(self) -> Iterator[Path]:
         """Every run directory, oldest first."""
-        found = (p.parent for p in self.root.glob(f"*/*/{layout.RECORD}") if not p.parent.is_symlink())
-        return iter(sorted(found, key=lambda path: path.name))
+        return iter(layout.runs(self.root))
 
     def latest(self, experiment: str | None = None) -> Run:
         """The newest run, of one experiment or of any. Raises RunNotFound."""

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from labkit.errors import RunNotFound
 from labkit.remedies import Remedy
-from labkit.run.schema import BLOCKS
 
 FIRST = "read-scaling"
 """The experiment to begin with where none is named."""
@@ -16,6 +15,8 @@ _MOST_LISTED = 5
 
 def meant(name: str, experiment: str | None = None) -> str | None:
     """The experiment whose runs a name asks for: the one that is given, or that it begins with; None for any."""
+    from labkit.run.schema import BLOCKS  # with pydantic, which `labkit runs` does without
+
     begins = name.split("/")[0]
     return experiment or (begins if begins in BLOCKS else None)
 

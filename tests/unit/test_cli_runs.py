@@ -98,7 +98,7 @@ def test_runs_takes_the_kept_answer_unless_the_run_went_on(run: Run) -> None:
 def test_an_answer_is_computed_once_for_the_list_and_again_when_the_run_changes(run: Run) -> None:
     first = invoke("runs", "-n", "1").stdout
     script = "import sys; from labkit.cli import main; main(['runs', '-n', '1'], standalone_mode=False); "
-    script += "assert 'pandas' not in sys.modules"
+    script += "assert not {'numpy', 'pydantic', 'psycopg'} & set(sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60) == first
     (paths.data() / "cache" / "answers.json").write_text("[1]")
     assert invoke("runs", "-n", "1").stdout == first

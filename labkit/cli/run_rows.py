@@ -1,0 +1,87 @@
+"""What `labkit runs` says of one run, as plain values."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from labkit.checkers import evidence
+from labkit.cli import wording
+from labkit.errors import LabkitError
+from labkit.run.schema import Summary
+from labkit.run.schema.answer import Answer
+from labkit.run.store import Run, read_run
+from labkit.units import count
+from labkit.wording import printable
+
+_MEASURED = ("measured", "complete")
+
+
+def in_words(path: Path) -> dict[str, Any]:
+    """A run that has no answer says why."""
+    when = ""
+    try:
+        run = read_run(path)
+        when, state = run.record.epoch.utc, run.state
+        if state == "running":
+            result, note = f"{count(len(run.blocks), 'block')} finished so far", "running"
+        elif state != "complete":
+            result, note = evidence.why_no_end(run), state
+        elif answer := _answer(run):
+            result, note = answer.short, answer.tag
+        else:
+            result, note = "nothing was measured", "not valid"
+    except LabkitError as error:
+        reason = error.reason.replace(f"{path}/", "")
+        return {"state": "unreadable", "when": when, "result": reason, "note": "unreadable"}
+    return {"state": state, "when": when, "result": result, "note": note}
+
+
+def for_scripts(path: Path) -> dict[str, Any]:
+    """One run as plain values; one that cannot be read is listed with the reason."""
+    # With pandas, which a list of runs with reports does without.
+    from labkit.analysis.report.findings import disturbed, records
+    from labkit.experiments import catalogue
+
+    row: dict[str, Any] = {
+        "id": printable(f"{path.parent.name}/{path.name}"),
+        "status": "unreadable",
+        "state": "unreadable",
+        "when": None,
+        "sample": False,
+    }
+    row |= {"parameters": {}, "headline": [], "problem": None, "answer": None}
+    row |= {"valid": False, "problems": [], "disturbed": None}
+    try:
+        run = read_run(path)
+        kind = catalogue.experiment(run.experiment)
+        row |= {"status": run.status, "state": run.state, "when": run.record.epoch.utc}
+        row |= {"problem": evidence.why_no_end(run) if run.state in ("cut off", "failed") else None}
+        row["parameters"] = {name: run.parameters.get(name) for name in kind.key_parameters}
+        if run.status in _MEASURED:
+            kept = _kept(run)
+            row["headline"] = kept.headline if kept is not None else records(kind.findings.headline(run))
+            row["answer"] = answer.model_dump(mode="json") if (answer := _answer(run)) else None
+            row["problems"] = list(answer.problems) if answer else ["nothing was measured"]
+            row["valid"] = run.state == "complete" and not row["problems"]
+        row["disturbed"] = disturbed(run)
+    except LabkitError as error:
+        row |= {"problem": wording.explain(error), "valid": False}
+    if not row["valid"] and not row["problems"]:
+        row["problems"] = [row["problem"] or "it is still running"]
+    return row
+
+
+def _kept(run: Run) -> Summary | None:
+    """The summary of its report, unless the run went on after that."""
+    kept = run.summary()
+    return kept if kept is not None and kept.status == run.status else None
+
+
+def _answer(run: Run) -> Answer | None:
+    """Reading every request again is for runs that have no answer kept. Raises LabkitError."""
+    if (kept := _kept(run)) is not None and kept.answer is not None:
+        return kept.answer
+    from labkit.experiments import catalogue  # with pandas
+
+    return None if evidence.nothing_finished(run) else catalogue.answer(run)
