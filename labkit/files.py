@@ -79,7 +79,7 @@ def locked(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float 
     """
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
+        descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     except OSError as error:
         helps = setting("LABKIT_DATA", "a folder that can be written to")
         raise LabkitError(f"the folder {file.parent} cannot be used ({error.strerror})", remedy=helps) from error

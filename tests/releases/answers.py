@@ -33,6 +33,7 @@ LINES = (
     "labkit export {read-scaling} --format k6 -o {file}",
     "labkit export {read-scaling} --format blocks -o {file}",
     "labkit export {durability-matrix} --format trials -o {file}",
+    "labkit clean --older-than 9999w --dry-run --json",
     "labkit doctor --json",
     "labkit run read-scaling -p vus=-1",
     "labkit run no-experiment",

@@ -244,7 +244,7 @@ def test_an_option_that_is_given_twice_is_refused_with_all_else(root: Path) -> N
     [
         ("vus: 5\nrounds: [1, 2\n", "not valid YAML: while parsing a flow sequence, expected ',' or ']'"),
         ("vus: 5\nusers: a: b\n", "not valid YAML: mapping values are not allowed here in line 2, column 9"),
-        ("vus: 5\nusers: \x00\n", "not valid YAML: special characters are not allowed (#x0000) in line 2"),
+        ("vus: 5\nusers: \x01\n", "not valid YAML: special characters are not allowed (#x0001) in line 2"),
     ],
 )
 def test_what_is_no_yaml_is_told_by_file_and_line(root: Path, tmp_path: Path, text: str, said: str) -> None:

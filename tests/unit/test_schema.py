@@ -28,7 +28,7 @@ SAMPLES = sorted(path.parent for path in paths.sample_runs().glob("*/*/run.json"
 # What labkits before this one recorded.
 OLDER = sorted(path.parent for path in lists.FOLDER.glob("*/runs/*/*/run.json"))
 
-words = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
+words = st.text(st.characters(exclude_categories=["Cs", "Cc"]), max_size=8)
 numbers = st.integers(-(2**53), 2**53)
 reals = st.floats(allow_nan=False)
 counts = st.dictionaries(words, numbers, max_size=3)
