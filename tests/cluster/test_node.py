@@ -9,14 +9,14 @@ import time
 
 import psycopg
 import pytest
-from fix_cluster import MakeCluster, taken_port
+from fix_cluster import MakeCluster, paused
 
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import rejoining
+from labkit.lab.failover.watching import Watch
 from labkit.lab.service.connecting import connect, dsn
 from labkit.lsn import lsn_text
 
@@ -212,19 +212,17 @@ def test_lists_of_libraries_and_schemas_stay_lists(cluster: Cluster) -> None:
             sql.configure(kept, dict.fromkeys(lists))
 
 
-def test_a_connection_is_given_up_sooner_than_psycopg_would(cluster: Cluster) -> None:
-    with cluster.primary().session(connect_timeout=1.9) as connection:
-        assert sql.role(connection) == "primary"
-    with taken_port() as port:
-        silent = Node("pg1", "127.0.0.1", port, cluster.primary().control, {"labkit_admin": "x"})
-        began = time.monotonic()
-        with pytest.raises(ClusterError, match="timeout expired"):
-            silent.connect(connect_timeout=0.05)
-        assert time.monotonic() - began < 1.9
-
-
 @pytest.mark.parametrize("new", ["pg1", "pg2"])
 def test_the_only_primary_is_not_stopped_to_rejoin(cluster: Cluster, new: str) -> None:
     with pytest.raises(ClusterError, match="cannot become a replica of"):
         rejoining.rejoin(cluster, cluster.node("pg1"), cluster.node(new))
     assert cluster.primary().name == "pg1"
+
+
+def test_a_silent_primary_is_noticed_without_a_wait_of_two_seconds(cluster: Cluster) -> None:
+    with cluster.primary().session(connect_timeout=1.9) as connection:
+        assert sql.role(connection) == "primary"
+    with Watch(cluster.primary(), patience_s=0.1) as watch, paused(watch.node):
+        began = time.monotonic()
+        assert "timeout expired" in watch.failed()
+        assert time.monotonic() - began < 2

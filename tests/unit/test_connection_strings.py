@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
+from labkit import ReadScaling
 from labkit.errors import BadInput
 from labkit.lab.providers.attach.connection_strings import connection_strings
 from labkit.lab.providers.attach.node import AttachedNode
@@ -153,3 +154,9 @@ def test_no_part_of_a_password_is_shown_or_taken_for_something_else(tmp_path: Pa
         except BadInput as error:
             shown = str(error)
         assert not re.search("Zq|77", shown.replace(str(file), "")), file.read_text() if given == str(file) else given
+
+
+def test_there_are_as_many_replicas_as_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LABKIT_ATTACH", "postgresql://a@h1/db postgresql://a@h2/db")
+    assert ReadScaling.build({"provider": "attach"}).replicas == 1
+    assert ReadScaling.build({"provider": "attach", "replicas": 2}).replicas == 2
