@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import socketserver
+import struct
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -40,6 +43,33 @@ def to_take_over(name: str, replicas: int = 2, *, extension: str = "") -> Iterat
     yield plain
     clusters.down(name, purge=True)
     assert left_of(servers) == []
+
+
+@contextlib.contextmanager
+def asking_for_passwords(port: int) -> Iterator[list[bytes]]:
+    """A mock on the port of something dead, which asks as PostgreSQL does for clear text; what each caller sent."""
+    heard: list[bytes] = []
+
+    class Asks(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            with contextlib.suppress(OSError):
+                self.request.settimeout(5)
+                while len(first := self.request.recv(4096)) == 8:  # it asks for encryption
+                    self.request.sendall(b"N")
+                heard.append(first)
+                if b"HTTP/" not in first:
+                    self.request.sendall(b"R" + struct.pack("!II", 8, 3))
+                    heard.append(self.request.recv(4096))
+
+    class Mock(socketserver.ThreadingTCPServer):
+        allow_reuse_address = True
+
+    with Mock(("127.0.0.1", port), Asks) as mock:
+        threading.Thread(target=mock.serve_forever, args=[0.02]).start()
+        try:
+            yield heard
+        finally:
+            mock.shutdown()
 
 
 def folder_of(name: str) -> Path:
@@ -88,6 +118,8 @@ class ManagedContract:
         known = record.read(cluster.name)
         assert known is not None
         assert known.ready, "`labkit up` need not take it over again"
+        if cluster.manager in ("repmgr", "pg_auto_failover") and cluster.version.startswith("15."):
+            assert cluster.links is not None, "its libpq would give passwords to whoever takes a port"
         shown = invoke("status", "--name", cluster.name).output
         assert f"says: {cluster.primary().name} is primary" in shown
         assert "!" not in shown

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import base64
+import re
 import signal
+import ssl
 import subprocess
 import sys
 import time
@@ -14,13 +17,24 @@ import psutil
 import pytest
 from fix_cli import LABKIT
 from fix_cluster import taken_port, write_wal
-from fix_managers import ROWS, ManagedContract, folder_of, left_of, rows, to_take_over, working_in, write
+from fix_managers import (
+    ROWS,
+    ManagedContract,
+    asking_for_passwords,
+    folder_of,
+    left_of,
+    rows,
+    to_take_over,
+    working_in,
+    write,
+)
 from fix_programs import needs
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit import paths
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.lab import clusters
+from labkit.lab.cluster import synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
@@ -82,12 +96,12 @@ def _new_primary(managed: PatroniCluster, old: str, deadline_s: float) -> str:
 
 CUT_OFF = """
 import os, signal, sys
-from labkit.lab.managers.patroni import PatroniManager, parts
+from labkit.lab.managers.patroni import PatroniManager, etcd, parts
 from labkit.lab.managers.protocol import ManagedSpec
-name, *steps = sys.argv[1:]
-for step in steps:
+(name,) = sys.argv[1:]
+for whose, step in (etcd.Etcd, "put"), (parts.Parts, "start"):
     if not (child := os.fork()):
-        setattr(parts.Parts, step, lambda _: os.kill(os.getpid(), signal.SIGKILL))
+        setattr(whose, step, lambda *_: os.kill(os.getpid(), signal.SIGKILL))
         PatroniManager().up(ManagedSpec(name, preset="fastest"))
         os._exit(0)
     print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
@@ -95,8 +109,8 @@ for step in steps:
 
 
 def test_up_goes_on_where_another_was_killed(plain: Cluster) -> None:
-    """Before etcd is told, and after, when no Patroni runs yet. It is `managed` that goes on."""
-    words = [sys.executable, "-c", CUT_OFF, plain.name, "take_over", "start"]
+    """Just before etcd is told, and after, when no Patroni runs yet. It is `managed` that goes on."""
+    words = [sys.executable, "-c", CUT_OFF, plain.name]
     ended = subprocess.run(words, stdout=subprocess.PIPE, text=True, timeout=240, check=True).stdout.split()
     assert ended == [str(-signal.SIGKILL)] * 2
     known = record.read(plain.name)
@@ -120,9 +134,13 @@ def test_it_takes_a_cluster_over_as_it_is(managed: PatroniCluster) -> None:
 def test_other_users_of_the_machine_cannot_change_it(managed: PatroniCluster) -> None:
     known = record.read(SPEC.name)
     assert known is not None
-    for path, content in {"/v3/kv/range": {"key": "YQ=="}, "/v3/auth/disable": {}}.items():
-        with pytest.raises(http.Refused):
-            http.ask(known.ports["etcd1.client"], path, content)
+    anybody = ssl.create_default_context()
+    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+    for tls in (None, anybody):
+        with pytest.raises(http.Silent):
+            http.ask(known.ports["etcd1.client"], "/v3/maintenance/alarm", {"action": "GET"}, tls=tls)
+        with pytest.raises(http.Silent):
+            http.ask(known.ports["etcd1.peer"], "/members", tls=tls)
     with pytest.raises(http.Refused, match="401"):
         http.ask(known.ports["pg1.rest"], "/config", {"ttl": 60}, method="PATCH")
     assert _server(managed.nodes[0]).state.folder.stat().st_mode & 0o077 == 0
@@ -218,7 +236,10 @@ def test_nobody_is_promoted_while_the_only_copy_may_be_elsewhere(managed: Patron
     def back() -> bool:
         return [said.node for said in managed.said(since_s) if said.phase == "promoted"] != []
 
-    wait_until(back, 40, "Patroni to start the old primary again", old, interval_s=0.1)
+    with asking_for_passwords(managed.rest[gone.name]) as heard:
+        wait_until(back, 40, "Patroni to start the old primary again", old, interval_s=0.1)
+    logins = {base64.b64decode(word) for word in re.findall(rb"Basic (\S+)", b" ".join(heard))}
+    assert logins == {b"anonymous:none"}, "who takes the port of a dead Patroni gets no password"
     assert {said.node for said in managed.said(since_s) if said.phase != "detected"} == {old.name}
     faults.heal(managed, Fault.parse("node-killed"), gone)
     managed.wait_whole()
@@ -242,7 +263,7 @@ def test_after_a_killed_node_every_acknowledged_row_is_there(managed: PatroniClu
 
 
 def test_up_brings_back_what_was_killed_altogether(managed: PatroniCluster) -> None:
-    """As a machine that lost its power, and with it the lab."""
+    """As a machine that lost its power, and with it the lab. Another cluster of its name in etcd is refused."""
     before, leader = rows(managed), managed.leader()
     servers = _server(managed.nodes[0]).state.folder.parent
     agents.end_all(servers)
@@ -252,25 +273,19 @@ def test_up_brings_back_what_was_killed_altogether(managed: PatroniCluster) -> N
     with taken_port(managed.rest["pg2"]) as port, pytest.raises(ClusterError, match=f"port {port} is taken"):
         PatroniManager().up(SPEC)
     assert not [agent for agent in agents.found_in(servers) if agent.running()]
-    again = PatroniManager().up(SPEC)
-    assert (again.leader(), rows(again)) == (leader, before)
-
-
-def test_a_cluster_of_the_same_name_in_etcd_is_refused(managed: PatroniCluster) -> None:
+    # Now, as no Patroni runs: one that sees another identifier ends, some time later.
     known, found = record.read(SPEC.name), EmbeddedProvider().find(SPEC.name)
     assert known is not None
     assert found is not None
-    store = parts.Parts(found, known).etcd
-    there = store.get("/service/patroni/initialize")
-    assert there is not None
-    store.put("/service/patroni/initialize", "1234567890123")
-    try:
-        with pytest.raises(ClusterError, match="etcd has another cluster under the name patroni"):
-            PatroniManager().up(SPEC)
-    finally:
-        store.put("/service/patroni/initialize", there)
-    again = PatroniManager().up(SPEC)  # a Patroni that has seen the other identifier has ended
-    assert again.name == managed.name
+    store, key = parts.begin(found, known).etcd, "/service/patroni/initialize"
+    identifier = store.get(key)
+    assert identifier is not None
+    store.put(key, "1234567890123")
+    with pytest.raises(ClusterError, match="etcd has another cluster under the name patroni"):
+        PatroniManager().up(SPEC)
+    store.put(key, identifier)
+    again = PatroniManager().up(SPEC)
+    assert (again.leader(), rows(again)) == (leader, before)
 
 
 class TestContract(ManagedContract):
@@ -303,11 +318,14 @@ def test_a_cluster_that_it_cannot_run_is_given_back(prepared: Prepared, monkeypa
 
     monkeypatch.setattr(PatroniCluster, "wait_whole", never)
     try:
+        embedded.up(ClusterSpec(name, 1)).synchronous("ANY", 1, "remote_apply")
         with pytest.raises(WaitTimeout, match="not whole"):
             PatroniManager().up(ManagedSpec(name, 1))
         assert PatroniManager().find(name) is None
         again = embedded.up(ClusterSpec(name, 1))
         assert again.primary().name == "pg1"
         assert [lag.state for lag in again.lag()] == ["streaming"]
+        with again.primary().session() as connection:
+            assert synchronize.current(connection) == Replication("ANY", 1, "remote_apply")
     finally:
         embedded.down(name, purge=True)

@@ -98,7 +98,9 @@ def another_than(cluster: PgAutoFailoverCluster, old: str) -> Node:
 def test_a_cluster_that_it_cannot_run_is_given_back(
     manager: PgAutoFailoverManager, plain: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def never(_cluster: PgAutoFailoverCluster, _deadline_s: float) -> None:
+    def never(cluster: PgAutoFailoverCluster, _deadline_s: float) -> None:
+        with cluster.node("pg1").session() as connection:
+            sql.drop_slot(connection, "pg2")  # as the last steps of taking over do
         raise WaitTimeout("not whole")
 
     monkeypatch.setattr(PgAutoFailoverCluster, "wait_whole", never)

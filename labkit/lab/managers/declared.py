@@ -223,7 +223,7 @@ LABKIT = Declared(
     "one watcher of all nodes",
     {
         # How often the primary is asked, and how long an answer may take. One that gives none is asked again over a new
-        # connection, which libpq allows two seconds.
+        # connection, which gets as long again.
         DEFAULT: Preset({"interval_ms": 20, "patience_ms": 1000}),
         FASTEST: Preset({"interval_ms": 5, "patience_ms": 100}),
     },

@@ -148,7 +148,8 @@ def up(
     else:
         free = checks.free_ports(len(places), 0, [], [port for *_, port in places])
         listen = [(checks.HOST, port) for port in free]
-    doors = [Door(owner, kind, at, to) for (owner, kind, to), at in zip(targets, listen, strict=True)]
+    uid = account.choose().uid
+    doors = [Door(owner, kind, at, to, uid) for (owner, kind, to), at in zip(targets, listen, strict=True)]
     files.replace(folder / DOORS, json.dumps([asdict(door) for door in doors]))
     number = _write(folder, Rules())
     (folder / OBEYED).unlink(missing_ok=True)

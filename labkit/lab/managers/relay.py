@@ -30,7 +30,7 @@ from typing import Literal
 import uvloop
 
 from labkit import files
-from labkit.lab.managers import callers, silence
+from labkit.lab.managers import callers, listeners, silence
 
 DOORS, RULES, OBEYED = "links.doors.json", "links.rules.json", "links.obeyed"
 """What is to be reached where; what may pass; the number of the rules that are in force."""
@@ -53,6 +53,11 @@ class Door:
     kind: Kind
     listen: tuple[str, int]
     target: tuple[str, int]
+    uid: int | None = None
+    """The user that servers and agents run as. Nothing is passed on to another's program."""
+
+    def is_foreign(self) -> bool:
+        return self.uid is not None and listeners.is_foreign(self.target, self.uid)
 
 
 @dataclass(frozen=True)
@@ -221,9 +226,13 @@ class Passage:
                     silence.end(each)
 
     async def _connect(self) -> None:
+        # Asked before and after: a stranger may begin to listen in between, or take the connection and stop.
         try:
-            await asyncio.get_running_loop().sock_connect(self.server, self.door.target)
+            if ours := not self.door.is_foreign():
+                await asyncio.get_running_loop().sock_connect(self.server, self.door.target)
         except OSError:  # nothing listens there
+            ours = False
+        if not ours or self.door.is_foreign():
             self.close()
             return
         self._connected = True
@@ -331,7 +340,7 @@ class Relay:
 def read_doors(folder: Path) -> list[Door]:
     """Raises OSError if there are none."""
     listed = json.loads((folder / DOORS).read_text(encoding="utf-8"))
-    return [Door(each["owner"], each["kind"], tuple(each["listen"]), tuple(each["target"])) for each in listed]
+    return [Door(**each | {"listen": tuple(each["listen"]), "target": tuple(each["target"])}) for each in listed]
 
 
 def read_rules(folder: Path) -> Rules:

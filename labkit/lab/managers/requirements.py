@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
@@ -12,12 +14,27 @@ from labkit import paths
 from labkit.errors import ClusterError, ProviderUnavailable
 from labkit.lab import programs
 from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.managers import record
 from labkit.lab.managers.declared import DECLARED, Declared
 from labkit.lab.managers.protocol import ManagedSpec
 from labkit.lab.managers.record import ManagerRecord
-from labkit.lab.providers.embedded import state
+from labkit.lab.providers.embedded import binaries, state
 from labkit.remedies import Remedy, advice
 from labkit.units import count
+
+_KNOWS_REQUIRE_AUTH = 16
+
+
+def guarded(spec: ManagedSpec, extension: str = "") -> ManagedSpec:
+    """The same, with relays if PostgreSQL is too old for `require_auth`: they lead to no other user's program.
+
+    Its libpq sends the password in clear text to whoever asks for that. A cluster that its manager runs without relays
+    stays as it is.
+    """
+    known, recorded = record.read(spec.name), state.read(paths.clusters(), spec.name)
+    major = int((recorded or binaries.find(extension)).version.split(".")[0])
+    needed = sys.platform == "linux" and major < _KNOWS_REQUIRE_AUTH and (known is None or known.links)
+    return replace(spec, links=True) if needed else spec
 
 
 def everything(looks: Sequence[Callable[[], str]]) -> str:

@@ -86,7 +86,7 @@ def _follow_through_peers(cluster: Cluster) -> None:
     primary = cluster.primary()
     for node in cluster.replicas():
         with node.session() as connection:
-            there = sql.streaming_from(connection) == primary.peer
+            there = sql.streaming_from(connection) in primary.addresses
         if not there:
             node.repoint(primary)
 

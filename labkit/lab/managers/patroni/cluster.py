@@ -14,11 +14,14 @@ from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import role_or_none
 from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.managers import listeners
 from labkit.lab.managers.links import Relays
 from labkit.lab.managers.patroni import configuration, log, view
 from labkit.lab.managers.patroni.http import Refused, Silent, ask, basic
 from labkit.lab.managers.patroni.server import PatroniServer
 from labkit.lab.managers.protocol import LOOK_S, ManagedCluster, Member, Said
+from labkit.lab.providers.checks import HOST
+from labkit.lab.providers.embedded import account
 from labkit.lab.providers.embedded.agents import Agent
 from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.remedies import advice
@@ -244,6 +247,9 @@ class PatroniCluster(ManagedCluster):
     ) -> None:
         """Tell a node's agent, the leader's if none is named. Raises ClusterError with its message."""
         told = node or self.leader() or next(iter(self.rest))
+        self.check_runs(told)  # the password goes with it
+        if listeners.is_foreign((HOST, self.rest[told]), account.choose().uid):
+            raise ClusterError(f"another user listens on port {self.rest[told]} of its Patroni", node=told)
         try:
             ask(self.rest[told], path, content, method=method, headers=self._who, timeout_s=timeout_s)
         except Refused as refused:

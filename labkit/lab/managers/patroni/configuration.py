@@ -43,17 +43,20 @@ def of_node(
     rest_port: int,
     etcd: Sequence[str],
     etcd_user: str,
+    etcd_tls: tuple[str, str] | None = None,
     server: tuple[str, int],
+    socket: str | None = None,
     rest: tuple[str, int],
 ) -> str:
     """The text of a node's patroni.yml. `server` and `rest` are where other nodes reach its server and its API,
-    `etcd` the members' addresses."""
+    `etcd` the members' addresses, `etcd_tls` their certificate and its key, `socket` the server's socket folder."""
 
     def role(name: str) -> dict[str, str]:
         # Loopback needs no encryption, and asking for it costs round trips, in each of Patroni's cycles too.
         options = {"sslmode": "disable", "gssencmode": "disable"}
         return {"username": name, "password": passwords[name], **options}
 
+    tls = {"protocol": "https", "cacert": etcd_tls[0], "cert": etcd_tls[0], "key": etcd_tls[1]} if etcd_tls else {}
     content: dict[str, Any] = {
         "scope": scope,
         "name": node.name,
@@ -62,7 +65,7 @@ def of_node(
             "connect_address": f"{rest[0]}:{rest[1]}",
             "authentication": {"username": REST_USER, "password": passwords[REST_USER]},
         },
-        "etcd3": {"hosts": list(etcd), "username": etcd_user, "password": passwords["etcd"]},
+        "etcd3": {"hosts": list(etcd), "username": etcd_user, "password": passwords["etcd"], **tls},
         "postgresql": {
             "listen": f"{HOST}:{node.port}",
             "connect_address": f"{server[0]}:{server[1]}",
@@ -72,7 +75,7 @@ def of_node(
             # The lab's own settings, an experiment's included; Patroni's are read after them.
             "custom_conf": str(node.folder / "postgresql.conf"),
             "pgpass": str(node.folder / "patroni.pgpass"),
-            "parameters": {"hba_file": str(node.folder / "pg_hba.conf"), "unix_socket_directories": ""},
+            "parameters": {"hba_file": str(node.folder / "pg_hba.conf"), "unix_socket_directories": socket or ""},
             "authentication": {"superuser": role(USERS["admin"]), "replication": role(USERS["replication"])},
         },
         # A watchdog resets the machine, which here is everybody's.

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import http.client
 import json
+import ssl
 import urllib.error
 import urllib.request
 from base64 import b64encode
 from collections.abc import Mapping
 from typing import Any
 
-_OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # a proxy does not know this machine's loopback
+_DIRECT = urllib.request.ProxyHandler({})  # a proxy does not know this machine's loopback
+_OPENER = urllib.request.build_opener(_DIRECT)
 
 
 class Refused(Exception):
@@ -33,16 +35,18 @@ def ask(
     method: str = "",
     headers: Mapping[str, str] | None = None,
     timeout_s: float = 2.0,
+    tls: ssl.SSLContext | None = None,
 ) -> Any:
     """What a program on 127.0.0.1 answers: parsed if it is JSON, else text. Raises Refused, Silent."""
     request = urllib.request.Request(
-        f"http://127.0.0.1:{port}{path}",
+        f"{'https' if tls else 'http'}://127.0.0.1:{port}{path}",
         data=None if content is None else json.dumps(content).encode(),
         headers={"Content-Type": "application/json", **(headers or {})},
         method=method or ("GET" if content is None else "POST"),
     )
+    opener = urllib.request.build_opener(_DIRECT, urllib.request.HTTPSHandler(context=tls)) if tls else _OPENER
     try:
-        status, reason, text = _answer(request, timeout_s)
+        status, reason, text = _answer(opener, request, timeout_s)
     except (OSError, http.client.HTTPException) as error:
         raise Silent(str(error)) from error
     if status is not None:
@@ -54,10 +58,12 @@ def ask(
         return text.strip()
 
 
-def _answer(request: urllib.request.Request, timeout_s: float) -> tuple[int | None, str, str]:
+def _answer(
+    opener: urllib.request.OpenerDirector, request: urllib.request.Request, timeout_s: float
+) -> tuple[int | None, str, str]:
     """Status and its name if it is no success, and the text. Whoever answers may end, or be stopped, while it does."""
     try:
-        with _OPENER.open(request, timeout=timeout_s) as answer:
+        with opener.open(request, timeout=timeout_s) as answer:
             return None, "", answer.read().decode("utf-8", "replace")
     except urllib.error.HTTPError as error:
         return error.code, error.reason, error.read().decode("utf-8", "replace").strip()

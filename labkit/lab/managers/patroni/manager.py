@@ -13,7 +13,6 @@ from contextlib import AbstractContextManager
 
 from labkit import paths
 from labkit.errors import BadInput
-from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.managers import record, requirements
 from labkit.lab.managers.declared import PATRONI
@@ -63,30 +62,31 @@ class PatroniManager:
         if spec.stores not in _STORES:
             raise BadInput(f"stores: etcd has 1 member or 3, not {spec.stores}", subject="cluster specification")
         self.check()
-        embedded = EmbeddedProvider()
+        spec, embedded = requirements.guarded(spec), EmbeddedProvider()
         with checks.alone_on(paths.clusters(), f"{spec.name}.patroni", embedded.lock_deadline_s):
             there, known = embedded.find(spec.name), record.read(spec.name)
             if there is not None and known is not None:
                 requirements.same(PATRONI, spec, known, there)
                 if known.ready or parts.begin(there, known).is_told():
                     return self._run(there, known.now(preset=spec.preset, timings=dict(spec.timings)), timings)
+                with self._alone(spec.name):  # the `up` that was cut off may have reset settings
+                    Parts(there, known).give_back()
             made = embedded.up(ClusterSpec(spec.name, spec.replicas, settings=spec.settings))
             try:
-                return self._run(made, self._take_over(made, spec, known), timings)
+                return self._run(made, self._take_over(made, spec), timings)
             except BaseException:
                 if there is None:
                     embedded.down(spec.name, purge=True)
                 elif known := record.read(spec.name):
                     with self._alone(spec.name):
-                        _give_back(made, known)
+                        Parts(made, known).give_back()
                 raise
 
-    def _take_over(self, made: Cluster, spec: ManagedSpec, begun: ManagerRecord | None) -> ManagerRecord:
-        """`begun`: what an `up` that was cut off had written down; some of that may run."""
+    def _take_over(self, made: Cluster, spec: ManagedSpec) -> ManagerRecord:
         with self._alone(made.name):
             state.more_passwords(paths.clusters(), made.name, parts.SECRETS)
             taken = [node.port for node in made.nodes]
-            ports = begun.ports if begun else parts.ports([node.name for node in made.nodes], spec.stores, taken)
+            ports = parts.ports([node.name for node in made.nodes], spec.stores, taken)
             known = ManagerRecord(self.name, spec.preset, dict(spec.timings), spec.stores, spec.links, ports)
             record.write(made.name, known)
             parts.begin(made, known).take_over()
@@ -103,18 +103,3 @@ class PatroniManager:
     def _alone(self, name: str) -> AbstractContextManager[None]:
         """`down` waits until this has ended, and then finds everything that was started."""
         return checks.alone_on(paths.clusters(), name, EmbeddedProvider.lock_deadline_s)
-
-
-def _give_back(there: Cluster, known: ManagerRecord) -> None:
-    """Make the cluster the embedded provider's again, stopped."""
-    Parts(there, known).give_back()
-    record.forget(there.name)
-    found = EmbeddedProvider().find(there.name)
-    assert found is not None
-    primary = next(node for node in found.nodes if parts.control_of(node).is_primary_by_data)
-    primary.control.start()
-    primary.wait_ready()
-    with primary.session() as connection:
-        for other in found.without(primary.name).nodes:
-            sql.create_slot(connection, other.name)  # Patroni drops those that it does not know
-    primary.control.stop()

@@ -4,28 +4,29 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
-from pathlib import Path
 
 from labkit import paths
 from labkit.errors import ClusterError
 from labkit.lab.cluster import synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
-from labkit.lab.managers import links
+from labkit.lab.managers import giving_back, links
 from labkit.lab.managers.declared import FASTEST, PATRONI
+from labkit.lab.managers.giving_back import control_of
 from labkit.lab.managers.patroni import configuration, etcd, interpreter
 from labkit.lab.managers.patroni.cluster import PatroniCluster
 from labkit.lab.managers.patroni.etcd import Etcd
 from labkit.lab.managers.record import ManagerRecord
 from labkit.lab.providers import checks
 from labkit.lab.providers.embedded import account, agents, creation, state
-from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.remedies import Remedy
 
 SECRETS = [configuration.REST_USER, "etcd"]
 _STARTING = {**PATRONI.presets[FASTEST].timings, "primary_start_timeout": 300}  # the leader may take its time
 _LEADS_S, _WHOLE_S = 60, 180.0
+# A Patroni sends its API's password with each question to another, and so to whoever listens on a dead one's port,
+# unless it has this other login for that. Questions need none.
+_ANONYMOUS = {"PATRONI_CTL_USERNAME": "anonymous", "PATRONI_CTL_PASSWORD": "none"}
 
 
 def ports(nodes: list[str], stores: int, taken: list[int]) -> dict[str, int]:
@@ -87,12 +88,11 @@ class Parts:
             replication = synchronize.current(connection)
         parameters = self.cluster.primary().settings(configuration.PARAMETERS)
         for node in self.cluster.nodes:
+            giving_back.keep_settings(node, self.known.manager)
             # What is set by ALTER SYSTEM overrides Patroni.
             node.configure({"synchronous_standby_names": None, "synchronous_commit": None})
         for node in sorted(self.cluster.nodes, key=lambda node: not control_of(node).is_primary_by_data):
             node.control.stop()
-            data = control_of(node).state.data
-            shutil.copy2(data / "postgresql.auto.conf", self._kept(node))
         self.etcd.put(self._key("config"), json.dumps(configuration.of_all(_STARTING, parameters, replication)))
 
     def give_back(self) -> None:
@@ -100,14 +100,9 @@ class Parts:
         agents.end_all(self.folder)
         for node in self.cluster.nodes:
             node.control.stop()
-            if self._kept(node).exists():
-                control_of(node).put("postgresql.auto.conf", self._kept(node).read_text(encoding="utf-8"))
         for agent in self.etcd.agents:
             creation.remove(agent.folder)
-
-    def _kept(self, node: Node) -> Path:
-        """Where the settings are that Patroni takes out of a replica's own file."""
-        return control_of(node).state.folder / "before-patroni.conf"
+        giving_back.finish(self.cluster.name, self.known.manager)
 
     # --- started ----------------------------------------------------------------------------------------------------
 
@@ -150,7 +145,9 @@ class Parts:
             rest_port=rest_port,
             etcd=self.etcd.addresses,
             etcd_user=etcd.USER,
+            etcd_tls=self.etcd.tls,
             server=node.peer,
+            socket=server.socket,
             rest=self._relays.rest(node.name) if self._relays else (checks.HOST, rest_port),
         )
         creation.write_secret(configuration.file(known.folder), text, user)
@@ -162,7 +159,7 @@ class Parts:
             user.give(file)
         command = [*python.command, str(configuration.file(known.folder))]
         # Its log is in local time: that of the server, which is in UTC, stands beside it.
-        self.cluster.agents[node.name].start(command, user, python.environment)
+        self.cluster.agents[node.name].start(command, user, {**python.environment, **_ANONYMOUS})
 
     # --- looked at before -------------------------------------------------------------------------------------------
 
@@ -190,9 +187,3 @@ class Parts:
                 f"of these servers {found[1]}",
                 remedy=Remedy("recreate", "begins again, with an empty etcd", name=self.cluster.name),
             )
-
-
-def control_of(node: Node) -> EmbeddedServer:
-    """What starts and stops it."""
-    assert isinstance(node.control, EmbeddedServer)
-    return node.control

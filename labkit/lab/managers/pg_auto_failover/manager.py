@@ -62,7 +62,7 @@ class PgAutoFailoverManager:
             raise BadInput(reason, subject="cluster specification")
         self.check()
         _check_depth(spec)
-        embedded = EmbeddedProvider(EXTENSION)
+        spec, embedded = requirements.guarded(spec, EXTENSION), EmbeddedProvider(EXTENSION)
         with checks.alone_on(paths.clusters(), f"{spec.name}.pg_auto_failover", embedded.lock_deadline_s):
             there, known = embedded.find(spec.name), record.read(spec.name)
             if there is not None and known is not None:

@@ -18,7 +18,7 @@ from psycopg.rows import dict_row
 from labkit import files
 from labkit.errors import ClusterError
 from labkit.lab.cluster import sql
-from labkit.lab.cluster.node import USERS
+from labkit.lab.cluster.node import SCRAM, USERS
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.providers.checks import HOST, check_port
 from labkit.lab.providers.embedded import creation
@@ -138,6 +138,7 @@ class Monitor:
             connect_timeout=2,
             sslmode="disable",
             gssencmode="disable",
+            require_auth=SCRAM,
             autocommit=True,
         )
 

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import shutil
-from pathlib import Path
 
 from labkit import paths
 from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster import sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import USERS, Node
+from labkit.lab.cluster.node import USERS
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.managers import links, record
+from labkit.lab.managers import giving_back, links
 from labkit.lab.managers.declared import PG_AUTO_FAILOVER
+from labkit.lab.managers.giving_back import control_of
 from labkit.lab.managers.links import Relays
 from labkit.lab.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
 from labkit.lab.managers.pg_auto_failover.monitor import NODE_USER, STARTING, Monitor
@@ -20,7 +20,6 @@ from labkit.lab.managers.pg_auto_failover.server import HEALTH_USER, PROGRAM, RE
 from labkit.lab.managers.record import ManagerRecord
 from labkit.lab.providers.checks import HOST
 from labkit.lab.providers.embedded import account, agents, binaries, creation, state
-from labkit.lab.providers.embedded.server import EmbeddedServer
 
 MONITOR = "monitor"
 _FIRST_S = 60.0
@@ -33,7 +32,7 @@ def managed(found: Cluster, known: ManagerRecord) -> PgAutoFailoverCluster:
     user, there = account.choose(), links.find(recorded.servers) if known.links else None
     program = shutil.which(PROGRAM) or PROGRAM
     for node in found.nodes:
-        keeper = Keeper(program, _server(node).state, recorded.binaries, user)
+        keeper = Keeper(program, control_of(node).state, recorded.binaries, user)
         node.control = WatchedServer(keeper, recorded.settings)
         node.application_name = keeper.slot
         if there is not None:
@@ -45,7 +44,7 @@ def managed(found: Cluster, known: ManagerRecord) -> PgAutoFailoverCluster:
 def relays(found: Cluster, known: ManagerRecord) -> Relays:
     """Start the relays, unless they run. Raises ClusterError if nodes cannot be reached by their own ports there."""
     servers = {node.name: node.port for node in found.nodes}
-    made = links.up(_server(found.nodes[0]).state.folder.parent, servers, [known.ports[MONITOR]])
+    made = links.up(control_of(found.nodes[0]).state.folder.parent, servers, [known.ports[MONITOR]])
     if any(made.peer(name)[1] != port for name, port in servers.items()):
         raise ClusterError("pg_auto_failover needs a loopback address for each node, and this system has only one")
     return made
@@ -72,7 +71,7 @@ def take_over(made: Cluster, known: ManagerRecord, deadline_s: float) -> PgAutoF
         connection.execute(f"DO $$ BEGIN CREATE ROLE {HEALTH_USER}; EXCEPTION WHEN duplicate_object THEN NULL; END $$")
     made.wait_for_catchup()
     for node in made.nodes:
-        shutil.copy2(_server(node).state.data / "postgresql.auto.conf", _kept(node))
+        giving_back.keep_settings(node, known.manager)
         # Set there, they would override what pg_autoctl sets.
         node.configure({"synchronous_standby_names": None, "primary_conninfo": None, "primary_slot_name": None})
     for node in [primary, *replicas]:
@@ -105,24 +104,11 @@ def take_over(made: Cluster, known: ManagerRecord, deadline_s: float) -> PgAutoF
 
 def give_back(made: Cluster, known: ManagerRecord) -> None:
     """End all that is not the embedded provider's, and leave the servers stopped, as that can start them."""
-    agents.end_all(_server(made.nodes[0]).state.folder.parent)
+    agents.end_all(control_of(made.nodes[0]).state.folder.parent)
     result = managed(made, known)
     for node in made.nodes:
         server = result.server(node.name)
         server.stop()
-        if _kept(node).exists():
-            server.put("postgresql.auto.conf", _kept(node).read_text(encoding="utf-8"))
-            _kept(node).unlink()
         server.release()
     creation.remove(result.monitor.state.folder)
-    record.forget(made.name)
-
-
-def _kept(node: Node) -> Path:
-    """Where the settings are that a node had."""
-    return _server(node).state.folder / "before-pg_auto_failover.conf"
-
-
-def _server(node: Node) -> EmbeddedServer:
-    assert isinstance(node.control, EmbeddedServer)
-    return node.control
+    giving_back.finish(made.name, known.manager)

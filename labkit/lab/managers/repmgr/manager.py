@@ -45,7 +45,7 @@ class RepmgrManager:
 
     def check(self) -> str:
         chosen = account.reachable(binaries.find(EXTENSION), account.choose())
-        found = requirements.version(chosen.program("repmgr"), "repmgr", _LEAST, binaries.EXTENSIONS[EXTENSION])
+        found = requirements.version(chosen.program("repmgr"), "repmgr", _LEAST, f"postgresql-{chosen.major}-repmgr")
         return f"repmgr {found}, PostgreSQL {chosen.version} in {chosen.folder}"
 
     def find(self, name: str) -> RepmgrCluster | None:
@@ -57,7 +57,7 @@ class RepmgrManager:
         if spec.stores != 1:
             raise BadInput("stores: repmgr keeps what it knows in the database itself", subject="cluster specification")
         self.check()
-        known = record.read(spec.name)
+        spec, known = requirements.guarded(spec, EXTENSION), record.read(spec.name)
         if known is not None and (known.manager != self.name or known.links != spec.links):
             relays = f"it has {'' if known.links else 'no '}relays between its nodes"
             why = relays if known.manager == self.name else f"it is run by {known.manager}, not by repmgr"
