@@ -148,3 +148,7 @@ def test_without_compose_the_next_step_is_named(monkeypatch: pytest.MonkeyPatch,
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ProviderUnavailable, match="docker-compose-plugin"):
         compose_cli.command()
+    (old := tmp_path / "docker").write_text("#!/bin/sh\necho v2.18.1\n")
+    old.chmod(0o755)
+    with pytest.raises(ProviderUnavailable, match=r"Compose 2\.19 or later"):
+        compose_cli.command()
