@@ -5,15 +5,18 @@ Each test leaves the cluster whole; which node is primary may change. The last o
 
 from __future__ import annotations
 
+import http.server
 import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
+import threading
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import psutil
@@ -22,8 +25,10 @@ import pytest
 from fix_cli import invoke
 from fix_cluster import taken_port, write_wal
 from fix_driven import command
+from fix_managers import asking_for_passwords
+from fix_neighbours import User
 from fix_programs import needs
-from psycopg.conninfo import make_conninfo
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit import names, paths
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
@@ -38,6 +43,7 @@ from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.protocol import ClusterSpec
 from labkit.lab.routing.balancers import balancer, envoy, haproxy, workplace
 from labkit.lab.routing.balancers import installed as installed_balancers
+from labkit.lab.routing.balancers.forwarding import ADMIN, RunningForwarder
 from labkit.lab.routing.balancers.protocol import Running
 
 NAMES: tuple[names.Balancer, ...] = ("haproxy", "envoy", "pgbouncer", "pgpool")
@@ -116,6 +122,63 @@ def test_both_endpoints_serve_as_many_clients_as_was_said(fronts: Mapping[str, R
             held.enter_context(psycopg.connect(conninfo, connect_timeout=5))
 
 
+def listening(process: psutil.Process) -> set[int]:
+    return {each.laddr.port for each in process.net_connections("tcp") if each.status == psutil.CONN_LISTEN}
+
+
+def test_a_neighbour_reaches_only_their_endpoints(fronts: Mapping[str, Running], neighbour: User) -> None:
+    for name, running in fronts.items():
+        assert len(listening(psutil.Process(running.pids[0]))) == (2 if name in ("haproxy", "envoy") else 1), name
+    for name in ("haproxy", "envoy"):
+        admin = Path(psutil.Process(fronts[name].pids[0]).cwd(), ADMIN)
+        assert admin.stat().st_mode & 0o777 == 0o600
+        assert neighbour.run("test", "-w", admin).returncode == 1
+
+
+def test_silent_callers_hold_up_no_health_check(fronts: Mapping[str, Running]) -> None:
+    beside = [each for each in psutil.Process().children() if "labkit.lab.routing.balancers" in each.cmdline()]
+    port = min(port for each in beside for port in listening(each))
+    with ExitStack() as held:
+        *_, asks = (held.enter_context(socket.create_connection(("127.0.0.1", port), 8)) for _ in range(20))
+        asks.sendall(b"GET /nothing HTTP/1.0\r\n\r\n")
+        assert b" 503 " in asks.recv(100)
+    assert fronts
+
+
+def test_one_bad_answer_takes_no_node_from_envoy(
+    fronted: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers: list[int] = []
+
+    class Check(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response_only(answers.pop(0) if answers and self.server is mocks[0] else 200)
+            self.end_headers()
+
+    @contextmanager
+    def attended(_: object, health: Mapping[int, str]) -> Iterator[None]:
+        with ExitStack() as opened:
+            for port in health:
+                mocks.append(opened.enter_context(http.server.HTTPServer(("127.0.0.1", port), Check)))
+                threading.Thread(target=mocks[-1].serve_forever, args=[0.02]).start()
+                opened.callback(mocks[-1].shutdown)
+            yield
+
+    mocks: list[http.server.HTTPServer] = []
+    monkeypatch.setattr(workplace, "attended", attended)
+    with balancer("envoy").start(fronted, tmp_path, "leastconn") as running:
+        assert isinstance(running, RunningForwarder)
+        whole = {endpoint: ["pg1", "pg2", "pg3"] for endpoint in ("read", "write")}
+        wait_until(lambda: running.leads_to() == whole, 20, "Envoy to lead to all")
+        answers += [503, 200, 200, 200]
+
+        def answered() -> bool:
+            assert running.leads_to() == whole
+            return not answers
+
+        wait_until(answered, 20, "four checks", interval_s=0.05)
+
+
 def test_pgbouncer_knows_no_primary(fronts: Mapping[str, Running]) -> None:
     with pytest.raises(ClusterError, match="does not know which node is primary"):
         fronts["pgbouncer"].write()
@@ -132,12 +195,17 @@ def test_servers_are_not_attached_through_a_pool(
 
 
 def test_a_killed_replica_is_left_out_until_it_is_back(fronted: Cluster, fronts: Mapping[str, Running]) -> None:
-    """PgBouncer goes on to lead to it, and says so to whoever is led there."""
+    """PgBouncer goes on to lead to it, and says so to whoever is led there. Who takes its port gets no password."""
     stays, goes = fronted.replicas()
     assert isinstance(goes.control, Killable)
     goes.control.kill()
-    for name, running in fronts.items():
-        wait_leads_to(fronted, running.read(), stays.name, *([] if name in KNOW_ROLES else [""]))
+    with asking_for_passwords(goes.port) as heard:
+        for name, running in fronts.items():
+            careful = make_conninfo(running.read(), require_auth="scram-sha-256")
+            wait_leads_to(fronted, careful, stays.name, *([] if name in KNOW_ROLES else [""]))
+    assert heard, "the health checks call"
+    for user in ("app", "admin"):
+        assert str(conninfo_to_dict(goes.conninfo(user))["password"]).encode() not in b"".join(heard)
     goes.control.start()
     goes.wait_ready()
     for running in fronts.values():
@@ -194,6 +262,11 @@ def test_what_cannot_be_started_is_said_at_once(
         with pytest.raises(ClusterError, match=r"(?s)haproxy has ended.*unknown keyword 'retriez'"):
             balancer("haproxy").start(fronted, tmp_path, "leastconn")
     with monkeypatch.context() as old:
+        (program := tmp_path / "pgbouncer").write_text("#!/bin/sh\necho PgBouncer 1.15.0\n")
+        program.chmod(0o755)
+        old.setattr(workplace, "program", lambda _: str(program))
+        with pytest.raises(ProviderUnavailable, match=r"too old, 1\.16 or later"):
+            balancer("pgbouncer").check()
         old.setattr(requirements, "version", lambda *_: "1.18.0")
         with pytest.raises(ProviderUnavailable, match=r"1\.18\.0 has no prepared statements in transaction pooling"):
             balancer("pgbouncer").check("transaction")
@@ -214,7 +287,7 @@ def test_the_command_leads_to_the_cluster_until_ctrl_c(fronted: Cluster) -> None
             shown = re.search(r"psql '(.+)'", text)
             assert shown, said
             with psycopg.connect(shown[1]) as connection:
-                (port,) = connection.execute("SELECT inet_server_port()").fetchone() or (None,)
+                (port,) = connection.execute("SELECT current_setting('port')::int").fetchone() or (None,)
             assert (port != fronted.primary().port) == is_replica
         process.send_signal(signal.SIGINT)
         assert "has ended" in process.stdout.read()

@@ -40,7 +40,7 @@ class Serving:
 
     def conninfo(self, node: Node) -> str:
         """How a connection of the load to one of the nodes is opened."""
-        return node.conninfo("app", **({"options": self.settings} if self.settings else {}))
+        return node.own_conninfo("app", **({"options": self.settings} if self.settings else {}))
 
     def sends(self, load: LoadSpec) -> LoadSpec:
         return replace(load, policy=self.policy)

@@ -6,7 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from labkit.lab.cluster.node import Node
+from psycopg.conninfo import make_conninfo
+
+from labkit.lab.cluster.node import SCRAM, Node
 from labkit.lab.load.connections import CONNECT_TIMEOUT_NS
 from labkit.lab.load.spec import Clients, LoadSpec
 from labkit.lab.load.targets import Target
@@ -35,7 +37,7 @@ class ByClients:
 
     @property
     def targets(self) -> tuple[Target, ...]:
-        return tuple(Target(node.name, node.conninfo("app"), 0) for node in self.nodes)
+        return tuple(Target(node.name, node.own_conninfo("app"), 0) for node in self.nodes)
 
     def sends(self, load: LoadSpec) -> LoadSpec:
         return replace(load, clients=self.clients)
@@ -53,4 +55,5 @@ def to_primary_by_libpq(nodes: Sequence[Node], connections: int) -> ByClients:
 
 def through(balancer: str, conninfo: str, nodes: Sequence[Node], connections: int) -> ByClients:
     """What a balancer leads to, which may be any of `nodes`."""
+    conninfo = make_conninfo(conninfo, require_auth=SCRAM)
     return ByClients(nodes, Clients(connections, FOR_EVER_S, _CONNECT_S, through=conninfo, name=balancer))

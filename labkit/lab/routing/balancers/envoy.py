@@ -15,12 +15,11 @@ from labkit.lab.managers import requirements
 from labkit.lab.providers.checks import HOST
 from labkit.lab.providers.embedded import account
 from labkit.lab.routing.balancers import workplace
-from labkit.lab.routing.balancers.forwarding import Endpoint, Forwarder, Plan, Server
+from labkit.lab.routing.balancers.forwarding import ADMIN, Endpoint, Forwarder, Plan, Server
 from labkit.lab.routing.balancers.protocol import chosen
 from labkit.remedies import advice, setting
 
 _LEAST = (1, 22)
-_SILENT_S = 2.0
 _FILE = "envoy.json"
 _POLICIES = {"roundrobin": "ROUND_ROBIN", "leastconn": "LEAST_REQUEST"}
 _TCP_PROXY = "type.googleapis.com/envoy.extensions.filters.network.tcp_proxy.v3.TcpProxy"
@@ -57,7 +56,7 @@ class Envoy(Forwarder):
     def configuration(self, plan: Plan) -> str:
         return json.dumps(
             {
-                "admin": {"address": _address(HOST, plan.admin)},
+                "admin": {"address": {"pipe": {"path": ADMIN, "mode": 0o600}}},
                 "static_resources": {
                     "listeners": [_listener(endpoint) for endpoint in plan.endpoints],
                     "clusters": [_cluster(endpoint, plan) for endpoint in plan.endpoints],
@@ -68,8 +67,10 @@ class Envoy(Forwarder):
 
     def servers(self, plan: Plan) -> Iterator[Server]:
         """From its administration interface, "GET /clusters". It listens when it has checked all, and not before."""
-        connection = http.client.HTTPConnection(HOST, plan.admin, timeout=_SILENT_S)
+        connection = http.client.HTTPConnection("envoy")
+        connection.auto_open = False
         try:
+            connection.sock = plan.admin()
             connection.request("GET", "/ready")
             checked = connection.getresponse().read().strip() == b"LIVE"
             connection.request("GET", "/clusters?format=json")
@@ -128,7 +129,8 @@ def _cluster(endpoint: Endpoint, plan: Plan) -> dict[str, Any]:
                 "timeout": "1s",
                 "unhealthy_threshold": 2,
                 "healthy_threshold": 2,
-                "http_health_check": {"path": endpoint.asks},
+                # Any other status that is not 200 counts at once.
+                "http_health_check": {"path": endpoint.asks, "retriable_statuses": [{"start": 201, "end": 600}]},
             }
         ],
         "load_assignment": {

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import socket
+import sys
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from pathlib import Path
 
 from labkit.lab.cluster.node import Node, User
 from labkit.lab.managers.patroni.cluster import PatroniCluster
@@ -17,6 +21,9 @@ from labkit.lab.routing.balancers.workplace import Workplace
 from labkit.units import count
 
 READ, WRITE = "read", "write"
+ADMIN = "admin.sock"
+"""The socket in a balancer's folder for questions about itself. Whoever reaches Envoy's can end it."""
+_SILENT_S = 2.0
 
 
 @dataclass(frozen=True)
@@ -30,15 +37,29 @@ class Endpoint:
 
 @dataclass(frozen=True)
 class Plan:
-    """What a configuration is made of. `health`: node -> the port of its health check. `admin`: the port for questions
-    about the balancer itself. `connections`: how many clients each endpoint serves."""
+    """What a configuration is made of. `health`: node -> the port of its health check. `folder`: where the balancer
+    works. `connections`: how many clients each endpoint serves."""
 
     mode: str
     endpoints: tuple[Endpoint, Endpoint]
     nodes: Sequence[Node]
     health: Mapping[str, int]
-    admin: int
+    folder: Path
     connections: int
+
+    def admin(self) -> socket.socket:
+        """A connection to the balancer's own socket. Raises OSError."""
+        with ExitStack() as opened, ExitStack() as failed:
+            folder = os.open(self.folder, os.O_RDONLY)
+            opened.callback(os.close, folder)
+            connection = failed.enter_context(socket.socket(socket.AF_UNIX))
+            connection.settimeout(_SILENT_S)
+            # The path of a socket has at most 107 bytes, that of the folder may have more.
+            connection.connect(
+                f"/proc/self/fd/{folder}/{ADMIN}" if sys.platform == "linux" else f"{self.folder}/{ADMIN}"
+            )
+            failed.pop_all()
+        return connection
 
 
 @dataclass(frozen=True)
@@ -71,17 +92,17 @@ class Forwarder(Balancer):
         cluster = asked.cluster
         command, file = self.command()
         read, write = workplace.ports(2, asked.base_port, self.title)
-        more = checks.free_ports(1 + len(cluster.nodes), 0, [], taken=[read, write])
         lag = "" if asked.max_lag_bytes is None else f"?lag={asked.max_lag_bytes}"
         endpoints = Endpoint(READ, read, f"/replica{lag}"), Endpoint(WRITE, write, "/primary")
         if isinstance(cluster, PatroniCluster):
             health = {node.name: cluster.rest[node.name] for node in cluster.nodes}
             answered = {}
         else:
-            health = {node.name: port for node, port in zip(cluster.nodes, more[1:], strict=True)}
-            answered = {health[node.name]: node.conninfo("app") for node in cluster.nodes}
+            more = checks.free_ports(len(cluster.nodes), 0, [], taken=[read, write])
+            health = {node.name: port for node, port in zip(cluster.nodes, more, strict=True)}
+            answered = {health[node.name]: node.own_conninfo("app") for node in cluster.nodes}
         opened.enter_context(workplace.attended(place, answered))
-        plan = Plan(asked.mode, endpoints, cluster.nodes, health, more[0], asked.connections)
+        plan = Plan(asked.mode, endpoints, cluster.nodes, health, place.folder, asked.connections)
         place.start(command, {file: self.configuration(plan)})
         running = RunningForwarder(place, asked.version, opened.pop_all().close, self, plan)
         return running.wait(running.has_checked, f"{self.title} to check {count(len(cluster.nodes), 'node')}")

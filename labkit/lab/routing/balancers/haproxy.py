@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import socket
 from collections.abc import Iterator
 
 from labkit import names
@@ -11,11 +10,10 @@ from labkit.errors import ClusterError
 from labkit.lab.managers import requirements
 from labkit.lab.providers.checks import HOST
 from labkit.lab.routing.balancers import workplace
-from labkit.lab.routing.balancers.forwarding import Endpoint, Forwarder, Plan, Server
+from labkit.lab.routing.balancers.forwarding import ADMIN, Endpoint, Forwarder, Plan, Server
 from labkit.lab.routing.balancers.protocol import chosen
 
 _LEAST = (2, 2)  # http-check send
-_SILENT_S = 2.0
 _FILE = "haproxy.cfg"
 
 
@@ -37,13 +35,13 @@ class HAProxy(Forwarder):
         return [program, "-db", "-f", _FILE], _FILE
 
     def configuration(self, plan: Plan) -> str:
-        head = _TEXT.format(host=HOST, admin=plan.admin, most=2 * plan.connections + 10, connections=plan.connections)
+        head = _TEXT.format(admin=ADMIN, most=2 * plan.connections + 10, connections=plan.connections)
         return head + "".join(_endpoint(endpoint, plan) for endpoint in plan.endpoints)
 
     def servers(self, plan: Plan) -> Iterator[Server]:
         """From management.txt, "show stat"."""
         try:
-            with socket.create_connection((HOST, plan.admin), _SILENT_S) as connection:
+            with plan.admin() as connection:
                 connection.sendall(b"show stat -1 4 -1\n")  # of all proxies, the servers
                 with connection.makefile(encoding="utf-8") as answer:
                     rows = list(csv.DictReader(line for line in answer if line.strip()))
@@ -80,7 +78,7 @@ _TEXT = """\
 global
     maxconn {most}
     log stderr format iso daemon notice
-    stats socket ipv4@{host}:{admin} level user
+    stats socket unix@{admin} mode 600 level user
 
 defaults
     mode tcp

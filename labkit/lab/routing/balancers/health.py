@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import http.server
+import socket
 import threading
 import time
 import urllib.parse
@@ -32,7 +33,7 @@ _QUESTION = b"""
 """
 _INTERVAL_S = 0.1
 _PATIENCE_S = 1.0
-_CONNECT_S = 2  # libpq takes no deadline below
+_CONNECT_S = 2  # psycopg takes no deadline below
 
 
 @dataclass(frozen=True)
@@ -101,6 +102,12 @@ def answer(nodes: Mapping[int, str]) -> None:
         threading.Thread(target=server.serve_forever, daemon=True).start()
 
 
+class _Checks(http.server.ThreadingHTTPServer):
+    """Each caller has a thread, so one that says nothing holds up no check."""
+
+    request_queue_size = socket.SOMAXCONN
+
+
 def _server(health: Health, port: int) -> http.server.HTTPServer:
     class Check(http.server.BaseHTTPRequestHandler):
         timeout = _PATIENCE_S
@@ -113,4 +120,4 @@ def _server(health: Health, port: int) -> http.server.HTTPServer:
         def log_message(self, *_: object) -> None:
             """Several a second, from each balancer: the balancer's own log says what came of them."""
 
-    return http.server.HTTPServer((HOST, port), Check)
+    return _Checks((HOST, port), Check)

@@ -12,11 +12,11 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 
 from psycopg import pq
-from psycopg.conninfo import conninfo_to_dict
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit import names
 from labkit.errors import ClusterError, ProviderUnavailable
-from labkit.lab.cluster.node import Node, User
+from labkit.lab.cluster.node import SCRAM, Node, User
 from labkit.lab.managers import requirements
 from labkit.lab.providers.checks import HOST
 from labkit.lab.routing.balancers import workplace
@@ -25,7 +25,7 @@ from labkit.lab.routing.balancers.workplace import Workplace
 from labkit.remedies import advice
 from labkit.units import count
 
-_LEAST = (1, 12)  # so_reuseport
+_LEAST = (1, 16)  # abstract sockets
 _PREPARES = (1, 21)
 _UNPREPARED = "transaction-unprepared"
 
@@ -103,7 +103,7 @@ class RunningPgBouncer(Running):
     def _rows(self, node: Node, question: str) -> int:
         """How many rows its console answers with. psycopg itself takes no socket that is not a file."""
         conninfo = self._endpoint(self._port, "admin", host=_console(node, self._port), dbname="pgbouncer")
-        console = pq.PGconn.connect(conninfo.encode())
+        console = pq.PGconn.connect(make_conninfo(conninfo, require_auth=SCRAM).encode())
         try:
             result = console.exec_(question.encode()) if console.status == pq.ConnStatus.OK else None
             if result is None or result.status != pq.ExecStatus.TUPLES_OK:
@@ -133,7 +133,7 @@ def _configuration(node: Node, port: int, mode: str, connections: int) -> str:
     server, admin = conninfo_to_dict(node.conninfo("app")), conninfo_to_dict(node.conninfo("admin"))
     return _TEXT.format(
         database=server["dbname"],
-        server=node.host,
+        server=workplace.quoted(workplace.host(node)),
         server_port=node.port,
         host=HOST,
         port=port,

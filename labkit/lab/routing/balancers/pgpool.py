@@ -12,9 +12,8 @@ from psycopg.rows import dict_row
 
 from labkit import names
 from labkit.errors import ClusterError
-from labkit.lab.cluster.node import Node, User
+from labkit.lab.cluster.node import SCRAM, Node, User
 from labkit.lab.managers import requirements
-from labkit.lab.providers import checks
 from labkit.lab.providers.checks import HOST
 from labkit.lab.routing.balancers import workplace
 from labkit.lab.routing.balancers.protocol import Asked, Balancer, Running, chosen
@@ -44,13 +43,12 @@ class Pgpool(Balancer):
         program = workplace.program(self.name)
         assert program is not None
         (port,) = workplace.ports(1, asked.base_port, self.title)
-        (commands_port,) = checks.free_ports(1, 0, [], taken=[port])
         first = asked.cluster.nodes[0]
         app, admin = conninfo_to_dict(first.conninfo("app")), conninfo_to_dict(first.conninfo("admin"))
         text = _TEXT.format(
             host=HOST,
             port=port,
-            commands_port=commands_port,
+            sockets="socket_dir" if asked.version.startswith("4.3.") else "unix_socket_directories",
             connections=2 * asked.connections + _SPARE,  # reads and writes come to one port
             statement="on" if asked.mode == "statement" else "off",
             database=app["dbname"],
@@ -100,7 +98,9 @@ class RunningPgpool(Running):
 
     def _show(self, what: str) -> Sequence[Mapping[str, str]]:
         try:
-            with psycopg.connect(self.write("admin"), autocommit=True, cursor_factory=psycopg.ClientCursor) as asked:
+            with psycopg.connect(
+                self.write("admin"), autocommit=True, cursor_factory=psycopg.ClientCursor, require_auth=SCRAM
+            ) as asked:
                 return asked.cursor(row_factory=dict_row).execute(f"SHOW {what}".encode()).fetchall()
         except psycopg.Error as error:
             raise ClusterError(f"Pgpool-II does not answer: {error}") from error
@@ -108,7 +108,7 @@ class RunningPgpool(Running):
 
 def _backend(number: int, node: Node) -> str:
     settings = {
-        "hostname": f"'{node.host}'",
+        "hostname": workplace.quoted(workplace.host(node)),
         "port": str(node.port),
         "weight": "1",
         "flag": "'ALLOW_TO_FAILOVER'",
@@ -123,9 +123,8 @@ _TEXT = """\
 backend_clustering_mode = 'streaming_replication'
 listen_addresses = '{host}'
 port = {port}
-socket_dir = '.'
-pcp_listen_addresses = '{host}'
-pcp_port = {commands_port}
+{sockets} = '.'
+pcp_listen_addresses = ''
 pcp_socket_dir = '.'
 pid_file_name = 'pgpool.pid'
 logdir = '.'

@@ -28,6 +28,7 @@ from labkit.lab.providers.declared import DECLARED, EMBEDDED
 from labkit.lab.providers.embedded import account, agents, creation, state
 from labkit.lab.providers.embedded.account import Account
 from labkit.lab.providers.embedded.agents import Agent
+from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.remedies import advice
 
 _SYSTEM = ("/usr/sbin", "/usr/local/sbin")
@@ -88,6 +89,19 @@ def ports(count: int, base_port: int, name: str) -> list[int]:
                 advice("choose another first port (`--port`, `base_port`), or 0 for any free ones"),
             )
         raise
+
+
+def host(node: Node) -> str:
+    """Where a balancer that holds passwords reaches a node: the folder of its socket, if it has one.
+
+    PgBouncer and Pgpool-II send a password in clear text to whoever listens on a port and asks for that.
+    """
+    return (node.control.socket if isinstance(node.control, EmbeddedServer) else None) or node.host
+
+
+def quoted(text: str) -> str:
+    """As the files of PgBouncer and Pgpool-II take it."""
+    return "'" + text.replace("'", "''") + "'"
 
 
 def replicas(cluster: Cluster) -> list[Node]:
