@@ -11,6 +11,7 @@ from typing import Any, Self
 
 import labkit
 from labkit import files, paths
+from labkit.lab import folders
 
 Row = dict[str, Any]
 """Plain values, among them the run's `state`."""
@@ -51,8 +52,7 @@ class KnownAnswers:
             return
         kept = [(form, path, *known) for (form, path), known in self._known.items() if Path(path).is_dir()]
         with contextlib.suppress(OSError):  # a data folder that is read-only makes the list slower, no more
-            for folder in (paths.data(), self._file.parent):
-                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            folders.private(self._file.parent)
             (self._file.parent / ".gitignore").write_text("*\n", encoding="utf-8")
             files.replace(self._file, json.dumps(kept), durable=False)
 
@@ -60,8 +60,8 @@ class KnownAnswers:
 def _stamp(folder: Path, ending: str = "") -> str:
     """What changes when a file or folder with this ending is changed, added or removed."""
     times = []
-    for place, folders, names in os.walk(folder):
-        for name in (*folders, *names):
+    for place, below, names in os.walk(folder):
+        for name in (*below, *names):
             if name.endswith(ending):
                 with contextlib.suppress(OSError):  # a run that is under way removes files of its own
                     times.append(os.lstat(f"{place}/{name}").st_ctime_ns)

@@ -62,7 +62,8 @@ def copy_missing(place: Path) -> int:
 
     Returns how many notebooks were copied.
     """
-    (place / "data").mkdir(mode=0o700, parents=True, exist_ok=True)
+    # Root's servers run as another user, who must get through to them.
+    (place / "data").mkdir(mode=0o700 if os.geteuid() else 0o711, parents=True, exist_ok=True)
     _copy_missing(paths.docs().iterdir(), place / "docs")
     _copy_missing(paths.reference().iterdir(), place / "data" / "reference")
     return _copy_missing(course.notebooks(), place / paths.OWN_NOTEBOOKS)

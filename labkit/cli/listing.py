@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import datetime as dt
 import json
-import re
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,7 +14,7 @@ import click
 
 from labkit import paths
 from labkit.analysis.answers.lines import WIDTH, cut
-from labkit.cli import run_names, wording
+from labkit.cli import ages, run_names, wording
 from labkit.cli.known_answers import KnownAnswers, Row
 from labkit.cli.options import as_json_option
 from labkit.progress import Progress
@@ -24,7 +23,6 @@ from labkit.run import cleaning, layout, unknown
 from labkit.units import UNKNOWN, count
 from labkit.wording import printable
 
-_UNITS = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 _SHORT_KIND = 17  # of an experiment's name, where the answers need the room
 _LONGEST_NAME = 22  # of a run; one that needs more to be found stands out of its column
 
@@ -119,19 +117,13 @@ def _when(moment: dt.datetime | None, *, brief: bool) -> str:
     return f"{moment:%d %b %H:%M}"
 
 
-def _age(_context: click.Context, _option: click.Parameter, text: str) -> dt.timedelta:
-    if not (found := re.fullmatch(r"(\d{1,4})([mhdw])", text)):
-        raise click.BadParameter(f"{text!r} is no age; write up to four digits and m, h, d or w, as in 30d")
-    return dt.timedelta(**{_UNITS[found[2]]: int(found[1])})
-
-
 @click.command("clean")
 @click.option(
     "--older-than",
     "age",
     required=True,
     metavar="AGE",
-    callback=_age,
+    callback=ages.age,
     help="In minutes, hours, days or weeks: 90m, 12h, 30d, 8w.",
 )
 @click.option("--dry-run", is_flag=True, help="Only list what would be deleted.")

@@ -90,6 +90,7 @@ def test_a_folder_to_work_in_can_be_named(started: list[str], tmp_path: Path, mo
     assert "00_start_here.ipynb" in done.output
     assert {path.name for path in mine.iterdir()} == {"my_notebooks", "docs", "data"}
     assert (mine / "docs" / "glossary.md").exists()
+    assert (mine / "data").stat().st_mode & 0o777 == (0o700 if os.geteuid() else 0o711), "root's servers get through"
     assert f"--ServerApp.root_dir={mine}" in started
     assert started[-1] == "--port=8890"
     assert str(mine) not in started
