@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from labkit import ReadConsistency
 from labkit.lab.routing.sessions import UNKNOWN, Memory, route
 from labkit.names import ReadPolicy
 
@@ -117,3 +118,8 @@ def test_after_a_write_the_primary_answers_for_a_while() -> None:
     memory.wrote(0)
     assert set(reads("primary-after-write", Servers([0, 0]), memory, after_write_s=60)) == {0}
     assert 0 not in reads("primary-after-write", Servers([0, 0]), memory, after_write_s=0)
+
+
+def test_what_was_not_given_adapts_to_few_sessions_that_think_long() -> None:
+    p = ReadConsistency.build({"sessions": 4, "think_s": 2})
+    assert (p.registers, p.block_s, p.after_write_s) == (4, 20, 4)

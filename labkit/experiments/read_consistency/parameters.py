@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from labkit.experiments.parameters import param
 from labkit.experiments.read_consistency.promises import DEFAULT_POLICIES
-from labkit.experiments.shared import OBSERVERS, SCRIPTS, Mode, TakesScripts, impossible_modes
+from labkit.experiments.shared import OBSERVERS, SCRIPTS, Fit, Mode, TakesScripts, impossible_modes
 from labkit.experiments.values import AnyNumber, Several, joined
 from labkit.lab.cluster.powers import Killable, Repairable
 from labkit.lab.providers.declared import DECLARED, Owned
@@ -73,6 +73,16 @@ class ReadConsistency(TakesScripts):
     expect_unseen_write: Expected = param(
         "", "your guess: policies under which a read misses a write that is older than bound_ms"
     )
+
+    def fitting(self) -> Iterator[Fit]:
+        yield from super().fitting()
+        if self.registers > self.sessions:
+            yield "registers", self.sessions, "as each register needs a session that writes it"
+            yield "sessions", self.registers, "as each register needs a session that writes it"
+        if self.think_s >= self.block_s:
+            yield "block_s", 10 * self.think_s, "as sessions think so long"
+        if self.think_s >= self.after_write_s and "primary-after-write" in self.policies:
+            yield "after_write_s", 2 * self.think_s, "as sessions think so long"
 
     def conflicts(self) -> list[str]:
         found = super().conflicts()
