@@ -23,7 +23,7 @@ from labkit.lab.workloads.script import asking
 from labkit.lab.workloads.script.builtins import BUILTINS
 from labkit.lab.workloads.script.commands import Script, Values
 from labkit.lab.workloads.script.mix import definitions, read_setup
-from labkit.lab.workloads.script.setup import make_tables
+from labkit.lab.workloads.script.tables import make_tables
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.progress import notice
 from labkit.remedies import Remedy, advice

@@ -81,7 +81,7 @@ def test_a_statement_ends_where_pgbench_ends_it() -> None:
 ORDINARY = """-- Expected rows: 3
 -- expect this to be slow
 -- values come from the catalogue
-SELECT a[1:cardinality(a) - 1], a[lo:hi], a[f(1):hi], a[2 :"Hi"], json_object('k':v, 'l':'w'), f(x := 1), 'HH24:MI'"""
+SELECT a[1:cardinality(a) - 1], a[lo:hi], a[:f(1)], a[2 :"Hi"], json_object('k':v, 'l':'w'), f(x := 1), 'HH24:MI'"""
 
 
 @pytest.mark.parametrize("before", ["", "SELECT 1 AS one \\gset\n"])

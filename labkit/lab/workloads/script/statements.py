@@ -205,7 +205,8 @@ class SqlReader(ABC):
         """A colon and a name: a variable, unless there is no such variable and SQL has a use for the colon."""
         name, at = token["variable"], token.start()
         follows = draft.follows_value(at)
-        if name not in self._known and (follows or (draft.in_brackets and not self._may_be_set(name))):
+        is_bound = draft.in_brackets and (self._text.startswith("(", token.end()) or not self._may_be_set(name))
+        if name not in self._known and (follows or is_bound):
             draft.add(at, ":", "other")
             draft.add(at + 1, name, "word")
             return
