@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +15,6 @@ from labkit.cli.options import as_json_option, full_option
 from labkit.errors import BadInput
 from labkit.experiments import course
 from labkit.experiments.parameters import Parameters, assignments, read_yaml
-from labkit.lab.providers.declared import ATTACH
 
 if TYPE_CHECKING:
     from labkit.experiments.catalogue import Experiment
@@ -114,7 +112,6 @@ def _dry_run(kind: Experiment, parameters: Parameters) -> str:
 def _checked(name: str, file: Path | None, pairs: tuple[str, ...]) -> tuple[Experiment, Parameters]:
     """The experiment and its parameters, validated. Raises BadInput with everything that is wrong."""
     from labkit.experiments import catalogue
-    from labkit.experiments.shared import OnACluster
 
     problems: list[str] = []
     values: dict[str, Any] = {}
@@ -125,22 +122,10 @@ def _checked(name: str, file: Path | None, pairs: tuple[str, ...]) -> tuple[Expe
     values |= dict(pair.split("=", 1) for pair in pairs if "=" in pair)  # these are checked too
     with _noting(problems):
         kind = catalogue.experiment(name)
-        counted = _attached(values) if issubclass(kind.parameters, OnACluster) else {}
-        parameters = kind.parameters.build(counted | values)
+        parameters = kind.parameters.build(values)
     if problems:
         raise BadInput(problems, subject="command")
     return kind, parameters
-
-
-def _attached(values: Mapping[str, Any]) -> dict[str, int]:
-    """Of servers that exist already, how many replicas are named."""
-    if values.get("provider") != ATTACH.name:
-        return {}
-    from labkit.lab.providers.attach.connection_strings import connection_strings
-
-    with contextlib.suppress(BadInput):  # the provider says what is wrong with their names, and what helps
-        return {"replicas": len(connection_strings(os.environ)) - 1}
-    return {}
 
 
 @contextlib.contextmanager
