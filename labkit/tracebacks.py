@@ -46,9 +46,14 @@ def _said(error: BaseException) -> str:
     return "what was measured until then, if anything, is kept: `labkit runs` lists it." * within
 
 
+def original_cells() -> list[list[str]]:
+    """The code of each original notebook, cell by cell; the first is its parameter cell."""
+    notebooks = (json.loads(path.read_text(encoding="utf-8")) for path in paths.notebooks().glob("[0-9]*.ipynb"))
+    return [["".join(cell["source"]) for cell in each["cells"] if cell["cell_type"] == "code"] for each in notebooks]
+
+
 def _set_by_lessons() -> set[str]:
     """The names that the cells of the original notebooks assign or import."""
-    notebooks = (json.loads(path.read_text(encoding="utf-8")) for path in paths.notebooks().glob("*.ipynb"))
-    code = ["".join(cell["source"]) for each in notebooks for cell in each["cells"] if cell["cell_type"] == "code"]
+    code = [cell for cells in original_cells() for cell in cells]
     lists = re.findall(r"^([\w, ]+) = |\bimport (.+)$", "\n".join(code), re.MULTILINE)
     return {name for assigned, imported in lists for name in (assigned or imported).split(", ")}

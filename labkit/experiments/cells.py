@@ -12,7 +12,6 @@ from typing import Any
 
 from labkit import tracebacks
 from labkit.errors import BadInput
-from labkit.experiments import course
 
 _INJECTED = "# Parameters"
 
@@ -70,7 +69,8 @@ def given(namespace: Mapping[str, Any], *names: str) -> list[str]:
 
 def as_they_come() -> set[tuple[str, Any]]:
     """The names and values in the parameter cells of the original lessons."""
-    return {(name, ast.literal_eval(to)) for cell in course.parameter_cells() for name, to in _assigned(cell).items()}
+    assigned = (_assigned(cells[0]) for cells in tracebacks.original_cells())
+    return {(name, ast.literal_eval(value)) for each in assigned for name, value in each.items()}
 
 
 def unknown(name: str, known: Iterable[str]) -> str:

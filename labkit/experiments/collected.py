@@ -91,7 +91,7 @@ def collect(folder: str | Path) -> pd.DataFrame:
 
 def _read(path: Path) -> dict[str, Any]:
     """What `figures` gave last in a notebook, with its `problem`; else what papermill was given."""
-    nothing = {"valid": None, "disturbed": None, "parameters": {}, "changed": []}
+    nothing: dict[str, Any] = {"valid": None, "disturbed": None, "parameters": {}, "changed": []}
     try:
         document = executed.read(path)
         outputs, papermill = list(executed.outputs(document)), document["metadata"].get("papermill", {})

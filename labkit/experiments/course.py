@@ -81,16 +81,11 @@ def contents() -> str:
     return "\n".join(["| part | question | takes about |", "|:--|:--|:--|", *lines])
 
 
-def parameter_cells() -> list[str]:
-    """The parameter cell of each lesson, as it comes."""
-    return [_texts(notebook, "code")[0] for notebook in LESSONS]
-
-
 def _link(notebook: str) -> str:
     return f"[{question(notebook)}]({notebook})"
 
 
-def _texts(notebook: str, kind: str = "markdown") -> list[str]:
+def _texts(notebook: str) -> list[str]:
     """The texts of a notebook, cell by cell. Read as JSON: nbformat takes a second to load."""
     document: dict[str, Any] = json.loads((paths.notebooks() / notebook).read_text(encoding="utf-8"))
-    return ["".join(cell["source"]) for cell in document["cells"] if cell["cell_type"] == kind]
+    return ["".join(cell["source"]) for cell in document["cells"] if cell["cell_type"] == "markdown"]

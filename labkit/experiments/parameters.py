@@ -32,7 +32,7 @@ from labkit.experiments.values import Written
 _KINDS: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a text"}
 FailIf = Literal["never", "invalid", "disturbed"]
 _NAMES_A_RUN = ("run_id", "resume")
-_NO_CONDITION = ("cluster", "keep_cluster")
+_NO_CONDITION = ("cluster", "keep_cluster", "by_hand")
 """They change no figure: a batch may give them to every job."""
 
 
@@ -72,7 +72,7 @@ class Parameters(BaseModel):
         """The parameters as a notebook's cells have set them; pass `globals()`.
 
         A misspelt name is an error, in the parameter cell and in the cell that papermill injects. So is what papermill
-        sets in vain beside a recorded run; the parameter cell always sets everything, and gets a warning.
+        sets and a recorded run ignores; the parameter cell always sets everything, and gets a warning.
         """
         given = cells.read(namespace, [row["name"] for row in cls.table()])
         values = given.values

@@ -58,7 +58,6 @@ def test_every_problem_is_named_in_one_error() -> None:
         ("workloads", "get-user,get-user"),
         ("arms", "primary-only,nowhere"),
         ("users", [1]),
-        ("rounds", 1000),
     ],
 )
 def test_a_wrong_value_is_refused_with_its_name(name: str | int, value: object) -> None:
@@ -75,7 +74,7 @@ def test_text_from_the_command_line_means_the_same_as_values(vus: int, duration:
 @pytest.mark.parametrize(
     ("values", "words"),
     [
-        ({"rate": 500}, ["rate: 500 requests per second and vus: 1000 exclude each other"]),
+        ({"rate": 500, "vus": 9}, ["rate: 500 requests per second and vus: 9 exclude each other"]),
         ({"vus": 0}, ["vus: 0 users and rate: 0"]),
         ({"vus": 0, "rate": 9, "think_s": 1}, ["think_s: 1 s"]),
         ({"vus": 3, "processes": 4}, ["cannot share vus: 3; use at most 3"]),
@@ -85,7 +84,7 @@ def test_text_from_the_command_line_means_the_same_as_values(vus: int, duration:
         ),
         ({"connections": 1}, ["connections: 1 do not give replicas-round-robin one to each node; use at least 2"]),
         (
-            {"connections": 2, "replicas": 3, "rounds": 1000, "arms": "replicas-round-robin-more-connections,nowhere"},
+            {"connections": 2, "replicas": 3, "rounds": 99, "duration_s": 9, "arms": "primary-only,nowhere"},
             ["'nowhere' is not among", "connections: 2 do not give replicas-round-robin one", "too short"],
         ),
         (
@@ -95,9 +94,9 @@ def test_text_from_the_command_line_means_the_same_as_values(vus: int, duration:
         ({"vus": 0, "rate": 9, "max_in_flight": 1, "processes": 2}, ["cannot share max_in_flight: 1"]),
         ({"stages": "10:1,20:-2"}, ["stage 2: -2 s goes back in time"]),
         ({"stages": "10:1,-20:2,x,5"}, ["stage 2: -20 is below 0", "stage 3: 'x'", "stage 4: '5'"]),
-        ({"stages": "10:100"}, ["they take 100 s", "raise duration_s to 299"]),
+        ({"stages": "10:100", "rounds": 3, "duration_s": 9}, ["they take 100 s", "raise duration_s to 299"]),
         (
-            {"rate": 500, "stages": "1:-1", "processes": 2000, "think_s": 2},
+            {"rate": 500, "vus": 9, "stages": "1:-1", "processes": 2000, "think_s": 2},
             ["rate:", "processes:", "stage 1", "think_s"],
         ),
     ],
@@ -124,15 +123,13 @@ def test_combinations_that_can_work_are_accepted(values: dict[str, object]) -> N
     ("kind", "values", "arms", "rounds"),
     [
         (ReadScaling, {"connections": 290}, "primary-only,replicas-round-robin", 12),
-        (ReadScaling, {"vus": 1, "stages": "1000:5", "duration_s": 24}, ReadScaling().arms, 5),
-        (ReadScaling, {"duration_s": 3}, ReadScaling().arms, 6),
         (CpuBudget, {"arms": "replicas-round-robin"}, "primary-only,replicas-round-robin", 12),
     ],
 )
 def test_what_cannot_be_measured_as_usual_is_measured_as_it_can_be(kind, values, arms, rounds) -> None:
     """And one line says so."""
     p = kind.build(values)
-    assert (",".join(p.measured), p.paired_rounds) == (arms, rounds)
+    assert (",".join(p.measured), p.rounds) == (arms, rounds)
     assert p.block_s * rounds == pytest.approx(p.duration_s)
     assert len(p.adapted()) == 1
     assert kind().adapted() == []

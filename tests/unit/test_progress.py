@@ -5,6 +5,8 @@ import subprocess
 import sys
 
 import pytest
+import tqdm.auto
+import tqdm.notebook
 
 from labkit import progress
 from labkit.progress import Progress
@@ -67,6 +69,17 @@ def test_a_bar_that_ends_is_full_and_one_that_is_interrupted_is_not(monkeypatch)
     with Progress("measuring", 36.0, "s") as bar:
         bar.update(30.0)
     assert "100%" in terminal.getvalue()
+
+
+def test_a_notebook_s_bar_ends_full_and_not_red_if_less_was_to_be_done(monkeypatch):
+    monkeypatch.setattr(sys, "stderr", Terminal())
+    monkeypatch.setattr(tqdm.auto, "tqdm", tqdm.notebook.tqdm)
+    with Progress("measuring", 3.7, "s") as bar:
+        widget = bar._shows._bar.container.children[1]
+        for tenths in range(1, 29):
+            bar.update(tenths / 10)
+    assert widget.bar_style != "danger"
+    assert widget.max == 2.8
 
 
 def test_a_file_gets_a_few_plain_lines_of_the_outermost_work_that_takes_long(monkeypatch):
