@@ -53,7 +53,7 @@ def test_a_run_that_needs_more_than_a_slice_gives_is_refused(member_of, files, t
 
 
 def test_a_student_keeps_to_the_limits_that_a_hub_names(student):
-    asked = ("-p", "vus=100000", "-p", "processes=256", "-p", "connections=512", "-p", "arms=primary-only")
+    asked = ("-p", "vus=100000", "-p", "processes=256", "-p", "connections=256", "-p", "arms=primary-only")
     done = student.labkit("run", "read-scaling", *asked, CPU_LIMIT="0.5", MEM_LIMIT=str(2**30))
     assert done.returncode == 2
     assert "0.5 cores" in done.stderr
