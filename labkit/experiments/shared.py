@@ -75,7 +75,7 @@ class OnServers(Parameters):
                 vars(self)[name], self._gave_way[name] = value, (default, why)
 
     def replace(self, **changes: Any) -> Self:
-        """A validated copy, in which defaults adapt anew."""
+        """A validated copy, in which defaults adapt again."""
         return super().replace(**{name: default for name, (default, _) in self._gave_way.items()} | changes)
 
     @functools.cached_property

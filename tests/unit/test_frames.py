@@ -72,7 +72,7 @@ def test_errors_are_counted_and_kept_out_of_latency(make_run: MakeRun) -> None:
 
 def test_each_script_of_a_mix_has_figures_of_its_own(make_run: MakeRun, recorded_run: Run) -> None:
     """Two of three requests were the first script; some of those that failed were never sent, and so were none."""
-    run = make_run(workloads=("get-user",), rounds=2, failures={("get-user", "primary-only"): 30})
+    run = make_run(workloads=("get-user",), rounds=2, failures={("get-user", "primary-only"): 15})
     ops = run.table("ops")
     number = np.arange(len(ops), dtype=np.int32)
     which = np.where((ops["outcome"] == "fail") & (number % 5 == 0), 2, number % 3 // 2)

@@ -155,7 +155,7 @@ def test_the_figures_say_what_they_show(service_run: Run) -> None:
         ({"pool_sizes": "4,2"}, ["pool_sizes: '4,2' must ascend"]),
         ({"pool_sizes": "100,200"}, ["up to 326", "max_connections"]),
         ({"step_s": 0.2}, ["step_s: 0.2 s are too short"]),
-        ({"duration_s": 1}, ["rounds: 5 rounds of 0.2 s", "raise duration_s to 2.5"]),
+        ({"duration_s": 1, "rounds": 4}, ["rounds: 4 rounds of 0.25 s", "raise duration_s to 2"]),
         ({"replicas": 0}, ["replicas"]),
         ({"vus": 2, "processes": 3}, ["cannot share vus: 2"]),
     ],
