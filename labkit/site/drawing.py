@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from functools import cache
 from multiprocessing import get_context
@@ -12,6 +13,7 @@ from pathlib import Path
 
 from labkit import paths, progress
 from labkit.errors import LabkitError
+from labkit.lab import folders
 from labkit.run.layout import RECORD
 from labkit.run.store import Run
 
@@ -38,9 +40,9 @@ def draw(wanted: Iterable[Drawing]) -> dict[Drawing, Path | str]:
     missing = {each: place for each, place in found.items() if isinstance(place, Path) and not place.exists()}
     if missing:
         workers = min(len(missing), os.cpu_count() or 1)
-        # Else the workers import modules from the current folder, which may be what somebody handed in.
-        os.environ["PYTHONSAFEPATH"] = "1"
+        folders.private(paths.data() / "site")
         with (
+            _safe_path(),
             ProcessPoolExecutor(workers, mp_context=get_context("spawn")) as pool,
             progress.Progress("drawing runs", len(missing), "runs") as bar,
         ):
@@ -54,6 +56,17 @@ def draw(wanted: Iterable[Drawing]) -> dict[Drawing, Path | str]:
                 pool.shutdown(wait=False, cancel_futures=True)  # or those that wait would be drawn after a Ctrl-C
                 raise
     return found
+
+
+@contextlib.contextmanager
+def _safe_path() -> Iterator[None]:
+    """Else the workers import modules from the current folder, which may be what somebody handed in."""
+    before = os.environ.get("PYTHONSAFEPATH", "")
+    os.environ["PYTHONSAFEPATH"] = "1"
+    try:
+        yield
+    finally:
+        os.environ["PYTHONSAFEPATH"] = before  # empty is not set
 
 
 def _execute(notebook: Path, runs: tuple[tuple[str, Path], ...], place: Path) -> str:

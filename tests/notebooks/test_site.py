@@ -109,7 +109,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     os.truncate(folder / "class" / "ben" / MEASURED.parent.name / MEASURED.name / "run.json", 1000)
     (folder / "out").mkdir()
     (folder / "link").symlink_to("out")
+    (measured / "signal.py").write_text("raise SystemExit('what was handed in is executed')")
     with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(measured)
         patch.setattr(paths, "sample_runs", lambda: folder / "sample")
         patch.setenv("LABKIT_DATA", str(folder / "data"))
         said = invoke("site", str(folder / "class"), "-o", str(folder / "link"), "--own", "ann")
