@@ -115,7 +115,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
         patch.setattr(paths, "sample_runs", lambda: folder / "sample")
         patch.setenv("LABKIT_DATA", str(folder / "data"))
         said = invoke("site", str(folder / "class"), "-o", str(folder / "link"), "--own", "ann")
-    cut_off, page = said.output.splitlines()
+    cut_off, page = (line for line in said.output.splitlines() if not line.startswith(("drawing runs", "writing rep")))
     assert cut_off.startswith(f"ben, {MEASURED.parent.name}/{MEASURED.name}: cannot be read: run.json is not JSON")
     assert page == f"site  {folder / 'out' / 'index.html'}"
     return folder / "out"
