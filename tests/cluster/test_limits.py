@@ -1,0 +1,104 @@
+"""Loads on servers that limit their user, or do not answer: the limit stays, and the run says what happened where."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+import labkit
+from labkit.analysis import frames
+from labkit.analysis.statistics.bottleneck import bottleneck
+from labkit.errors import BadInput
+from labkit.experiments.room import most_connections
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.load import limits
+from labkit.lab.managers.external import ExternalCluster, check_room
+from labkit.lab.providers.attach.provider import AttachedNode
+from labkit.lab.sampling.server import ServerProbe
+from labkit.run.store import Run
+
+Alter = Callable[[str], None]
+
+
+@pytest.fixture
+def alter(cluster: Cluster) -> Iterator[Alter]:
+    """Run a statement that limits the load's role, or its database, until the end of the test."""
+
+    def run(statement: str) -> None:
+        with cluster.primary().session() as connection:
+            connection.execute(statement.encode())
+        cluster.wait_for_catchup(20)
+
+    run("GRANT pg_monitor TO labkit_app")
+    yield run
+    run(
+        "ALTER ROLE labkit_app RESET ALL; ALTER ROLE labkit_app CONNECTION LIMIT -1; "
+        "ALTER DATABASE labkit CONNECTION LIMIT -1; REVOKE pg_monitor FROM labkit_app"
+    )
+
+
+def attached(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, script: str, **more: object) -> Run:
+    """A second of a script on the primary, and as much on a replica."""
+    (tmp_path / "servers.yaml").write_text("".join(f'{n.name}: "{n.conninfo("app")}"\n' for n in cluster.nodes[:2]))
+    (tmp_path / "a.sql").write_text(script)
+    monkeypatch.setenv("LABKIT_ATTACH", str(tmp_path / "servers.yaml"))
+    short = {"rounds": 1, "duration_s": 1, "warmup_s": 0, "connections": 4, "interventions_s": 0, "repeat_disturbed": 0}
+    asked = {"provider": "attach", "replicas": 1, "workload": str(tmp_path / "a.sql"), "arrival": "constant"}
+    return labkit.read_scaling(labkit.ReadScaling.build(short | asked | more))
+
+
+def test_the_lowest_limit_of_connections_is_found_before_the_load(cluster: Cluster, alter: Alter) -> None:
+    primary = cluster.primary()
+    assert limits.free_connections(primary)[1] == "max_connections"
+    alter("ALTER DATABASE labkit CONNECTION LIMIT 40")
+    assert limits.free_connections(primary)[1] == "the CONNECTION LIMIT of database labkit"
+    alter("ALTER ROLE labkit_app CONNECTION LIMIT 9")
+    wait_until(lambda: most_connections(primary, "attach") == 4, 20, "half of nine")
+    with pytest.raises(BadInput, match=r"writers: 4 .* the CONNECTION LIMIT of role labkit_app leaves"):
+        check_room(ExternalCluster(cluster), 4)
+
+
+def test_a_stricter_statement_timeout_stays_and_an_arm_that_fails_by_it_gets_no_verdict(
+    cluster: Cluster, alter: Alter, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    alter("ALTER ROLE labkit_app SET statement_timeout = '400ms'")
+    # Before the load it is tried as client 0.
+    script = "SELECT pg_sleep(CASE WHEN pg_is_in_recovery() AND :client_id > 0 THEN 1 ELSE 0 END);"
+    run = attached(cluster, monkeypatch, tmp_path, script, rate=8)
+    assert "statement_timeout is 0.4 s on pg1, pg2: it is shorter than timeout_s" in capsys.readouterr().out
+    (problem,) = run.answer.problems
+    assert "; on pg2: " in problem
+    assert "statement timeout" in problem
+    assert run.answer.says == "Cannot tell."
+    assert run.answer.adds.endswith("requests to the replicas failed.")
+    assert bottleneck(run).set_index("arm").loc["replicas-round-robin", "limit"] == "unknown"
+
+
+def test_blocks_in_which_no_answer_came_are_said_to_be_too_short(
+    cluster: Cluster, alter: Alter, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    assert alter
+    run = attached(cluster, monkeypatch, tmp_path, "SELECT pg_sleep(1.1);", rate=3, arms="primary-only")
+    assert "requests take longer than the blocks" in run.answer.problems[0]
+    assert frames.per_second(run)["requests_per_s"].sum() == 0
+
+
+def test_connections_that_the_server_ends_as_idle_cost_no_sample(cluster: Cluster, alter: Alter) -> None:
+    alter("ALTER ROLE labkit_app SET idle_session_timeout = '300ms'")
+    primary = cluster.primary()
+    assert limits.stricter([primary], 30)[0].startswith("idle_session_timeout is 0.3 s on pg1")
+
+    async def samples() -> None:
+        probe = ServerProbe(AttachedNode("pg1", primary.conninfo("app")), [])
+        assert await probe.read()
+        with primary.session() as connection:
+            there = "SELECT FROM pg_stat_activity WHERE application_name = 'labkit-sampler'"
+            wait_until(lambda: connection.execute(there).fetchone() is None, 20, "the server to end it")
+        assert await probe.read()
+        probe.close()
+
+    asyncio.run(samples())
