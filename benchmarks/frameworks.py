@@ -24,7 +24,7 @@ import psutil
 
 from labkit import paths
 from labkit.lab import dataset, providers
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 
 CONTENDERS = {
     "Starlette, uvicorn, asyncpg": ("uvicorn", "starlette_asyncpg"),

@@ -20,7 +20,7 @@ from benchmarks.http_contenders import PERCENTS, HttpJob
 from benchmarks.rounds import LABKIT, Found, Panel, Round, Spread, shown, spread
 from labkit import paths
 from labkit.lab import dataset, providers
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.service import ServedNode, ServiceSpec, running
 
 LABELS = {"labkit": "labkit", "wrk": "wrk -t1", "hey": "hey", "k6": "k6", "locust": "Locust, FastHttpUser"}

@@ -22,7 +22,7 @@ from benchmarks.rounds import Found, Panel, Round, shown
 from labkit import paths
 from labkit.lab import dataset, providers
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.workloads.get_user import GetUserByNumber
 
 LABELS = {

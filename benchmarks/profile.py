@@ -20,7 +20,7 @@ from labkit.lab import dataset, environment, providers
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.engine import run_load
 from labkit.lab.load.spec import LoadSpec, Target
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.workloads.get_user import GetUserByNumber
 
 # What a line is for, by what it contains; the first match counts.

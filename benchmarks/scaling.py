@@ -23,7 +23,7 @@ from labkit.lab import providers
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import LoadSpec, Target, merge
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 
 INT4_OID = 23
 

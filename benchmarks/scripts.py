@@ -28,7 +28,7 @@ from labkit.lab.dataset import pgbench as tables
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import LoadSpec, Target
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.workloads.script import asking
 from labkit.lab.workloads.script.builtins import BUILTINS
 from labkit.lab.workloads.script.reading import read

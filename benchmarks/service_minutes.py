@@ -17,7 +17,7 @@ from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.engine import run_load
 from labkit.lab.load.spec import LoadSpec
 from labkit.lab.load.targets import Target, share
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.service import ServedNode, ServiceSpec, running
 from labkit.lab.workloads.get_user import GetUser
 from labkit.units import MIB

@@ -45,7 +45,7 @@ def read_text(file: Path, most_mib: int = 1) -> str:
     return re.sub(r"\r\n?", "\n", text)
 
 
-class _Loader(yaml.SafeLoader):
+class _StrictLoader(yaml.SafeLoader):
     """A key that is given twice in one mapping is a mistake; YAML's own loader would take the last one.
 
     A value is the text as it is written, as on the command line: to YAML 1.1 `1000:5` is 60005, `0123` is 83 and `off`
@@ -69,7 +69,7 @@ class _Loader(yaml.SafeLoader):
         return super().construct_document(node)
 
 
-_Loader.yaml_implicit_resolvers = {
+_StrictLoader.yaml_implicit_resolvers = {
     first: [(tag, pattern) for tag, pattern in known if tag in (f"{_YAML}null", f"{_YAML}merge")]
     for first, known in yaml.SafeLoader.yaml_implicit_resolvers.items()
 }
@@ -91,7 +91,7 @@ def from_yaml(text: str) -> Any:
     It does not say in which file: the caller adds that.
     """
     try:
-        return yaml.load(text, _Loader)
+        return yaml.load(text, _StrictLoader)
     except yaml.MarkedYAMLError as error:
         found, context = error.problem_mark or error.context_mark, f"{error.context}, " if error.context else ""
         where = f" in line {found.line + 1}, column {found.column + 1}" if found else ""

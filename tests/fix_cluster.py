@@ -18,12 +18,12 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Repairable
 from labkit.lab.exercises.exercise import hanging
-from labkit.lab.providers import checks
-from labkit.lab.providers.checks import HOST
 from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import local_ports
+from labkit.lab.system.local_ports import HOST
 
 MakeCluster = Callable[..., Cluster]
 _CREATE = EmbeddedProvider._create
@@ -35,8 +35,8 @@ REPLICAS = 2
 def own_ports() -> Iterator[None]:
     """Ports of its own for every process that runs tests: a free port may be another's before its server listens."""
     number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    each = len(checks.PORTS) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-    first = checks.PORTS.start + number * each
+    each = len(local_ports.PORTS) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    first = local_ports.PORTS.start + number * each
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LABKIT_PORTS", f"{first}-{first + each - 1}")
         yield

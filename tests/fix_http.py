@@ -16,8 +16,8 @@ import pytest
 
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.spec import LoadSpec
-from labkit.lab.routing import Through
-from labkit.lab.workloads.base import Answer
+from labkit.lab.routing import ThroughService
+from labkit.lab.workloads.base import HttpAnswer
 
 Behaviour = Callable[[socket.socket, bytes], None]
 """Answers one request, given its path, on a connection; it may hang up."""
@@ -91,7 +91,7 @@ def load_on(url: str, workload: Any, folder: Path, users: int = 5, **changes: An
     """Users who ask a service for half a second, on a connection each; its tables go into `folder`."""
     spec = LoadSpec(
         workload=workload,
-        targets=Through(url, users).targets,
+        targets=ThroughService(url, users).targets,
         arrivals=Closed(users),
         duration_s=0.5,
         warmup_s=0,
@@ -114,7 +114,7 @@ class Echo:
         for i in range(2**31):
             yield (b"/%d" % i,)
 
-    def http_checker(self) -> Callable[[Answer, tuple[bytes]], bool]:
+    def http_checker(self) -> Callable[[HttpAnswer, tuple[bytes]], bool]:
         return lambda answer, request: answer.body == request[0]
 
     def http_judge(self) -> Callable[[object, tuple[bytes]], bool]:

@@ -21,11 +21,11 @@ from labkit.lab import clusters
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers import faults, record
-from labkit.lab.managers.fault import Fault
-from labkit.lab.managers.protocol import ManagedCluster
+from labkit.lab.managers.fault import ManagedFault
+from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 
 SERVES_AGAIN_S = 60.0
 """At the fastest timings it is some seconds on an idle machine."""
@@ -167,7 +167,7 @@ class ManagedContract:
     def test_after_a_killed_server_writes_go_on(self, cluster: ManagedCluster) -> None:
         """Only the manager does anything."""
         before = rows(cluster)
-        faults.inject(cluster, Fault.parse("postgres-killed"), cluster.primary())
+        faults.inject(cluster, ManagedFault.parse("postgres-killed"), cluster.primary())
 
         def written() -> bool:
             try:

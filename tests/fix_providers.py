@@ -13,7 +13,7 @@ from fix_programs import needs
 
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.providers import provider
-from labkit.lab.providers.protocol import ClusterSpec, Provider
+from labkit.lab.providers.provisioning import ClusterSpec, Provider
 
 EVERY_PROVIDER = [pytest.param("embedded"), pytest.param("docker", marks=needs("docker"))]
 

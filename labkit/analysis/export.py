@@ -18,7 +18,7 @@ from hdrh.log import HistogramLogWriter
 
 from labkit import files
 from labkit.analysis.frames import consistency, lost_primaries, managed, routing
-from labkit.analysis.frames.recorded import Block, groups, measured
+from labkit.analysis.frames.recorded import MeasuredBlock, groups, measured
 from labkit.analysis.frames.requests import figures
 from labkit.analysis.frames.single_blocks import blocks
 from labkit.errors import BadInput
@@ -92,7 +92,7 @@ def k6(run: Run, file: TextIO) -> None:
     file.write("\n")
 
 
-def _metrics(blocks: list[Block], tags: str) -> dict[str, Any]:
+def _metrics(blocks: list[MeasuredBlock], tags: str) -> dict[str, Any]:
     found = figures(blocks)
     answered, errors, seconds = found["requests"] - found["dropped"], found["errors"], found["measured_s"]
     right = answered - (errors - found["dropped"])

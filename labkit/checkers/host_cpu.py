@@ -29,7 +29,7 @@ Series = tuple[Sequence[int] | npt.NDArray[np.int64], Sequence[float] | npt.NDAr
 """Times in ns, ascending, and the values of one counter."""
 
 
-class Account:
+class CpuCounters:
     """The counters of one machine, by node and metric, ready to be asked for any span of time.
 
     `cores`: of the machine. `blind`: there are servers on it whose CPU was not measured. `late`: servers whose counts

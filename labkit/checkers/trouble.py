@@ -17,7 +17,7 @@ _WINDOW_NS = 500_000_000
 
 
 @dataclass(frozen=True)
-class Reads:
+class RouteRequests:
     """Requests of one route, in columns of equal length. Times are ns since the run's epoch."""
 
     asked_ns: npt.NDArray[np.int64]
@@ -25,12 +25,12 @@ class Reads:
     ok: npt.NDArray[np.bool_]
     by_node: npt.NDArray[np.bool_]  # whether the node answered that the failure befell
 
-    def at(self, chosen: npt.NDArray[Any]) -> Reads:
-        return Reads(self.asked_ns[chosen], self.latency_ns[chosen], self.ok[chosen], self.by_node[chosen])
+    def at(self, chosen: npt.NDArray[Any]) -> RouteRequests:
+        return RouteRequests(self.asked_ns[chosen], self.latency_ns[chosen], self.ok[chosen], self.by_node[chosen])
 
 
 def through(
-    reads: Reads,
+    reads: RouteRequests,
     trouble_ns: int,
     back_ns: int | None,
     to_ns: int,
@@ -56,12 +56,12 @@ def through(
     )
 
 
-def _misled(reads: Reads, from_ns: int, to_ns: int) -> float | None:
+def _misled(reads: RouteRequests, from_ns: int, to_ns: int) -> float | None:
     answers = reads.at(reads.ok & (reads.asked_ns >= from_ns) & (reads.asked_ns < to_ns))
     return float(answers.by_node.mean()) if len(answers.ok) else None
 
 
-def _even_s(reads: Reads, back_ns: int, to_ns: int, replicas: int) -> float | None:
+def _even_s(reads: RouteRequests, back_ns: int, to_ns: int, replicas: int) -> float | None:
     """When the node first answers half of its even share at least, for half a second."""
     for begin_ns in range(back_ns, to_ns - _WINDOW_NS + 1, BIN_NS):
         window = reads.at(reads.ok & (reads.asked_ns >= begin_ns) & (reads.asked_ns < begin_ns + _WINDOW_NS))

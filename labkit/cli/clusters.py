@@ -23,10 +23,10 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.exercises.exercise import begin, begun_on
 from labkit.lab.failover import note
 from labkit.lab.managers import record
-from labkit.lab.managers.protocol import ManagedCluster
+from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.lab.providers import PROVIDERS, provider
-from labkit.lab.providers.declared import EMBEDDED, Declared
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.declared import EMBEDDED, DeclaredProvider
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.reservation import alone_on, hand_over, left_by, noted
 from labkit.lsn import lsn_text
 from labkit.remedies import DEFAULT_PROVIDER, Remedy, Verb, advice
@@ -199,7 +199,7 @@ def down(
         raise ClusterError(f"{count(len(left), 'cluster')} of {len(existing)} left as before:{reasons}")
 
 
-def _is_meant(name: str, declared: Declared, of_runs: bool, age: dt.timedelta | None) -> bool:
+def _is_meant(name: str, declared: DeclaredProvider, of_runs: bool, age: dt.timedelta | None) -> bool:
     if not of_runs and age is None:
         return True
     if not declared.owns or (of_runs and not noted(declared.name, name, "own")):

@@ -20,10 +20,10 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.exercises.exercise import check_by_hand
 from labkit.lab.failover import FailoverSteps, Policy, note, rejoining
-from labkit.lab.managers.protocol import ManagedCluster
+from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.remedies import DEFAULT_PROVIDER, advice
 from labkit.run import steps
-from labkit.run.kinds import event
+from labkit.run.event_types import event
 from labkit.units import count
 
 

@@ -19,7 +19,7 @@ from labkit.cli.known_answers import KnownAnswers, Row
 from labkit.cli.options import as_json_option
 from labkit.progress import Progress
 from labkit.remedies import Remedy
-from labkit.run import cleaning, layout, unknown
+from labkit.run import cleaning, layout, unknown_run
 from labkit.units import UNKNOWN, count
 from labkit.wording import printable
 
@@ -67,7 +67,7 @@ def runs_command(last: int, as_json: bool) -> None:
         total = f"{len(listed)} of {count(len(every), 'run')}, newest first.{rest}"
         click.echo("\n".join([*lines, "", f"{total}   One: labkit report {listed[0].name}"]))
     if not own:
-        makes = Remedy("run", "makes one", experiment=unknown.FIRST)
+        makes = Remedy("run", "makes one", experiment=unknown_run.FIRST)
         click.echo(f"You have no runs yet; {wording.suggest([makes])}.")
 
 

@@ -11,8 +11,8 @@ import psutil
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.lab.managers import record
 from labkit.lab.managers.declared import DECLARED
-from labkit.lab.managers.protocol import ManagedCluster
-from labkit.lab.providers.embedded.agents import Agent
+from labkit.lab.managers.managed_cluster import ManagedCluster
+from labkit.lab.system.agents import Agent
 from labkit.remedies import Remedy
 from labkit.units import count
 

@@ -15,11 +15,11 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.powers import ReplicaKeeper
 from labkit.lab.exercises.exercise import check_by_hand
 from labkit.lab.failover import rejoining
-from labkit.lab.managers.protocol import ManagedCluster
+from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.lab.providers import provider
 from labkit.lab.providers.declared import DECLARED
-from labkit.lab.providers.embedded import binaries
 from labkit.lab.reservation import hand_over
+from labkit.lab.system import binaries
 from labkit.remedies import Remedy
 
 

@@ -102,7 +102,7 @@ def _how_long(kind: Experiment, parameters: Parameters) -> str:
 
 def _dry_run(kind: Experiment, parameters: Parameters) -> str:
     from labkit.experiments import own_queries  # brings the drivers along
-    from labkit.experiments.shared import TakesScripts
+    from labkit.experiments.load_parameters import TakesScripts
 
     if not isinstance(parameters, TakesScripts):
         raise BadInput(f"--dry-run: {kind.name} takes no scripts")

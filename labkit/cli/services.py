@@ -60,7 +60,7 @@ def service(
     connections. /docs describes them, /metrics is for Prometheus. If there is no users table, one
     with 10,000 rows is created.
     """
-    from labkit.experiments.shared import SPARE_CONNECTIONS  # brings numpy along; no other command needs it
+    from labkit.experiments.load_parameters import SPARE_CONNECTIONS  # brings numpy along; no other command needs it
     from labkit.lab.service import ServedNode, ServiceSpec, running
     from labkit.lab.service.spec import OPEN_TO_ALL
 

@@ -45,9 +45,9 @@ from labkit.experiments.read_scaling import findings as read_scaling
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.routing import findings as routing
 from labkit.experiments.routing.parameters import Routing
+from labkit.experiments.server_parameters import OnServers
 from labkit.experiments.service import findings as service
 from labkit.experiments.service.parameters import ThroughAService
-from labkit.experiments.shared import OnServers
 from labkit.experiments.streaming_replication import findings as streaming_replication
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
 from labkit.run.schema import Scalar, Summary

@@ -12,10 +12,11 @@ import psutil
 from labkit.checkers import offered
 from labkit.checkers.host_cpu import pooled
 from labkit.errors import LoadError
+from labkit.experiments.load_parameters import InRounds
+from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.room import most_connections
 from labkit.experiments.rounds import Planned, drive
-from labkit.experiments.shared import InRounds
-from labkit.experiments.stage import Reads, note_host_cpu
+from labkit.experiments.run_sampling import note_host_cpu
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Limitable, Measurable
 from labkit.lab.load.arrivals import Arrivals, Closed
@@ -33,7 +34,7 @@ LEAST_S = 9.0
 _WARMUP, _MEASURED = 0.17, 0.38  # of a short round's time; the rest opens connections, and starts generators
 
 
-def intervene(reads: Reads, plan: Sequence[Planned[Serving]], p: InRounds) -> None:
+def intervene(reads: ReadLoad, plan: Sequence[Planned[Serving]], p: InRounds) -> None:
     """Drive short rounds of what a plan asked, for about `interventions_s` in all, with one thing changed in each.
 
     The workloads have their turn on the plan's first arm, then on the others, as far as time suffices; in a sweep with
@@ -49,7 +50,7 @@ def intervene(reads: Reads, plan: Sequence[Planned[Serving]], p: InRounds) -> No
     note_host_cpu(reads.run, reads.sampler)
 
 
-def _cells(reads: Reads, plan: Sequence[Planned[Serving]]) -> list[Planned[Serving]]:
+def _cells(reads: ReadLoad, plan: Sequence[Planned[Serving]]) -> list[Planned[Serving]]:
     """A block of each workload and arm that something other than the load may have limited, first arms first."""
     most: dict[tuple[str, str], Planned[Serving]] = {}
     for planned in plan:
@@ -71,7 +72,7 @@ def _users(when: Arrivals) -> int:
     return when.users if isinstance(when, Closed) else 0
 
 
-def _measured(reads: Reads, planned: Planned[Serving]) -> list[LoadBlock]:
+def _measured(reads: ReadLoad, planned: Planned[Serving]) -> list[LoadBlock]:
     """The blocks that count of one workload, arm and number of users."""
     cell, users = planned.cell, _users(planned.when)
     blocks = [block for block in reads.run.blocks_of(LoadBlock) if block.counts]
@@ -79,7 +80,9 @@ def _measured(reads: Reads, planned: Planned[Serving]) -> list[LoadBlock]:
     return [block for block in mine if block.vus == users] or mine
 
 
-def _intervene(reads: Reads, planned: Planned[Serving], p: InRounds, seconds: float, more: Generators | None) -> None:
+def _intervene(
+    reads: ReadLoad, planned: Planned[Serving], p: InRounds, seconds: float, more: Generators | None
+) -> None:
     changes = _changes(reads, planned, more, p.provider)
     slot_s = seconds / (ROUNDS * len(changes))
     terms = p.model_copy(update={"warmup_s": _WARMUP * slot_s})
@@ -98,7 +101,7 @@ def _intervene(reads: Reads, planned: Planned[Serving], p: InRounds, seconds: fl
 
 
 def _changes(
-    reads: Reads, planned: Planned[Serving], more: Generators | None, provider: ProviderName
+    reads: ReadLoad, planned: Planned[Serving], more: Generators | None, provider: ProviderName
 ) -> dict[Intervention, Planned[Serving]]:
     """What can be changed, one thing each, and how the blocks are then asked; first the same without a change."""
     found: dict[Intervention, Planned[Serving]] = {"nothing": planned}
@@ -122,7 +125,7 @@ def _can_be_shared(planned: Planned[Serving], generators: int) -> bool:
 
 
 @contextlib.contextmanager
-def _one_more(reads: Reads) -> Iterator[Generators | None]:
+def _one_more(reads: ReadLoad) -> Iterator[Generators | None]:
     """One load generator more than measured; None if they are workers that were given, or one that works alone."""
     if not reads.generators.own or reads.generators.alone:
         yield None

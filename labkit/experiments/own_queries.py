@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from labkit.errors import BadInput, ClusterError
+from labkit.experiments.load_parameters import OwnQueries, ReadingUsers, TakesScripts
 from labkit.experiments.room import check_connections, check_sessions
-from labkit.experiments.shared import OwnQueries, ReadingUsers, TakesScripts
 from labkit.lab import clusters, routing
 from labkit.lab.cluster import stalls
 from labkit.lab.cluster.cluster import Cluster
@@ -21,7 +21,7 @@ from labkit.lab.routing import Serving
 from labkit.lab.routing.arms import Arm
 from labkit.lab.workloads.script import asking
 from labkit.lab.workloads.script.builtins import BUILTINS
-from labkit.lab.workloads.script.commands import Script, Values
+from labkit.lab.workloads.script.commands import Script, ValuesFrom
 from labkit.lab.workloads.script.mix import definitions, read_setup
 from labkit.lab.workloads.script.tables import make_tables
 from labkit.lab.workloads.script.workload import Scripted
@@ -254,7 +254,9 @@ def _load(p: TakesScripts, serving: Mapping[Arm, Serving], cluster: Cluster) -> 
 
 def _sent(script: Script) -> list[str]:
     """Its statements, each with its line; those that give values run once."""
-    once = [f"  {step.line}: once, before the load: {step.query}" for step in script.steps if isinstance(step, Values)]
+    once = [
+        f"  {step.line}: once, before the load: {step.query}" for step in script.steps if isinstance(step, ValuesFrom)
+    ]
     return once + [f"  {step.line}: {' '.join(step.sql.split())}" for step in script.statements]
 
 

@@ -27,7 +27,7 @@ from pydantic_core import ErrorDetails, PydanticKnownError
 from labkit import documents
 from labkit.errors import BadInput, RunError
 from labkit.experiments import cells
-from labkit.experiments.values import Written
+from labkit.experiments.values import TextForm
 
 _KINDS: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a text"}
 FailIf = Literal["never", "invalid", "disturbed"]
@@ -267,7 +267,7 @@ def _choices(field: FieldInfo) -> tuple[str, ...]:
     item = _item(field)
     if get_origin(item.annotation) is Literal:
         return get_args(item.annotation)
-    return next((each.choices for each in item.metadata if isinstance(each, Written)), ())
+    return next((each.choices for each in item.metadata if isinstance(each, TextForm)), ())
 
 
 def _bounds(field: FieldInfo) -> tuple[Any, Any]:

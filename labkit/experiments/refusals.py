@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from labkit.errors import BadInput
-from labkit.experiments.shared import OnServers
+from labkit.experiments.server_parameters import OnServers
 from labkit.lab import clusters
-from labkit.lab.managers.protocol import ManagedCluster
+from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.remedies import advice
 
 

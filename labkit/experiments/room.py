@@ -6,7 +6,8 @@ import math
 from collections.abc import Mapping
 
 from labkit.errors import BadInput
-from labkit.experiments.shared import OBSERVERS, SPARE_CONNECTIONS, OnServers, too_few_connections
+from labkit.experiments.load_parameters import OBSERVERS, SPARE_CONNECTIONS, too_few_connections
+from labkit.experiments.server_parameters import OnServers
 from labkit.lab import allowance
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node

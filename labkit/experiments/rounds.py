@@ -7,8 +7,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Generic, TypeVar
 
-from labkit.experiments.shared import Repeated
-from labkit.experiments.stage import Reads, note_host_cpu
+from labkit.experiments.load_parameters import Repeated
+from labkit.experiments.read_load import ReadLoad
+from labkit.experiments.run_sampling import note_host_cpu
 from labkit.lab.load.arrivals import Arrivals
 from labkit.lab.load.blocks import Serves
 from labkit.lab.workloads.base import Workload
@@ -43,7 +44,7 @@ class Planned(Generic[S]):
         return self.cell.workload, self.cell.round, self.when
 
 
-def measure(reads: Reads, plan: Sequence[Planned[Serves]], p: Repeated) -> None:
+def measure(reads: ReadLoad, plan: Sequence[Planned[Serves]], p: Repeated) -> None:
     """Drive the blocks of a plan, then at most `repeat_disturbed` turns of it once more: those that were disturbed.
 
     A turn that was disturbed is driven again on all of its arms, as a round of its own, which replaces it if
@@ -74,7 +75,7 @@ def measure(reads: Reads, plan: Sequence[Planned[Serves]], p: Repeated) -> None:
             reads.run.note_block(block.changed(replaced=True))
 
 
-def drive(reads: Reads, planned: Planned[Serves]) -> LoadBlock:
+def drive(reads: ReadLoad, planned: Planned[Serves]) -> LoadBlock:
     """Drive one block. Raises LoadError, LoadInterrupted."""
     planned.before()
     block = reads.blocks.drive(
@@ -84,10 +85,10 @@ def drive(reads: Reads, planned: Planned[Serves]) -> LoadBlock:
     return block
 
 
-def _disturbed(reads: Reads, numbers: Iterable[int]) -> bool:
+def _disturbed(reads: ReadLoad, numbers: Iterable[int]) -> bool:
     return any(block.disturbed for block in _blocks(reads, numbers))
 
 
-def _blocks(reads: Reads, numbers: Iterable[int]) -> list[LoadBlock]:
+def _blocks(reads: ReadLoad, numbers: Iterable[int]) -> list[LoadBlock]:
     chosen = set(numbers)
     return [block for block in reads.run.blocks_of(LoadBlock) if block.block in chosen]

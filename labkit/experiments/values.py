@@ -1,8 +1,8 @@
 """What a parameter that is written as text stands for: read once, and written again as it was. A field's type says it.
 
-`level: Level` is one of the words of a Literal. `fault: Annotated[Fault, one_of(*FAULTS)]` is one of some values, each
-written as its `str`. `mode: Annotated[Replication, Written(Replication.parse)]` is whatever `parse` makes of the text.
-`levels: Several[Level]` is a tuple of any of these, written with commas.
+`level: Level` is one of the words of a Literal. `fault: Annotated[PrimaryFault, one_of(*FAULTS)]` is one of some
+values, each written as its `str`. `mode: Annotated[Replication, TextForm(Replication.parse)]` is whatever `parse`
+makes of the text. `levels: Several[Level]` is a tuple of any of these, written with commas.
 
 Programs written for labkit 0.1 have the text itself in their hands: each of these values can be used as its text too.
 """
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Written:
+class TextForm:
     """How a value is written as text: `parse` reads it and may raise BadInput. `choices` are all texts there are."""
 
     parse: Callable[[str], Any]
@@ -43,7 +43,7 @@ class Written:
         return core_schema.no_info_plain_validator_function(read, serialization=writing)
 
 
-def one_of(*values: object) -> Written:
+def one_of(*values: object) -> TextForm:
     """One of these, by its `str`."""
     known = {str(value): value for value in values}
 
@@ -54,7 +54,7 @@ def one_of(*values: object) -> Written:
             raise BadInput(f"{text!r} is not among {', '.join(known)}")
         return known[word]
 
-    return Written(parse, choices=tuple(known))
+    return TextForm(parse, choices=tuple(known))
 
 
 class Values(tuple[T, ...]):

@@ -12,14 +12,15 @@ from labkit.lab import folders, managers, providers
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.managers import record
 from labkit.lab.managers.declared import DECLARED, DEFAULT
-from labkit.lab.managers.protocol import ManagedSpec
+from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.record import ManagerRecord
 from labkit.lab.providers import checks
 from labkit.lab.providers.declared import EMBEDDED, ProviderName
-from labkit.lab.providers.embedded import agents, state
+from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.state import ClusterState
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.reservation import alone_on, forget, hand_over, keep, noted
+from labkit.lab.system import agents
 from labkit.remedies import Remedy, advice
 
 

@@ -21,8 +21,8 @@ from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.lab import allowance, managers
 from labkit.lab.managers.declared import DECLARED
 from labkit.lab.providers import checks
-from labkit.lab.providers.embedded import account, binaries
 from labkit.lab.routing import balancers
+from labkit.lab.system import account, binaries, local_ports
 from labkit.remedies import Remedy, advice, setting
 from labkit.units import GIB, count, gib
 
@@ -162,8 +162,8 @@ def _account() -> Check:
 
 
 def _ports() -> Check:
-    free = checks.free_ports(3, 0, ["pg1", "pg2", "pg3"])
-    return Check("ports", "ok", f"free on {checks.HOST}, {free} for example")
+    free = local_ports.free_ports(3, 0, ["pg1", "pg2", "pg3"])
+    return Check("ports", "ok", f"free on {local_ports.HOST}, {free} for example")
 
 
 def _disk() -> Check:

@@ -10,7 +10,8 @@ import psutil
 import psycopg
 
 from labkit import paths
-from labkit.lab import allowance, programs
+from labkit.lab import allowance
+from labkit.lab.system import programs
 from labkit.run.places import place as place
 from labkit.run.schema import Facts, Git, Host
 

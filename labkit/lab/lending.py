@@ -10,9 +10,9 @@ from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.lab import clusters, providers
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.failover.note import unfinished
-from labkit.lab.managers.protocol import ManagedCluster
+from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.lab.providers.declared import ProviderName
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.reservation import alone_on, asked_wait_s, forget, note, noted, will_take_down
 from labkit.progress import notice
 from labkit.remedies import advice

@@ -12,7 +12,7 @@ from labkit import files
 from labkit.errors import RunUnreadable
 from labkit.remedies import Remedy, advice
 from labkit.run import digests, foreign
-from labkit.run.kinds import event_of
+from labkit.run.event_types import event_of
 from labkit.run.schema import SCHEMA_VERSION, Event, RunRecord, Summary, record_of
 
 P = TypeVar("P", bool, int, float, str)

@@ -22,7 +22,7 @@ Text = str | Callable[[Any], str]
 
 
 @dataclass(frozen=True)
-class Moment:
+class StepMoment:
     """One thing that a step notes.
 
     Attributes:
@@ -55,7 +55,7 @@ class Step:
 
     name: str
     does: str
-    moments: tuple[Moment, ...]
+    moments: tuple[StepMoment, ...]
     needs: tuple[Step, ...] = ()
 
     @property
@@ -79,7 +79,7 @@ def said(event: Event) -> str:
     return _text(moment.says, event)
 
 
-def label(moment: Moment, event: Event) -> str:
+def label(moment: StepMoment, event: Event) -> str:
     """How a moment is shown among the times of a failover, as its event has it; empty where it is not."""
     return _text(moment.label, event)
 
@@ -204,24 +204,24 @@ def _lsn(lsn: int | None) -> str:
 
 # --- the table ----------------------------------------------------------------------------------------------------
 
-SYNCHRONOUS = Moment("synchronous", _synchronous, event=events.Synchronous)
-WRITING = Moment("writing", _writing, event=events.Writing)
-HELD_BACK = Moment("held_back", _held_back, event=events.HeldBack)
-FAULT = Moment("fault", "{node} is lost: {fault}", "the primary is lost", "lost", event=events.Fault)
-DETECTED = Moment("detected", _detected, "noticed: it accepts no connections", "noticed", event=events.Detected)
-PROMOTE_CALLED = Moment(
+SYNCHRONOUS = StepMoment("synchronous", _synchronous, event=events.Synchronous)
+WRITING = StepMoment("writing", _writing, event=events.Writing)
+HELD_BACK = StepMoment("held_back", _held_back, event=events.HeldBack)
+FAULT = StepMoment("fault", "{node} is lost: {fault}", "the primary is lost", "lost", event=events.Fault)
+DETECTED = StepMoment("detected", _detected, "noticed: it accepts no connections", "noticed", event=events.Detected)
+PROMOTE_CALLED = StepMoment(
     "promote_called", "{node} is asked to end its recovery", "promotion asked for", event=events.PromoteCalled
 )
-FIRST_WRITE = Moment(
+FIRST_WRITE = StepMoment(
     "first_write", label="first row acknowledged by the new primary", mark="first row", fact="first_after_ns"
 )
-WRITING_AGAIN = Moment("writing_again", "{node} has acknowledged a row", event=events.WritingAgain)
-WRITTEN = Moment("written", _written, event=events.Written)
-ROWS_READ = Moment("read_back", _rows_read, event=events.ReadBack)
-AUDIT = Moment("audit", _audit, event=events.Audited)
-GHOSTS = Moment("ghosts", _ghosts, event=events.GhostsFound)
-REWIND_FAILED = Moment("rewind_failed", "pg_rewind could not: {reason}", event=events.RewindFailed)
-REJOINED = Moment(
+WRITING_AGAIN = StepMoment("writing_again", "{node} has acknowledged a row", event=events.WritingAgain)
+WRITTEN = StepMoment("written", _written, event=events.Written)
+ROWS_READ = StepMoment("read_back", _rows_read, event=events.ReadBack)
+AUDIT = StepMoment("audit", _audit, event=events.Audited)
+GHOSTS = StepMoment("ghosts", _ghosts, event=events.GhostsFound)
+REWIND_FAILED = StepMoment("rewind_failed", "pg_rewind could not: {reason}", event=events.RewindFailed)
+REJOINED = StepMoment(
     "rejoined", "{node} follows as a replica, by {how}", "old primary back as a replica", event=events.Rejoined
 )
 
@@ -234,43 +234,46 @@ LOSE_PRIMARY = Step(
 SURVEY = Step(
     "survey",
     "Ask every survivor for its LSNs, once nothing more can arrive there.",
-    (Moment("survey", _survey, "LSNs of the survivors read, their WAL receivers stopped", event=events.Survey),),
+    (StepMoment("survey", _survey, "LSNs of the survivors read, their WAL receivers stopped", event=events.Survey),),
 )
 DECIDE = Step(
     "decide",
     "Choose the candidate, or refuse where rows could be lost.",
-    (Moment("decide", _decide, "candidate chosen", event=events.Decide),),
+    (StepMoment("decide", _decide, "candidate chosen", event=events.Decide),),
     needs=(SURVEY,),
 )
 PREFLIGHT = Step(
     "preflight",
     "Look for what would make the promotion crash or be refused. Raises Refused if there is anything.",
-    (Moment("preflight", _preflight, _preflight_label, event=events.Preflight),),
+    (StepMoment("preflight", _preflight, _preflight_label, event=events.Preflight),),
     needs=(SURVEY, DECIDE),
 )
 FENCE = Step(
     "fence",
     "Make sure that the old primary cannot come back as a second one.",
-    (Moment("fence", _fence, "old primary fenced", event=events.Fence),),
+    (StepMoment("fence", _fence, "old primary fenced", event=events.Fence),),
     needs=(SURVEY, DECIDE),
 )
 PROMOTE = Step(
     "promote",
     "Make the candidate a primary.",
-    (PROMOTE_CALLED, Moment("promote", "{node} is the primary", "promotion done", "promoted", event=events.Promote)),
+    (
+        PROMOTE_CALLED,
+        StepMoment("promote", "{node} is the primary", "promotion done", "promoted", event=events.Promote),
+    ),
     needs=(SURVEY, DECIDE, PREFLIGHT, FENCE),
 )
 REPAIR = Step(
     "repair",
     "Undo what the new primary has inherited and would hang on.",
-    (Moment("repair", _repair, _repair_label, event=events.Repair),),
+    (StepMoment("repair", _repair, _repair_label, event=events.Repair),),
     needs=(PROMOTE,),
 )
 ROUTE = Step(
     "route",
     "Send the writers to the new primary. With `hold_writes` it answers them after `repoint`.",
     (
-        Moment(
+        StepMoment(
             "route", "the writers are sent to the new primary", "writers sent to the new primary", event=events.Route
         ),
     ),
@@ -279,7 +282,11 @@ ROUTE = Step(
 REPOINT = Step(
     "repoint",
     "Have the other replicas follow the new primary, and wait for a row that it acknowledges.",
-    (FIRST_WRITE, Moment("repoint", _repoint, _repoint_label, "replica follows", event=events.Repoint), WRITING_AGAIN),
+    (
+        FIRST_WRITE,
+        StepMoment("repoint", _repoint, _repoint_label, "replica follows", event=events.Repoint),
+        WRITING_AGAIN,
+    ),
     needs=(PROMOTE,),
 )
 STOP_WRITING = Step("stop_writing", "Wait for `after_s`, and stop the writers.", (WRITTEN,))
@@ -300,6 +307,6 @@ TRIAL = (WRITE, LOSE_PRIMARY, *FAILOVER, STOP_WRITING, READ_BACK, REJOIN)
 """The steps of a trial: a failover with what is done before and after it."""
 
 
-def moments() -> list[Moment]:
+def moments() -> list[StepMoment]:
     """Everything that the steps of a trial note, in their order."""
     return [moment for step in TRIAL for moment in step.moments]

@@ -21,7 +21,7 @@ import numpy as np
 from labkit import files, paths, renamed
 from labkit.errors import RunDamaged, RunError, RunNotFound, RunUnreadable
 from labkit.remedies import Remedy, advice
-from labkit.run import foreign, layout, reading, unknown
+from labkit.run import foreign, layout, reading, unknown_run
 from labkit.run.answered import RUN_MIME as RUN_MIME
 from labkit.run.answered import Answered
 from labkit.run.event_log import EventLog
@@ -328,7 +328,7 @@ class RunStore:
         found = [p for p in self.paths() if experiment in (None, p.parent.name)]
         if not found:
             what = f"run of {experiment}" if experiment else "run"
-            helps = Remedy("run", "makes one", experiment=experiment or unknown.FIRST)
+            helps = Remedy("run", "makes one", experiment=experiment or unknown_run.FIRST)
             raise RunNotFound(f"no {what} in {self.root}", remedy=helps)
         return read_run(found[-1])
 
@@ -344,8 +344,8 @@ class RunStore:
         """
         if (path := self.find(name, experiment)) is not None:
             return read_run(path)
-        kind = unknown.meant(str(name), experiment)
-        raise unknown.not_found(str(name), self.root, kind, self.ids(kind))
+        kind = unknown_run.meant(str(name), experiment)
+        raise unknown_run.not_found(str(name), self.root, kind, self.ids(kind))
 
     def find(self, name: str | Path, experiment: str | None = None) -> Path | None:
         """The directory of the run that `open` opens; None if there is none.
@@ -368,7 +368,7 @@ class RunStore:
         if len(one := of_it or near) == 1:
             return self.root / one[0]
         if near:
-            raise RunNotFound(f"more than one run matches {text!r} in {self.root}; these do:{unknown.listed(near)}")
+            raise RunNotFound(f"more than one run matches {text!r} in {self.root}; these do:{unknown_run.listed(near)}")
         return None
 
 
@@ -388,8 +388,8 @@ def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
     for store in (own, samples):
         if (path := store.find(name, experiment)) is not None:
             return read_run(path)
-    kind = unknown.meant(str(name), experiment)
-    raise unknown.not_found(str(name), own.root, kind, own.ids(kind), samples.ids(kind))
+    kind = unknown_run.meant(str(name), experiment)
+    raise unknown_run.not_found(str(name), own.root, kind, own.ids(kind), samples.ids(kind))
 
 
 def runs() -> list[Path]:

@@ -21,7 +21,7 @@ from labkit.experiments.course import notebooks
 from labkit.remedies import Remedy
 from labkit.run.store import Run
 from labkit.site import api, drawing, gallery, lessons, sources
-from labkit.site.collect import HERE, SAMPLES, Found, Unreadable
+from labkit.site.collect import HERE, SAMPLES, CollectedRun, Unreadable
 from labkit.site.drawing import Drawing
 from labkit.site.gallery import Card
 
@@ -50,7 +50,7 @@ _SETTINGS: dict[str, Any] = {
 }
 
 
-def build(collected: Sequence[Found | Unreadable], output: Path, own: str = HERE) -> tuple[Path, list[str]]:
+def build(collected: Sequence[CollectedRun | Unreadable], output: Path, own: str = HERE) -> tuple[Path, list[str]]:
     """Write a site of these runs into a folder, in the place of the one that it holds; `own` is the machine to mark.
 
     Returns its first page, and a line for each thing that it lacks, or that Sphinx warned of. Raises BadInput if the
@@ -64,7 +64,7 @@ def build(collected: Sequence[Found | Unreadable], output: Path, own: str = HERE
     output = output.resolve()
     if output.exists() and (not output.is_dir() or (any(output.iterdir()) and not (output / _BUILT).exists())):
         raise BadInput(f"{output} holds something other than a site: name a new folder", subject="command")
-    runs = [found for found in collected if isinstance(found, Found)]
+    runs = [found for found in collected if isinstance(found, CollectedRun)]
     samples = [found.run for found in runs if found.machine == SAMPLES]
     course = {each: lessons.samples_for(each, samples) for each in notebooks()}
     output.parent.mkdir(parents=True, exist_ok=True)
@@ -120,11 +120,11 @@ def _swap(made: Path, output: Path, old: Path) -> None:
                 old.rename(output)
 
 
-def _report(found: Found) -> Drawing:
+def _report(found: CollectedRun) -> Drawing:
     return drawing.of(catalogue.experiment(found.run.experiment).notebook_path, {"run_id": found.run})
 
 
-def _write_reports(runs: Sequence[Found], drawn: Mapping[Drawing, Path | str], folder: Path) -> list[Card]:
+def _write_reports(runs: Sequence[CollectedRun], drawn: Mapping[Drawing, Path | str], folder: Path) -> list[Card]:
     cards: list[Card] = []
     with progress.Progress("writing reports", len(runs), "reports") as bar:
         for found in runs:
@@ -145,8 +145,8 @@ def _write_lessons(
         page = source / "notebooks" / notebook.name
         executed = drawn.get(drawing.of(notebook, runs))
         if isinstance(executed, Path):
-            reports = ((run.id, gallery.page_of(Found(run, SAMPLES))) for run in runs.values())
-            shown = [lessons.Shown(run, quote(f"../runs/{report}", safe="/.")) for run, report in reports]
+            reports = ((run.id, gallery.page_of(CollectedRun(run, SAMPLES))) for run in runs.values())
+            shown = [lessons.ShownRun(run, quote(f"../runs/{report}", safe="/.")) for run, report in reports]
             lessons.write(executed, page, shown)
         else:
             lessons.write(notebook, page, [])

@@ -20,7 +20,7 @@ _EVERYBODY_S = {"data", "runs", *catalogue.EXPERIMENTS}  # folders that runs lie
 
 
 @dataclass(frozen=True)
-class Found:
+class CollectedRun:
     """A run, and the machine that it is shown under: the name of a folder where runs of several were collected."""
 
     run: Run
@@ -40,7 +40,7 @@ class Unreadable:
     reason: str
 
 
-def collect(names: Sequence[str]) -> list[Found | Unreadable]:
+def collect(names: Sequence[str]) -> list[CollectedRun | Unreadable]:
     """The samples, then what `names` say: runs as `open_run` takes them, and folders that hold runs.
 
     A folder of folders is a class: each of them is a machine (`class/ann`, `class/ben`). What cannot be read in a
@@ -60,7 +60,7 @@ def collect(names: Sequence[str]) -> list[Found | Unreadable]:
             else:
                 run = _known(open_run(name))
                 holds_runs = run.path.resolve().parent
-                found.append(Found(run, _machine(holds_runs, holds_runs)))
+                found.append(CollectedRun(run, _machine(holds_runs, holds_runs)))
         except LabkitError as error:
             problems.append(error.reason)
         except OSError as error:
@@ -70,9 +70,9 @@ def collect(names: Sequence[str]) -> list[Found | Unreadable]:
     return _each_once(found)
 
 
-def _read(path: Path, machine: str) -> Found | Unreadable:
+def _read(path: Path, machine: str) -> CollectedRun | Unreadable:
     try:
-        return Found(_known(read_run(path)), machine)
+        return CollectedRun(_known(read_run(path)), machine)
     except LabkitError as error:
         return Unreadable(path, machine, error.reason)
 
@@ -83,24 +83,24 @@ def _known(run: Run) -> Run:
     return run
 
 
-def _each_once(found: Sequence[Found | Unreadable]) -> list[Found | Unreadable]:
+def _each_once(found: Sequence[CollectedRun | Unreadable]) -> list[CollectedRun | Unreadable]:
     """Without what was named twice, and without a copy beside its run: `scp -r` makes a folder of the link `latest`."""
     directories = {each.path: each for each in found}
-    runs: dict[object, Found | Unreadable] = {}
+    runs: dict[object, CollectedRun | Unreadable] = {}
     for path, each in directories.items():
-        begun = (each.machine, each.run.record.epoch) if isinstance(each, Found) else path
+        begun = (each.machine, each.run.record.epoch) if isinstance(each, CollectedRun) else path
         runs.setdefault(begun, each)
     return list(runs.values())
 
 
-def _below(folder: Path) -> list[Found | Unreadable]:
+def _below(folder: Path) -> list[CollectedRun | Unreadable]:
     """Every run below a folder, oldest first, and every folder that could not be looked into.
 
     Links are not followed: those in a student's folder may lead to anybody's runs. One that leads to a place that is
     looked into anyway, as `latest` does, is not mentioned.
     """
     folder = folder.resolve()
-    found: list[Found | Unreadable] = []
+    found: list[CollectedRun | Unreadable] = []
 
     def closed(path: Path, reason: str | None) -> None:
         holds_runs = path.parent if path.parent.name in catalogue.EXPERIMENTS else path

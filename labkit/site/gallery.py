@@ -15,7 +15,7 @@ from labkit.analysis.words import arm_words
 from labkit.errors import LabkitError
 from labkit.experiments import catalogue
 from labkit.site import sources
-from labkit.site.collect import Found, Unreadable
+from labkit.site.collect import CollectedRun, Unreadable
 from labkit.wording import printable
 
 _FIGURES = {
@@ -53,12 +53,12 @@ class Card:
     picture: str = ""
 
 
-def page_of(found: Found) -> str:
+def page_of(found: CollectedRun) -> str:
     """Where a run's report lies, seen from the folder of all reports."""
     return f"{found.machine}/{found.run.experiment}-{found.run.path.name}.html"
 
 
-def card(found: Found, notebook: Path | str, folder: Path) -> Card:
+def card(found: CollectedRun, notebook: Path | str, folder: Path) -> Card:
     """Write a run's report below `folder`, and say what the gallery shows of it.
 
     `notebook` is the executed one, or the reason why there is none.
@@ -83,7 +83,7 @@ def card(found: Found, notebook: Path | str, folder: Path) -> Card:
     return Card(state=run.state, heading=printable(f"No report: {reason}."), headline=[], **facts)
 
 
-def _reported(found: Found, notebook: Path, folder: Path, command: str) -> dict[str, Any]:
+def _reported(found: CollectedRun, notebook: Path, folder: Path, command: str) -> dict[str, Any]:
     """Write a run's report; gives what a card says only of a run that has one."""
     from labkit.analysis.report import report
 

@@ -27,7 +27,7 @@ _TEMPLATE = Path(__file__).parent / "templates" / "lesson"
 
 
 @dataclass(frozen=True)
-class Shown:
+class ShownRun:
     """A run that a lesson shows: its id, and its own page, as seen from the lesson."""
 
     id: str
@@ -79,7 +79,7 @@ def _parameters(notebook: Path) -> dict[str, Scalar]:
     return {ast.unparse(each.targets[0]): ast.literal_eval(each.value) for each in made}
 
 
-def write(notebook: Path, page: Path, shown: Sequence[Shown]) -> None:
+def write(notebook: Path, page: Path, shown: Sequence[ShownRun]) -> None:
     """Write a notebook as MyST's Markdown, its figures as HTML; `shown` are the runs that these are drawn from."""
     document = nbformat.read(notebook, as_version=4)  # type: ignore[no-untyped-call]
     texts = "\n".join(cell.source for cell in document.cells if cell.cell_type == "markdown")

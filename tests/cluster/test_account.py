@@ -15,10 +15,11 @@ from fix_cluster import from_scratch
 
 from labkit import paths
 from labkit.errors import ClusterError, ProviderUnavailable
-from labkit.lab.providers.embedded import account, binaries, processes, state
+from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.embedded.server import EmbeddedServer
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import account, binaries, processes
 
 root = pytest.mark.skipif(os.geteuid() != 0, reason="only where the lab is root do servers run as another user")
 

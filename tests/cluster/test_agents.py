@@ -10,8 +10,8 @@ import psutil
 import pytest
 
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.embedded import account, agents
-from labkit.lab.providers.embedded.agents import Agent
+from labkit.lab.system import account, agents
+from labkit.lab.system.agents import Agent
 
 
 def started(folder: Path) -> tuple[Agent, psutil.Process, psutil.Process]:

@@ -27,7 +27,7 @@ from labkit.lab.dataset import DatasetSpec
 from labkit.lab.failover.steps import FailoverSteps
 from labkit.lab.providers.attach.provider import AttachProvider
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.sampling.node import DISK_METRICS, USAGE_METRICS
 from labkit.run.store import Run
 

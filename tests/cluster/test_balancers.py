@@ -40,11 +40,11 @@ from labkit.lab.managers import requirements
 from labkit.lab.providers.attach.provider import AttachProvider
 from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.routing.balancers import balancer, envoy, haproxy, workplace
 from labkit.lab.routing.balancers import installed as installed_balancers
 from labkit.lab.routing.balancers.forwarding import ADMIN, RunningForwarder
-from labkit.lab.routing.balancers.protocol import Running
+from labkit.lab.routing.balancers.running_balancer import Running
 
 NAMES: tuple[names.Balancer, ...] = ("haproxy", "envoy", "pgbouncer", "pgpool")
 pytestmark = needs(*NAMES)

@@ -17,7 +17,7 @@ from fix_programs import needs
 from labkit import paths
 from labkit.errors import WaitTimeout
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers import checks
+from labkit.lab.system import local_ports
 
 pytestmark = needs("docker")
 Compose = Callable[..., str]
@@ -40,7 +40,7 @@ def passwords(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def ports() -> list[int]:
     """Of the nine nodes, of the balancers, and of the service."""
-    return checks.free_ports(10 + len(BALANCERS), 0, [])
+    return local_ports.free_ports(10 + len(BALANCERS), 0, [])
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Killable, Measurable, NodeControl, ReplicaKeeper
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.protocol import ClusterSpec, Provider
+from labkit.lab.providers.provisioning import ClusterSpec, Provider
 
 MB = 2**20
 

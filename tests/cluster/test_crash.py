@@ -26,9 +26,9 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import faults
 from labkit.lab.load import writing
 from labkit.lab.load.shards import Generators
-from labkit.lab.providers.embedded import one_moment, processes
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.lab.system import one_moment, processes
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.run.store import RunStore
 

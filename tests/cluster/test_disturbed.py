@@ -17,8 +17,8 @@ from labkit.analysis import frames
 from labkit.analysis.statistics.bottleneck import WORDS
 from labkit.checkers.host_cpu import pooled
 from labkit.experiments.interventions import LEAST_ROUNDS, ROUNDS
-from labkit.lab import procfs
 from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.system import procfs
 from labkit.run.schema import LoadBlock
 from labkit.run.schema import host_cpu as schema
 from labkit.run.store import Run

@@ -23,7 +23,7 @@ from labkit.lab.cluster.powers import Isolatable, Limitable
 from labkit.lab.failover import FailoverSteps, faults, rejoining
 from labkit.lab.providers.docker.container import DATA, ContainerServer
 from labkit.lab.providers.docker.provider import IMAGE, ComposeProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 NAME = f"docker-{os.getpid()}"

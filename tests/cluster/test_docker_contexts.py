@@ -20,7 +20,7 @@ from labkit.errors import ProviderUnavailable
 from labkit.lab import doctor
 from labkit.lab.providers.docker.engine import Engine
 from labkit.lab.providers.docker.provider import ComposeProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 ENGINE_SOCKET = "/var/run/docker.sock"

@@ -17,7 +17,7 @@ from labkit.lab.cluster.powers import Usage
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.providers.docker.container import ContainerServer
 from labkit.lab.providers.docker.provider import ComposeProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 NAME = f"stats-{os.getpid()}"

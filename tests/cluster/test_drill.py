@@ -20,13 +20,14 @@ from labkit.errors import ClusterError, RunUnreadable
 from labkit.experiments.failover import findings as recovery
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.step_summary import StepSummary
-from labkit.lab import procfs, providers
+from labkit.lab import providers
 from labkit.lab.cluster import synchronize
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import Refused, faults
 from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import procfs
 from labkit.run import ledger
 from labkit.run.store import RunStore
 

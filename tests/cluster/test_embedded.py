@@ -18,15 +18,15 @@ from fix_cluster import MakeCluster, taken_port
 
 from labkit import paths
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable, WaitTimeout
-from labkit.lab import procfs
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.powers import Killable, Measurable, NodeControl
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.providers import checks
-from labkit.lab.providers.embedded import processes, state
+from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.embedded.server import EmbeddedServer
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import local_ports, processes, procfs
 
 
 def server(cluster: Cluster, name: str) -> EmbeddedServer:
@@ -236,7 +236,7 @@ def test_a_taken_port_is_named_with_its_node_and_process(make_cluster: MakeClust
 
 
 def test_base_port_gives_one_port_after_another(make_cluster: MakeCluster) -> None:
-    free = {*checks.free_ports(len(checks.ports()) // 2, 0, [])}
+    free = {*local_ports.free_ports(len(local_ports.ports()) // 2, 0, [])}
     base = next(port for port in sorted(free) if {port + 1, port + 2} <= free)
     assert [node.port for node in make_cluster(replicas=1, base_port=base).nodes] == [base, base + 1]
     assert [node.port for node in make_cluster(base_port=base).nodes] == [base, base + 1, base + 2]

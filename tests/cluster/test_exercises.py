@@ -22,7 +22,7 @@ from labkit.lab.exercises import EXERCISES
 from labkit.lab.exercises.exercise import note, unsolved_on
 from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 
 NAME = "classroom"
 NIGHT = "night"

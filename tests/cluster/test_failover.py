@@ -22,7 +22,7 @@ from labkit.lab.load import writing
 from labkit.lab.load.shards import Generators
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.replication import Replication
-from labkit.run.kinds import event
+from labkit.run.event_types import event
 from labkit.run.store import Run, RunStore
 
 

@@ -22,13 +22,13 @@ from labkit.lab.cluster import sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.powers import Killable
 from labkit.lab.failover import FailoverSteps, Policy, faults, note
-from labkit.lab.providers.embedded import processes
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.embedded.server import EmbeddedServer
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import processes
 from labkit.replication import Replication
 from labkit.run import steps
-from labkit.run.kinds import event
+from labkit.run.event_types import event
 
 STEPS = ("survey", "decide", "preflight", "fence", "promote_called", "promote", "repair", "route", "repoint")
 PAUSED = "survey, one receiver stopped"  # only while the primary hangs

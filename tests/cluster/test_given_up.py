@@ -20,7 +20,7 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import records
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.sessions import registers
-from labkit.lab.load.sessions.driving import Asked, sessions
+from labkit.lab.load.sessions.driving import SessionWork, sessions
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import LoadSpec
 from labkit.lab.managers.external import TABLE, ExternalCluster, own_table
@@ -139,7 +139,7 @@ def test_sessions_leave_no_commit_waiting_and_a_cancelled_wait_is_no_acknowledge
     cluster: Cluster, tmp_path: Path
 ) -> None:
     primary, run = cluster.primary(), RunStore(tmp_path).create("read-consistency", {})
-    asked = Asked(2, 0, 2, 1, ("on",), after_write_s=0, wait_s=0, warmup_s=0, timeout_s=60, seed=1)
+    asked = SessionWork(2, 0, 2, 1, ("on",), after_write_s=0, wait_s=0, warmup_s=0, timeout_s=60, seed=1)
     registers.prepare(cluster, 4)
     with ThreadPoolExecutor(1) as here, commits_wait(primary), primary.session() as operator:
         generators = Generators(1, here)

@@ -154,7 +154,7 @@ def test_the_highest_rate_is_found_where_the_server_s_pace_is_known(
     makes no queue that is long enough to be seen.
     """
     del lab_data
-    monkeypatch.setattr("labkit.experiments.stage.workload", lambda _, data, **__: Slow(data))
+    monkeypatch.setattr("labkit.experiments.read_load.workload", lambda _, data, **__: Slow(data))
     p = MaxThroughput.build(
         {"cluster": "own-search", "replicas": 0, "users": 2000, "connections": 4, "rate_low": 180, "rate_high": 3000}
         | {"p99_limit_ms": 60, "trial_s": 1.5, "arrival": "constant", "precision": 0.2, "confirm": 1}
@@ -172,7 +172,7 @@ def test_a_rate_of_requests_that_take_longer_than_the_warm_up_holds(
     lab_data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     del lab_data
-    monkeypatch.setattr("labkit.experiments.stage.workload", lambda _, data, **__: Slower(data))
+    monkeypatch.setattr("labkit.experiments.read_load.workload", lambda _, data, **__: Slower(data))
     p = MaxThroughput.build(
         {"cluster": "own-search", "replicas": 0, "users": 2000, "connections": 40, "rate_low": 30, "rate_high": 31}
         | {"p99_limit_ms": 1100, "warmup_s": 0.1, "trial_s": 1, "arrival": "constant", "confirm": 1}

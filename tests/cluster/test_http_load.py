@@ -19,7 +19,7 @@ from labkit.lab.load import records
 from labkit.lab.load.arrivals import Open
 from labkit.lab.load.engine import run_load
 from labkit.lab.load.spec import LoadSpec, Target
-from labkit.lab.routing import Through
+from labkit.lab.routing import ThroughService
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.lab.workloads.get_user import GetUser
 from labkit.lab.workloads.search_users import SearchUsers
@@ -109,4 +109,4 @@ def test_what_cannot_be_asked_over_http_is_refused_before_anything_starts(asking
     with pytest.raises(BadInput, match="one protocol"):
         run_load(replace(asking, targets=(*asking.targets, Target("pg1", "host=127.0.0.1", 1))))
     with pytest.raises(LoadError, match=r"service: connection 1 of 10 could not be opened: .*refused"):
-        run_load(replace(asking, targets=Through("http://127.0.0.1:1", 10).targets))
+        run_load(replace(asking, targets=ThroughService("http://127.0.0.1:1", 10).targets))

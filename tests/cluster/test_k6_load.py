@@ -23,7 +23,7 @@ from labkit.lab.load.blocks import Blocks
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import LoadSpec
 from labkit.lab.load.targets import Target
-from labkit.lab.routing import Through
+from labkit.lab.routing import ThroughService
 from labkit.lab.service import Service
 from labkit.lab.workloads.get_user import GetUser
 from labkit.lab.workloads.search_users import SearchUsers
@@ -43,7 +43,7 @@ def generators() -> Iterator[Generators]:
 
 def test_a_block_of_k6_stands_in_the_same_tables(service: Service, generators: Generators, tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
-    through = Through(service.url, 10, behind=("pg2", "pg3"))
+    through = ThroughService(service.url, 10, behind=("pg2", "pg3"))
     with Progress("measuring", 2, "s") as bar:
         blocks = Blocks(run, generators, bar, TERMS)
         for load in (GetUser(DATA), SearchUsers(DATA, hit_ratio=0.5)):

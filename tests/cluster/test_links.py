@@ -19,10 +19,10 @@ import pytest
 
 from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.managers import callers, links, silence
+from labkit.lab.managers import callers, links, silent_sockets
 from labkit.lab.managers.links import Relays
-from labkit.lab.providers.checks import HOST, free_ports
-from labkit.lab.providers.embedded import agents
+from labkit.lab.system import agents
+from labkit.lab.system.local_ports import HOST, free_ports
 
 SOON_S = 5.0
 SILENT_S = 0.2
@@ -225,17 +225,17 @@ def test_to_tcp_a_cut_looks_like_one() -> None:
         pairs = [(socket.create_connection(listener.getsockname()), listener.accept()[0]) for _ in range(2)]
     (impatient, to_impatient), (patient, to_patient) = pairs
     impatient.setsockopt(socket.IPPROTO_TCP, getattr(socket, "TCP_USER_TIMEOUT", 18), 300)
-    if not silence.possible():
+    if not silent_sockets.possible():
         pytest.skip("the system lets no filter be attached to a TCP socket here: it takes Linux and CAP_NET_ADMIN")
-    assert silence.begin(to_impatient)
-    assert silence.begin(to_patient)
+    assert silent_sockets.begin(to_impatient)
+    assert silent_sockets.begin(to_patient)
     for each in (impatient, patient):
         each.settimeout(SOON_S)
         each.sendall(b"sent")
     with pytest.raises(TimeoutError) as given_up:
         impatient.recv(1)
     assert given_up.value.errno == errno.ETIMEDOUT, "the system's timeout, not Python's"
-    silence.end(to_patient)
+    silent_sockets.end(to_patient)
     to_patient.settimeout(SOON_S)
     assert to_patient.recv(10) == b"sent"
     for each in (impatient, to_impatient, patient, to_patient):

@@ -14,9 +14,9 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import writing
 from labkit.lab.managers import faults
 from labkit.lab.managers.claims import Claims
-from labkit.lab.managers.fault import Fault
+from labkit.lab.managers.fault import ManagedFault
 from labkit.lab.managers.first_commits import FirstCommits
-from labkit.lab.managers.protocol import ManagedSpec
+from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.repmgr import RepmgrManager
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.workloads.append_rows import AppendRows
@@ -55,7 +55,7 @@ def test_with_its_fence_repmgr_stops_a_primary_that_is_cut_off(provider: Embedde
         assert old.settings(["wal_sender_timeout"]) == {"wal_sender_timeout": "2s"}
         log = cluster.agents[old.name].log
         wait_until(lambda: "is attached" in log.read_text(), 60, "repmgrd to know its replica", old)
-        faults.inject(cluster, Fault.parse("primary-cut-off"), old)
+        faults.inject(cluster, ManagedFault.parse("primary-cut-off"), old)
         wait_until(lambda: not old.control.running(), 60, "the fence", old)
     finally:
         provider.down("fenced", purge=True)

@@ -12,8 +12,8 @@ from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.experiments.durability_matrix import drive as failover
 from labkit.experiments.durability_matrix import findings as durability
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
-from labkit.lab import procfs
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
+from labkit.lab.system import procfs
 from labkit.run.store import RunStore
 
 SMALL = {

@@ -18,7 +18,7 @@ from fix_neighbours import User
 
 import labkit
 from labkit import paths
-from labkit.lab.providers.embedded import processes
+from labkit.lab.system import processes
 
 
 def holds(user: User, lock: Path) -> bool:

@@ -11,7 +11,7 @@ from pathlib import Path
 from fix_neighbours import User
 
 from labkit.lab.managers import links
-from labkit.lab.providers.checks import HOST, free_ports
+from labkit.lab.system.local_ports import HOST, free_ports
 
 GREETS = """
 import socket, sys

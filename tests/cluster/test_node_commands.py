@@ -10,7 +10,7 @@ from fix_cli import invoke, shell
 
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.protocol import Provider
+from labkit.lab.providers.provisioning import Provider
 
 Command = Callable[..., Result]
 

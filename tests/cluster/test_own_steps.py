@@ -15,11 +15,11 @@ from labkit.lab.cluster.node import role_or_none
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover.faults import stop_receiving
 from labkit.lab.managers import faults, found, links, manager
-from labkit.lab.managers.fault import Fault
+from labkit.lab.managers.fault import ManagedFault
+from labkit.lab.managers.managed_cluster import ManagedCluster, ManagedSpec
 from labkit.lab.managers.own_steps.cluster import OwnStepsCluster
-from labkit.lab.managers.protocol import ManagedCluster, ManagedSpec
-from labkit.lab.providers.embedded import agents
 from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.lab.system import agents
 
 NAME = "healing"
 SPEC = ManagedSpec(NAME, links=True)
@@ -55,7 +55,7 @@ def new_primary(cluster: ManagedCluster, old: str) -> str:
 def test_a_primary_that_is_lost_is_replaced_and_comes_back(cluster: ManagedCluster, name: str) -> None:
     """Everything that was acknowledged is there, and the log says when what was done."""
     cluster.synchronous("ANY", 1)
-    fault, began_s = Fault.parse(name), time.time()
+    fault, began_s = ManagedFault.parse(name), time.time()
     old = faults.concerned(cluster, fault)
     with old.session() as connection:
         connection.execute("DROP TABLE IF EXISTS healed")
@@ -105,7 +105,7 @@ def test_a_replica_that_applies_later_holds_nobody_up(cluster: ManagedCluster) -
     with old.session() as connection:
         connection.execute("CREATE TABLE waited ()")
     cluster.without(late.name).wait_for_catchup(20)
-    faults.inject(cluster, Fault.parse("node-killed"), old)
+    faults.inject(cluster, ManagedFault.parse("node-killed"), old)
     assert new_primary(cluster, old.name) == other.name
     with other.session() as connection:
         connection.execute("CREATE TABLE after ()")
@@ -132,7 +132,7 @@ def test_a_primary_that_fails_soon_after_its_promotion_is_replaced_as_well(clust
 
 
 def test_a_primary_that_is_cut_off_is_ended_before_another_is_promoted(cluster: ManagedCluster) -> None:
-    fault = Fault.parse("primary-cut-off")
+    fault = ManagedFault.parse("primary-cut-off")
     old = faults.concerned(cluster, fault)
     faults.inject(cluster, fault, old)
     with old.session() as connection:  # its clients still reach it
@@ -149,7 +149,7 @@ def test_a_primary_that_is_cut_off_is_ended_before_another_is_promoted(cluster: 
 
 
 def test_nobody_is_promoted_because_a_replica_is_cut_off(cluster: ManagedCluster) -> None:
-    fault, began_s = Fault.parse("replica-cut-off"), time.time()
+    fault, began_s = ManagedFault.parse("replica-cut-off"), time.time()
     primary, replica = cluster.primary(), faults.concerned(cluster, fault)
     faults.inject(cluster, fault, replica)
     with primary.session() as connection:
@@ -166,7 +166,7 @@ def test_nobody_is_promoted_because_a_replica_is_cut_off(cluster: ManagedCluster
 
 def test_without_its_watcher_nobody_promotes(cluster: ManagedCluster) -> None:
     """Started again, it finds the primary down and no reason to replace it."""
-    gone, killed = Fault.parse("store-gone"), Fault.parse("postgres-killed")
+    gone, killed = ManagedFault.parse("store-gone"), ManagedFault.parse("postgres-killed")
     primary = faults.concerned(cluster, gone)
     faults.inject(cluster, gone, primary)
     with pytest.raises(ClusterError, match="the watcher does not run"):
@@ -201,7 +201,7 @@ def test_faults_do_to_agents_what_they_say(cluster: ManagedCluster, monkeypatch:
     """With programs in place of the agents that other managers have."""
     node = cluster.primary()
     with pytest.raises(BadInput, match="labkit's own steps have one watcher for all nodes"):
-        faults.inject(cluster, Fault.parse("agent-killed"), node)
+        faults.inject(cluster, ManagedFault.parse("agent-killed"), node)
     assert isinstance(node.control, EmbeddedServer)
     agent = agents.Agent("agent", node.control.state.folder)
     agent.start(["sleep", "600"], node.control.account)
@@ -214,7 +214,7 @@ def test_faults_do_to_agents_what_they_say(cluster: ManagedCluster, monkeypatch:
         return process.status() if process else "gone"
 
     for text, state in (("agent-paused", "stopped"), ("agent-killed", "gone")):
-        fault = Fault.parse(text)
+        fault = ManagedFault.parse(text)
         faults.inject(cluster, fault, node)
         wait_until(lambda state=state: status() == state, 5.0, f"the agent to be {state}")  # type: ignore[misc]
         faults.heal(cluster, fault, node)

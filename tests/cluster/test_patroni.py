@@ -38,19 +38,19 @@ from labkit.lab.cluster import synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover.candidates import Survivor, decide
+from labkit.lab.failover.candidates import SurveyedReplica, decide
 from labkit.lab.managers import faults, record
-from labkit.lab.managers.fault import Fault
+from labkit.lab.managers.fault import ManagedFault
+from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.patroni import PatroniManager, http, parts
 from labkit.lab.managers.patroni.cluster import PatroniCluster
-from labkit.lab.managers.protocol import ManagedSpec
 from labkit.lab.providers.attach.connection_strings import connection_strings
-from labkit.lab.providers.embedded import agents, processes
 from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.embedded.server import EmbeddedServer
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.routing.balancers.haproxy import HAProxy
+from labkit.lab.system import agents, processes
 from labkit.replication import Replication
 
 pytestmark = needs("patroni")
@@ -97,7 +97,7 @@ def _new_primary(managed: PatroniCluster, old: str, deadline_s: float) -> str:
 CUT_OFF = """
 import os, signal, sys
 from labkit.lab.managers.patroni import PatroniManager, etcd, parts
-from labkit.lab.managers.protocol import ManagedSpec
+from labkit.lab.managers.managed_cluster import ManagedSpec
 (name,) = sys.argv[1:]
 for whose, step in (etcd.Etcd, "put"), (parts.Parts, "start"):
     if not (child := os.fork()):
@@ -141,7 +141,7 @@ def test_other_users_of_the_machine_cannot_change_it(managed: PatroniCluster) ->
             http.ask(known.ports["etcd1.client"], "/v3/maintenance/alarm", {"action": "GET"}, tls=tls)
         with pytest.raises(http.Silent):
             http.ask(known.ports["etcd1.peer"], "/members", tls=tls)
-    with pytest.raises(http.Refused, match="401"):
+    with pytest.raises(http.HttpRefusal, match="401"):
         http.ask(known.ports["pg1.rest"], "/config", {"ttl": 60}, method="PATCH")
     assert _server(managed.nodes[0]).state.folder.stat().st_mode & 0o077 == 0
 
@@ -204,10 +204,10 @@ def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(manag
         write_wal(old, 20)
         sent = old.lsn().flushed or 0
         wait_until(lambda: (ahead.lsn().received or 0) >= sent, 10, "the WAL", ahead)
-        survivors = [Survivor(node.name, received=node.lsn().received) for node in (behind, ahead)]
+        survivors = [SurveyedReplica(node.name, received=node.lsn().received) for node in (behind, ahead)]
         assert survivors[0].has < survivors[1].has
         since_s = time.time()
-        faults.inject(managed, Fault.parse("postgres-killed"), old)
+        faults.inject(managed, ManagedFault.parse("postgres-killed"), old)
         assert _new_primary(managed, old.name, 20) == decide(survivors, Replication("off")).choices["Patroni"]
     finally:
         receiver.send_signal(signal.SIGCONT)
@@ -221,13 +221,13 @@ def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(manag
 def test_nobody_is_promoted_while_the_only_copy_may_be_elsewhere(managed: PatroniCluster) -> None:
     managed.synchronous("ANY", 1, "on")
     old, (left, gone) = managed.primary(), managed.replicas()
-    survivors = [Survivor(left.name, received=1), Survivor(gone.name, answers=False)]
+    survivors = [SurveyedReplica(left.name, received=1), SurveyedReplica(gone.name, answers=False)]
     assert decide(survivors, Replication("ANY", 1, "on")).choices["Patroni"] is None
     since_s = time.time()
     # At once: a primary that has time to notice that the replica is gone counts on the other one alone.
     with ThreadPoolExecutor(2) as both:
         killed = [
-            both.submit(faults.inject, managed, Fault.parse(fault), node)
+            both.submit(faults.inject, managed, ManagedFault.parse(fault), node)
             for fault, node in (("node-killed", gone), ("postgres-killed", old))
         ]
         for each in killed:
@@ -241,14 +241,14 @@ def test_nobody_is_promoted_while_the_only_copy_may_be_elsewhere(managed: Patron
     logins = {base64.b64decode(word) for word in re.findall(rb"Basic (\S+)", b" ".join(heard))}
     assert logins == {b"anonymous:none"}, "who takes the port of a dead Patroni gets no password"
     assert {said.node for said in managed.said(since_s) if said.phase != "detected"} == {old.name}
-    faults.heal(managed, Fault.parse("node-killed"), gone)
+    faults.heal(managed, ManagedFault.parse("node-killed"), gone)
     managed.wait_whole()
 
 
 def test_after_a_killed_node_every_acknowledged_row_is_there(managed: PatroniCluster) -> None:
     """Its lease must end first: 19 to 20 seconds."""
     managed.synchronous("ANY", 1, "on")
-    before, old, fault = rows(managed), managed.primary(), Fault.parse("node-killed")
+    before, old, fault = rows(managed), managed.primary(), ManagedFault.parse("node-killed")
     write(managed)
     began = time.monotonic()
     faults.inject(managed, fault, old)

@@ -21,14 +21,15 @@ from labkit.lab.failover.candidates import decide
 from labkit.lab.failover.survivors import look_at
 from labkit.lab.managers import faults
 from labkit.lab.managers.declared import FASTEST
-from labkit.lab.managers.fault import Fault
+from labkit.lab.managers.fault import ManagedFault
+from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.pg_auto_failover import PgAutoFailoverManager
 from labkit.lab.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
 from labkit.lab.managers.pg_auto_failover.monitor import EXTENSION
-from labkit.lab.managers.protocol import ManagedSpec
-from labkit.lab.providers.embedded import binaries, state
+from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import binaries
 from labkit.replication import Replication
 
 pytestmark = needs("pg_auto_failover")
@@ -177,7 +178,7 @@ def kill_primary(
     for node in cluster.replicas():
         with node.session() as connection:
             survivors.append(look_at(node, connection, priorities))
-    faults.inject(cluster, Fault.parse("node-killed"), old)
+    faults.inject(cluster, ManagedFault.parse("node-killed"), old)
     for node in cluster.nodes:
         if node is not old:
             node.configure({"primary_conninfo": None})

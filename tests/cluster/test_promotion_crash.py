@@ -10,7 +10,7 @@ from labkit.experiments.promotion_crash import findings as crash
 from labkit.experiments.promotion_crash.drive import promotion_crash
 from labkit.experiments.promotion_crash.parameters import CAUSES, PromotionCrash
 from labkit.lab.providers import provider
-from labkit.lab.providers.protocol import Provider
+from labkit.lab.providers.provisioning import Provider
 
 CRASHES = {
     "deleted": "No such file or directory",

@@ -19,16 +19,16 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Repairable
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import survivors
-from labkit.lab.failover.candidates import Survivor, decide
+from labkit.lab.failover.candidates import SurveyedReplica, decide
 from labkit.lab.managers import faults
 from labkit.lab.managers.declared import FASTEST
-from labkit.lab.managers.fault import Fault
-from labkit.lab.managers.protocol import ManagedSpec
+from labkit.lab.managers.fault import ManagedFault
+from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.repmgr import RepmgrManager
 from labkit.lab.managers.repmgr.cluster import RepmgrCluster
 from labkit.lab.managers.repmgr.manager import EXTENSION
 from labkit.lab.managers.repmgr.programs import DATABASE
-from labkit.lab.providers.embedded import binaries
+from labkit.lab.system import binaries
 from labkit.replication import Replication
 
 pytestmark = needs("repmgr")
@@ -93,7 +93,7 @@ def test_a_killed_server_is_replaced_and_stays_away_until_it_is_rejoined(cluster
     old = cluster.primary()
     put(old, "acknowledged")
     began_s = time.time()
-    faults.inject(cluster, Fault.parse("postgres-killed"), old)
+    faults.inject(cluster, ManagedFault.parse("postgres-killed"), old)
     new = another_than(cluster, old.name)
     assert "acknowledged" in seen(new)
     put(new, "after")  # it waits for a replica, which repmgrd has follow first
@@ -116,7 +116,7 @@ def test_a_killed_server_is_replaced_and_stays_away_until_it_is_rejoined(cluster
 
 def test_nothing_keeps_an_old_primary_from_coming_back_as_a_second_one(cluster: RepmgrCluster) -> None:
     old, last = cluster.primary(), cluster.replicas()[-1]
-    fault = Fault.parse("node-killed")
+    fault = ManagedFault.parse("node-killed")
     cluster.agents[last.name].pause()  # nobody tells it to follow the new primary
     faults.inject(cluster, fault, old)
     new = another_than(cluster, old.name)
@@ -159,7 +159,7 @@ def test_it_promotes_whom_the_rule_names(cluster: RepmgrCluster, manager: Repmgr
         wait_until(lambda node=node: (node.lsn().received or 0) >= last, 10, "all WAL to arrive", node)
 
     found = look(cluster, old, {never.name: 0})
-    faults.inject(cluster, Fault.parse("node-killed"), old)
+    faults.inject(cluster, ManagedFault.parse("node-killed"), old)
     new = another_than(cluster, old.name)
     assert new is paused
     assert decide(found, Replication("off"), last).choices["repmgr"] == new.name
@@ -177,7 +177,7 @@ def test_it_promotes_nobody_if_most_replicas_are_gone(cluster: RepmgrCluster) ->
     left, *others = cluster.replicas()
     before = len(cluster.agents[left.name].log.read_text())
     for node in (*others, old):
-        faults.inject(cluster, Fault.parse("node-killed"), node)
+        faults.inject(cluster, ManagedFault.parse("node-killed"), node)
     found = look(cluster, old, {})
     assert decide(found, Replication("off")).choices["repmgr"] is None
     said = cluster.agents[left.name].log
@@ -203,7 +203,7 @@ def hold_back(node: Node) -> None:
         wait_until(lambda: not sql.receives(connection), 10, "its WAL receiver to end")
 
 
-def look(cluster: RepmgrCluster, old: Node, priorities: dict[str, int]) -> list[Survivor]:
+def look(cluster: RepmgrCluster, old: Node, priorities: dict[str, int]) -> list[SurveyedReplica]:
     """What the replicas have, as labkit's own failover sees it."""
     replicas = [node for node in cluster.nodes if node is not old]
     sessions: survivors.Sessions = {}

@@ -11,12 +11,12 @@ import pytest
 
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.sessions import registers
-from labkit.lab.load.sessions.driving import Asked, sessions
+from labkit.lab.load.sessions.driving import SessionWork, sessions
 from labkit.lab.load.shards import Generators
 from labkit.names import ReadPolicy
 from labkit.run.store import Run, RunStore
 
-ASKED = Asked(
+ASKED = SessionWork(
     sessions=6,
     think_s=0,
     registers=3,

@@ -12,8 +12,8 @@ import pytest
 import labkit
 from labkit import paths
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.embedded import processes
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
+from labkit.lab.system import processes
 from labkit.run.store import RunStore
 
 SMALL = {

@@ -19,7 +19,8 @@ import labkit
 from labkit import Run, paths
 from labkit.experiments import catalogue
 from labkit.experiments.failover import figures, findings
-from labkit.lab.providers.embedded import account, state
+from labkit.lab.providers.embedded import state
+from labkit.lab.system import account
 
 RELEASES = sorted(file.parent for file in lists.FOLDER.glob("*/cluster.tar.xz"))
 DRAWN: Mapping[str, Callable[[Run], Figure]] = {

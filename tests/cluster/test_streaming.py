@@ -9,8 +9,8 @@ import pytest
 from labkit.experiments.streaming_replication import findings as replication
 from labkit.experiments.streaming_replication.drive import streaming_replication
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
-from labkit.lab import procfs
-from labkit.lab.providers.protocol import Provider
+from labkit.lab.providers.provisioning import Provider
+from labkit.lab.system import procfs
 from labkit.run.store import Run
 
 

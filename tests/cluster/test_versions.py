@@ -8,7 +8,7 @@ import pytest
 from fix_cluster import MakeCluster
 
 from labkit.errors import ClusterError
-from labkit.lab.providers.embedded import binaries
+from labkit.lab.system import binaries
 
 
 @pytest.fixture

@@ -17,8 +17,8 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.spec import LoadSpec
 from labkit.lab.routing import Serving
-from labkit.lab.routing.watch import Watch
-from labkit.lab.routing.ways import Watched, by_libpq
+from labkit.lab.routing.watch import RouteWatch
+from labkit.lab.routing.ways import WatchedNodes, by_libpq
 from labkit.names import Policy
 
 
@@ -40,7 +40,7 @@ def test_a_watched_replica_that_hangs_or_lags_is_asked_nothing_until_it_is_fit_a
     dataset.seed(own_cluster, DATA)
     own_cluster.wait_for_catchup(20)
     primary, replicas = own_cluster.primary(), own_cluster.replicas()
-    way = Watched(replicas, 8, route=tmp_path / "route")
+    way = WatchedNodes(replicas, 8, route=tmp_path / "route")
     lagging, hanging = replicas
 
     def asked() -> set[str]:
@@ -52,7 +52,7 @@ def test_a_watched_replica_that_hangs_or_lags_is_asked_nothing_until_it_is_fit_a
             assert time.monotonic() < give_up, f"{asked()} are asked, not {names}"
             time.sleep(0.01)
 
-    with Watch(own_cluster.nodes, replicas, tmp_path / "route", max_lag_bytes=100_000):
+    with RouteWatch(own_cluster.nodes, replicas, tmp_path / "route", max_lag_bytes=100_000):
         until_told = replace(load, arrivals=Closed(20, think_s=0.01), duration_s=60, stop_file=tmp_path / "stop")
         ended = in_background(way.sends(replace(until_told, targets=way.targets, timeout_s=1)))
         wait_for({"pg2", "pg3"})

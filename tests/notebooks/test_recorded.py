@@ -140,7 +140,7 @@ def test_two_runs_side_by_side(runs: tuple[Run, Run], tmp_path: Path) -> None:
     assert found.find(class_="says").text.split() == two_runs.answer(*runs).heading.split()
     assert [plot["data-name"] for plot in found.find(class_="in-line").select(".plot")] == ["A", "B"]
     assert not ANYWHERE_ELSE.findall(text)
-    shown = [lessons.Shown("a/1", "1.html"), lessons.Shown("a/2", "2.html")]
+    shown = [lessons.ShownRun("a/1", "1.html"), lessons.ShownRun("a/2", "2.html")]
     lessons.write(written.with_suffix(".ipynb"), tmp_path / "lesson.md", shown)
     lesson = (tmp_path / "lesson.md").read_text(encoding="utf-8")
     below = 'From run <a href="1.html#made">a/1</a> and run <a href="2.html#made">a/2</a>'

@@ -29,7 +29,7 @@ from labkit.experiments import catalogue
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.run.store import Run, RunStore, read_run
 from labkit.site import build, drawing, gallery
-from labkit.site.collect import SAMPLES, Found, Unreadable, collect
+from labkit.site.collect import SAMPLES, CollectedRun, Unreadable, collect
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]  # the first one waits for the site to be built
 WIDTHS = (400, 1200)
@@ -289,9 +289,9 @@ def test_a_run_is_not_judged_before_its_end(make_run: Callable[..., Run], tmp_pa
     run, notebook = make_run(wrong=3, status="measured"), tmp_path / "drawn.ipynb"
     nbformat.write(new_notebook(), notebook)
     with run.driven():
-        assert gallery.card(Found(run, "ann"), notebook, tmp_path).state == "running"
+        assert gallery.card(CollectedRun(run, "ann"), notebook, tmp_path).state == "running"
     run.mark("complete")
-    assert gallery.card(Found(run, "ann"), notebook, tmp_path).state == "not valid"
+    assert gallery.card(CollectedRun(run, "ann"), notebook, tmp_path).state == "not valid"
 
 
 def test_a_drawing_is_made_again_after_a_change_of_what_draws(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.lab.providers.embedded import state
-from labkit.run import kinds, layout
+from labkit.run import event_types, layout
 from labkit.run.parts import SCHEMAS
 from labkit.run.schema import BLOCKS, RunRecord, Summary
 
@@ -40,7 +40,7 @@ def stored() -> Mapping[str, str]:
     found = dict(_fields(RunRecord, "run.json"))
     for experiment, block in BLOCKS.items():
         found |= _fields(block, f"run.json blocks {experiment}")
-    for kind, event in kinds.known().items():
+    for kind, event in event_types.known().items():
         found |= _fields(event, f"events.jsonl {kind}")
     found |= _fields(Summary, "summary.json")
     found |= {table: ", ".join(schema.names) for table, schema in SCHEMAS.items()}

@@ -6,7 +6,7 @@ import pytest
 
 from labkit import ConcurrencySweep, DurabilityMatrix, MaxThroughput, MeasuringHonestly, ReadScaling, ThroughAService
 from labkit.errors import BadInput
-from labkit.experiments.shared import OnServers
+from labkit.experiments.server_parameters import OnServers
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 import labkit
 from labkit import paths
 from labkit.analysis.answers import changes, digits, html
-from labkit.analysis.charts import Axis, Bar, Bars, Cell, Changes, Grid, Mark, Part, Phases, Plot, Series
+from labkit.analysis.charts import Axis, Bar, Bars, Changes, Grid, GridCell, Mark, Part, Phases, Plot, Series
 from labkit.experiments import catalogue
 from labkit.run.schema import LoadBlock, TrialBlock
 from labkit.run.schema.answer import MOST_SHORT, Answer, Doubt, Next, Row
@@ -158,7 +158,7 @@ def test_what_users_named_stays_text():
         Changes([row], (name, name)),
         Bars(name, [Bar(name, 1.0, name, name, parts=[Part(name, 1.0, name)])], name),
         Phases(name, [Part(name, 1.0, name)]),
-        Grid(name, [name], {name: [Cell(name, name)]}),
+        Grid(name, [name], {name: [GridCell(name, name)]}),
         Plot(name, [Series(name, [1.0], [1.0], shape="dots", labels=[name])] * 2, Axis(name), marks=[Mark(name, 1.0)]),
     ):
         page = html.in_notebook(answer, chart, name)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.lab.failover.candidates import Survivor, decide
+from labkit.lab.failover.candidates import SurveyedReplica, decide
 from labkit.remedies import advice
 from labkit.replication import Replication
 from labkit.wording import suggest
@@ -17,21 +17,25 @@ LSN = st.integers(1, 2**40)
 
 
 def test_the_highest_received_wins_although_another_has_replayed_more() -> None:
-    decision = decide([Survivor("pg2", received=100, replayed=90), Survivor("pg3", received=120, replayed=80)], ANY_1)
+    decision = decide(
+        [SurveyedReplica("pg2", received=100, replayed=90), SurveyedReplica("pg3", received=120, replayed=80)], ANY_1
+    )
     assert decision.chosen is not None
     assert decision.chosen.name == "pg3"
     assert decision.table()[0].behind_best_bytes == 20
 
 
 def test_a_newer_timeline_wins_over_more_bytes() -> None:
-    decision = decide([Survivor("pg2", received=100, timeline=2), Survivor("pg3", received=120, timeline=1)], ASYNC)
+    decision = decide(
+        [SurveyedReplica("pg2", received=100, timeline=2), SurveyedReplica("pg3", received=120, timeline=1)], ASYNC
+    )
     assert decision.chosen is not None
     assert decision.chosen.name == "pg2"
 
 
 def test_managers_may_choose_differently() -> None:
     """pg3 has the most WAL, pg2 the higher priority; pg_auto_failover fetches what pg2 lacks."""
-    survivors = [Survivor("pg2", received=100, priority=200), Survivor("pg3", received=120)]
+    survivors = [SurveyedReplica("pg2", received=100, priority=200), SurveyedReplica("pg3", received=120)]
     assert decide(survivors, ANY_1).choices == {
         "labkit": "pg3",
         "Patroni": "pg3",
@@ -43,27 +47,31 @@ def test_managers_may_choose_differently() -> None:
 @pytest.mark.parametrize(
     ("replication", "survivors", "promoted"),
     [
-        ("off", [Survivor("pg2", received=100), Survivor("pg3", received=120)], "pg3"),
-        ("off", [Survivor("pg2", received=100), Survivor("pg3", received=120, priority=0)], "pg2"),
-        ("off", [Survivor("pg2", received=100), Survivor("pg3", received=100, priority=200)], "pg3"),
-        ("off", [Survivor("pg2", received=100), Survivor("pg3", answers=False)], "pg2"),
-        ("ANY 1", [Survivor("pg2", received=100), Survivor("pg3", received=120)], "pg3"),
-        ("ANY 1", [Survivor("pg2", received=100), Survivor("pg3", received=120, priority=0)], "pg2"),
-        ("ANY 1", [Survivor("pg2", received=100), Survivor("pg3", answers=False)], None),
-        ("ANY 2", [Survivor("pg2", received=100), Survivor("pg3", answers=False)], "pg2"),
-        ("FIRST 1", [Survivor("pg2", received=100), Survivor("pg3", received=120)], "pg2"),
-        ("FIRST 1", [Survivor("pg2", answers=False), Survivor("pg3", received=120)], None),
-        ("FIRST 1", [Survivor("pg2", received=100), Survivor("pg3", answers=False)], "pg2"),
+        ("off", [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", received=120)], "pg3"),
+        ("off", [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", received=120, priority=0)], "pg2"),
+        ("off", [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", received=100, priority=200)], "pg3"),
+        ("off", [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)], "pg2"),
+        ("ANY 1", [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", received=120)], "pg3"),
+        ("ANY 1", [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", received=120, priority=0)], "pg2"),
+        ("ANY 1", [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)], None),
+        ("ANY 2", [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)], "pg2"),
+        ("FIRST 1", [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", received=120)], "pg2"),
+        ("FIRST 1", [SurveyedReplica("pg2", answers=False), SurveyedReplica("pg3", received=120)], None),
+        ("FIRST 1", [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)], "pg2"),
     ],
 )
-def test_patronis_rule_is_what_patroni_does(replication: str, survivors: list[Survivor], promoted: str | None) -> None:
+def test_patronis_rule_is_what_patroni_does(
+    replication: str, survivors: list[SurveyedReplica], promoted: str | None
+) -> None:
     """Seen on Patroni 4.1.5; the cases that tell rules apart are tried again in tests/cluster/test_patroni.py."""
     assert decide(survivors, Replication.parse(replication)).choices["Patroni"] == promoted
 
 
 def test_repmgr_takes_a_replica_that_has_not_streamed_since_its_restart_for_empty() -> None:
     """pg3 has more WAL, all of it replayed. repmgr promotes pg2, and what only pg3 has is lost."""
-    choices = decide([Survivor("pg2", received=100, replayed=100), Survivor("pg3", replayed=120)], ASYNC).choices
+    choices = decide(
+        [SurveyedReplica("pg2", received=100, replayed=100), SurveyedReplica("pg3", replayed=120)], ASYNC
+    ).choices
     assert choices["labkit"] == choices["Patroni"] == "pg3"
     assert choices["repmgr"] == "pg2"
 
@@ -73,7 +81,7 @@ def test_repmgr_takes_a_replica_that_has_not_streamed_since_its_restart_for_empt
     [([True], "pg0"), ([True, False], None), ([True, True, False], "pg0"), ([True, False, False], None)],
 )
 def test_repmgr_promotes_nobody_unless_most_replicas_answer(answering: list[bool], chosen: str | None) -> None:
-    survivors = [Survivor(f"pg{i}", answers=answers, received=100) for i, answers in enumerate(answering)]
+    survivors = [SurveyedReplica(f"pg{i}", answers=answers, received=100) for i, answers in enumerate(answering)]
     assert decide(survivors, ASYNC).choices["repmgr"] == chosen
 
 
@@ -81,16 +89,16 @@ def test_pg_auto_failover_promotes_nobody_when_all_are_far_behind() -> None:
     """How far the replica with the most WAL is behind decides, also if that may never be promoted itself."""
     far = 17 * 2**20
 
-    def choice(*survivors: Survivor) -> str | None:
+    def choice(*survivors: SurveyedReplica) -> str | None:
         return decide(survivors, ASYNC, primary_lsn=2 * far).choices["pg_auto_failover"]
 
-    assert choice(Survivor("pg2", received=far), Survivor("pg3", received=far)) is None
-    assert choice(Survivor("pg2", received=far), Survivor("pg3", received=2 * far)) == "pg3"
-    assert choice(Survivor("pg2", received=far), Survivor("pg3", received=2 * far, priority=0)) == "pg2"
+    assert choice(SurveyedReplica("pg2", received=far), SurveyedReplica("pg3", received=far)) is None
+    assert choice(SurveyedReplica("pg2", received=far), SurveyedReplica("pg3", received=2 * far)) == "pg3"
+    assert choice(SurveyedReplica("pg2", received=far), SurveyedReplica("pg3", received=2 * far, priority=0)) == "pg2"
 
 
 def test_a_quorum_that_cannot_be_proven_is_refused_and_says_why() -> None:
-    decision = decide([Survivor("pg2", received=100), Survivor("pg3", answers=False)], ANY_1)
+    decision = decide([SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)], ANY_1)
     assert "the quorum cannot be proven" in decision.refusals[0]
     assert "pg3 does not answer" in decision.refusals[0]
     assert decision.remedies == (advice("start pg3"),)
@@ -98,16 +106,18 @@ def test_a_quorum_that_cannot_be_proven_is_refused_and_says_why() -> None:
 
 
 def test_any_2_survives_one_missing_replica() -> None:
-    assert not decide([Survivor("pg2", received=100), Survivor("pg3", answers=False)], Replication("ANY", 2)).refusals
+    assert not decide(
+        [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)], Replication("ANY", 2)
+    ).refusals
 
 
 def test_asynchronous_replication_has_no_quorum_to_prove() -> None:
-    survivors = [Survivor("pg2", received=100), Survivor("pg3", answers=False)]
+    survivors = [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)]
     assert not decide(survivors, ASYNC, primary_lsn=100).refusals
 
 
 def test_an_unknown_position_is_not_a_lag_of_zero() -> None:
-    survivors = [Survivor("pg2", received=100), Survivor("pg3", received=100)]
+    survivors = [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", received=100)]
     (refusal,) = decide(survivors, ASYNC).refusals
     assert "how far pg2 is behind is not known" in refusal
     assert not decide(survivors, Replication("ANY", 1, "on")).refusals, "the quorum proves what the position would"
@@ -115,12 +125,12 @@ def test_an_unknown_position_is_not_a_lag_of_zero() -> None:
 
 
 def test_a_replica_too_far_behind_is_refused() -> None:
-    decision = decide([Survivor("pg2", received=100)], ASYNC, primary_lsn=5_000, max_lag_bytes=1_000)
+    decision = decide([SurveyedReplica("pg2", received=100)], ASYNC, primary_lsn=5_000, max_lag_bytes=1_000)
     assert "4,900 bytes of WAL behind" in decision.refusals[0]
 
 
 def test_a_paused_replica_that_has_more_is_a_reason_to_refuse() -> None:
-    survivors = [Survivor("pg2", received=100), Survivor("pg3", received=120, replay_paused=True)]
+    survivors = [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", received=120, replay_paused=True)]
     decision = decide(survivors, ANY_1)
     assert decision.chosen is not None
     assert decision.chosen.name == "pg2"
@@ -131,15 +141,15 @@ def test_a_paused_replica_that_has_more_is_a_reason_to_refuse() -> None:
     ("survivors", "helps"),
     [
         ([], "start one, or start the primary again"),
-        ([Survivor("pg2", answers=False)], "start one, or start the primary again"),
+        ([SurveyedReplica("pg2", answers=False)], "start one, or start the primary again"),
         (
-            [Survivor("pg2", received=1, replay_paused=True)],
+            [SurveyedReplica("pg2", received=1, replay_paused=True)],
             "SELECT pg_wal_replay_resume() on pg2 makes it eligible",
         ),
-        ([Survivor("pg2", received=1, priority=0)], "raise the priority of pg2"),
+        ([SurveyedReplica("pg2", received=1, priority=0)], "raise the priority of pg2"),
     ],
 )
-def test_without_an_eligible_replica_nothing_can_be_promoted(survivors: list[Survivor], helps: str) -> None:
+def test_without_an_eligible_replica_nothing_can_be_promoted(survivors: list[SurveyedReplica], helps: str) -> None:
     """What helps is not a part of the reason: each place words it for itself."""
     decision = decide(survivors, ASYNC)
     assert decision.chosen is None
@@ -158,7 +168,7 @@ def test_what_is_promoted_without_refusal_has_every_commit_that_the_quorum_promi
     acknowledged = sorted(received)[n - k]  # the highest LSN that at least k replicas have
     lost = data.draw(st.sets(st.integers(0, n - 1), max_size=n))
     survivors = [
-        Survivor(f"pg{i + 2}", answers=False) if i in lost else Survivor(f"pg{i + 2}", received=lsn)
+        SurveyedReplica(f"pg{i + 2}", answers=False) if i in lost else SurveyedReplica(f"pg{i + 2}", received=lsn)
         for i, lsn in enumerate(received)
     ]
     decision = decide(survivors, Replication("ANY", k, "on"))

@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from labkit.errors import BadInput, ClusterError
 from labkit.lab.providers import checks, names
 from labkit.lab.providers.attach.connection_strings import connection_strings
-from labkit.lab.providers.embedded.server import quoted
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import local_ports
+from labkit.lab.system.conf_files import quoted
 
 
 def test_all_problems_are_in_one_message() -> None:
@@ -54,13 +55,13 @@ def test_a_taken_port_names_the_node_and_the_process() -> None:
         taken_port() as port,
         pytest.raises(ClusterError, match=rf"pg2: port {port} is taken.*labkit\.down\(.*purge=True\)"),
     ):
-        checks.check_port("pg2", port)
-    checks.check_port("pg2", port)
+        local_ports.check_port("pg2", port)
+    local_ports.check_port("pg2", port)
 
 
 def test_free_ports_are_distinct_and_avoid_those_of_other_nodes() -> None:
-    taken = list(checks.ports())[: len(checks.ports()) - 40]
-    ports = checks.free_ports(8, 0, [], taken)
+    taken = list(local_ports.ports())[: len(local_ports.ports()) - 40]
+    ports = local_ports.free_ports(8, 0, [], taken)
     assert len(set(ports)) == 8
     assert not set(ports) & set(taken)
 
@@ -73,17 +74,17 @@ def test_a_port_is_free_again_while_connections_of_its_last_server_linger(monkey
             server.accept()[0].close()
             assert client.recv(1) == b""
         with pytest.raises(ClusterError, match="free port"):
-            checks.free_ports(1, 0, [])
-    assert checks.free_ports(1, 0, []) == [port]
+            local_ports.free_ports(1, 0, [])
+    assert local_ports.free_ports(1, 0, []) == [port]
 
 
 def test_free_ports_come_from_the_range_that_was_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_PORTS", "20500-20599")
-    assert set(checks.free_ports(8, 0, [])) <= set(range(20500, 20600))
+    assert set(local_ports.free_ports(8, 0, [])) <= set(range(20500, 20600))
     for wrong in ("20500", "20599-20500", "80-90", "some"):
         monkeypatch.setenv("LABKIT_PORTS", wrong)
         with pytest.raises(BadInput, match="LABKIT_PORTS"):
-            checks.free_ports(1, 0, [])
+            local_ports.free_ports(1, 0, [])
 
 
 def test_too_little_disk_names_what_is_needed_and_where(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ from releases import answers
 import labkit
 from labkit import paths
 from labkit.errors import BadInput, RunNotFound
-from labkit.experiments import catalogue, stage
+from labkit.experiments import catalogue, run_setup
 from labkit.run.store import Run, RunStore
 
 
@@ -175,7 +175,7 @@ def test_runs_lists_ones_own_before_the_samples_newest_first_and_writes_nothing_
 def test_a_run_that_does_not_exist_is_answered_with_those_of_the_experiment_that_was_meant(run: Run) -> None:
     """Asked of a notebook, that is its own experiment; asked of a command, the one that the name begins with."""
     with pytest.raises(RunNotFound) as refused:
-        stage.recorded(labkit.Failover(run_id="yesterday"))
+        run_setup.recorded(labkit.Failover(run_id="yesterday"))
     sample = RunStore(paths.sample_runs()).ids("failover")[-1]
     assert f"among the samples of failover:\n  {sample.split('/')[0]}/" in str(refused.value)
     done = invoke("report", "failover/yesterday")
@@ -185,7 +185,7 @@ def test_a_run_that_does_not_exist_is_answered_with_those_of_the_experiment_that
         assert "there is none of failover; " in said
     assert "`labkit run failover` makes one" in done.output
     with pytest.raises(BadInput, match="is a run of read-scaling, not of failover") as other:
-        stage.recorded(labkit.Failover(run_id=run.id))
+        run_setup.recorded(labkit.Failover(run_id=run.id))
     assert sample in str(other.value)
 
 
@@ -211,7 +211,7 @@ def test_a_run_is_found_by_its_path_from_the_project_s_folder_on(
 
 def test_latest_is_the_newest_of_the_experiment_that_is_asked_for(root: Path, run: Run) -> None:
     RunStore(root).create("failover", {})
-    assert stage.recorded(labkit.ReadScaling(run_id="latest")).id == run.id
+    assert run_setup.recorded(labkit.ReadScaling(run_id="latest")).id == run.id
 
 
 def test_a_run_directory_is_its_owner_s_alone(run: Run) -> None:

@@ -20,8 +20,8 @@ from labkit.analysis.statistics import compare
 from labkit.checkers.comparisons import CLOSED, OPEN, SELF, comparisons
 from labkit.errors import BadInput, RunUnreadable
 from labkit.experiments.catalogue import EXPERIMENTS, experiment
+from labkit.experiments.load_parameters import ReadingUsers
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
-from labkit.experiments.shared import ReadingUsers
 from labkit.lab.routing import Serving
 from labkit.lab.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE
 from labkit.run.schema import Block, CostBlock, Difference, LoadBlock

@@ -14,11 +14,11 @@ from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS, experiment
 from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.experiments.failover.parameters import Failover
+from labkit.experiments.load_parameters import SPARE_CONNECTIONS, max_connections
 from labkit.experiments.parameters import Parameters, assignments
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.shared import SPARE_CONNECTIONS, max_connections
 from labkit.replication import Replication
 
 

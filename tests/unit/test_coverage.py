@@ -13,7 +13,7 @@ import pandas as pd
 import pytest
 from fix_records import a_load
 
-from labkit.analysis.frames.recorded import Block
+from labkit.analysis.frames.recorded import MeasuredBlock
 from labkit.analysis.statistics import compare, intervals
 from labkit.percentiles import percentiles
 from labkit.run.parts import Place
@@ -80,7 +80,7 @@ def test_ratios_of_sides_measured_apart_hold_the_truth(noise: str) -> None:
     assert all(0.93 <= coverage <= 0.975 for coverage in found.values()), found
 
 
-def blocks(rng: np.random.Generator, slower: float, moods: np.ndarray) -> list[Block]:
+def blocks(rng: np.random.Generator, slower: float, moods: np.ndarray) -> list[MeasuredBlock]:
     """Rounds of one second each in which latency is exponential around 20 ms times what slows the round."""
     latencies = []
     for mood in moods:
@@ -96,7 +96,7 @@ def blocks(rng: np.random.Generator, slower: float, moods: np.ndarray) -> list[B
         for name, word in (("outcome", "ok"), ("sqlstate", ""))
     }
     batch = pd.DataFrame(rows | words)
-    found = [Block(a_load(block=place, round=place), 0.0) for place in range(len(moods))]
+    found = [MeasuredBlock(a_load(block=place, round=place), 0.0) for place in range(len(moods))]
     for block in found:
         block._take(batch, Place(Path(), 0), keep=True)
     return found

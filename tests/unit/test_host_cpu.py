@@ -19,8 +19,7 @@ from hypothesis import strategies as st
 from labkit.analysis import frames
 from labkit.analysis.answers import doubts
 from labkit.analysis.report import tables
-from labkit.checkers.host_cpu import BUSY, IDLE, PIECES, PIECES_CPU, PROCESSES, STOLEN, Account, pooled
-from labkit.lab import procfs
+from labkit.checkers.host_cpu import BUSY, IDLE, PIECES, PIECES_CPU, PROCESSES, STOLEN, CpuCounters, pooled
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.sampling import Sampler
 from labkit.lab.sampling.host import (
@@ -32,6 +31,7 @@ from labkit.lab.sampling.host import (
     docker_proxies,
     on_this_machine,
 )
+from labkit.lab.system import procfs
 from labkit.run.schema.answer import Doubt
 from labkit.run.store import Run, RunStore
 
@@ -49,7 +49,7 @@ def machine(busy: float, idle: float, stolen: float = 0.0, **processes: float) -
 
 
 def test_what_nobody_of_the_lab_used_is_others() -> None:
-    account = Account(machine(1.8, 0.1, 0.1, pg1=0.4, pg2=0.01, generator=0.3, lab=0.04, kernel=0.1), cores=2)
+    account = CpuCounters(machine(1.8, 0.1, 0.1, pg1=0.4, pg2=0.01, generator=0.3, lab=0.04, kernel=0.1), cores=2)
     used = account.of(2 * SECOND, 5 * SECOND)
     assert used is not None
     assert used.servers == pytest.approx({"pg1": 0.4, "pg2": 0.01})
@@ -60,7 +60,7 @@ def test_what_nobody_of_the_lab_used_is_others() -> None:
 
 
 def test_a_service_between_generator_and_servers_is_neither_a_server_nor_another_program() -> None:
-    account = Account(machine(1.9, 0.1, pg1=0.3, service=0.9, generator=0.5, lab=0.1), cores=2)
+    account = CpuCounters(machine(1.9, 0.1, pg1=0.3, service=0.9, generator=0.5, lab=0.1), cores=2)
     used = account.of(0, 10 * SECOND)
     assert used is not None
     assert (used.servers, used.service) == (pytest.approx({"pg1": 0.3}), pytest.approx(0.9))
@@ -82,7 +82,7 @@ def test_only_a_run_with_a_service_has_a_column_for_it(make_run: MakeRun) -> Non
 def test_the_parts_are_all_cores_whenever_one_asks(parts: list[float], begin: float, length: float) -> None:
     servers, generator, lab, others, idle, stolen = parts
     counters = machine(servers + generator + lab + others, idle, stolen, pg1=servers, generator=generator, lab=lab)
-    used = Account(counters, cores=4).of(int(begin * SECOND), int((begin + length) * SECOND))
+    used = CpuCounters(counters, cores=4).of(int(begin * SECOND), int((begin + length) * SECOND))
     if begin + length / 2 > 10:
         assert used is None, "less than half of that time was sampled"
         return
@@ -102,7 +102,7 @@ def test_a_server_that_was_restarted_counts_on() -> None:
     counters = machine(1.0, 1.0, pg1=0.5)
     times, values = counters["pg1", PROCESSES]
     counters["pg1", PROCESSES] = times, [*values[:5], *(value - values[5] for value in values[5:])]
-    used = Account(counters, cores=2).of(0, 10 * SECOND)
+    used = CpuCounters(counters, cores=2).of(0, 10 * SECOND)
     assert used is not None
     assert used.servers == pytest.approx({"pg1": 0.45})  # what it used within the second of its restart is not known
 
@@ -112,7 +112,7 @@ def test_a_counter_of_the_machine_that_falls_by_a_little_did_not_begin_again(met
     counters = machine(0.3, 1.7, generator=0.2, lab=0.1)
     times, values = counters["host", metric]
     counters["host", metric] = times, [40_000 + value - 1e-6 * (second == 5) for second, value in enumerate(values)]
-    used = Account(counters, cores=2).of(0, 10 * SECOND)
+    used = CpuCounters(counters, cores=2).of(0, 10 * SECOND)
     assert used is not None
     assert (used.others, used.idle) == pytest.approx((0.0, 1.7), abs=1e-3)
 
@@ -131,14 +131,14 @@ def test_what_a_machine_used_stays_while_it_is_idle(busy: list[float], idle: lis
 
 
 def test_servers_here_that_cannot_be_measured_leave_others_unknown() -> None:
-    used = Account(machine(1.5, 0.5, generator=0.4, lab=0.1), cores=2, blind=True).of(0, 10 * SECOND)
+    used = CpuCounters(machine(1.5, 0.5, generator=0.4, lab=0.1), cores=2, blind=True).of(0, 10 * SECOND)
     assert used is not None
     assert (used.servers, used.others, used.disturbed) == (None, None, None)
     assert used.idle == pytest.approx(0.5)
 
 
 def test_servers_elsewhere_have_no_part_in_this_machine() -> None:
-    used = Account(machine(0.6, 1.4, generator=0.5, lab=0.05), cores=2).of(0, 10 * SECOND)
+    used = CpuCounters(machine(0.6, 1.4, generator=0.5, lab=0.05), cores=2).of(0, 10 * SECOND)
     assert used is not None
     assert used.servers == {}
     assert used.others == pytest.approx(0.05)
@@ -160,7 +160,7 @@ def test_a_count_that_is_some_time_old_goes_on_as_before() -> None:
     counters = machine(1.5, 0.5, pg1=0.8, generator=0.5, lab=0.2)
     times, values = counters["pg1", PROCESSES]
     counters["pg1", PROCESSES] = times[:-1], values[:-1]
-    used = Account(counters, cores=2).of(7 * SECOND, 10 * SECOND)
+    used = CpuCounters(counters, cores=2).of(7 * SECOND, 10 * SECOND)
     assert used is not None
     assert used.servers == pytest.approx({"pg1": 0.8})
     assert used.others == pytest.approx(0.0, abs=1e-9)
@@ -172,10 +172,10 @@ def test_what_an_engine_has_not_counted_yet_is_no_other_program_s() -> None:
     for kept in (slice(0, 8), slice(0, 1)):
         times, values = counters["pg1", PROCESSES]
         counted = counters | {("pg1", PROCESSES): (times[kept], values[kept])}
-        used = Account(counted, cores=2, late={"pg1"}).of(8 * SECOND, 9 * SECOND)
+        used = CpuCounters(counted, cores=2, late={"pg1"}).of(8 * SECOND, 9 * SECOND)
         assert used is not None
         assert (used.servers, used.others, used.disturbed) == (None, None, None)
-    known = Account(counters, cores=2, late={"pg1"}).of(8 * SECOND, 9 * SECOND)
+    known = CpuCounters(counters, cores=2, late={"pg1"}).of(8 * SECOND, 9 * SECOND)
     assert known is not None
     assert known.others == pytest.approx(0.0, abs=1e-9)
 
@@ -195,8 +195,8 @@ def test_what_carries_the_load_to_containers_is_found_by_its_port(monkeypatch: p
 
 
 def test_without_samples_of_the_machine_there_is_no_account() -> None:
-    assert Account({("pg1", PROCESSES): rising(0.5)}, cores=2).of(0, SECOND) is None
-    assert Account(machine(0.0, 0.0), cores=2).of(0, SECOND) is None, "some sandboxes show nothing but zeros"
+    assert CpuCounters({("pg1", PROCESSES): rising(0.5)}, cores=2).of(0, SECOND) is None
+    assert CpuCounters(machine(0.0, 0.0), cores=2).of(0, SECOND) is None, "some sandboxes show nothing but zeros"
 
 
 def test_several_accounts_are_one_by_their_length() -> None:
@@ -248,7 +248,7 @@ def test_the_lab_is_this_process_and_its_children_until_after_their_end() -> Non
 def test_a_neighbour_on_the_same_core_shows_as_a_lower_speed_and_in_no_other_part() -> None:
     work_s = [0.001, 0.002, 0.003, 0.004, 0.006, 0.008, 0.010]  # of CPU, for a piece at every second
     speeds = {("host", PIECES): rising(1, 6), ("host", PIECES_CPU): (rising(1, 6)[0], work_s)}
-    account = Account(machine(1.0, 1.0) | speeds, cores=2)
+    account = CpuCounters(machine(1.0, 1.0) | speeds, cores=2)
     fast, slow = account.of(0, 3 * SECOND), account.of(3 * SECOND, 6 * SECOND)
     assert fast is not None
     assert slow is not None

@@ -8,18 +8,18 @@ import pytest
 
 from labkit import names
 from labkit.errors import BadInput
-from labkit.lab.managers.fault import KINDS, Fault
+from labkit.lab.managers.fault import KINDS, ManagedFault
 
 
 @pytest.mark.parametrize("text", ["node-killed", "agent-paused-10s", "slow-link-2.5ms", "lossy-link-30%"])
 def test_a_fault_reads_as_it_is_written(text: str) -> None:
-    assert str(Fault.parse(text)) == text
+    assert str(ManagedFault.parse(text)) == text
 
 
 @pytest.mark.parametrize("name", KINDS)
 def test_every_fault_has_its_usual_amount(name: names.ManagedFault) -> None:
-    fault = Fault.parse(name)
-    assert fault == Fault(name, KINDS[name].usual) == Fault.parse(str(fault))
+    fault = ManagedFault.parse(name)
+    assert fault == ManagedFault(name, KINDS[name].usual) == ManagedFault.parse(str(fault))
 
 
 @pytest.mark.parametrize(
@@ -34,12 +34,13 @@ def test_every_fault_has_its_usual_amount(name: names.ManagedFault) -> None:
 )
 def test_what_is_no_fault_is_refused(text: str, problem: str) -> None:
     with pytest.raises(BadInput, match=problem):
-        Fault.parse(text)
+        ManagedFault.parse(text)
 
 
 def test_managers_are_spared_what_they_have_no_part_for() -> None:
     left_out = {
-        manager: {name for name in KINDS if Fault.parse(name).why_not(manager)} for manager in get_args(names.Manager)
+        manager: {name for name in KINDS if ManagedFault.parse(name).why_not(manager)}
+        for manager in get_args(names.Manager)
     }
     assert left_out == {
         "labkit": {"agent-killed", "agent-paused"},
@@ -48,4 +49,4 @@ def test_managers_are_spared_what_they_have_no_part_for() -> None:
         "repmgr": {"store-gone"},
         "external": set(KINDS),
     }
-    assert "in the database itself" in str(Fault("store-gone").why_not("repmgr"))
+    assert "in the database itself" in str(ManagedFault("store-gone").why_not("repmgr"))

@@ -21,7 +21,7 @@ from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.parameters import Parameters
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.lab.failover.fault import Fault
+from labkit.lab.failover.fault import PrimaryFault
 from labkit.lab.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, some_replicas
 from labkit.replication import LEVELS, Replication
 
@@ -110,9 +110,9 @@ def test_inside_there_are_values() -> None:
     assert ConcurrencySweep.build({"levels": "1,2,4,8"}).levels == (1, 2, 4, 8)
     lost = Failover.build({"mode": "first  2", "level": "remote_apply", "fault": "kill-one-behind"})
     assert lost.replication == Replication("FIRST", 2, "remote_apply")
-    assert lost.fault == Fault("kill", "one")
+    assert lost.fault == PrimaryFault("kill", "one")
     matrix = DurabilityMatrix.build({"modes": "ANY 1", "levels": "local,on", "faults": "pause"})
-    assert matrix.cells == [(Replication("ANY", 1, level), Fault("pause")) for level in ("local", "on")]
+    assert matrix.cells == [(Replication("ANY", 1, level), PrimaryFault("pause")) for level in ("local", "on")]
 
 
 @pytest.mark.parametrize("name", KINDS)

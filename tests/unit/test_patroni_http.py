@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from labkit.lab.managers.patroni.http import Refused, Silent, ask
+from labkit.lab.managers.patroni.http import HttpRefusal, Silent, ask
 
 Answering = Callable[[bytes], int]
 
@@ -38,7 +38,7 @@ def answering() -> Iterator[Answering]:
 
 def test_an_answer_is_parsed_and_a_refusal_has_its_words(answering: Answering) -> None:
     assert ask(answering(b'HTTP/1.0 200 OK\r\nContent-Length: 8\r\n\r\n{"a": 1}'), "/") == {"a": 1}
-    with pytest.raises(Refused, match="503: no leader"):
+    with pytest.raises(HttpRefusal, match="503: no leader"):
         ask(answering(b"HTTP/1.0 503 Unavailable\r\nContent-Length: 9\r\n\r\nno leader"), "/")
 
 

@@ -14,10 +14,10 @@ import yaml
 
 from labkit.errors import BadInput, ProviderUnavailable
 from labkit.lab.managers.declared import FASTEST, PATRONI
+from labkit.lab.managers.managed_cluster import Said
 from labkit.lab.managers.patroni import configuration, etcd, interpreter, log, view
-from labkit.lab.managers.protocol import Said
-from labkit.lab.providers.embedded import account
 from labkit.lab.providers.embedded.state import NodeState
+from labkit.lab.system import account
 from labkit.remedies import Remedy
 from labkit.replication import Replication
 
@@ -181,7 +181,9 @@ def test_without_patroni_one_is_told_what_to_install(monkeypatch: pytest.MonkeyP
     monkeypatch.delenv("LABKIT_PYTHON", raising=False)
     monkeypatch.setattr(metadata, "version", none)
     monkeypatch.setattr(metadata, "distribution", none)
-    without = interpreter._Said(python=sys.version_info[:2], problem="ModuleNotFoundError: No module named 'patroni'")
+    without = interpreter._Versions(
+        python=sys.version_info[:2], problem="ModuleNotFoundError: No module named 'patroni'"
+    )
     monkeypatch.setattr(interpreter, "_ask", lambda *_: without)
     interpreter._find.cache_clear()
     with pytest.raises(ProviderUnavailable, match=r"Patroni is not installed") as refused:

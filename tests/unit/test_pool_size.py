@@ -29,7 +29,7 @@ Sweep = Callable[..., Run]
 
 def a_pool(crowding: float = 0.0) -> dict[int, float]:
     """Requests/s with so many connections to each of two nodes: 200 at most."""
-    pool = queueing.Pool(5e-3, 15e-3, crowding, intervals={}, missed={}, scatter=0.0)
+    pool = queueing.PoolModel(5e-3, 15e-3, crowding, intervals={}, missed={}, scatter=0.0)
     return {size: float(pool.rates(2 * size)[-1]) for size in SIZES}
 
 

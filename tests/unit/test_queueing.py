@@ -171,7 +171,7 @@ CONNECTIONS = np.repeat([1, 2, 4, 8, 16, 32, 64], 3)
 
 
 def test_a_sweep_of_a_pool_gives_its_parameters_back() -> None:
-    truth = queueing.Pool(150e-6, 600e-6, 0.002, intervals={}, missed={}, scatter=0.0).rates(64)
+    truth = queueing.PoolModel(150e-6, 600e-6, 0.002, intervals={}, missed={}, scatter=0.0).rates(64)
     noise = np.random.default_rng(2).normal(1, 0.02, len(CONNECTIONS))
     found = queueing.fit(CONNECTIONS.tolist(), (truth[CONNECTIONS - 1] * noise).tolist())
     assert found.fits

@@ -17,7 +17,7 @@ import pytest
 
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers.relay import DOORS, OBEYED, RULES, Door, Passage, Rules
-from labkit.lab.providers import checks
+from labkit.lab.system import local_ports
 
 DEADLINE_S = 20
 
@@ -33,7 +33,7 @@ def behind() -> Iterator[socket.socket]:
 @pytest.fixture
 def client(behind: socket.socket, tmp_path: Path) -> Iterator[socket.socket]:
     """Whoever has called through the relay."""
-    front = ("127.0.0.1", checks.free_ports(1, 0, [])[0])
+    front = ("127.0.0.1", local_ports.free_ports(1, 0, [])[0])
     (tmp_path / DOORS).write_text(json.dumps([asdict(Door("pg1", "server", front, behind.getsockname()))]))
     (tmp_path / RULES).write_text(json.dumps(asdict(Rules())))
     relay = subprocess.Popen([sys.executable, "-m", "labkit.lab.managers.relay"], cwd=tmp_path)

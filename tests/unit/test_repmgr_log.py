@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from labkit.lab.managers.protocol import Member
+from labkit.lab.managers.managed_cluster import Member
 from labkit.lab.managers.repmgr import log
 from labkit.lab.managers.repmgr.cluster import shown
 

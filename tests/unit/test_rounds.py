@@ -15,9 +15,9 @@ from labkit.analysis.frames.requests import counted
 from labkit.errors import LoadError
 from labkit.experiments import interventions
 from labkit.experiments.interventions import intervene
+from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.rounds import Planned, measure
-from labkit.experiments.stage import Reads
 from labkit.lab.cluster.powers import Usage
 from labkit.lab.load.arrivals import Arrivals, Closed, Open
 from labkit.lab.routing import Serving
@@ -137,7 +137,7 @@ def measured(stage: Stage, plan: list[Planned], **changes: Any) -> list[LoadBloc
 def as_reads(stage: Stage) -> Any:
     parts: list[Any] = [stage.blocks, stage.generators, stage.sampler, stage.bar]
     data: Any = None
-    return Reads(stage.run, {}, data, *parts, stage.sampled_pids)
+    return ReadLoad(stage.run, {}, data, *parts, stage.sampled_pids)
 
 
 def test_a_run_that_is_left_alone_is_what_was_planned(stage: Stage) -> None:

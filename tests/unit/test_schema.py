@@ -19,7 +19,7 @@ from labkit import paths
 from labkit.errors import RunUnreadable
 from labkit.experiments import catalogue
 from labkit.experiments.quorum_commit import findings as quorum_commit
-from labkit.run import kinds, steps
+from labkit.run import event_types, steps
 from labkit.run.schema import BLOCKS, AttemptBlock, Event, Facts, Record, RunRecord, TrialBlock, events
 from labkit.run.store import Run, RunStore, read_run
 
@@ -74,8 +74,8 @@ def test_an_event_that_was_noted_is_read_as_it_was(
     noted = [
         events.Detected(kind="detected", block=0, node=node, reason=reason),
         events.Position(second=0.0, node=node, wal_bytes=rows, loaded=True, replay_lag_s=lag),
-        kinds.event("promote", took_ms=1.0, node=node, left_behind={node: reason}),
-        kinds.event("fence_failed", problem=reason),
+        event_types.event("promote", took_ms=1.0, node=node, left_behind={node: reason}),
+        event_types.event("fence_failed", problem=reason),
         Event(kind="of a newer labkit", more=rows),
     ]
     for event in noted:
@@ -152,7 +152,7 @@ def test_a_word_that_is_none_of_those_there_are_is_named(
 
 
 def test_a_wrong_replication_in_an_event_is_named(run: Run) -> None:
-    run.note(kinds.event("synchronous", mode="ANY 1", level="on", states={}))
+    run.note(event_types.event("synchronous", mode="ANY 1", level="on", states={}))
     file = run.path / "events.jsonl"
     file.write_text(file.read_text(encoding="utf-8").replace("ANY 1", "some"), encoding="utf-8")
     with pytest.raises(RunUnreadable, match=r"line 1 .* mode: 'some' is not a replication mode"):
@@ -208,7 +208,7 @@ def test_a_run_json_that_was_cut_off_says_so(run: Run) -> None:
     ],
 )
 def test_a_damaged_event_is_named_by_its_line_and_field(run: Run, line: str, said: str) -> None:
-    run.note(kinds.event("detected", node="pg1", reason="gone"))
+    run.note(event_types.event("detected", node="pg1", reason="gone"))
     file = run.path / "events.jsonl"
     file.write_text(file.read_text(encoding="utf-8") + line + "\n", encoding="utf-8")
     for read in (run.events, lambda: run.events_of(events.Fault)):
@@ -245,9 +245,9 @@ def test_a_writer_cannot_note_a_wrong_type(run: Run) -> None:
     with pytest.raises(ValidationError):
         run.update(nodes=["pg1"])
     with pytest.raises(ValidationError):
-        kinds.event("fault", node="pg1")
+        event_types.event("fault", node="pg1")
     with pytest.raises(TypeError, match="event of kind fault has no colour"):
-        kinds.event("fault", fault="kill", node="pg1", at_ns=1, colour="red")
+        event_types.event("fault", fault="kill", node="pg1", at_ns=1, colour="red")
     with pytest.raises(TypeError, match="LoadBlock is not a block of durability-matrix"):
         run.note_block(a_load())
     with pytest.raises(TypeError, match="TrialBlock has no colour"):
@@ -270,7 +270,7 @@ def test_recorded_runs_open_and_are_written_as_they_were(path: Path) -> None:
     )
     assert not run.record.model_extra
     assert not any(block.model_extra for block in run.blocks)
-    assert all(type(event) is kinds.known()[event.kind] for event in run.events_of(Event))
+    assert all(type(event) is event_types.known()[event.kind] for event in run.events_of(Event))
 
 
 def test_a_survey_from_before_roles_were_noted_is_of_replicas() -> None:
@@ -310,4 +310,4 @@ def test_the_readme_of_the_data_names_every_field() -> None:
     named = set(re.findall(r"`(\w+)`", README.read_text(encoding="utf-8")))
     every = fields(RunRecord).union(*map(fields, BLOCKS.values()))
     assert every - named == set()
-    assert kinds.known().keys() - {step.failed for step in steps.TRIAL} - named == set()
+    assert event_types.known().keys() - {step.failed for step in steps.TRIAL} - named == set()

@@ -6,7 +6,16 @@ import pytest
 
 from labkit.errors import BadInput
 from labkit.lab.workloads.script.builtins import BUILTINS
-from labkit.lab.workloads.script.commands import Jump, NotNull, Pipeline, Rows, Set, Sleep, Statement, Values
+from labkit.lab.workloads.script.commands import (
+    ExpectedRows,
+    Jump,
+    NotNull,
+    Pipeline,
+    Set,
+    Sleep,
+    Statement,
+    ValuesFrom,
+)
 from labkit.lab.workloads.script.reading import read
 from labkit.lab.workloads.script.setup import read_statements
 
@@ -35,21 +44,21 @@ END
 
 def test_a_script_is_read_into_its_steps() -> None:
     steps = read(GOOD.replace(":aid; $$", "; $$"), "good.sql").steps
-    kinds = [Values, Set, Statement, Statement, Jump, Statement, Jump, Jump, Statement, Jump, Sleep]
+    kinds = [ValuesFrom, Set, Statement, Statement, Jump, Statement, Jump, Jump, Statement, Jump, Sleep]
     assert [type(step) for step in steps] == [*kinds, Pipeline, Statement, Pipeline, Statement]
-    assert steps[0] == Values(("id", "city"), "SELECT id, city FROM users LIMIT 10", 1, 25)
+    assert steps[0] == ValuesFrom(("id", "city"), "SELECT id, city FROM users LIMIT 10", 1, 25)
     balance = steps[3]
     assert isinstance(balance, Statement)
     assert balance.sql.endswith("WHERE id = $1 AND owner = $2::text")
     assert (balance.variables, balance.line) == (("aid", "aid"), 6)
-    assert balance.expects == (Rows("=", 1), NotNull("balance"))
+    assert balance.expects == (ExpectedRows("=", 1), NotNull("balance"))
     # \if leads to \elif, that to \else; each part before the last leads to the end.
     assert [step.to for step in steps if isinstance(step, Jump)] == [7, 11, 10, 11]
 
 
 def test_comments_that_mean_something_are_known_however_they_are_written() -> None:
     script = read("SELECT 1;\n-- Expected: rows=1\n-- expected to be quick\n-- writes", "a.sql")
-    assert script.statements[0].expects == (Rows("=", 1),)
+    assert script.statements[0].expects == (ExpectedRows("=", 1),)
     assert script.is_marked
 
 

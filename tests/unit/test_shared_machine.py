@@ -13,7 +13,7 @@ from fix_records import a_host_cpu
 
 from labkit import paths
 from labkit.analysis import frames
-from labkit.experiments import stage
+from labkit.experiments import run_sampling
 from labkit.lab.sampling import Sampler
 from labkit.run.schema import BLOCKS, Block, HostCpu
 from labkit.run.schema.answer import Answer
@@ -116,13 +116,13 @@ def test_blocks_of_every_experiment_that_times_anything_are_accounted_for_in_one
 
     run = RunStore(tmp_path).create(experiment, {})
     run.update(blocks=sample(experiment, lambda _: None).blocks[:4])
-    stage.note_host_cpu(run, _sampler(used))
+    run_sampling.note_host_cpu(run, _sampler(used))
     assert asked == [block.measured_ns for block in run.blocks]
     assert all(to_ns > from_ns for from_ns, to_ns in asked)
     noted = read_run(run.path).blocks
     assert all((block.host_cpu, block.disturbed) == (BUSY, True) for block in noted)
     asked.clear()
-    stage.note_host_cpu(run, _sampler(used))
+    run_sampling.note_host_cpu(run, _sampler(used))
     assert asked == [], "an account that is noted stays"
 
 
@@ -145,7 +145,9 @@ def test_blocks_of_less_than_a_second_are_too_short_to_be_judged_alone(tmp_path:
     assert first.measured_s < 1
     assert first.measured_ns is not None
     begun_ns = first.measured_ns[0]
-    stage.note_host_cpu(run, _sampler(lambda from_ns, _: a_host_cpu(others=0.3) if from_ns == begun_ns else QUIET))
+    run_sampling.note_host_cpu(
+        run, _sampler(lambda from_ns, _: a_host_cpu(others=0.3) if from_ns == begun_ns else QUIET)
+    )
     assert run.blocks[0].host_cpu is not None
     assert run.blocks[0].host_cpu.disturbed
     assert not any(block.disturbed for block in run.blocks)

@@ -22,8 +22,8 @@ from labkit.experiments.failover.step_summary import step_summary
 from labkit.experiments.failover.trial import TrialSteps
 from labkit.lab.failover import FailoverSteps
 from labkit.run import steps
-from labkit.run.kinds import event
-from labkit.run.steps import Moment, Step
+from labkit.run.event_types import event
+from labkit.run.steps import Step, StepMoment
 from labkit.run.store import Run, RunStore
 
 PACKAGE = Path(labkit.__file__).parent
@@ -54,7 +54,7 @@ WORDS = {"audit", "detected", "fault", "ghosts", "rejoined", "synchronous", "wri
 CATCH_UP = Step(
     "catch_up",
     "Wait until the replicas have replayed everything.",
-    (Moment("catch_up", "{node} has caught up", "replica caught up", "caught up"),),
+    (StepMoment("catch_up", "{node} has caught up", "replica caught up", "caught up"),),
     needs=(steps.REPOINT,),
 )
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.checkers.trouble import Reads, through
+from labkit.checkers.trouble import RouteRequests, through
 
 MS = 1_000_000
 TROUBLE, BACK, END = 1000 * MS, 3000 * MS, 6000 * MS
@@ -15,7 +15,7 @@ TROUBLE, BACK, END = 1000 * MS, 3000 * MS, 6000 * MS
 
 def reads(
     failing: tuple[int, int] = (0, 0), hanging: tuple[int, int] = (0, 0), away: tuple[int, int] = (0, 0)
-) -> Reads:
+) -> RouteRequests:
     """A request every 10 ms for 6 s, by two nodes in turn; spans in ms, of what fails, hangs, goes to the other."""
     asked = np.arange(0, 6000, 10)
 
@@ -23,7 +23,7 @@ def reads(
         return (asked >= span[0]) & (asked < span[1])
 
     latency = np.where(during(hanging), 2000 * MS, MS)
-    return Reads(asked * MS, latency, ~during(failing), (np.arange(len(asked)) % 2 == 0) & ~during(away))
+    return RouteRequests(asked * MS, latency, ~during(failing), (np.arange(len(asked)) % 2 == 0) & ~during(away))
 
 
 def test_nothing_happened() -> None:

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from labkit.lab.failover import rules
 from labkit.lab.failover.candidates import Evidence, decide
-from labkit.lab.failover.rules import Loss, Survivor
+from labkit.lab.failover.rules import Loss, SurveyedReplica
 from labkit.replication import Replication, strictest
 
 ANY_1, ANY_2, ASYNC = Replication("ANY", 1), Replication("ANY", 2), Replication("off")
@@ -16,10 +16,10 @@ PROMISES = st.sampled_from([ANY_1, ANY_2, ASYNC])
 
 def test_nobody_is_promoted_whose_timeline_another_has_left_behind() -> None:
     """Whoever that is: the primary, or a node that does not answer."""
-    old = Survivor("pg2", received=900, timeline=1)
+    old = SurveyedReplica("pg2", received=900, timeline=1)
     newer = [
         decide([old], ASYNC, 100, evidence=Evidence(timeline=2)),
-        decide([old, Survivor("pg3", answers=False, timeline=2)], ASYNC, 100, evidence=Evidence(timeline=1)),
+        decide([old, SurveyedReplica("pg3", answers=False, timeline=2)], ASYNC, 100, evidence=Evidence(timeline=1)),
     ]
     for decision in newer:
         assert "rule 1" in decision.refusals[0]
@@ -27,13 +27,17 @@ def test_nobody_is_promoted_whose_timeline_another_has_left_behind() -> None:
 
 
 def test_what_lies_on_the_disk_counts() -> None:
-    decision = decide([Survivor("pg2", received=100), Survivor("pg3", replayed=90, on_disk=120)], ANY_1)
+    decision = decide([SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", replayed=90, on_disk=120)], ANY_1)
     assert decision.chosen is not None
     assert decision.chosen.name == "pg3"
 
 
 def test_the_weakest_promise_proves() -> None:
-    survivors = [Survivor("pg2", received=100), Survivor("pg3", received=100), Survivor("pg4", answers=False)]
+    survivors = [
+        SurveyedReplica("pg2", received=100),
+        SurveyedReplica("pg3", received=100),
+        SurveyedReplica("pg4", answers=False),
+    ]
     assert not decide(survivors, ANY_2, evidence=Evidence([ANY_2], is_end=False)).refusals
     assert decide(survivors, ANY_2, evidence=Evidence([ANY_2, ANY_1], is_end=False)).refusals
     assert not decide(survivors, ANY_2, 100, evidence=Evidence([ANY_2, ANY_1])).refusals, "it has all that there was"
@@ -41,7 +45,7 @@ def test_the_weakest_promise_proves() -> None:
 
 def test_wal_without_a_commit_is_no_loss() -> None:
     """A checkpoint, or a transaction that had not ended."""
-    survivors = [Survivor("pg2", received=100), Survivor("pg3", answers=False)]
+    survivors = [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)]
     for commits, refused in ((0, False), (1, True), (None, True)):
         evidence = Evidence(lacks=lambda _, commits=commits: Loss(20, commits))  # type: ignore[misc]
         assert bool(decide(survivors, ANY_1, 120, evidence=evidence).refusals) == refused
@@ -57,7 +61,7 @@ def test_without_a_refusal_nothing_acknowledged_is_lost(
     end = data.draw(st.integers(max(received), 60))
     acknowledged = sorted(received)[-k] if k else end
     lost = data.draw(st.sets(st.integers(0, len(received) - 1)))
-    survivors = [Survivor(f"pg{i + 2}", answers=i not in lost, received=lsn) for i, lsn in enumerate(received)]
+    survivors = [SurveyedReplica(f"pg{i + 2}", answers=i not in lost, received=lsn) for i, lsn in enumerate(received)]
     promised = [given_by_primary, *others]
     decision = decide(survivors, strictest(promised), end if is_read else None, 0, Evidence(promised, is_end=is_read))
     if decision.chosen is not None and not decision.refusals:

@@ -22,7 +22,7 @@ from labkit.lab.failover import faults, note
 from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.embedded.server import EmbeddedServer
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.replication import Replication
 from walks.commands import Commands, Ended, Surprise
 from walks.writers import TABLE, Writers

@@ -13,7 +13,7 @@ Each is a record that shows itself in a notebook. Figures to save as images are 
 
 from labkit.analysis.charts.bars import Bar, Bars, Part, Phases
 from labkit.analysis.charts.changes import Changes
-from labkit.analysis.charts.grid import Cell, Grid
+from labkit.analysis.charts.grid import Grid, GridCell
 from labkit.analysis.charts.markup import Below, Beside, Chart, Tone, style, styled
 from labkit.analysis.charts.plot import Mark, Plot, Series
 from labkit.analysis.charts.scales import Axis
@@ -24,10 +24,10 @@ __all__ = [
     "Bars",
     "Below",
     "Beside",
-    "Cell",
     "Changes",
     "Chart",
     "Grid",
+    "GridCell",
     "Mark",
     "Part",
     "Phases",

@@ -11,7 +11,7 @@ from labkit.analysis.charts.markup import Chart, Tone, legend, tag, titled
 
 
 @dataclass(frozen=True)
-class Cell:
+class GridCell:
     """`small` stands after the text; without a tone it has no colour."""
 
     text: str
@@ -25,7 +25,7 @@ class Grid(Chart):
 
     title: str
     columns: Sequence[str]
-    rows: Mapping[str, Sequence[Cell]]
+    rows: Mapping[str, Sequence[GridCell]]
     hint: str = ""
 
     def html(self) -> Markup:
@@ -44,5 +44,5 @@ class Legend(Chart):
         return tag("div.of-grids", legend(self.meanings.items()))
 
 
-def _cell(cell: Cell) -> Markup:
+def _cell(cell: GridCell) -> Markup:
     return tag(f"td.{cell.tone or ''}", cell.text, " ", tag("small", cell.small) if cell.small else "")

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.frames.host_cpu import account_of, in_cores
-from labkit.analysis.frames.recorded import Block, counted, groups
+from labkit.analysis.frames.recorded import MeasuredBlock, counted, groups
 from labkit.analysis.frames.requests import errors, headline
 from labkit.analysis.frames.rows import each
 from labkit.analysis.frames.samples import resources
@@ -85,13 +85,13 @@ def _of(mean: Any, metric: str) -> dict[str, float]:
     return dict(mean[metric]) if metric in mean.index.get_level_values("metric") else {}
 
 
-def _weighted(blocks: list[Block], fact: Callable[[LoadBlock], float | None]) -> float:
+def _weighted(blocks: list[MeasuredBlock], fact: Callable[[LoadBlock], float | None]) -> float:
     """The mean of a fact over the blocks that have it, by their length."""
     known = [(value, block.measured_s) for block in blocks if (value := fact(block.facts)) is not None]
     return float(np.average([v for v, _ in known], weights=[s for _, s in known])) if known else float("nan")
 
 
-def _wait_share(blocks: list[Block]) -> float:
+def _wait_share(blocks: list[MeasuredBlock]) -> float:
     latency = sum(block.right_latency_ms for block in blocks)
     return sum(block.right_wait_ms for block in blocks) / latency if latency else float("nan")
 
@@ -127,15 +127,15 @@ def littles_law(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=_LITTLE)
 
 
-def _by_users(blocks: list[Block]) -> Iterable[list[Block]]:
+def _by_users(blocks: list[MeasuredBlock]) -> Iterable[list[MeasuredBlock]]:
     """Blocks with as many users each: a sweep has many numbers of them, and each has a mean time of its own."""
-    alike: dict[tuple[float | None, float], list[Block]] = {}
+    alike: dict[tuple[float | None, float], list[MeasuredBlock]] = {}
     for block in blocks:
         alike.setdefault((block.facts.vus, block.facts.think_s), []).append(block)
     return alike.values()
 
 
-def _spent_s(blocks: list[Block]) -> float:
+def _spent_s(blocks: list[MeasuredBlock]) -> float:
     """What was answered × the mean time of a request and the thought after it, in seconds."""
     requests = sum(block.requests for block in blocks)
     mean_s = sum(block.latency_ms for block in blocks) / 1e3 / requests if requests else np.nan
@@ -164,7 +164,7 @@ def piled_up(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["workload", "arm", "offered_per_s", "ended_per_s"])
 
 
-def _slows_down(block: Block) -> bool:
+def _slows_down(block: MeasuredBlock) -> bool:
     """Whether right answers to what was due in the last third of a block, or of one that was cut off came there, took
     clearly longer than those of the first third."""
     spans = block.spans(block.measured_s / 3, 3, asked=not block.facts.interrupted)

@@ -10,7 +10,7 @@ import pandas as pd
 from labkit.analysis.frames.per_run_cache import read_once
 from labkit.analysis.words import cores, number
 from labkit.checkers import host_cpu as checker
-from labkit.checkers.host_cpu import BUSY, HOST, IDLE, PROCESSES, Account, Series, pooled
+from labkit.checkers.host_cpu import BUSY, HOST, IDLE, PROCESSES, CpuCounters, Series, pooled
 from labkit.run.schema import Block, HostCpu, LoadBlock
 from labkit.run.store import Run
 from labkit.units import count
@@ -141,7 +141,7 @@ def _measured(run: Run) -> list[tuple[Block, HostCpu | None]]:
 
 
 @read_once
-def _derived(run: Run) -> Account | None:
+def _derived(run: Run) -> CpuCounters | None:
     """The account of a run that noted none, or not for all of its blocks."""
     host = run.record.host
     if host is None or not run.has("samples"):
@@ -161,4 +161,4 @@ def _derived(run: Run) -> Account | None:
         busy = np.cumsum(seconds * percent["value"].to_numpy() / 100 * host.cores)
         series[HOST, BUSY] = times, busy
         series[HOST, IDLE] = times, np.cumsum(seconds) * host.cores - busy
-    return Account(series, host.cores, blind=blind)
+    return CpuCounters(series, host.cores, blind=blind)

@@ -92,7 +92,7 @@ class _Piece:
 
 
 @dataclass
-class Block:
+class MeasuredBlock:
     """One block: what the requests add up to that were due in its measured part, and the way to their rows."""
 
     facts: LoadBlock
@@ -260,7 +260,7 @@ def widths(blocks: Sequence[LoadBlock]) -> list[float]:
 
 
 @read_once
-def measured(run: Run) -> list[Block]:
+def measured(run: Run) -> list[MeasuredBlock]:
     """The blocks that count, with their measured requests, in the order they ran. Raises RunUnreadable if there are
     none."""
     facts = counted(run)
@@ -281,15 +281,15 @@ def short(run: Run) -> list[LoadBlock]:
     return [block for block in run.blocks_of(LoadBlock) if block.intervention and block.measured_s > 0]
 
 
-def short_rounds(run: Run) -> list[Block]:
+def short_rounds(run: Run) -> list[MeasuredBlock]:
     """The blocks of `short`, with their measured requests."""
     facts = short(run)
     kept = [block.block for block in facts if block.reported is None]
     return _with_requests(facts, (piece for number in kept for piece in run.tables.pieces("ops", _COLUMNS, number)))
 
 
-def _with_requests(facts: Sequence[LoadBlock], pieces: Iterable[tuple[Place, pd.DataFrame]]) -> list[Block]:
-    blocks = {each.block: Block(each, begins_s) for each, begins_s in zip(facts, timeline(facts), strict=True)}
+def _with_requests(facts: Sequence[LoadBlock], pieces: Iterable[tuple[Place, pd.DataFrame]]) -> list[MeasuredBlock]:
+    blocks = {each.block: MeasuredBlock(each, begins_s) for each, begins_s in zip(facts, timeline(facts), strict=True)}
     for block in blocks.values():
         if block.facts.reported is not None:
             block.report(block.facts.reported)
@@ -305,7 +305,7 @@ def _with_requests(facts: Sequence[LoadBlock], pieces: Iterable[tuple[Place, pd.
     return list(blocks.values())
 
 
-def groups(run: Run) -> Iterator[tuple[str, str, list[Block]]]:
+def groups(run: Run) -> Iterator[tuple[str, str, list[MeasuredBlock]]]:
     """Workload, arm and their blocks, workloads first, in the order in which they first ran."""
     blocks = measured(run)
     workloads = list(dict.fromkeys(block.facts.workload for block in blocks))
@@ -317,12 +317,14 @@ def groups(run: Run) -> Iterator[tuple[str, str, list[Block]]]:
                 yield workload, arm, chosen
 
 
-def reports(blocks: Sequence[Block]) -> list[Reported]:
+def reports(blocks: Sequence[MeasuredBlock]) -> list[Reported]:
     """What load generators said of these blocks that kept no record of each request."""
     return [block.facts.reported for block in blocks if block.facts.reported is not None]
 
 
-def order_statistics(blocks: Sequence[Block], wanted: dict[Column, npt.NDArray[np.int64]]) -> dict[Column, Floats]:
+def order_statistics(
+    blocks: Sequence[MeasuredBlock], wanted: dict[Column, npt.NDArray[np.int64]]
+) -> dict[Column, Floats]:
     """The latencies at the wanted ranks, counted from 0, among the right answers of some blocks in ascending order."""
     if sum(block.requests for block in blocks) <= ROWS_AT_ONCE:
         together = Rows.joined(rows for block in blocks for rows in block.rows())
@@ -337,7 +339,7 @@ def order_statistics(blocks: Sequence[Block], wanted: dict[Column, npt.NDArray[n
     return {name: each.values() for name, each in chosen.items()}
 
 
-def percentiles(blocks: Sequence[Block], wanted: dict[Column, Sequence[float]]) -> dict[Column, list[float]]:
+def percentiles(blocks: Sequence[MeasuredBlock], wanted: dict[Column, Sequence[float]]) -> dict[Column, list[float]]:
     """Percentiles of the right answers of some blocks pooled, as `labkit.percentiles` defines them; NaN if there is
     none, and for what a load generator that only sums up did not say."""
     if summed_up := reports(blocks):

@@ -10,15 +10,7 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.frames.per_run_cache import once_a_run
-from labkit.analysis.frames.recorded import (
-    Block,
-    Column,
-    Rows,
-    counted,
-    groups,
-    measured,
-    widths,
-)
+from labkit.analysis.frames.recorded import Column, MeasuredBlock, Rows, counted, groups, measured, widths
 from labkit.analysis.frames.recorded import percentiles as of_blocks
 from labkit.percentiles import percentiles
 from labkit.run.schema import DROPPED
@@ -55,12 +47,12 @@ def rounds(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def figures(blocks: Sequence[Block]) -> dict[str, Any]:
+def figures(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
     """The figures of `headline` for the requests of some blocks, pooled."""
     return {name: value for name, value in _with_waits(blocks).items() if not name.startswith("wait_")}
 
 
-def _with_waits(blocks: Sequence[Block]) -> dict[str, Any]:
+def _with_waits(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
     seconds = sum(block.measured_s for block in blocks)
     requests, right, answers = (
         sum(getattr(block, name) for block in blocks) for name in ("requests", "right", "answers")
@@ -89,7 +81,7 @@ def _with_waits(blocks: Sequence[Block]) -> dict[str, Any]:
     }
 
 
-def _offered(blocks: Sequence[Block]) -> float:
+def _offered(blocks: Sequence[MeasuredBlock]) -> float:
     rates = [block.facts.offered_per_s for block in blocks]
     return float(np.mean([np.nan if rate is None else rate for rate in rates]))
 
@@ -181,7 +173,7 @@ def ecdf(run: Run, points: int = 300) -> pd.DataFrame:
 _NAMED_SHARES = (0.5, 0.9, 0.95, 0.99)
 
 
-def distribution(blocks: Sequence[Block], points: int = 300) -> pd.DataFrame:
+def distribution(blocks: Sequence[MeasuredBlock], points: int = 300) -> pd.DataFrame:
     """`ecdf` of the right answers of some blocks, pooled: latency_ms, share."""
     count = sum(block.right for block in blocks)
     tail = 1 - np.logspace(-1, -6, points // 2)

@@ -9,7 +9,7 @@ import pandas as pd
 
 from labkit.analysis.frames.host_cpu import accounts
 from labkit.analysis.frames.per_run_cache import once_a_run
-from labkit.analysis.frames.recorded import Block, measured
+from labkit.analysis.frames.recorded import MeasuredBlock, measured
 from labkit.analysis.frames.samples import resources
 from labkit.run.store import Run
 
@@ -54,7 +54,7 @@ def latency_parts(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=[*columns, "timed", "added_up"])
 
 
-def _means(run: Run, block: Block) -> dict[str, Any]:
+def _means(run: Run, block: MeasuredBlock) -> dict[str, Any]:
     """Of the timed requests that were due in the measured part; empty if there is none."""
     sums, timed = np.zeros(len(PARTS)), 0
     for batch in run.batches("timings", _TIMINGS, block.facts.block):

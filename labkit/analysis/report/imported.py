@@ -12,7 +12,7 @@ import pandas as pd
 from labkit import paths
 from labkit.analysis import frames
 from labkit.analysis.frames import requests
-from labkit.analysis.frames.recorded import Block
+from labkit.analysis.frames.recorded import MeasuredBlock
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_words
@@ -99,7 +99,7 @@ def _figures(test: Reported) -> dict[str, Any]:
         connections={},
         reported=test,
     )
-    block = Block(facts, begins_s=0.0)
+    block = MeasuredBlock(facts, begins_s=0.0)
     block.report(test)
     known = requests.figures([block])
     return {name: known[name] for name in _FIGURES}

@@ -33,7 +33,7 @@ import pandas as pd
 from labkit.analysis.frames.diagnosis import busy_percent
 from labkit.analysis.frames.host_cpu import account_of
 from labkit.analysis.frames.per_run_cache import once_a_run
-from labkit.analysis.frames.recorded import Block, counted, short, short_rounds
+from labkit.analysis.frames.recorded import MeasuredBlock, counted, short, short_rounds
 from labkit.analysis.frames.rows import each, matching
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.words import cores, count, interval, number, percent
@@ -83,7 +83,7 @@ def interventions(run: Run) -> pd.DataFrame:
     """
     rows = []
     for (workload, arm), blocks in _by_cell(short_rounds(run)).items():
-        by_change: dict[str, dict[int, Block]] = {}
+        by_change: dict[str, dict[int, MeasuredBlock]] = {}
         for block in blocks:
             by_change.setdefault(str(block.facts.intervention), {})[block.facts.round] = block
         names = sorted(by_change, key=_ORDER.index)
@@ -130,7 +130,7 @@ def more_connections(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=_ARM_COLUMNS)
 
 
-def _per_s(*blocks: Block | None) -> float:
+def _per_s(*blocks: MeasuredBlock | None) -> float:
     """Right answers a second; NaN for a block that is missing."""
     known = [block for block in blocks if block is not None]
     return sum(block.answers for block in known) / sum(block.measured_s for block in known) if known else np.nan
@@ -163,7 +163,7 @@ def bottleneck(run: Run) -> pd.DataFrame:
 def _by_cell(blocks: Sequence[Any]) -> dict[tuple[str, str], list[Any]]:
     found: dict[tuple[str, str], list[Any]] = {}
     for block in blocks:
-        facts = block.facts if isinstance(block, Block) else block
+        facts = block.facts if isinstance(block, MeasuredBlock) else block
         found.setdefault((facts.workload, facts.arm), []).append(block)
     return found
 

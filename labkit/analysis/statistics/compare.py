@@ -20,7 +20,7 @@ import pandas as pd
 from labkit import renamed
 from labkit.analysis import frames
 from labkit.analysis.frames.per_run_cache import once_a_run
-from labkit.analysis.frames.recorded import Block, groups
+from labkit.analysis.frames.recorded import MeasuredBlock, groups
 from labkit.analysis.frames.requests import distribution, figures
 from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.intervals import FEWEST as FEWEST
@@ -60,8 +60,8 @@ def of_sides(function: Callable[P, R]) -> Callable[P, R]:
 
 
 def _compared(
-    before: Sequence[Sequence[Block]],
-    after: Sequence[Sequence[Block]],
+    before: Sequence[Sequence[MeasuredBlock]],
+    after: Sequence[Sequence[MeasuredBlock]],
     metrics: Sequence[str],
     ratio: Callable[[Any, Any], intervals.Limits],
 ) -> list[dict[str, Any]]:
@@ -80,7 +80,9 @@ def _compared(
     return rows
 
 
-def paired(before: Sequence[Block], after: Sequence[Block], metrics: Sequence[str] = METRICS) -> list[dict[str, Any]]:
+def paired(
+    before: Sequence[MeasuredBlock], after: Sequence[MeasuredBlock], metrics: Sequence[str] = METRICS
+) -> list[dict[str, Any]]:
     """`after` against `before`, blocks that are pairs: one dictionary a metric, with `FIELDS` (see `arms`)."""
     units_before, units_after = ([[block] for block in side] for side in (before, after))
     return _compared(units_before, units_after, metrics, intervals.ratio_of_pairs)
@@ -118,7 +120,9 @@ def _all_arms(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["workload", "arm", "against", "metric", *FIELDS])
 
 
-def _pairs(before: Sequence[Block], after: Sequence[Block]) -> tuple[list[Block], list[Block]]:
+def _pairs(
+    before: Sequence[MeasuredBlock], after: Sequence[MeasuredBlock]
+) -> tuple[list[MeasuredBlock], list[MeasuredBlock]]:
     by_round = [{block.facts.round: block for block in side} for side in (before, after)]
     both = [number for number in by_round[0] if number in by_round[1]]
     return [by_round[0][number] for number in both], [by_round[1][number] for number in both]
@@ -170,8 +174,8 @@ def runs(a: Side, b: Side, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["workload", "arm", "against", "metric", *FIELDS])
 
 
-def _by_arm(side: Side) -> dict[tuple[str, str], list[list[Block]]]:
-    found: dict[tuple[str, str], list[list[Block]]] = {}
+def _by_arm(side: Side) -> dict[tuple[str, str], list[list[MeasuredBlock]]]:
+    found: dict[tuple[str, str], list[list[MeasuredBlock]]] = {}
     for run in side:
         for workload, arm, blocks in groups(run):
             found.setdefault((workload, arm), []).append(blocks)

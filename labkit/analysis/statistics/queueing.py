@@ -102,7 +102,7 @@ def least_added_s(before_per_s: float, after_per_s: float) -> float:
 
 
 @dataclass(frozen=True)
-class Pool(Fitted):
+class PoolModel(Fitted):
     """Why throughput depends on the number of connections as it does, fitted to a sweep of them.
 
     A connection in use is either where requests queue for one busy resource, the service's event loop or the last free
@@ -121,7 +121,7 @@ class Pool(Fitted):
         return _pool(np.arange(1, connections + 1), self.busy_s, self.elsewhere_s, self.crowding)
 
 
-def fit(connections: Sequence[int], per_s: Sequence[float]) -> Pool:
+def fit(connections: Sequence[int], per_s: Sequence[float]) -> PoolModel:
     """The parameters of a pool whose connections were all in use, see `curves.fitted`.
 
     Raises ValueError for fewer than `FEWEST` numbers of connections.
@@ -134,7 +134,7 @@ def fit(connections: Sequence[int], per_s: Sequence[float]) -> Pool:
     quickest_s = 1 / max(per_s)
     start = {"busy_s": (quickest_s, quickest_s), "elsewhere_s": (quickest_s, quickest_s), "crowding": (1e-3, 1e-2)}
     (busy_s, elsewhere_s, crowding), how = fitted(law, start, connections, per_s)
-    return Pool(busy_s, elsewhere_s, crowding, **vars(how))
+    return PoolModel(busy_s, elsewhere_s, crowding, **vars(how))
 
 
 def _pool(in_use: npt.NDArray[np.int64], busy_s: float, elsewhere_s: float, crowding: float) -> Vector:

@@ -6,8 +6,9 @@ from concurrent.futures import Executor
 
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.interventions import intervene
+from labkit.experiments.read_load import reading
 from labkit.experiments.rounds import Planned, measure
-from labkit.experiments.stage import on_cluster, reading, recorded
+from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.load.arrivals import Closed
 from labkit.run.schema import Cell
 from labkit.run.store import Run

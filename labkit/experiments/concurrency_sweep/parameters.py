@@ -6,8 +6,9 @@ import itertools
 from collections.abc import Iterator
 
 from labkit import renamed
+from labkit.experiments.load_parameters import InRounds, OneWorkload, ReadArm, Users
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import Fit, InRounds, OneWorkload, ReadArm, Users
+from labkit.experiments.server_parameters import Fit
 from labkit.experiments.values import Several, Values, joined
 from labkit.lab.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 from labkit.units import count

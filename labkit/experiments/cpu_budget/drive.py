@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterator
 from labkit.errors import ClusterError
 from labkit.experiments.cpu_budget.parameters import Budget, CpuBudget
 from labkit.experiments.interventions import intervene
+from labkit.experiments.read_load import reading
 from labkit.experiments.read_scaling.drive import arrivals_of
 from labkit.experiments.rounds import Planned, measure
-from labkit.experiments.stage import on_cluster, reading, recorded
+from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.powers import Limitable
 from labkit.lab.routing.arms import Arm

@@ -7,7 +7,7 @@ import math
 import pandas as pd
 
 from labkit.analysis.answers import digits
-from labkit.analysis.charts import Below, Beside, Cell, Chart, Grid, Tone
+from labkit.analysis.charts import Below, Beside, Chart, Grid, GridCell, Tone
 from labkit.analysis.charts.grid import Legend
 from labkit.analysis.frames.lost_primaries import trials
 from labkit.analysis.statistics.intervals import share_at_most
@@ -192,13 +192,13 @@ def _grid(title: str, hint: str, cells: pd.DataFrame, down: str, across: str) ->
     return Grid(title, columns, rows, hint)
 
 
-def _cell(cells: pd.DataFrame) -> Cell:
+def _cell(cells: pd.DataFrame) -> GridCell:
     losing, judged, unknown = _counts(cells)
     if not judged:
-        return Cell("unknown" if unknown else "not tried")
+        return GridCell("unknown" if unknown else "not tried")
     if losing:
         most = count(int(cells["lost_max"].max()), "row")
-        return Cell(f"{losing:,} of {judged:,}", f"≤ {most}" if losing > 1 else most, "red")
+        return GridCell(f"{losing:,} of {judged:,}", f"≤ {most}" if losing > 1 else most, "red")
     if unknown:
-        return Cell(f"0 of {judged:,}", f"{unknown:,} unknown")
-    return Cell(f"0 of {judged:,}", tone="green" if cells["waited"].all() else "grey")
+        return GridCell(f"0 of {judged:,}", f"{unknown:,} unknown")
+    return GridCell(f"0 of {judged:,}", tone="green" if cells["waited"].all() else "grey")

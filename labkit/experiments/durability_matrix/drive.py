@@ -8,9 +8,10 @@ from collections import Counter
 
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.trial import Trial, run_trial
-from labkit.experiments.stage import accounted, cut_off, fresh_clusters, recorded
+from labkit.experiments.run_sampling import accounted
+from labkit.experiments.run_setup import cut_off, fresh_clusters, recorded
 from labkit.lab.failover import Policy
-from labkit.lab.failover.fault import Fault
+from labkit.lab.failover.fault import PrimaryFault
 from labkit.lab.load.shards import Generators
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.progress import Progress
@@ -50,7 +51,7 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
     return run
 
 
-def _trial(p: DurabilityMatrix, number: int, replication: Replication, fault: Fault) -> Trial:
+def _trial(p: DurabilityMatrix, number: int, replication: Replication, fault: PrimaryFault) -> Trial:
     rng = random.Random(f"{p.seed}:{number}")
     return Trial(
         replication=replication,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import AnyFault, Fit, Mode, OnServers, impossible_modes, powers_for
+from labkit.experiments.server_parameters import AnyFault, Fit, Mode, OnServers, impossible_modes, powers_for
 from labkit.experiments.values import Several, Values, joined
-from labkit.lab.failover.fault import Fault
+from labkit.lab.failover.fault import PrimaryFault
 from labkit.replication import LEVELS, Level, Replication
 
 
@@ -47,6 +47,6 @@ class DurabilityMatrix(OnServers):
         return powers_for("faults", self.faults)
 
     @property
-    def cells(self) -> list[tuple[Replication, Fault]]:
+    def cells(self) -> list[tuple[Replication, PrimaryFault]]:
         """Every mode at every level, with every fault."""
         return [(mode.at(level), fault) for mode in self.modes for level in self.levels for fault in self.faults]

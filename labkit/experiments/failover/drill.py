@@ -16,7 +16,8 @@ from labkit.errors import ClusterError, LabkitError, RunError
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.step_summary import StepSummary, step_summary
 from labkit.experiments.failover.trial import Trial, TrialSteps
-from labkit.experiments.stage import held, recorded, replication_restored, sampled
+from labkit.experiments.run_sampling import sampled
+from labkit.experiments.run_setup import held, recorded, replication_restored
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.failover import Policy
 from labkit.lab.load.shards import Generators

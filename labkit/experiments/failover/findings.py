@@ -19,17 +19,7 @@ from labkit.run import ledger
 from labkit.run.layout import View
 from labkit.run.schema import CANNOT_CONNECT, VERDICT_WORDS, Event, Standing, TrialBlock
 from labkit.run.schema import events as happened
-from labkit.run.steps import (
-    DECIDE,
-    LOSE_PRIMARY,
-    READ_BACK,
-    REJOIN,
-    Moment,
-    Step,
-    at_ns,
-    label,
-    moments,
-)
+from labkit.run.steps import DECIDE, LOSE_PRIMARY, READ_BACK, REJOIN, Step, StepMoment, at_ns, label, moments
 from labkit.run.store import Run
 
 if not TYPE_CHECKING:
@@ -86,7 +76,7 @@ def steps(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows).sort_values("at_ms", ignore_index=True)
 
 
-def _noted(moment: Moment, noted: Sequence[Event], trial: TrialBlock | None) -> Event | None:
+def _noted(moment: StepMoment, noted: Sequence[Event], trial: TrialBlock | None) -> Event | None:
     """The last event of a moment, or one at the time that the facts have of it; None if it has not come."""
     if moment.fact:
         at = None if trial is None else getattr(trial, moment.fact)

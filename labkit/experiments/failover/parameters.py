@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from typing import Annotated
 
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import AnyFault, OnACluster, impossible_modes, powers_for
-from labkit.experiments.values import Written
+from labkit.experiments.server_parameters import AnyFault, OnACluster, impossible_modes, powers_for
+from labkit.experiments.values import TextForm
 from labkit.lab.failover.policy import Policy
 from labkit.replication import Level, Replication
 
-AnyMode = Annotated[Replication, Written(Replication.parse)]
+AnyMode = Annotated[Replication, TextForm(Replication.parse)]
 
 
 class Failover(OnACluster):

@@ -16,7 +16,7 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Signalled
 from labkit.lab.failover import faults, ghosts, readback, rejoining
-from labkit.lab.failover.fault import Fault
+from labkit.lab.failover.fault import PrimaryFault
 from labkit.lab.failover.policy import Policy
 from labkit.lab.failover.steps import FailoverSteps
 from labkit.lab.failover.watching import Watch
@@ -27,10 +27,10 @@ from labkit.lab.sampling.sampler import Sampler
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.replication import Replication
 from labkit.run import steps
-from labkit.run.kinds import event
+from labkit.run.event_types import event
 from labkit.run.layout import View
 from labkit.run.schema import RowCounts, TrialBlock
-from labkit.run.steps import Moment, Step
+from labkit.run.steps import Step, StepMoment
 from labkit.run.store import Run
 
 
@@ -39,7 +39,7 @@ class Trial:
     """What is done in one trial; times in seconds."""
 
     replication: Replication
-    fault: Fault
+    fault: PrimaryFault
     workload: AppendRows
     policy: Policy
     writers: int = 10
@@ -230,7 +230,7 @@ class TrialSteps:
         assert self.failover.new is not None
         return self.failover.new
 
-    def _log(self, moment: Moment, **details: object) -> None:
+    def _log(self, moment: StepMoment, **details: object) -> None:
         self._event(moment.kind, **details)
 
     def _event(self, kind: str, **details: object) -> None:

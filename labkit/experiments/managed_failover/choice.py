@@ -24,7 +24,7 @@ _SHOWS_MS = 50.0
 
 
 @dataclass(frozen=True)
-class Choice:
+class ManagerChoice:
     """What somebody wants, which manager and preset gives it, and the evidence."""
 
     want: str
@@ -42,7 +42,7 @@ def in_words(ms: float) -> str:
     return seconds(ms) if np.isinf(ms) or np.isnan(ms) else f"{seconds(ms)} s"
 
 
-def choices(arms: pd.DataFrame) -> list[Choice]:
+def choices(arms: pd.DataFrame) -> list[ManagerChoice]:
     """`arms`: of `cells`. Empty unless there are two managers, or presets of one, to choose between."""
     offered = arms[~arms["manager"].isin(_NOT_OFFERED)]
     if len(offered) < 2:
@@ -50,7 +50,7 @@ def choices(arms: pd.DataFrame) -> list[Choice]:
     return [*_soonest(offered), *_nothing_lost(offered), *_no_false_failover(offered)]
 
 
-def _soonest(offered: pd.DataFrame) -> list[Choice]:
+def _soonest(offered: pd.DataFrame) -> list[ManagerChoice]:
     """By the median outage after each one's worst fault, among the faults that all were tried with."""
     timed = list(each(offered[offered["timed"] > 0].sort_values("net_p50_ms", kind="stable")))
     if len(timed) < 2:
@@ -63,26 +63,26 @@ def _soonest(offered: pd.DataFrame) -> list[Choice]:
     )
     if any(row.rto_p50_ms - row.net_p50_ms >= _SHOWS_MS for row in (best, worst)):
         because += ", without the time that writers took to find the new primary"
-    return [Choice(SOONEST, _named(alike, timed, offered), because)]
+    return [ManagerChoice(SOONEST, _named(alike, timed, offered), because)]
 
 
-def _nothing_lost(offered: pd.DataFrame) -> list[Choice]:
+def _nothing_lost(offered: pd.DataFrame) -> list[ManagerChoice]:
     tried = list(each(offered[(offered["failovers_waiting"] > 0) | (offered["losing_waiting"] > 0)]))
     safe = [row for row in tried if not row.losing_waiting]
     want = "No acknowledged row lost"
     if not tried:
         return []
     if not safe:
-        return [Choice(want, "none of them", "each lost some, although commits waited for a replica")]
+        return [ManagerChoice(want, "none of them", "each lost some, although commits waited for a replica")]
     fewest = min(row.failovers_waiting for row in safe)
     bound = percent(share_at_most(0, fewest), signed=False)
     because = (
         f"where commits waited for a replica, in {count(fewest, 'failover')} or more of each: at most {bound} lose any"
     )
-    return [Choice(want, "any of them" if len(safe) == len(offered) else _listed(safe), because)]
+    return [ManagerChoice(want, "any of them" if len(safe) == len(offered) else _listed(safe), because)]
 
 
-def _no_false_failover(offered: pd.DataFrame) -> list[Choice]:
+def _no_false_failover(offered: pd.DataFrame) -> list[ManagerChoice]:
     """By the share of trials with a failover although the old primary could serve."""
     tried = [row for row in each(offered) if row.watched_over]
     if len(tried) < 2:
@@ -95,7 +95,7 @@ def _no_false_failover(offered: pd.DataFrame) -> list[Choice]:
         f"of trials in which the old primary could serve: {best.false_failovers} of {best.watched_over} with "
         f"{best.arm}, {worst.false_failovers} of {worst.watched_over} with {worst.arm}"
     )
-    return [Choice("No needless failover", _named(alike, ordered, offered), because)]
+    return [ManagerChoice("No needless failover", _named(alike, ordered, offered), because)]
 
 
 def _at_least(found: int, trials: int) -> float:

@@ -12,14 +12,15 @@ from dataclasses import replace
 from labkit.errors import BadInput, ClusterError, LoadError, ProviderUnavailable
 from labkit.experiments.managed_failover import lanes
 from labkit.experiments.managed_failover.external import watch_external
-from labkit.experiments.managed_failover.lanes import Beside, Lane, Plan, Queue
-from labkit.experiments.managed_failover.parameters import EXTERNAL, Cell, ManagedFailover
-from labkit.experiments.managed_failover.trial import ManagedTrial, Trial
-from labkit.experiments.stage import accounted, cut_off, keep_logs, made_clusters, recorded
+from labkit.experiments.managed_failover.lanes import Lane, OtherLanes, Plan, Queue
+from labkit.experiments.managed_failover.parameters import EXTERNAL, ManagedFailover, TrialKind
+from labkit.experiments.managed_failover.trial import ManagedTrial, ManagedTrialSpec
+from labkit.experiments.run_sampling import accounted
+from labkit.experiments.run_setup import cut_off, keep_logs, made_clusters, recorded
 from labkit.lab import managers
 from labkit.lab.load.shards import Generators
 from labkit.lab.managers.declared import DECLARED
-from labkit.lab.managers.protocol import ManagedCluster, ManagedSpec
+from labkit.lab.managers.managed_cluster import ManagedCluster, ManagedSpec
 from labkit.names import Manager
 from labkit.progress import Progress, notice
 from labkit.run.places import place
@@ -79,7 +80,7 @@ def _up(name: str, wanted: Wanted) -> ManagedCluster:
     return managers.manager(manager).up(replace(spec, name=name))
 
 
-def _try(p: ManagedFailover, trial: Trial, run: Run, lane: Lane, recreate: Recreate) -> None:
+def _try(p: ManagedFailover, trial: ManagedTrialSpec, run: Run, lane: Lane, recreate: Recreate) -> None:
     """Drive a trial and note it. One that breaks before its fault is begun again on a new cluster, as is one whose
     cluster did not come up."""
     for attempt in range(1, _ATTEMPTS + 1):
@@ -88,7 +89,7 @@ def _try(p: ManagedFailover, trial: Trial, run: Run, lane: Lane, recreate: Recre
         try:
             cluster = _whole(p, trial.cell, lane, recreate)
             with accounted(
-                run, cluster, lane.generators.pids, interval_s=_ACCOUNT_S, beside=Beside(lane), block=trial.block
+                run, cluster, lane.generators.pids, interval_s=_ACCOUNT_S, beside=OtherLanes(lane), block=trial.block
             ) as sampler:
                 taking = ManagedTrial(trial, p, cluster, run, lane.generators, sampler)
                 block = taking.drive()
@@ -107,7 +108,7 @@ def _try(p: ManagedFailover, trial: Trial, run: Run, lane: Lane, recreate: Recre
         return
 
 
-def _whole(p: ManagedFailover, cell: Cell, lane: Lane, recreate: Recreate) -> ManagedCluster:
+def _whole(p: ManagedFailover, cell: TrialKind, lane: Lane, recreate: Recreate) -> ManagedCluster:
     """The lane's cluster, whole, which the cell's manager runs with the cell's preset. Raises as `Manager.up` does."""
     if lane.cluster is None or lane.arm != cell.arm:
         mine = [each for each in p.cells if each.manager == cell.manager]
@@ -122,11 +123,11 @@ def _whole(p: ManagedFailover, cell: Cell, lane: Lane, recreate: Recreate) -> Ma
     return lane.cluster
 
 
-def _trial(p: ManagedFailover, number: int, cell: Cell) -> Trial:
+def _trial(p: ManagedFailover, number: int, cell: TrialKind) -> ManagedTrialSpec:
     rng = random.Random(f"{p.seed}:{number}")
     # A trial begins when the manager has just acted: a fixed time later would always be the same part of its cycle.
     spread_s = max(p.before_s / 2, DECLARED[cell.manager].presets[cell.preset].cycle_s)
-    return Trial(cell, p.before_s + spread_s * rng.random(), rng.randrange(2**31), number)
+    return ManagedTrialSpec(cell, p.before_s + spread_s * rng.random(), rng.randrange(2**31), number)
 
 
 def _installed(p: ManagedFailover) -> tuple[dict[Manager, str], list[LeftOut]]:

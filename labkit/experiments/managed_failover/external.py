@@ -7,7 +7,8 @@ import random
 from labkit.errors import WaitTimeout
 from labkit.experiments.managed_failover.observing import Observed
 from labkit.experiments.managed_failover.parameters import EXTERNAL, ManagedFailover
-from labkit.experiments.stage import accounted, on_others
+from labkit.experiments.run_sampling import accounted
+from labkit.experiments.run_setup import on_others
 from labkit.lab.cluster import stalls, synchronize
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
@@ -15,7 +16,7 @@ from labkit.lab.load import limits
 from labkit.lab.load.shards import Generators
 from labkit.lab.managers.declared import DECLARED, DEFAULT
 from labkit.lab.managers.external import ExternalCluster, ExternalManager, check_room, own_table
-from labkit.lab.managers.protocol import ManagedSpec
+from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.progress import Progress, notice
 from labkit.replication import Replication

@@ -10,15 +10,16 @@ from dataclasses import dataclass, field
 
 from labkit import interrupts, names, paths
 from labkit.errors import ClusterError
-from labkit.experiments.managed_failover.parameters import Cell, ManagedFailover
+from labkit.experiments.managed_failover.parameters import ManagedFailover, TrialKind
 from labkit.lab import providers
 from labkit.lab.load.shards import Generators
-from labkit.lab.managers.protocol import ManagedCluster
-from labkit.lab.providers.embedded import processes, state
+from labkit.lab.managers.managed_cluster import ManagedCluster
+from labkit.lab.providers.embedded import state
+from labkit.lab.system import processes
 
 Arm = tuple[names.Manager, str]
 """A manager and its preset: what a cluster is made for."""
-Plan = Sequence[tuple[int, Cell]]
+Plan = Sequence[tuple[int, TrialKind]]
 """Every trial's number and cell."""
 
 
@@ -31,7 +32,7 @@ class Queue:
 
     def __init__(self, plan: Plan, cells: int, lanes: int = 1) -> None:
         self._stays = lanes >= len({cell.arm for _, cell in plan})
-        self._lock, self._left = threading.Lock(), dict[tuple[int, Arm], list[tuple[int, Cell]]]()
+        self._lock, self._left = threading.Lock(), dict[tuple[int, Arm], list[tuple[int, TrialKind]]]()
         for number, cell in plan:
             self._left.setdefault((number // cells, cell.arm), []).append((number, cell))
         self.closed = False
@@ -68,7 +69,7 @@ class Lane:
         self.cluster = None
 
 
-class Beside(Sequence[int]):
+class OtherLanes(Sequence[int]):
     """The postmasters of the other lanes' clusters, also of those that are being made, as they are each time they are
     asked for."""
 

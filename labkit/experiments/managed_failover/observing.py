@@ -21,10 +21,10 @@ from labkit.lab.managers.claims import Claims
 from labkit.lab.managers.first_commits import FirstCommits
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.run import steps
-from labkit.run.kinds import event
+from labkit.run.event_types import event
 from labkit.run.layout import View
 from labkit.run.schema import RowCounts
-from labkit.run.steps import Moment
+from labkit.run.steps import StepMoment
 from labkit.run.store import Run
 
 _BEGUN_S = 40.0
@@ -80,7 +80,7 @@ class Observed:
         assert self._load is not None
         return self._load
 
-    def note(self, moment: Moment, **details: object) -> None:
+    def note(self, moment: StepMoment, **details: object) -> None:
         self.run.note(event(moment.kind, block=self.block, **details))
 
     def go_on(self, duration_s: float, show: Callable[[float], None] = lambda _: None) -> None:

@@ -8,10 +8,10 @@ from typing import Annotated
 
 from labkit import names
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import Mode, OnServers, impossible_modes
-from labkit.experiments.values import Several, Written, joined, one_of
+from labkit.experiments.server_parameters import Mode, OnServers, impossible_modes
+from labkit.experiments.values import Several, TextForm, joined, one_of
 from labkit.lab.managers.declared import DECLARED, FASTEST, FENCED
-from labkit.lab.managers.fault import KINDS, Fault
+from labkit.lab.managers.fault import KINDS, ManagedFault
 from labkit.replication import Level, Replication
 from labkit.run.schema import LeftOut
 
@@ -20,17 +20,19 @@ _PRESETS = tuple(dict.fromkeys(preset for each in DECLARED.values() for preset i
 _WATCHED_S, _BY_OTHERS_S = 45.0, 180.0
 
 
-AnyFault = Annotated[Fault, Written(Fault.parse, choices=tuple(str(Fault.parse(name)) for name in KINDS))]
+AnyFault = Annotated[
+    ManagedFault, TextForm(ManagedFault.parse, choices=tuple(str(ManagedFault.parse(name)) for name in KINDS))
+]
 Preset = Annotated[str, one_of(*_PRESETS)]
 
 
 @dataclass(frozen=True)
-class Cell:
+class TrialKind:
     """What is tried a number of times."""
 
     manager: names.Manager
     preset: str
-    fault: Fault
+    fault: ManagedFault
     replication: Replication
 
     @property
@@ -116,10 +118,10 @@ class ManagedFailover(OnServers):
         return self.watch_s or (_BY_OTHERS_S if EXTERNAL in self.manager else _WATCHED_S)
 
     @property
-    def cells(self) -> list[Cell]:
+    def cells(self) -> list[TrialKind]:
         """All that can be tried, by manager and preset."""
         return [
-            Cell(manager, preset, fault, mode.at(self.level))
+            TrialKind(manager, preset, fault, mode.at(self.level))
             for manager, preset in itertools.product(self.manager, self.presets)
             if preset in DECLARED[manager].presets
             for mode in self.modes

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.experiments.managed_failover.observing import Observed
-from labkit.experiments.managed_failover.parameters import Cell, ManagedFailover
+from labkit.experiments.managed_failover.parameters import ManagedFailover, TrialKind
 from labkit.lab.cluster.node import Node
 from labkit.lab.load import writing
 from labkit.lab.load.shards import Generators
 from labkit.lab.managers import faults
 from labkit.lab.managers.declared import DECLARED
-from labkit.lab.managers.protocol import ManagedCluster
+from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.lab.sampling.sampler import Sampler
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.run import steps
@@ -28,10 +28,10 @@ _SEARCH_S = 10.0
 
 
 @dataclass(frozen=True)
-class Trial:
+class ManagedTrialSpec:
     """What is done in one trial. `before_s`: seconds of writing before the fault."""
 
-    cell: Cell
+    cell: TrialKind
     before_s: float
     seed: int
     block: int
@@ -46,7 +46,7 @@ class ManagedTrial:
 
     def __init__(
         self,
-        trial: Trial,
+        trial: ManagedTrialSpec,
         p: ManagedFailover,
         cluster: ManagedCluster,
         run: Run,

@@ -8,7 +8,8 @@ from typing import Any
 
 from labkit.checkers import offered
 from labkit.experiments.max_throughput.parameters import MaxThroughput
-from labkit.experiments.stage import on_cluster, reading, recorded
+from labkit.experiments.read_load import reading
+from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.load.arrivals import Open
 from labkit.lab.load.blocks import latencies_ms
 from labkit.percentiles import percentile

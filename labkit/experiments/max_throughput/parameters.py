@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from labkit.experiments.load_parameters import OneWorkload, ReadArm, too_many_processes
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import Fit, OneWorkload, ReadArm, too_many_processes
+from labkit.experiments.server_parameters import Fit
 from labkit.lab.load.arrivals import ArrivalKind
 from labkit.lab.routing.arms import PRIMARY_ONLY, Arm
 

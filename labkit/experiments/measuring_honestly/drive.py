@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from labkit.checkers.comparisons import CLOSED, OPEN, SELF
 from labkit.errors import BadInput
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
-from labkit.experiments.stage import on_cluster, reading, recorded
+from labkit.experiments.read_load import reading
+from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Killable
 from labkit.lab.load.arrivals import Closed, Open

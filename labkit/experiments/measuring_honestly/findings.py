@@ -9,7 +9,7 @@ import pandas as pd
 
 from labkit import renamed
 from labkit.analysis import frames
-from labkit.analysis.frames.recorded import Block, groups, measured, percentiles
+from labkit.analysis.frames.recorded import MeasuredBlock, groups, measured, percentiles
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import number
@@ -73,7 +73,7 @@ def averaged_table(run: Run) -> pd.DataFrame:
 COLD = "cold start"
 
 
-def _block(run: Run, arm: str) -> Block:
+def _block(run: Run, arm: str) -> MeasuredBlock:
     for block in measured(run):
         if block.facts.arm == arm:
             return block

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from labkit.experiments.load_parameters import OneWorkload, Users
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import Fit, OneWorkload, Users
+from labkit.experiments.server_parameters import Fit
 from labkit.experiments.values import Several
 from labkit.lab.cluster.powers import Killable
 

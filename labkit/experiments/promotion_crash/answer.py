@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from labkit.analysis.charts import Cell, Chart, Grid, Tone
+from labkit.analysis.charts import Chart, Grid, GridCell, Tone
 from labkit.analysis.words import UNKNOWN
 from labkit.experiments.promotion_crash import findings
 from labkit.run.schema import AttemptBlock, Cause
@@ -90,9 +90,9 @@ def picture(run: Run) -> Chart | None:
     )
 
 
-def _cells(block: AttemptBlock) -> list[Cell]:
+def _cells(block: AttemptBlock) -> list[GridCell]:
     if not block.tried:
-        return [Cell("not tried"), Cell(UNKNOWN), Cell(UNKNOWN)]
+        return [GridCell("not tried"), GridCell(UNKNOWN), GridCell(UNKNOWN)]
     tone: Tone = "green" if block.promoted else "red" if block.crashed else "yellow"
     warned = "warned" if block.preflight else "no objection"
-    return [Cell(findings.outcome(block), tone=tone), Cell(warned), Cell(block.repaired or UNKNOWN)]
+    return [GridCell(findings.outcome(block), tone=tone), GridCell(warned), GridCell(block.repaired or UNKNOWN)]

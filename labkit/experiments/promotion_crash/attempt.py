@@ -13,7 +13,7 @@ from labkit.lab.cluster.waiting import wait_until
 
 
 @dataclass(frozen=True)
-class Attempt:
+class SeenPromotion:
     """What a person at psql sees of one pg_promote(), and the server's own words about it."""
 
     promoted: bool
@@ -21,7 +21,7 @@ class Attempt:
     log: tuple[str, ...]
 
 
-def attempt(node: Node, deadline_s: float = 30.0) -> Attempt:
+def attempt(node: Node, deadline_s: float = 30.0) -> SeenPromotion:
     """SELECT pg_promote() as a person would type it, whatever comes of it. Raises WaitTimeout."""
     said: list[str] = []
     before = node.control.log_tail(5000).splitlines()
@@ -42,7 +42,7 @@ def attempt(node: Node, deadline_s: float = 30.0) -> Attempt:
         wait_until(lambda: not node.control.running(), deadline_s, "the server to end after the crash", node)
     fresh = node.control.log_tail(5000).splitlines()[len(before) :]
     relevant = tuple(line for line in fresh if re.search(r"FATAL|ERROR|PANIC|standby\.signal|promot", line))
-    return Attempt(promoted, "\n".join(said), relevant)
+    return SeenPromotion(promoted, "\n".join(said), relevant)
 
 
 def _as_psql(notice: psycopg.errors.Diagnostic) -> str:

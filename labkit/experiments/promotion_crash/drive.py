@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.promotion_crash.attempt import attempt
 from labkit.experiments.promotion_crash.parameters import CAUSES, PromotionCrash
-from labkit.experiments.stage import fresh_clusters, recorded
+from labkit.experiments.run_setup import fresh_clusters, recorded
 from labkit.lab.cluster import promotion
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node

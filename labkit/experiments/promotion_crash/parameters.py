@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import get_args
 
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import OnServers
+from labkit.experiments.server_parameters import OnServers
 from labkit.experiments.values import Several
 from labkit.lab.cluster.powers import Damageable
 from labkit.run.schema import Cause

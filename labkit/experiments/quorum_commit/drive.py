@@ -10,7 +10,8 @@ from psycopg import pq
 from labkit.checkers import outage
 from labkit.checkers.comparisons import comparisons
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
-from labkit.experiments.stage import accounted, on_cluster, recorded, replication_restored
+from labkit.experiments.run_sampling import accounted
+from labkit.experiments.run_setup import on_cluster, recorded, replication_restored
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node

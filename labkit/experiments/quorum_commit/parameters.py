@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import Mode, OnACluster, impossible_modes
+from labkit.experiments.server_parameters import Mode, OnACluster, impossible_modes
 from labkit.experiments.values import Several, joined
 from labkit.lab.providers.declared import Owned
 from labkit.replication import LEVELS, REMOTE_LEVELS, Level, Replication

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.answers import changes, digits
-from labkit.analysis.charts import Cell, Chart, Grid
+from labkit.analysis.charts import Chart, Grid, GridCell
 from labkit.analysis.frames.diagnosis import GENERATOR_LIMIT
 from labkit.analysis.frames.host_cpu import shared
 from labkit.analysis.frames.rows import each
@@ -94,10 +94,10 @@ def _of(rows: pd.DataFrame, anomaly: Anomaly) -> list[Any]:
     )
 
 
-def _cell(row: Any) -> Cell:
+def _cell(row: Any) -> GridCell:
     if row.verdict == "seen":
-        return Cell(digits.percent(row.share), tone="red")
-    return Cell("none", tone="blue") if row.verdict == "absent" else Cell("unknown")
+        return GridCell(digits.percent(row.share), tone="red")
+    return GridCell("none", tone="blue") if row.verdict == "absent" else GridCell("unknown")
 
 
 def _row(row: Any) -> Row:

@@ -13,15 +13,16 @@ from labkit.experiments import own_queries
 from labkit.experiments.read_consistency.parameters import CONTROL, ReadConsistency
 from labkit.experiments.read_consistency.scenarios import DEADLINE_S, Scenario
 from labkit.experiments.room import check_sessions
-from labkit.experiments.stage import accounted, on_cluster, recorded, replication_restored
+from labkit.experiments.run_sampling import accounted
+from labkit.experiments.run_setup import on_cluster, recorded, replication_restored
 from labkit.lab import clusters
 from labkit.lab.cluster import stalls, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.sessions import registers
-from labkit.lab.load.sessions.driving import Asked, sessions
+from labkit.lab.load.sessions.driving import SessionWork, sessions
 from labkit.lab.load.shards import Generators
 from labkit.lab.providers.declared import DECLARED, EMBEDDED
-from labkit.lab.providers.embedded import binaries
+from labkit.lab.system import binaries
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.names import REGISTERS, ReadPolicy, ReadScenario
 from labkit.progress import Progress, notice
@@ -77,7 +78,7 @@ def _drive(
     registers.prepare(cluster, p.registers + p.sessions, DEADLINE_S)
     primary, replicas = cluster.primary().name, [node.name for node in cluster.replicas()]
     observed = {CONTROL: [primary, primary], "sticky-replica": replicas}.get(policy, [primary, *replicas])
-    asked = Asked(
+    asked = SessionWork(
         sessions=p.sessions,
         think_s=p.think_s,
         registers=p.registers,

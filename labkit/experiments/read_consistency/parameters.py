@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from labkit.experiments.load_parameters import OBSERVERS, SCRIPTS, TakesScripts
 from labkit.experiments.parameters import param
 from labkit.experiments.read_consistency.promises import DEFAULT_POLICIES
-from labkit.experiments.shared import OBSERVERS, SCRIPTS, Fit, Mode, TakesScripts, impossible_modes
+from labkit.experiments.server_parameters import Fit, Mode, impossible_modes
 from labkit.experiments.values import AnyNumber, Several, joined
 from labkit.lab.cluster.powers import Killable, Repairable
 from labkit.lab.providers.declared import DECLARED, Owned

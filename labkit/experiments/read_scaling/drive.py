@@ -5,9 +5,10 @@ from __future__ import annotations
 from concurrent.futures import Executor
 
 from labkit.experiments.interventions import intervene
+from labkit.experiments.read_load import reading
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.rounds import Planned, measure
-from labkit.experiments.stage import on_cluster, reading, recorded
+from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.load.arrivals import Arrivals, Closed, Open
 from labkit.run.schema import Cell
 from labkit.run.store import Run

@@ -6,19 +6,19 @@ import math
 from collections.abc import Iterator
 from typing import Annotated
 
-from labkit.experiments.paired import Paired
-from labkit.experiments.parameters import param
-from labkit.experiments.shared import (
+from labkit.experiments.load_parameters import (
     SCRIPTS,
     SPARE_CONNECTIONS,
-    Fit,
     InRounds,
     OwnQueries,
     ReadArm,
     max_connections,
     too_many_processes,
 )
-from labkit.experiments.values import Several, Values, Written, joined
+from labkit.experiments.paired import Paired
+from labkit.experiments.parameters import param
+from labkit.experiments.server_parameters import Fit
+from labkit.experiments.values import Several, TextForm, Values, joined
 from labkit.lab.load.arrivals import ArrivalKind, Stage, parse_stages
 from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
@@ -46,7 +46,7 @@ class ReadScaling(OwnQueries, InRounds, Paired):
     max_in_flight: int = param(
         10_000, "requests of a rate under way at once; what would exceed it is counted as dropped", low=1, high=1e6
     )
-    stages: Annotated[tuple[Stage, ...], Written(lambda text: Values(parse_stages(text)), joined)] = param(
+    stages: Annotated[tuple[Stage, ...], TextForm(lambda text: Values(parse_stages(text)), joined)] = param(
         "", "change of users or rate in every block, as value:seconds,…: 100:10,500:30 ramps to 100 in 10 s; 0 s steps"
     )
     processes: int = param(1, "load generator processes; each takes its share of the load", low=1, high=256)

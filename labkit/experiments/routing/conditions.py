@@ -10,9 +10,9 @@ import time
 from collections.abc import Iterator
 
 from labkit.errors import ClusterError
-from labkit.lab import procfs
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
+from labkit.lab.system import procfs
 from labkit.names import Condition
 
 _PERIOD_S = 0.02

@@ -13,7 +13,7 @@ from labkit import names
 from labkit.analysis import frames
 from labkit.analysis.frames.host_cpu import account_of
 from labkit.analysis.frames.per_run_cache import once_a_run
-from labkit.analysis.frames.recorded import Block, groups, percentiles
+from labkit.analysis.frames.recorded import MeasuredBlock, groups, percentiles
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
 from labkit.checkers.comparisons import IN_TURN
@@ -66,7 +66,7 @@ def _replicas(run: Run) -> list[str]:
     return [node.name for node in run.record.nodes if node.role == "replica"]
 
 
-def _answers(run: Run, blocks: Sequence[Block]) -> Counter[str]:
+def _answers(run: Run, blocks: Sequence[MeasuredBlock]) -> Counter[str]:
     """Node -> right answers in the measured parts."""
     found: Counter[str] = Counter()
     for block in blocks:
@@ -77,7 +77,7 @@ def _answers(run: Run, blocks: Sequence[Block]) -> Counter[str]:
     return found
 
 
-def _cpu(run: Run, blocks: Sequence[Block]) -> dict[str, Any]:
+def _cpu(run: Run, blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
     """Microseconds of CPU per right answer, of each party; a balancer that was not on the way has no part."""
     account, answers = account_of(run, [block.facts for block in blocks]), sum(block.answers for block in blocks)
     if account is None or not answers:

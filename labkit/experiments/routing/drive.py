@@ -6,16 +6,18 @@ from collections.abc import Sequence
 
 from labkit.checkers.host_cpu import SERVICE
 from labkit.errors import BadInput
+from labkit.experiments.read_load import ReadLoad, reading
 from labkit.experiments.routing import patroni
 from labkit.experiments.routing.opened import installed, opened
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.peace import measure_routes
 from labkit.experiments.routing.trials import FAILOVERS, trial
-from labkit.experiments.stage import Beside, Reads, on_cluster, reading, recorded
+from labkit.experiments.run_sampling import AlsoSampled
+from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.routing.arms import REPLICAS
 from labkit.lab.routing.pick_cost import pick_costs
-from labkit.lab.routing.routes import Route
+from labkit.lab.routing.routes import ReadRoute
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.names import Trouble
 from labkit.run.store import Run
@@ -37,7 +39,7 @@ def routing(parameters: Routing) -> Run:
     with on_cluster(p) as (run, cluster):
         balancers = {str(route.balancer): version for route, version in versions.items() if route.balancer}
         run.update(versions={**run.record.versions, **balancers}, left_out=[*missing, *no_patroni])
-        beside = Beside(pids={SERVICE: pids})
+        beside = AlsoSampled(pids={SERVICE: pids})
         with reading(p, run, cluster, (REPLICAS,), _seconds(p, len(routes)), beside=beside) as reads:
             _check_reads_only(reads)
             with opened(run, cluster, routes, p, max(p.connections, p.pool), pids) as ways:
@@ -55,7 +57,7 @@ def routing(parameters: Routing) -> Run:
 
 
 def _failovers(
-    reads: Reads, cluster: Cluster, routes: Sequence[Route], what: Trouble, pids: list[int], p: Routing
+    reads: ReadLoad, cluster: Cluster, routes: Sequence[ReadRoute], what: Trouble, pids: list[int], p: Routing
 ) -> None:
     """All trials of one kind. Some balancers are told once who is a replica, and each failover changes that."""
     for number in range(p.trials):
@@ -63,7 +65,7 @@ def _failovers(
             trial(reads, routes, ways, what, number, p)
 
 
-def _check_reads_only(reads: Reads) -> None:
+def _check_reads_only(reads: ReadLoad) -> None:
     """Raises BadInput for scripts of which some write: every route leads to replicas."""
     if isinstance(reads.own, Scripted):
         named = zip(reads.own.scripts, reads.own.writing, strict=True)

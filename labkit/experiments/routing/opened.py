@@ -13,19 +13,19 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.blocks import Serves
 from labkit.lab.routing import Serving
 from labkit.lab.routing.balancers import balancer
-from labkit.lab.routing.balancers.protocol import Running
-from labkit.lab.routing.routes import Route
-from labkit.lab.routing.watch import Watch
-from labkit.lab.routing.ways import Watched, by_libpq, through, to_primary_by_libpq
+from labkit.lab.routing.balancers.running_balancer import Running
+from labkit.lab.routing.routes import ReadRoute
+from labkit.lab.routing.watch import RouteWatch
+from labkit.lab.routing.ways import WatchedNodes, by_libpq, through, to_primary_by_libpq
 from labkit.progress import notice
 from labkit.run import layout
 from labkit.run.schema import LeftOut
 from labkit.run.store import Run
 
 
-def installed(routes: Sequence[Route]) -> tuple[dict[Route, str], list[LeftOut]]:
+def installed(routes: Sequence[ReadRoute]) -> tuple[dict[ReadRoute, str], list[LeftOut]]:
     """The routes that can be tried, with the version of the balancer on them, and those that cannot."""
-    there: dict[Route, str] = {}
+    there: dict[ReadRoute, str] = {}
     missing = []
     for route in routes:
         try:
@@ -39,21 +39,21 @@ def installed(routes: Sequence[Route]) -> tuple[dict[Route, str], list[LeftOut]]
 class Routes:
     """What leads to the replicas of a cluster, as their roles were when it was opened."""
 
-    def __init__(self, cluster: Cluster, running: Mapping[Route, Running], watched: Path) -> None:
+    def __init__(self, cluster: Cluster, running: Mapping[ReadRoute, Running], watched: Path) -> None:
         self.cluster, self.replicas = cluster, cluster.replicas()
         self._running, self._watched = running, watched
 
-    def to(self, route: Route, connections: int) -> Serves:
+    def to(self, route: ReadRoute, connections: int) -> Serves:
         """A load's way on this route, over so many connections in all."""
         if route in self._running:
             return through(str(route), self._running[route].read(), self.cluster.nodes, connections)
         if route.policy is None:
             return by_libpq(self.replicas, connections)
         if route.watched:
-            return Watched(self.replicas, connections, route.policy, self._watched)
+            return WatchedNodes(self.replicas, connections, route.policy, self._watched)
         return Serving(self.replicas, connections, route.policy)
 
-    def to_primary(self, route: Route, connections: int) -> Serves | None:
+    def to_primary(self, route: ReadRoute, connections: int) -> Serves | None:
         """The same for writes; None for a route that does not lead to the primary."""
         if route.policy is not None:
             return None
@@ -75,7 +75,7 @@ _NUMBERS = itertools.count()
 
 @contextlib.contextmanager
 def opened(
-    run: Run, cluster: Cluster, routes: Sequence[Route], p: Routing, connections: int, pids: list[int]
+    run: Run, cluster: Cluster, routes: Sequence[ReadRoute], p: Routing, connections: int, pids: list[int]
 ) -> Iterator[Routes]:
     """Start what the routes need, and end it. `pids` holds the balancers' processes meanwhile, for the sampler.
 
@@ -96,5 +96,5 @@ def opened(
                 pids.extend(made.pids)
                 ends.callback(_forget, pids, made.pids)  # before they end
         if any(route.watched for route in routes):
-            ends.enter_context(Watch(cluster.nodes, replicas, watched, max_lag_bytes=p.max_lag_bytes))
+            ends.enter_context(RouteWatch(cluster.nodes, replicas, watched, max_lag_bytes=p.max_lag_bytes))
         yield Routes(cluster, running, watched)

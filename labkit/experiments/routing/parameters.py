@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Annotated
 
 from labkit.checkers.comparisons import IN_TURN
+from labkit.experiments.load_parameters import SCRIPTS, OwnQueries, Repeated
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import SCRIPTS, OwnQueries, Repeated
 from labkit.experiments.values import Several, joined, one_of
 from labkit.lab.routing.arms import REPLICAS, Arm
-from labkit.lab.routing.routes import ROUTES, Route
+from labkit.lab.routing.routes import ROUTES, ReadRoute
 from labkit.names import GET_USER, SEARCH_USERS, Condition, ReadWorkload, Trouble
 
-AnyRoute = Annotated[Route, one_of(*ROUTES.values())]
+AnyRoute = Annotated[ReadRoute, one_of(*ROUTES.values())]
 
 
 class Routing(OwnQueries, Repeated):

@@ -9,11 +9,13 @@ from collections.abc import Iterator, Sequence
 from labkit import interrupts
 from labkit.errors import ProviderUnavailable
 from labkit.experiments.own_queries import set_up
+from labkit.experiments.read_load import CATCHUP_S, ReadLoad
 from labkit.experiments.routing.parameters import Routing
-from labkit.experiments.stage import CATCHUP_S, Reads, accounted, keep_logs
+from labkit.experiments.run_sampling import accounted
+from labkit.experiments.run_setup import keep_logs
 from labkit.lab import clusters, dataset, managers, providers
 from labkit.lab.managers.declared import FASTEST, PATRONI
-from labkit.lab.managers.protocol import ManagedCluster, ManagedSpec
+from labkit.lab.managers.managed_cluster import ManagedCluster, ManagedSpec
 from labkit.lab.reservation import alone_on, left_by, will_take_down
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.progress import notice
@@ -42,7 +44,7 @@ def _name(p: Routing) -> str:
 
 
 @contextlib.contextmanager
-def managed(p: Routing, reads: Reads, pids: Sequence[int]) -> Iterator[tuple[ManagedCluster, Reads]]:
+def managed(p: Routing, reads: ReadLoad, pids: Sequence[int]) -> Iterator[tuple[ManagedCluster, ReadLoad]]:
     """A managed cluster with the same users, with Patroni's fastest timings, and what its trials need.
 
     It is removed at the end. `pids`: of the balancers. Raises ClusterError, WaitTimeout.

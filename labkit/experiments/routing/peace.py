@@ -10,14 +10,14 @@ import numpy as np
 
 from labkit.analysis.statistics import intervals
 from labkit.checkers.comparisons import IN_TURN
+from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.rounds import Planned, measure
 from labkit.experiments.routing.conditions import condition
 from labkit.experiments.routing.opened import Routes
 from labkit.experiments.routing.parameters import Routing
-from labkit.experiments.stage import Reads
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.blocks import Serves
-from labkit.lab.routing.routes import Route
+from labkit.lab.routing.routes import ReadRoute
 from labkit.lab.workloads.base import Workload
 from labkit.names import Condition
 from labkit.run.schema import Cell, LoadBlock
@@ -34,7 +34,7 @@ def labelled(load: str, state: Condition) -> str:
     return f"{load}, {_WORDS[state]}"
 
 
-def measure_routes(reads: Reads, routes: Sequence[Route], ways: Routes, p: Routing) -> None:
+def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, p: Routing) -> None:
     """Measure each load on every route in rounds: `rounds` at most, fewer where the difference is known to `precision`.
 
     The replica that is slowed or behind is the last one. Raises ClusterError, LoadError, LoadInterrupted.
@@ -66,7 +66,7 @@ def measure_routes(reads: Reads, routes: Sequence[Route], ways: Routes, p: Routi
 
 
 def _round(
-    reads: Reads, load: Workload, state: Condition, served: Mapping[Route, Serves], r: int, p: Routing
+    reads: ReadLoad, load: Workload, state: Condition, served: Mapping[ReadRoute, Serves], r: int, p: Routing
 ) -> list[Planned[Serves]]:
     """One round of a load, back in every other one; numbered behind those that there are, repeated ones among them."""
     name = labelled(load.name, state)
@@ -77,11 +77,13 @@ def _round(
     ]
 
 
-def _blocks(reads: Reads, name: str) -> list[LoadBlock]:
+def _blocks(reads: ReadLoad, name: str) -> list[LoadBlock]:
     return [block for block in reads.run.blocks_of(LoadBlock) if block.workload == name]
 
 
-def _unknown(reads: Reads, name: str, served: Mapping[Route, Serves], precision: float) -> dict[Route, Serves]:
+def _unknown(
+    reads: ReadLoad, name: str, served: Mapping[ReadRoute, Serves], precision: float
+) -> dict[ReadRoute, Serves]:
     """Those whose requests/s, as a multiple of the reference's, have no interval yet as narrow as is asked.
 
     The reference is among them as long as there are others.

@@ -16,10 +16,11 @@ import numpy as np
 
 from labkit.checkers import trouble as checker
 from labkit.errors import ClusterError, LoadError
+from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.routing.conditions import behind
 from labkit.experiments.routing.opened import Routes
 from labkit.experiments.routing.parameters import Routing
-from labkit.experiments.stage import Reads, note_host_cpu
+from labkit.experiments.run_sampling import note_host_cpu
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.powers import Killable
@@ -31,8 +32,8 @@ from labkit.lab.load.arrivals import Open
 from labkit.lab.load.blocks import Sends, Serves
 from labkit.lab.load.side_by_side import SideBySide, run_side_by_side
 from labkit.lab.load.spec import LoadSpec
-from labkit.lab.managers.protocol import ManagedCluster
-from labkit.lab.routing.routes import Route
+from labkit.lab.managers.managed_cluster import ManagedCluster
+from labkit.lab.routing.routes import ReadRoute
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.lab.workloads.base import Workload
 from labkit.names import Trouble
@@ -61,7 +62,7 @@ class Happened:
     wrong_ns: tuple[int, int] | None = None
 
 
-def trial(reads: Reads, routes: Sequence[Route], ways: Routes, what: Trouble, number: int, p: Routing) -> None:
+def trial(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, what: Trouble, number: int, p: Routing) -> None:
     """One failure, with a load of `rate` requests a second on every route; the cluster is whole again afterwards.
 
     Where the loads cannot begin, they are begun again: nothing has happened yet. Raises ClusterError, LoadError.
@@ -84,11 +85,11 @@ class _NotBegun(Exception):
         self.why = why
 
 
-def _try(reads: Reads, routes: Sequence[Route], ways: Routes, what: Trouble, number: int, p: Routing) -> None:
+def _try(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, what: Trouble, number: int, p: Routing) -> None:
     run, first = reads.run, len(reads.run.blocks)
     stop_file = layout.stop(run.path)
     reading = reads.load(p.asked[0], hit_ratio=p.hit_ratio)
-    asked: list[tuple[Route, Serves, Workload]] = [(route, ways.to(route, p.pool), reading) for route in routes]
+    asked: list[tuple[ReadRoute, Serves, Workload]] = [(route, ways.to(route, p.pool), reading) for route in routes]
     if what in FAILOVERS:
         writing.prepare(ways.cluster, rows := AppendRows())
         asked += [(route, way, rows) for route in routes if (way := ways.to_primary(route, p.pool)) is not None]
@@ -149,7 +150,7 @@ def _sleep_until(moment_s: float) -> None:
 def _judged(run: Run, block: LoadBlock, happened: Happened, replicas: int) -> Through:
     columns = ["node", "start_ns", "latency_ns", "outcome", "sqlstate"]
     parts = list(run.batches("ops", columns, block.block))
-    reads = checker.Reads(
+    reads = checker.RouteRequests(
         np.concatenate([part["start_ns"].to_numpy() for part in parts]),
         np.concatenate([part["latency_ns"].to_numpy() for part in parts]),
         np.concatenate([(part["outcome"] == "ok").to_numpy() for part in parts]),

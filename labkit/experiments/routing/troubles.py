@@ -118,7 +118,7 @@ def routes(run: Run) -> pd.DataFrame:
 
 
 @dataclass(frozen=True)
-class Choice:
+class RouteChoice:
     """What somebody wants, which routes give it, and why."""
 
     want: str
@@ -126,7 +126,7 @@ class Choice:
     because: str
 
 
-def choices(run: Run) -> list[Choice]:
+def choices(run: Run) -> list[RouteChoice]:
     """Which route to choose, by the figures of this run; routes with the same figure are named together."""
     found, normal = troubles(run), costs(run)
     made = [
@@ -142,7 +142,7 @@ def choices(run: Run) -> list[Choice]:
     return [choice for choice in made if choice is not None]
 
 
-def _fastest(normal: pd.DataFrame, condition: str, want: str) -> Choice | None:
+def _fastest(normal: pd.DataFrame, condition: str, want: str) -> RouteChoice | None:
     """By requests/s of the first load; a route must be shown to answer more than round-robin."""
     rows = normal[normal["condition"] == condition]
     rows = rows[rows["workload"] == rows["workload"].iloc[0]] if len(rows) else rows
@@ -150,20 +150,20 @@ def _fastest(normal: pd.DataFrame, condition: str, want: str) -> Choice | None:
         return None
     better = rows[rows["relative_low"] > 0]
     if better.empty:
-        return Choice(want, IN_TURN, "no other is shown to answer more requests")
+        return RouteChoice(want, IN_TURN, "no other is shown to answer more requests")
     best = next(each(better.sort_values("relative", ascending=False)))
-    return Choice(want, best.route, f"{digits.change(best.relative)} requests/s against {IN_TURN}")
+    return RouteChoice(want, best.route, f"{digits.change(best.relative)} requests/s against {IN_TURN}")
 
 
 def _least(
     found: pd.DataFrame, trouble: Trouble, figure: str, want: str, words: Callable[[float], str]
-) -> Choice | None:
+) -> RouteChoice | None:
     rows = found[(found["trouble"] == trouble) & found[figure].notna()]
     if rows.empty or np.isinf(least := float(rows[figure].min())):
         return None
     best = rows[rows[figure] == least]
     tried = count(int(best["trials"].min()), "trial")
-    return Choice(
+    return RouteChoice(
         want, ", ".join(best["route"]), f"{words(least)}, {tried}; the worst: {words(float(rows[figure].max()))}"
     )
 

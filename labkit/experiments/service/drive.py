@@ -11,13 +11,15 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Executor
 
 from labkit.checkers.host_cpu import SERVICE
+from labkit.experiments.read_load import reading
 from labkit.experiments.rounds import Planned, measure
+from labkit.experiments.run_sampling import AlsoSampled
+from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.experiments.service.parameters import ARMS, ThroughAService
-from labkit.experiments.stage import Beside, on_cluster, reading, recorded
 from labkit.lab.load import k6
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.targets import Target, share
-from labkit.lab.routing import Serving, Through
+from labkit.lab.routing import Serving, ThroughService
 from labkit.lab.routing.arms import REPLICAS
 from labkit.lab.routing.pick_cost import pick_costs
 from labkit.lab.sampling.service import ServiceProbe
@@ -107,7 +109,7 @@ def _seconds(p: ThroughAService) -> float:
 class _Service:
     """A service that runs: its processes, their connections to each node together, and how they pick one."""
 
-    processes: tuple[Through, ...]
+    processes: tuple[ThroughService, ...]
     pools: Mapping[str, int]
     policy: Policy
 
@@ -129,7 +131,7 @@ class _Services:
         self._asked = ""
         self._numbers = itertools.count(1)
         self._pids: list[int] = []
-        self.beside = Beside(pids={SERVICE: self._pids}, probes=[ServiceProbe(lambda: self._asked)])
+        self.beside = AlsoSampled(pids={SERVICE: self._pids}, probes=[ServiceProbe(lambda: self._asked)])
 
     @contextlib.contextmanager
     def over(self, nodes: Serving, policy: Policy, processes: int = 1) -> Iterator[_Service]:
@@ -143,7 +145,7 @@ class _Services:
                 mine = (ServedNode(n.name, nodes.conninfo(n), share(count, i, processes)) for n, count in nodes.by_node)
                 url = ends.enter_context(self._process(tuple(mine), policy))
                 name = SERVICE if processes == 1 else f"{SERVICE} {i + 1}"
-                started.append(Through(url, share(self._p.vus, i, processes), name, tuple(pools)))
+                started.append(ThroughService(url, share(self._p.vus, i, processes), name, tuple(pools)))
             yield _Service(tuple(started), pools, policy)
 
     @contextlib.contextmanager

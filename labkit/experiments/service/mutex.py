@@ -23,7 +23,7 @@ LOCKED: Policy = "round-robin-locked"
 
 
 @dataclass(frozen=True)
-class Claim:
+class MutexRates:
     """Requests/s of the original's get-user test, read from the primary, and through the mutex from replicas."""
 
     before_per_s: float
@@ -40,11 +40,11 @@ class Claim:
         return 1e9 * least_added_s(self.before_per_s, self.after_per_s)
 
 
-def claim() -> Claim:
+def claim() -> MutexRates:
     """Raises RunUnreadable if the original report's figures are missing."""
     rates = frames.reference().set_index(["workload", "arm"])["requests_per_s"]
     before, after = (float(rates[names.GET_USER, arm]) for arm in compare.ARMS)
-    return Claim(before, after)
+    return MutexRates(before, after)
 
 
 def table(run: Run) -> pd.DataFrame:

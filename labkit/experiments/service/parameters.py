@@ -10,9 +10,9 @@ from pydantic import Field
 
 from labkit import paths
 from labkit.checkers.comparisons import IN_TURN
+from labkit.experiments.load_parameters import SPARE_CONNECTIONS, max_connections, too_many_processes
 from labkit.experiments.paired import Paired
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import SPARE_CONNECTIONS, max_connections, too_many_processes
 from labkit.experiments.values import Several, joined
 from labkit.lab.load import k6_program
 from labkit.lab.providers.declared import DECLARED

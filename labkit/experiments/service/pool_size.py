@@ -9,7 +9,7 @@ import pandas as pd
 
 from labkit.analysis.answers import digits
 from labkit.analysis.frames.per_run_cache import read_once
-from labkit.analysis.frames.recorded import Block, measured
+from labkit.analysis.frames.recorded import MeasuredBlock, measured
 from labkit.analysis.frames.requests import figures
 from labkit.analysis.frames.rows import each
 from labkit.analysis.report import tables
@@ -36,12 +36,12 @@ class Enough:
     tried: tuple[int, ...]
 
 
-def blocks(run: Run) -> list[Block]:
+def blocks(run: Run) -> list[MeasuredBlock]:
     """Those of the sweep: loads through the service that differ in its pools alone."""
     return [block for block in measured(run) if block.facts.arm == pool_of(_connections(block))]
 
 
-def _connections(block: Block) -> int:
+def _connections(block: MeasuredBlock) -> int:
     return max(block.facts.pools.values(), default=0)
 
 
@@ -76,7 +76,7 @@ def enough(per_s: pd.DataFrame) -> Enough:
 def levels(run: Run) -> pd.DataFrame:
     """One row per number of connections, all rounds: the figures of `frames.headline`, and connections: int, per node;
     mean, low, high: float, requests/s of a round with its 95 % interval."""
-    by_size: dict[int, list[Block]] = {}
+    by_size: dict[int, list[MeasuredBlock]] = {}
     for block in blocks(run):
         by_size.setdefault(_connections(block), []).append(block)
     rows = []
@@ -88,9 +88,9 @@ def levels(run: Run) -> pd.DataFrame:
 
 @dataclass(frozen=True)
 class Theory:
-    """A pool by queueing theory, fitted to the sweep; see `queueing.Pool`."""
+    """A pool by queueing theory, fitted to the sweep; see `queueing.PoolModel`."""
 
-    pool: queueing.Pool
+    pool: queueing.PoolModel
     nodes: int
     users: int
 
@@ -175,6 +175,6 @@ def _facts(fits: str, more: dict[str, str] | None = None) -> pd.DataFrame:
     return Words({"queueing theory": {"describes the measurements": fits} | (more or {})})
 
 
-def _ms(pool: queueing.Pool, name: str) -> str:
+def _ms(pool: queueing.PoolModel, name: str) -> str:
     low, high = pool.intervals[name]
     return f"{number(1e3 * getattr(pool, name))} ms ({span(1e3 * low, 1e3 * high)})"

@@ -12,7 +12,8 @@ import psycopg
 from psycopg.sql import SQL, Literal
 
 from labkit.errors import ClusterError
-from labkit.experiments.stage import accounted, on_cluster, recorded
+from labkit.experiments.run_sampling import accounted
+from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
 from labkit.lab import providers
 from labkit.lab.cluster import sql

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from labkit.experiments.parameters import param
-from labkit.experiments.shared import OnACluster
+from labkit.experiments.server_parameters import OnACluster
 from labkit.experiments.values import Several, joined
 from labkit.lab.cluster.powers import ReplicaKeeper
 from labkit.replication import LEVELS, Level

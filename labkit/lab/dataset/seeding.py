@@ -83,7 +83,7 @@ def _seeded(
     spec: DatasetSpec,
     progress: Callable[[str, float, str], Progress],
 ) -> Seeding:
-    noted = schema.DatasetSpec(**asdict(spec))
+    noted = schema.RecordedDataset(**asdict(spec))
     # Waiting for a synchronous standby would not make the rows safer: the replicas are waited for at the end.
     connection.execute("SET synchronous_commit = local")
     connection.execute(SQL("SET lock_timeout = {}").format(_LOCK_TIMEOUT))

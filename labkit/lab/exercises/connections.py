@@ -14,8 +14,8 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from labkit.checkers.points import Point
 from labkit.errors import BadInput
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.exercises.exercise import Exercise, Rows, count_rows, hanging, node_and_rows, promote_one
-from labkit.lab.providers.embedded import binaries
+from labkit.lab.exercises.exercise import Exercise, ExerciseRows, count_rows, hanging, node_and_rows, promote_one
+from labkit.lab.system import binaries
 
 _HANGS = "A server that hangs still takes connections: libpq waits for its answer. For how long, and what then?"
 PATIENCE_S = 4.0
@@ -26,7 +26,7 @@ TRIES = 20
 
 def _promote_and_follow(cluster: Cluster) -> None:
     """Promote either replica, after which the other one follows it. The old primary is lost."""
-    primary, rows = cluster.primary(), Rows(100 + secrets.randbelow(900))
+    primary, rows = cluster.primary(), ExerciseRows(100 + secrets.randbelow(900))
     with primary.session() as connection:
         rows.create(connection)
         rows.write(connection, 0, len(rows.words))

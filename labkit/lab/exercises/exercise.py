@@ -132,7 +132,7 @@ def _solved(cluster: Cluster) -> Path:
     return _note(cluster).with_suffix(".solved")
 
 
-class Rows:
+class ExerciseRows:
     """Random words in a table `exercise`. Its comment says how many there are and what they add up to, so that a lost
     row is missed, and one that was added is not counted."""
 

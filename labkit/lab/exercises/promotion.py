@@ -11,7 +11,7 @@ from labkit.lab.cluster import promotion, sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Damageable, Killable
-from labkit.lab.exercises.exercise import Exercise, Rows, all_there, follows
+from labkit.lab.exercises.exercise import Exercise, ExerciseRows, all_there, follows
 from labkit.lab.failover.faults import stop_receiving
 
 _TWO = (
@@ -22,7 +22,7 @@ _TWO = (
 
 def _lose_the_primary(cluster: Cluster) -> None:
     """One replica, whichever, has not received the last rows; both look for the old primary."""
-    primary, rows = cluster.primary(), Rows(400)
+    primary, rows = cluster.primary(), ExerciseRows(400)
     behind = secrets.choice(cluster.replicas())
     source = behind.settings(["primary_conninfo"])
     with primary.session() as connection:

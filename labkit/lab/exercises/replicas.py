@@ -9,13 +9,13 @@ from labkit.checkers.points import Point
 from labkit.errors import ClusterError
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.exercises.exercise import SETTLED_S, Exercise, Rows, count_rows, follows, node_and_rows, soon
+from labkit.lab.exercises.exercise import SETTLED_S, Exercise, ExerciseRows, count_rows, follows, node_and_rows, soon
 from labkit.remedies import advice
 
 
 def _pause_replay(cluster: Cluster) -> None:
     """Pause the replay of either replica; then write a number of rows that nobody can guess."""
-    rows = Rows(100 + secrets.randbelow(900))
+    rows = ExerciseRows(100 + secrets.randbelow(900))
     with cluster.primary().session() as primary:
         rows.create(primary)
         rows.write(primary, 0, 50)

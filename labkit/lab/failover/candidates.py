@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 from labkit.lab.failover import rules
 from labkit.lab.failover.policy import Policy
 from labkit.lab.failover.rules import Loss, Rule
-from labkit.lab.failover.rules import Survivor as Survivor
+from labkit.lab.failover.rules import SurveyedReplica as SurveyedReplica
 from labkit.remedies import Remedy, advice
 from labkit.replication import Replication
 from labkit.run.schema import Standing
@@ -46,8 +46,8 @@ class Decision:
     is proven: none was acknowledged, unless its session had a lower synchronous_commit or its wait was cancelled.
     """
 
-    chosen: Survivor | None
-    survivors: tuple[Survivor, ...]
+    chosen: SurveyedReplica | None
+    survivors: tuple[SurveyedReplica, ...]
     choices: dict[str, str | None]
     refusals: tuple[str, ...] = ()
     impossible: tuple[str, ...] = ()
@@ -91,12 +91,12 @@ class Evidence:
     promised: Sequence[Replication] = ()
     timeline: int | None = None
     is_end: bool = True
-    lacks: Callable[[Survivor], Loss | None] | None = None
+    lacks: Callable[[SurveyedReplica], Loss | None] | None = None
     rivals: Sequence[str] = ()
 
 
 def decide(
-    survivors: Sequence[Survivor],
+    survivors: Sequence[SurveyedReplica],
     replication: Replication,
     primary_lsn: int | None = None,
     max_lag_bytes: int = Policy.max_lag_bytes,
@@ -153,7 +153,7 @@ def as_begun(decision: Decision, promoting: str | None) -> Decision:
     return replace(decision, refusals=refusals, remedies=(helps, *decision.remedies))
 
 
-def _nobody(survivors: Sequence[Survivor]) -> tuple[tuple[str, ...], tuple[Remedy, ...]]:
+def _nobody(survivors: Sequence[SurveyedReplica]) -> tuple[tuple[str, ...], tuple[Remedy, ...]]:
     """Why no replica can be promoted, and what helps."""
     there = [s for s in survivors if s.answers]
     if not there:
@@ -165,13 +165,13 @@ def _nobody(survivors: Sequence[Survivor]) -> tuple[tuple[str, ...], tuple[Remed
     return (Rule.PROMOTED.refuses(f"no replica is eligible ({reasons})"),), tuple(helps)
 
 
-def _labkit(survivors: Sequence[Survivor], primary_lsn: int | None, replication: Replication) -> str | None:
+def _labkit(survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication) -> str | None:
     del primary_lsn, replication
     chosen = rules.best(survivors)
     return chosen.name if chosen else None
 
 
-def _patroni(survivors: Sequence[Survivor], primary_lsn: int | None, replication: Replication) -> str | None:
+def _patroni(survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication) -> str | None:
     able = [s for s in survivors if s.priority > 0]
     near = [s for s in able if s.answers]
     if primary_lsn is not None:
@@ -185,7 +185,9 @@ def _patroni(survivors: Sequence[Survivor], primary_lsn: int | None, replication
     return _best(near, lambda s: (s.has, s.priority))
 
 
-def _pg_auto_failover(survivors: Sequence[Survivor], primary_lsn: int | None, replication: Replication) -> str | None:
+def _pg_auto_failover(
+    survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication
+) -> str | None:
     there = [s for s in survivors if s.answers]
     if len(there) < len(survivors) and replication.mode != "off":
         return None
@@ -195,7 +197,7 @@ def _pg_auto_failover(survivors: Sequence[Survivor], primary_lsn: int | None, re
     return _best([s for s in there if s.priority > 0], lambda s: (s.priority, s.has))
 
 
-def _repmgr(survivors: Sequence[Survivor], primary_lsn: int | None, replication: Replication) -> str | None:
+def _repmgr(survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication) -> str | None:
     del primary_lsn, replication
     there = [s for s in survivors if s.answers]
     if len(there) <= len(survivors) / 2:
@@ -203,7 +205,7 @@ def _repmgr(survivors: Sequence[Survivor], primary_lsn: int | None, replication:
     return _best([s for s in there if s.priority > 0], lambda s: (s.received or 0, s.priority))
 
 
-RULES: dict[str, Callable[[Sequence[Survivor], int | None, Replication], str | None]] = {
+RULES: dict[str, Callable[[Sequence[SurveyedReplica], int | None, Replication], str | None]] = {
     "labkit": _labkit,
     "Patroni": _patroni,
     "pg_auto_failover": _pg_auto_failover,
@@ -211,7 +213,7 @@ RULES: dict[str, Callable[[Sequence[Survivor], int | None, Replication], str | N
 }
 
 
-def _best(survivors: Sequence[Survivor], rank: Callable[[Survivor], tuple[int, ...]]) -> str | None:
+def _best(survivors: Sequence[SurveyedReplica], rank: Callable[[SurveyedReplica], tuple[int, ...]]) -> str | None:
     """The highest rank; among equals the first by name, as node ids count up."""
     ordered = sorted(survivors, key=lambda s: s.name)
     return max(ordered, key=rank).name if ordered else None

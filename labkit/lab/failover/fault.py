@@ -13,7 +13,7 @@ NEEDS: dict[str, type] = {"kill": Killable, "postmaster": Killable, "pause": Kil
 
 
 @dataclass(frozen=True, eq=False)
-class Fault(str):
+class PrimaryFault(str):
     """`does` is done to the primary, after no replica, `one` or `all` of them have received nothing for some time.
 
     It can also be used as text: `name`, or else what is done.
@@ -24,21 +24,21 @@ class Fault(str):
 
     name: str = ""
 
-    def __new__(cls, does: str, behind: str = "", name: str = "") -> Fault:
+    def __new__(cls, does: str, behind: str = "", name: str = "") -> PrimaryFault:
         return super().__new__(cls, name or (f"{does}-{behind}-behind" if behind else does))
 
 
 FAULTS = (
-    Fault("kill"),
-    Fault("postmaster"),
-    Fault("pause"),
-    Fault("isolate"),
-    Fault("switchover"),
-    Fault("kill", "one"),
-    Fault("kill", "all"),
-    Fault("kill", name="server-killed"),
-    Fault("postmaster", name="postmaster-killed"),
-    Fault("pause", name="host-silent"),
+    PrimaryFault("kill"),
+    PrimaryFault("postmaster"),
+    PrimaryFault("pause"),
+    PrimaryFault("isolate"),
+    PrimaryFault("switchover"),
+    PrimaryFault("kill", "one"),
+    PrimaryFault("kill", "all"),
+    PrimaryFault("kill", name="server-killed"),
+    PrimaryFault("postmaster", name="postmaster-killed"),
+    PrimaryFault("pause", name="host-silent"),
 )
 """`kill`, `postmaster` and `pause` are also written as what has happened then: all of the server has died at one
 moment, its postmaster alone has (`kill -9` of one process), or nothing of the host answers and nothing is refused."""

@@ -16,7 +16,7 @@ from labkit.lab.cluster.following import beyond, starved
 from labkit.lab.cluster.node import Node
 from labkit.lab.failover import strays
 from labkit.lab.failover.answering import STATEMENTS_S, within
-from labkit.lab.failover.rules import Survivor
+from labkit.lab.failover.rules import SurveyedReplica
 from labkit.lab.failover.survivors import DELAY, is_delayed
 from labkit.remedies import Remedy
 
@@ -37,7 +37,7 @@ class Followers:
     def reasons(self) -> dict[str, str]:
         return {name: str(error) for name, error in self.left_behind.items()}
 
-    def sort_out(self, survivors: Sequence[Survivor], new: Node) -> None:
+    def sort_out(self, survivors: Sequence[SurveyedReplica], new: Node) -> None:
         """Leave behind the replicas that cannot follow `new` as they are."""
         there = [s for s in survivors if s.answers and s.name != new.name]
         self._all, source = [s.name for s in there], self._sessions[new.name]
@@ -73,7 +73,7 @@ class Followers:
 
 
 def never(
-    cluster: Cluster, replica: Survivor, session: sql.Connection, new: Node, source: sql.Connection
+    cluster: Cluster, replica: SurveyedReplica, session: sql.Connection, new: Node, source: sql.Connection
 ) -> ClusterError | None:
     """Why it needs a rejoin to follow `new`: it has other WAL, or too little; `source` is a connection to `new`."""
     shared = 0 if replica.name in strays.noted(cluster) else history.shared_until(source, session)

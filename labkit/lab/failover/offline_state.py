@@ -13,7 +13,7 @@ from labkit.lab.cluster.history import History, of_files
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Repairable
 from labkit.lab.cluster.wal import PAGE, header_bytes, is_segment
-from labkit.lab.failover.rules import Loss, Survivor
+from labkit.lab.failover.rules import Loss, SurveyedReplica
 from labkit.lsn import parse_lsn
 from labkit.replication import Replication
 
@@ -94,7 +94,7 @@ def record_end(start: int, length: int, segment_bytes: int) -> int:
     return -(-(at + left) // 8) * 8
 
 
-def lacking(node: Node, end: int | None, survivor: Survivor) -> Loss | None:
+def lacking(node: Node, end: int | None, survivor: SurveyedReplica) -> Loss | None:
     """What a lost primary has, up to `end` of its WAL, and a survivor has not; None if that is nothing, or if its files
     cannot be read."""
     control, has = node.control, survivor.has

@@ -11,7 +11,7 @@ from labkit.lab.cluster import history, sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.failover import candidates, note, offline_state, rules, strays
-from labkit.lab.failover.candidates import Decision, Evidence, Survivor
+from labkit.lab.failover.candidates import Decision, Evidence, SurveyedReplica
 from labkit.replication import Replication
 
 
@@ -30,21 +30,23 @@ class OldPrimary:
         self.strays: set[str] = set()
 
     def tell_apart(
-        self, cluster: Cluster, survivors: Sequence[Survivor], sessions: Mapping[str, sql.Connection]
-    ) -> list[Survivor]:
+        self, cluster: Cluster, survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
+    ) -> list[SurveyedReplica]:
         """The survivors with the strays among them marked: by its history, or by that of one that is promoted."""
         if any((s.timeline or 1) > 1 or not s.answers for s in survivors) or strays.noted(cluster):
             primary = next((cluster.node(s.name) for s in survivors if s.role == "primary"), self.node)
             self.strays = strays.find(cluster, primary, sessions, last=self.watched)
         return [replace(s, stray=s.name in self.strays) for s in survivors]
 
-    def strays_beside(self, new: Node, survivors: Sequence[Survivor]) -> set[str]:
+    def strays_beside(self, new: Node, survivors: Sequence[SurveyedReplica]) -> set[str]:
         """Which nodes are strays once `new` is the primary."""
         if new.name not in self.strays:
             return self.strays
         return {self.node.name, *(s.name for s in survivors if (s.timeline or 1) > 1)} - {new.name}
 
-    def look_at(self, cluster: Cluster, survivors: Sequence[Survivor], sessions: Mapping[str, sql.Connection]) -> None:
+    def look_at(
+        self, cluster: Cluster, survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
+    ) -> None:
         """Find out what is not known yet. `promised` is then the strictest of what commits may have waited for.
 
         One of the other nodes that are silent may have been primary later, or the wrong one was named: what counts is
@@ -87,11 +89,11 @@ class OldPrimary:
         """Whether its server was started after it was looked at: it says so in its log."""
         return self.node.control.log_tail(1) != self._last_words
 
-    def newest_timeline(self, survivors: Sequence[Survivor]) -> int:
+    def newest_timeline(self, survivors: Sequence[SurveyedReplica]) -> int:
         """The timelines of it and of all other nodes."""
         return max(self._timeline or 1, *(survivor.timeline or 1 for survivor in survivors))
 
-    def judge(self, survivors: Sequence[Survivor], max_lag_bytes: int) -> Decision:
+    def judge(self, survivors: Sequence[SurveyedReplica], max_lag_bytes: int) -> Decision:
         """Which of them may take its place."""
         assert self.promised is not None
         return candidates.decide(survivors, self.promised, self.lsn, max_lag_bytes, self._evidence)
@@ -111,5 +113,5 @@ class OldPrimary:
         end = offline_state.sure_end(self.node)
         loss: rules.Loss | None = rules.Loss(0, node=self.node.name)
         if parted and end is not None:
-            loss = offline_state.lacking(self.node, end, Survivor("", received=parted, timeline=self._timeline))
+            loss = offline_state.lacking(self.node, end, SurveyedReplica("", received=parted, timeline=self._timeline))
         return replace(decision, loss=loss, unconfirmed=None)

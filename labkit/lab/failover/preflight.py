@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from labkit.lab.cluster import promotion, sql, standstill
 from labkit.lab.cluster.node import Node
 from labkit.lab.failover import offline_state
-from labkit.lab.failover.rules import Survivor
+from labkit.lab.failover.rules import SurveyedReplica
 from labkit.remedies import Remedy, advice
 
 
 def find(
-    new: Node, session: sql.Connection, seen: Survivor, old: Node, others: Iterable[Node]
+    new: Node, session: sql.Connection, seen: SurveyedReplica, old: Node, others: Iterable[Node]
 ) -> tuple[list[str], list[Remedy]]:
     """The problems, and what helps. `seen` is what the survey found of `new`; `others` are replicas that answer."""
     problems, helps = [f"{new.name}: {each}" for each in promotion.preflight(session)], []

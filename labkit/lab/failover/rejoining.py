@@ -20,7 +20,7 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Isolatable, Repairable
 from labkit.lab.failover import followers, note, offline_state, rules, strays
-from labkit.lab.failover.rules import Survivor
+from labkit.lab.failover.rules import SurveyedReplica
 from labkit.remedies import advice
 from labkit.replication import Replication
 from labkit.run import steps
@@ -133,7 +133,7 @@ def discarded(cluster: Cluster, old: Node, new: Node) -> int | None:
         return None
     if (end := offline_state.sure_end(old)) is None:
         return None
-    known = Survivor(new.name, received=shared or flushed, timeline=written if shared else newest)
+    known = SurveyedReplica(new.name, received=shared or flushed, timeline=written if shared else newest)
     loss = offline_state.lacking(old, end, known)
     return loss.commits if loss else 0
 

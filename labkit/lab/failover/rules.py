@@ -38,7 +38,7 @@ class Rule(Enum):
 
 
 @dataclass(frozen=True)
-class Survivor:
+class SurveyedReplica:
     """One replica after the primary's failure. LSNs are integers; None where it has none, or does not answer."""
 
     name: str
@@ -95,17 +95,17 @@ def commits_in_words(number: int | None) -> str:
 # --- 1. Who may be promoted ---------------------------------------------------------------------------------------
 
 
-def may_be_promoted(survivor: Survivor) -> bool:
+def may_be_promoted(survivor: SurveyedReplica) -> bool:
     return survivor.answers and not survivor.replay_paused and survivor.priority > 0
 
 
-def best(survivors: Iterable[Survivor]) -> Survivor | None:
+def best(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica | None:
     """The replica to promote. Ties are broken by priority, then by having no apply delay, then by name."""
     able = sorted((s for s in survivors if may_be_promoted(s)), key=lambda s: s.name)
     return max(able, key=lambda s: (not s.stray, s.timeline or 0, s.has, s.priority, not s.delayed), default=None)
 
 
-def outdated(chosen: Survivor, survivors: Iterable[Survivor], primary_timeline: int | None) -> list[str]:
+def outdated(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica], primary_timeline: int | None) -> list[str]:
     """Why it must not be promoted: others have gone on without it, on a newer timeline or another one."""
     if chosen.stray:
         reason = f"{chosen.name} is on a timeline that the primary was never on: it lacks what was committed there"
@@ -127,7 +127,7 @@ def weakest(promised: Iterable[Replication]) -> Replication:
     return min(promised, key=lambda promise: promise.promises)
 
 
-def is_on_one_of(survivors: Iterable[Survivor], promise: Replication) -> bool:
+def is_on_one_of(survivors: Iterable[SurveyedReplica], promise: Replication) -> bool:
     """Whether every commit that waited as promised is on a replica that answers.
 
     A stray that is told to stream confirms WAL that it cannot replay.
@@ -135,7 +135,7 @@ def is_on_one_of(survivors: Iterable[Survivor], promise: Replication) -> bool:
     return promise.promises > sum(s.stray or not s.answers for s in survivors)
 
 
-def ahead_of(chosen: Survivor, survivors: Iterable[Survivor]) -> list[Survivor]:
+def ahead_of(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica]) -> list[SurveyedReplica]:
     """The replicas that have more of the same WAL."""
     return [s for s in survivors if s.has > chosen.has and (s.timeline, s.stray) == (chosen.timeline, chosen.stray)]
 
@@ -147,8 +147,8 @@ def rivalled(rivals: Sequence[str]) -> str:
 
 
 def doubts(
-    chosen: Survivor,
-    survivors: Sequence[Survivor],
+    chosen: SurveyedReplica,
+    survivors: Sequence[SurveyedReplica],
     promised: Sequence[Replication],
     primary_end: int | None,
     loss: Loss | None,

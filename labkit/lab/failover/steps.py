@@ -23,9 +23,19 @@ from labkit.errors import ClusterError
 from labkit.lab.cluster import promotion, sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
-from labkit.lab.failover import candidates, fencing, lost, note, offline_state, preflight, rules, strays, survivors
+from labkit.lab.failover import (
+    candidates,
+    failed_primary,
+    fencing,
+    note,
+    offline_state,
+    preflight,
+    rules,
+    strays,
+    survivors,
+)
 from labkit.lab.failover.answering import within
-from labkit.lab.failover.candidates import Decision, Survivor
+from labkit.lab.failover.candidates import Decision, SurveyedReplica
 from labkit.lab.failover.followers import Followers
 from labkit.lab.failover.note import Note
 from labkit.lab.failover.old_primary import OldPrimary
@@ -78,7 +88,7 @@ class FailoverSteps:
         self.primary_lsn, self.replication = primary_lsn, replication
         self.decision: Decision | None = None
         self.new: Node | None = None
-        self._survivors: list[Survivor] = []
+        self._survivors: list[SurveyedReplica] = []
         self._marked: list[Node] = []
         self._promoted: Node | None = None
         """The survivor that an earlier failover, cut off later, had promoted already."""
@@ -93,7 +103,7 @@ class FailoverSteps:
         try:
             self._held.enter_context(note.alone_on(cluster))
             before = note.read(cluster)
-            self.old = old or (cluster.node(before.old) if before else lost.find(cluster))
+            self.old = old or (cluster.node(before.old) if before else failed_primary.find(cluster))
         except ClusterError:
             self.close()
             raise
@@ -103,11 +113,11 @@ class FailoverSteps:
 
     # --- the steps ------------------------------------------------------------------------------------------------
 
-    def survey(self) -> list[Survivor]:
+    def survey(self) -> list[SurveyedReplica]:
         """What every other node has: LSNs, timeline, replay. Nothing more can arrive on any of them afterwards."""
         if not self._known.watched:
             fenced, certain = self._note_on_disk.fenced, self.policy.accept_data_loss
-            lost.check(self.old, fenced=fenced, certain=certain, others=self._others)
+            failed_primary.check(self.old, fenced=fenced, certain=certain, others=self._others)
         with self._step(steps.SURVEY) as details:
             self._look()
             self._promoted = self._primary_among(self._survivors)
@@ -168,7 +178,7 @@ class FailoverSteps:
                 details["replica"] = self.old.name
             else:
                 suspects = [self.old, *suspects]
-            self._each(suspects, lost.check_silent)
+            self._each(suspects, failed_primary.check_silent)
             strays.remember(self.cluster, self._known.strays)  # the marks would hide who was a primary
             unmarked = [node for node in suspects if node not in replicas]  # a refusal takes back what is marked here
             details["unfenced"] = unfenced = [problem for node in unmarked if (problem := self._mark(node))]
@@ -242,7 +252,7 @@ class FailoverSteps:
 
     def serves_again(self) -> bool:
         """Whether a failover from it was cut off, and it is the only primary again: `give_up` then."""
-        return self._begun and lost.serves_again(self.cluster, self.old)
+        return self._begun and failed_primary.serves_again(self.cluster, self.old)
 
     def give_up(self) -> None:
         """The old primary serves again: its replicas follow it, as before the failover."""
@@ -302,7 +312,7 @@ class FailoverSteps:
         ended = self.times_ns[step.name] = time.monotonic_ns()
         self._note(step.name, took_ms=(ended - began) / 1e6, **details)
 
-    def _primary_among(self, found: Sequence[Survivor]) -> Node | None:
+    def _primary_among(self, found: Sequence[SurveyedReplica]) -> Node | None:
         """The survivor that an earlier failover, cut off later, had promoted already."""
         primaries = [survivor.name for survivor in found if survivor.role == "primary"]
         if len(primaries) > 1:

@@ -14,7 +14,7 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.history import History
 from labkit.lab.cluster.node import Node
 from labkit.lab.failover import note, offline_state
-from labkit.lab.failover.rules import Survivor
+from labkit.lab.failover.rules import SurveyedReplica
 
 
 def find(cluster: Cluster, primary: Node, sessions: Mapping[str, sql.Connection], *, last: bool = False) -> set[str]:
@@ -75,7 +75,7 @@ def _went_on_beside(node: Node, last: Node) -> bool:
         return False
     if not shared or (end := offline_state.sure_end(node)) is None:
         return True
-    loss = offline_state.lacking(node, end, Survivor(last.name, received=shared))
+    loss = offline_state.lacking(node, end, SurveyedReplica(last.name, received=shared))
     return loss is not None and loss.commits != 0
 
 

@@ -14,7 +14,7 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import faults, offline_state, rules, strays
 from labkit.lab.failover.answering import STATEMENTS_S, within
-from labkit.lab.failover.rules import Survivor
+from labkit.lab.failover.rules import SurveyedReplica
 
 _ENDING_BY_ITSELF_S = 0.1
 DELAY = "recovery_min_apply_delay"
@@ -72,18 +72,20 @@ def follow_again(old: Node, cluster: Cluster, sessions: Mapping[str, sql.Connect
                 cluster.node(name).follow(old, session)
 
 
-def look_at(node: Node, session: sql.Connection | None, priorities: Mapping[str, int]) -> Survivor:
+def look_at(node: Node, session: sql.Connection | None, priorities: Mapping[str, int]) -> SurveyedReplica:
     """What it has, over an administrator's connection to it; None if it does not answer."""
     priority = priorities.get(node.name, rules.DEFAULT_PRIORITY)
     if session is None:
-        return Survivor(node.name, answers=False, priority=priority, timeline=offline_state.timeline(node))
+        return SurveyedReplica(node.name, answers=False, priority=priority, timeline=offline_state.timeline(node))
     position, timeline = sql.wal_position(session), sql.timeline(session)
     if position.role == "primary":
-        return Survivor(node.name, role="primary", received=position.flushed, timeline=timeline, priority=priority)
+        return SurveyedReplica(
+            node.name, role="primary", received=position.flushed, timeline=timeline, priority=priority
+        )
     paused = sql.replay_paused(session)
     # Until it has streamed since its start, a server does not say what it had received before.
     says_all = position.received is not None and position.received >= (position.replayed or 0)
-    return Survivor(
+    return SurveyedReplica(
         node.name,
         received=position.received,
         replayed=position.replayed,

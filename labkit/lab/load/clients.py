@@ -22,7 +22,7 @@ from labkit.lab.load.spec import Clients, LoadSpec
 from labkit.lab.load.targets import Target
 
 if TYPE_CHECKING:
-    from labkit.lab.load.protocol import Protocol
+    from labkit.lab.load.transports import Protocol
 
 _PAUSE_NS = (100_000_000, 900_000_000)
 """Shortest and longest pause of a client that has found no node. They differ at random, so that of ten clients one

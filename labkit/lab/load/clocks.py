@@ -50,7 +50,7 @@ def exchange(executor: Executor, workers: int, read: Callable[[int], tuple[str, 
     found: dict[str, Clock] = {}
     here = host_id()
     for _ in range(_ROUNDS):
-        asked = [_Question(executor, read) for _ in range(workers)]
+        asked = [_Exchange(executor, read) for _ in range(workers)]
         if concurrent.futures.wait([question.future for question in asked], _TIMEOUT_S).not_done:
             reason = f"of {workers} workers not all answered within {_TIMEOUT_S:g} s"
             raise LoadError(reason, remedy=advice("check that there are that many"))
@@ -63,7 +63,7 @@ def exchange(executor: Executor, workers: int, read: Callable[[int], tuple[str, 
     return found
 
 
-class _Question:
+class _Exchange:
     """One exchange with a worker."""
 
     def __init__(self, executor: Executor, read: Callable[[int], tuple[str, int]]) -> None:

@@ -24,14 +24,14 @@ from labkit.lab.load.arrivals import Closed, Open
 from labkit.lab.load.clients import pools
 from labkit.lab.load.connections import BROKEN, BUSY, IDLE, NodePool, Slot, Unsent, open_all
 from labkit.lab.load.given_up import CANCEL_S
-from labkit.lab.load.intents import intents
+from labkit.lab.load.ledger_entries import intents
 from labkit.lab.load.live import LiveWriter
 from labkit.lab.load.polling import OUT
 from labkit.lab.load.postgres import STATEMENT
-from labkit.lab.load.protocol import protocol
 from labkit.lab.load.records import Recorder, recording
-from labkit.lab.load.route import Route, chooser, timed
+from labkit.lab.load.route import RouteFile, chooser, timed
 from labkit.lab.load.spec import LoadResult, LoadSpec
+from labkit.lab.load.transports import protocol
 
 _TICK_NS = 10_000_000
 _LONG_NS = 5_000_000_000  # a deadline that 100 ms more do not change
@@ -63,7 +63,7 @@ class _Engine:
         self._names = [target.name for target in spec.targets]
         self._pools = pools(spec, self._protocol, self._poller)
         choose = chooser(spec)
-        self._route = Route(spec.route, self._pools, choose) if spec.route else None
+        self._route = RouteFile(spec.route, self._pools, choose) if spec.route else None
         self._pick = self._route.pick if self._route else choose(self._pools)
         if spec.policy == "latency-weighted":
             recorder.pack_into = timed(recorder.pack_into, self._pools)

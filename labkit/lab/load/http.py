@@ -27,7 +27,7 @@ from labkit.lab.load.polling import OUT, Poller, poller
 from labkit.lab.load.postgres import Hosts
 from labkit.lab.load.spec import LoadSpec, Target
 from labkit.lab.load.timings import Timings
-from labkit.lab.workloads.base import Answer, HttpRequest, OverHttp
+from labkit.lab.workloads.base import HttpAnswer, HttpRequest, OverHttp
 from labkit.remedies import advice
 
 _RECEIVE = 1 << 16
@@ -83,7 +83,7 @@ class Http:
             self.timings.close()
 
 
-class _Reader:
+class _ParserCalls:
     """The calls that a parser makes: only those for which there is an attribute."""
 
     __slots__ = ("on_body", "on_header", "on_message_complete")
@@ -122,7 +122,7 @@ class HttpSlot(Slot):
         super().__init__()
         self._http, self._family, self._address, self._before, self._after = http, family, address, before, after
         self._socket: socket.socket | None = None
-        self._answer = Answer()
+        self._answer = HttpAnswer()
         self._pieces: list[bytes] = []
         self.consume, self.busy, self.get = self._consume, self._busy, self._get
         self.send, self.flush = self._send, self._flush
@@ -223,7 +223,7 @@ class HttpSlot(Slot):
     # -- an answer --------------------------------------------------------------------------------------------
 
     def _reading(self, on_header: Callable[[bytes, bytes], None] | None = None) -> HttpResponseParser:
-        reader = _Reader()
+        reader = _ParserCalls()
         reader.on_body, reader.on_message_complete = self._pieces.append, self._complete
         if on_header is not None:
             reader.on_header = on_header
@@ -253,7 +253,7 @@ class HttpSlot(Slot):
         self._parser = self._reading(noted)
         self._feed = self._parser.feed_data
 
-    def refusal(self, result: Answer | None, now: int) -> Refusal | None:
+    def refusal(self, result: HttpAnswer | None, now: int) -> Refusal | None:
         """The service refused, or answered wrongly; or the answer is one to look at closely."""
         headers, self._headers = self._headers, None
         if headers is not None:
@@ -268,7 +268,7 @@ class HttpSlot(Slot):
             self._http.timings.note(headers, self.start_ns, self.sent_ns, now)
         return None
 
-    def _holds(self, answer: Answer) -> bool:
+    def _holds(self, answer: HttpAnswer) -> bool:
         assert self._http.judge is not None
         try:
             return self._http.judge(json.loads(answer.body), self.parameters)

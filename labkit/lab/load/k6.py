@@ -27,11 +27,11 @@ import psutil
 
 from labkit import paths
 from labkit.errors import BadInput, LoadError
-from labkit.lab import programs
 from labkit.lab.load import k6_program
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import LoadResult, LoadSpec
+from labkit.lab.system import programs
 from labkit.lab.workloads.base import OverHttp
 from labkit.lab.workloads.get_user import GetUser
 from labkit.names import GET_USER, SEARCH_USERS

@@ -40,7 +40,7 @@ def in_jupyter() -> bool:
 
 
 @dataclass
-class Shown:
+class ShownBlock:
     """A block as the figure shows it: which it is, what is asked of the servers, and its seconds so far."""
 
     cell: Cell
@@ -62,7 +62,7 @@ class LiveView:
 
     def __init__(self, folder: Path, display: Callable[..., Any]) -> None:
         self._folder, self._display = folder, display
-        self._blocks: list[Shown] = []
+        self._blocks: list[ShownBlock] = []
         self._colours: dict[str, str] = {}
         self._reader: LiveReader | None = None
         self._first, self._shown_at = 0, 0.0
@@ -77,7 +77,7 @@ class LiveView:
         self._reader = LiveReader(files)
         newest = max((at for block in self._blocks for at in block.seconds), default=0)
         self._blocks = [block for block in self._blocks if any(at > newest - _SHOWN_S for at in block.seconds)]
-        self._blocks.append(Shown(cell, asked(when)))
+        self._blocks.append(ShownBlock(cell, asked(when)))
         self._colours.setdefault(cell.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
 
     def update(self) -> None:
@@ -124,7 +124,7 @@ def view(folder: Path) -> LiveView | None:
     return LiveView(folder, display)
 
 
-def svg(blocks: Sequence[Shown], colours: Mapping[str, str], first: int = 0) -> str:
+def svg(blocks: Sequence[ShownBlock], colours: Mapping[str, str], first: int = 0) -> str:
     """The newest block by name and in figures; below it throughput and latency (logarithmic; p99 dashed) over time.
 
     It shows the last two minutes of the blocks of its workload: another one has a scale of its own. Time counts from
@@ -155,7 +155,7 @@ def svg(blocks: Sequence[Shown], colours: Mapping[str, str], first: int = 0) -> 
     return f'<svg xmlns="http://www.w3.org/2000/svg" {size} {style}>{body}</svg>'
 
 
-def _heading(now: Shown, arms: Sequence[str], colours: Mapping[str, str]) -> str:
+def _heading(now: ShownBlock, arms: Sequence[str], colours: Mapping[str, str]) -> str:
     newest = now.seconds[max(now.seconds)] if now.seconds else Second()
     figures = f"{newest.ok:,}/s, p99 {newest.percentile_ms(0.99):,.3g} ms" if newest.ok else "no answer yet"
     text = f'<text x="8" y="16" font-weight="bold">{escape(now.title)}</text>'
@@ -164,7 +164,7 @@ def _heading(now: Shown, arms: Sequence[str], colours: Mapping[str, str]) -> str
     return f'{text}<text x="8" y="34" xml:space="preserve">{spans}</text>'
 
 
-_Lines = Sequence[tuple[Shown, Mapping[int, float]]]
+_Lines = Sequence[tuple[ShownBlock, Mapping[int, float]]]
 
 
 @dataclass(frozen=True)
@@ -231,7 +231,7 @@ def _across(at: float, span: tuple[int, int]) -> float:
     return _LEFT + (at - span[0]) * (_WIDTH - _LEFT) / max(span[1] - span[0], 1)
 
 
-def _time_axis(base: int, begins: Sequence[tuple[Shown, int]], span: tuple[int, int]) -> str:
+def _time_axis(base: int, begins: Sequence[tuple[ShownBlock, int]], span: tuple[int, int]) -> str:
     """Seconds below, and a faint line where each block begins."""
     step = next((step for step in _STEPS_S if (span[1] - span[0]) / step <= 10), _STEPS_S[-1])
     text = ""

@@ -18,7 +18,7 @@ from labkit.lab.load.connections import Refusal
 from labkit.lab.load.script_slot import RIGHT, ScriptSlot
 from labkit.lab.load.script_steps import Ask, statement_name
 from labkit.lab.workloads.base import CHUNK
-from labkit.lab.workloads.script.commands import Script, Set, Statement, Values
+from labkit.lab.workloads.script.commands import Script, Set, Statement, ValuesFrom
 from labkit.lab.workloads.script.constants import types_for
 from labkit.lab.workloads.script.evaluation import Evaluator
 from labkit.lab.workloads.script.values import ScriptError
@@ -29,7 +29,7 @@ def is_lookup(script: Script) -> bool:
     """Whether it does nothing but choose values for its only statement."""
     *before, last = script.steps
     return (
-        all(isinstance(step, Set | Values) for step in before)
+        all(isinstance(step, Set | ValuesFrom) for step in before)
         and isinstance(last, Statement)
         and last.into is None
         and not last.changes_transaction

@@ -14,7 +14,7 @@ from labkit.lab.routing.policies import Pick, lately, policy
 from labkit.lab.workloads.script.workload import Scripted
 
 
-class Route:
+class RouteFile:
     """What a generator reads. `pick` gives the index of the node that serves next: a policy's choice among those that
     the file names now."""
 

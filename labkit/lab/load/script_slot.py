@@ -20,7 +20,7 @@ from labkit.lab.load import records
 from labkit.lab.load.connections import Refusal
 from labkit.lab.load.polling import IN, OUT, Poller
 from labkit.lab.load.postgres import Hosts, PostgresSlot
-from labkit.lab.load.script_steps import Ask, Course
+from labkit.lab.load.script_steps import Ask, ScriptSteps
 from labkit.lab.workloads.script.commands import Statement
 from labkit.lab.workloads.script.evaluation import Variables
 from labkit.lab.workloads.script.values import ScriptError
@@ -110,8 +110,8 @@ class ScriptSlot(PostgresSlot):
         self._statements, self.variables = statements, variables
         self._unprepared: list[First] = []
         self._answer = _Answer()
-        self._course: Course
-        self.next_course: Callable[[], Course]
+        self._course: ScriptSteps
+        self.next_course: Callable[[], ScriptSteps]
         self._open: pq.abc.PGconn
 
     def _connect(self, conninfo: str) -> None:

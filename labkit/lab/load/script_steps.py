@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from psycopg import pq
 
-from labkit.lab.workloads.script.commands import Comparison, Jump, Pipeline, Rows, Script, Set, Sleep, Statement
+from labkit.lab.workloads.script.commands import Comparison, ExpectedRows, Jump, Pipeline, Script, Set, Sleep, Statement
 from labkit.lab.workloads.script.constants import types_for
 from labkit.lab.workloads.script.evaluation import Evaluated, Evaluator, Variables
 from labkit.lab.workloads.script.values import ScriptError, Value, as_text, decoded, double, truth
@@ -48,7 +48,7 @@ class Client(Protocol):
         ...
 
 
-class Step(Protocol):
+class ScriptStep(Protocol):
     def take(self, client: Client) -> int:
         """Do it; gives the number of the next step, and ~number if there is something to wait for before."""
         ...
@@ -59,7 +59,7 @@ def statement_name(script: int, step: int) -> bytes:
     return b"labkit_%d_%d" % (script, step)
 
 
-class Course:
+class ScriptSteps:
     """A script as connections run it: its steps, made once for a load and shared by all of them."""
 
     __slots__ = ("_lines", "name", "number", "steps")
@@ -68,7 +68,7 @@ class Course:
         """`number`: which of the load's scripts it is. `known`: variables that no script changes."""
         self.name, self.number, self._lines = script.name, number, [step.line for step in script.steps]
         evaluator = Evaluator(rng, known)
-        self.steps: list[Step] = []
+        self.steps: list[ScriptStep] = []
         in_pipeline = False
         for i, step in enumerate(script.steps):
             if isinstance(step, Statement):
@@ -153,7 +153,7 @@ class Ask:
         """What is wrong with an answer, or nothing; what \\gset takes from it becomes variables."""
         rows = answer.ntuples if answer.nfields else answer.command_tuples or 0
         for expected in self._expects:
-            if isinstance(expected, Rows):
+            if isinstance(expected, ExpectedRows):
                 if not _COMPARED[expected.comparison](rows, expected.number):
                     return f"rows {expected.comparison} {expected.number} is expected, there are {rows}"
             else:

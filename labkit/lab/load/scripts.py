@@ -13,7 +13,7 @@ from labkit.lab.load import lookups
 from labkit.lab.load.polling import Poller, poller
 from labkit.lab.load.postgres import Hosts
 from labkit.lab.load.script_slot import Alarms, First, ScriptSlot
-from labkit.lab.load.script_steps import Course, statement_name
+from labkit.lab.load.script_steps import ScriptSteps, statement_name
 from labkit.lab.load.targets import Target
 from labkit.lab.workloads.script.commands import Statement
 from labkit.lab.workloads.script.workload import Scripted
@@ -30,10 +30,10 @@ def statements(workload: Scripted) -> list[First]:
     ]
 
 
-def courses(workload: Scripted, chance: Random) -> list[Course]:
+def courses(workload: Scripted, chance: Random) -> list[ScriptSteps]:
     """The scripts as connections run them."""
     unchanged = workload.unchanged
-    return [Course(script, number, chance, unchanged) for number, script in enumerate(workload.scripts)]
+    return [ScriptSteps(script, number, chance, unchanged) for number, script in enumerate(workload.scripts)]
 
 
 class Scripts:

@@ -13,7 +13,7 @@ from labkit.errors import BadInput, ProviderUnavailable
 from labkit.lab.managers import record
 
 if TYPE_CHECKING:
-    from labkit.lab.managers.protocol import ManagedCluster, Manager
+    from labkit.lab.managers.managed_cluster import ManagedCluster, Manager
 
 _CLASSES: dict[names.Manager, tuple[str, str]] = {
     "labkit": ("own_steps", "OwnStepsManager"),

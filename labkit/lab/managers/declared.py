@@ -43,7 +43,7 @@ class Preset:
 
 
 @dataclass(frozen=True)
-class Declared:
+class DeclaredManager:
     """What a manager declares about itself.
 
     Attributes:
@@ -217,7 +217,7 @@ _REPMGR_DEFAULT = _repmgr(monitor_interval_secs=2, reconnect_attempts=6, reconne
 # It takes no attempt at all too, and is no faster then: the one attempt follows the first failure at once.
 _REPMGR_FASTEST = _repmgr(monitor_interval_secs=1, reconnect_attempts=1, reconnect_interval=0)
 
-LABKIT = Declared(
+LABKIT = DeclaredManager(
     "labkit",
     "labkit's own steps",
     "one watcher of all nodes",
@@ -229,7 +229,7 @@ LABKIT = Declared(
     },
     least={"interval_ms": 5, "patience_ms": 100},
 )
-PATRONI = Declared(
+PATRONI = DeclaredManager(
     "patroni",
     "Patroni",
     "etcd",
@@ -244,7 +244,7 @@ PATRONI = Declared(
     least={"ttl": 20, "loop_wait": 1, "retry_timeout": 3},
     rule=_patroni_rule,
 )
-PG_AUTO_FAILOVER = Declared(
+PG_AUTO_FAILOVER = DeclaredManager(
     "pg_auto_failover",
     "pg_auto_failover",
     "a monitor",
@@ -260,7 +260,7 @@ PG_AUTO_FAILOVER = Declared(
     majors=(15,),
     waits=_pg_auto_failover_waits,
 )
-REPMGR = Declared(
+REPMGR = DeclaredManager(
     "repmgr",
     "repmgr",
     "the database",
@@ -273,7 +273,7 @@ REPMGR = Declared(
     least={"monitor_interval_secs": 1, "child_nodes_check_interval": 1, "wal_sender_timeout": 1},
     majors=(15,),
 )
-EXTERNAL = Declared("external", "the servers' own manager", "unknown", {DEFAULT: Preset()})
+EXTERNAL = DeclaredManager("external", "the servers' own manager", "unknown", {DEFAULT: Preset()})
 
 DECLARED = {each.name: each for each in (LABKIT, PATRONI, PG_AUTO_FAILOVER, REPMGR, EXTERNAL)}
 assert tuple(DECLARED) == get_args(names.Manager)

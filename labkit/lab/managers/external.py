@@ -14,10 +14,10 @@ from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import limits
 from labkit.lab.managers.declared import EXTERNAL
-from labkit.lab.managers.protocol import LOOK_S, ManagedCluster, ManagedSpec, Member, Said
+from labkit.lab.managers.managed_cluster import LOOK_S, ManagedCluster, ManagedSpec, Member, Said
 from labkit.lab.providers.attach.connection_strings import VARIABLE
 from labkit.lab.providers.attach.provider import AttachProvider
-from labkit.lab.providers.embedded.agents import Agent
+from labkit.lab.system.agents import Agent
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.progress import notice
 from labkit.remedies import advice

@@ -85,7 +85,7 @@ _WRITTEN = re.compile(r"([a-z-]+?)(?:-(\d+(?:\.\d+)?)(s|ms|%))?")
 
 
 @dataclass(frozen=True)
-class Fault:
+class ManagedFault:
     """One fault; `amount` in the unit of its kind, 0 if that has none. Written `agent-paused-30s`, `node-killed`."""
 
     name: names.ManagedFault
@@ -99,7 +99,7 @@ class Fault:
         return f"{self.name}-{self.amount:g}{self.kind.unit}" if self.kind.unit else self.name
 
     @classmethod
-    def parse(cls, text: str) -> Fault:
+    def parse(cls, text: str) -> ManagedFault:
         """`slow-link-200ms`, or `slow-link` for its usual amount. Raises BadInput."""
         found = _WRITTEN.fullmatch(text.strip())
         if found is None or found[1] not in KINDS:

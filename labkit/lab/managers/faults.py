@@ -15,12 +15,12 @@ from typing import assert_never
 from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Killable, Signalled
-from labkit.lab.managers.fault import Fault
-from labkit.lab.managers.protocol import Links, ManagedCluster
+from labkit.lab.managers.fault import ManagedFault
+from labkit.lab.managers.managed_cluster import Links, ManagedCluster
 from labkit.remedies import advice
 
 
-def check(cluster: ManagedCluster, fault: Fault) -> None:
+def check(cluster: ManagedCluster, fault: ManagedFault) -> None:
     """Raises BadInput if the cluster, or its manager, lacks what the fault needs."""
     if reason := fault.why_not(cluster.manager):
         raise BadInput(f"fault: {fault} is not possible: {reason}")
@@ -31,7 +31,7 @@ def check(cluster: ManagedCluster, fault: Fault) -> None:
         )
 
 
-def concerned(cluster: ManagedCluster, fault: Fault) -> Node:
+def concerned(cluster: ManagedCluster, fault: ManagedFault) -> Node:
     """The node that the fault will be done to: the primary, or the first replica. Raises ClusterError."""
     if fault.kind.to == "primary":
         return cluster.primary()
@@ -41,7 +41,7 @@ def concerned(cluster: ManagedCluster, fault: Fault) -> Node:
     return replicas[0]
 
 
-def inject(cluster: ManagedCluster, fault: Fault, node: Node) -> Signalled:
+def inject(cluster: ManagedCluster, fault: ManagedFault, node: Node) -> Signalled:
     """Inject the fault into the node; returns when that happened. Raises BadInput, ClusterError."""
     check(cluster, fault)
     agent = cluster.agents.get(node.name)
@@ -81,7 +81,7 @@ def inject(cluster: ManagedCluster, fault: Fault, node: Node) -> Signalled:
     return done
 
 
-def heal(cluster: ManagedCluster, fault: Fault, node: Node) -> None:
+def heal(cluster: ManagedCluster, fault: ManagedFault, node: Node) -> None:
     """Take the cause away: resume, mend, or start the manager's programs again; servers are the manager's business.
 
     Raises ClusterError.

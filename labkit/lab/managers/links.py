@@ -23,11 +23,10 @@ from pathlib import Path
 from labkit import files
 from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.managers import silence
+from labkit.lab.managers import silent_sockets
 from labkit.lab.managers.relay import DOORS, OBEYED, RULES, STORE, Door, Kind, Rules, read_doors, read_rules
-from labkit.lab.providers import checks
-from labkit.lab.providers.embedded import account
-from labkit.lab.providers.embedded.agents import Agent
+from labkit.lab.system import account, local_ports
+from labkit.lab.system.agents import Agent
 
 _STARTED_S = 30.0
 _OBEYED_S = 10.0
@@ -35,7 +34,7 @@ _NODES, _STORES = "127.0.2.{}", "127.0.3.{}"
 
 
 class Relays:
-    """The `Links` of protocol.py. A change is in force, in both directions, when the call returns."""
+    """The `Links` of managed_cluster.py. A change is in force, in both directions, when the call returns."""
 
     def __init__(self, folder: Path, doors: Sequence[Door]) -> None:
         self.folder, self._doors = folder, doors
@@ -43,8 +42,8 @@ class Relays:
 
     @property
     def silent(self) -> bool:
-        """Whether a cut looks to TCP like one, so that keepalives fail as well (silence.py)."""
-        return silence.possible()
+        """Whether a cut looks to TCP like one, so that keepalives fail as well (silent_sockets.py)."""
+        return silent_sockets.possible()
 
     def peer(self, node: str) -> tuple[str, int]:
         """Host and port under which the store and the other nodes reach a node's server."""
@@ -138,7 +137,7 @@ def up(
         *((STORE, "store", _STORES.format(n), port) for n, port in enumerate(stores, 1)),
     ]
     there = find(folder)
-    targets = [(owner, kind, (checks.HOST, port)) for owner, kind, _, port in places]
+    targets = [(owner, kind, (local_ports.HOST, port)) for owner, kind, _, port in places]
     if there and there.agent.running() and [(d.owner, d.kind, d.target) for d in there._doors] == targets:
         there.mend()
         return there
@@ -146,8 +145,8 @@ def up(
     if _has_more_addresses():
         listen = [(host, port) for _, _, host, port in places]
     else:
-        free = checks.free_ports(len(places), 0, [], [port for *_, port in places])
-        listen = [(checks.HOST, port) for port in free]
+        free = local_ports.free_ports(len(places), 0, [], [port for *_, port in places])
+        listen = [(local_ports.HOST, port) for port in free]
     uid = account.choose().uid
     doors = [Door(owner, kind, at, to, uid) for (owner, kind, to), at in zip(targets, listen, strict=True)]
     files.replace(folder / DOORS, json.dumps([asdict(door) for door in doors]))

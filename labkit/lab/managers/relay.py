@@ -4,7 +4,7 @@
 
 links.py writes the two files that it reads there and starts it; SIGHUP has it read the rules again. One process stands
 in front of all addresses of a cluster. It asks the system who the caller is (callers.py), so every protocol can be
-cut between two nodes, and nothing has to know of it. What a cut looks like to TCP: silence.py.
+cut between two nodes, and nothing has to know of it. What a cut looks like to TCP: silent_sockets.py.
 
 Measured on loopback: 1 ms of CPU a MB in messages of 8 kB, at least 5 µs a message; a round trip takes 40 µs more. A
 change of the rules is in force within 3 ms.
@@ -30,7 +30,7 @@ from typing import Literal
 import uvloop
 
 from labkit import files
-from labkit.lab.managers import callers, listeners, silence
+from labkit.lab.managers import callers, listeners, silent_sockets
 
 DOORS, RULES, OBEYED = "links.doors.json", "links.rules.json", "links.obeyed"
 """What is to be reached where; what may pass; the number of the rules that are in force."""
@@ -221,9 +221,9 @@ class Passage:
             self._silent = silent
             for each in (self.client, self.server) if self._connected else (self.client,):
                 if silent:
-                    silence.begin(each)
+                    silent_sockets.begin(each)
                 else:
-                    silence.end(each)
+                    silent_sockets.end(each)
 
     async def _connect(self) -> None:
         # Asked before and after: a stranger may begin to listen in between, or take the connection and stop.
@@ -237,7 +237,7 @@ class Passage:
             return
         self._connected = True
         if self._silent:  # it was cut off meanwhile
-            silence.begin(self.server)
+            silent_sockets.begin(self.server)
         self.obey(self._rules)
 
     def _ended(self, broken: bool) -> None:

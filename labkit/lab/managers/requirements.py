@@ -12,13 +12,13 @@ from typing import Literal
 
 from labkit import paths
 from labkit.errors import ClusterError, ProviderUnavailable
-from labkit.lab import programs
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.managers import record
-from labkit.lab.managers.declared import DECLARED, Declared
-from labkit.lab.managers.protocol import ManagedSpec
+from labkit.lab.managers.declared import DECLARED, DeclaredManager
+from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.record import ManagerRecord
-from labkit.lab.providers.embedded import binaries, state
+from labkit.lab.providers.embedded import state
+from labkit.lab.system import binaries, programs
 from labkit.remedies import Remedy, advice
 from labkit.units import count
 
@@ -84,7 +84,7 @@ def version(
     return found[0]
 
 
-def same(manager: Declared, spec: ManagedSpec, known: ManagerRecord, there: Cluster) -> None:
+def same(manager: DeclaredManager, spec: ManagedSpec, known: ManagerRecord, there: Cluster) -> None:
     """Raises ClusterError if the existing cluster cannot become what is asked for."""
     recorded = state.read(paths.clusters(), there.name)
     assert recorded is not None

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from labkit.errors import BadInput
 from labkit.lab.providers.attach.provider import AttachProvider
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.protocol import Provider
+from labkit.lab.providers.provisioning import Provider
 
 
 def _docker() -> Provider:

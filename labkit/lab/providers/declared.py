@@ -30,7 +30,7 @@ class Owned:
 
 
 @dataclass(frozen=True)
-class Declared:
+class DeclaredProvider:
     """What a provider declares about itself.
 
     Attributes:
@@ -49,14 +49,16 @@ class Declared:
         return Owned in self.powers
 
 
-EMBEDDED = Declared(
+EMBEDDED = DeclaredProvider(
     "embedded",
     root=paths.clusters,
     powers=frozenset({Owned, Killable, Measurable, Repairable, Damageable, ReplicaKeeper}),
     without="its servers have neither a network nor a CPU limit of their own",
 )
-DOCKER = Declared("docker", root=lambda: paths.data() / "docker", powers=EMBEDDED.powers | {Isolatable, Limitable})
-ATTACH = Declared(
+DOCKER = DeclaredProvider(
+    "docker", root=lambda: paths.data() / "docker", powers=EMBEDDED.powers | {Isolatable, Limitable}
+)
+ATTACH = DeclaredProvider(
     "attach",
     root=lambda: paths.data() / "attach",
     powers=frozenset(),

@@ -47,7 +47,7 @@ class Serving:
 
 
 @dataclass(frozen=True)
-class Through:
+class ThroughService:
     """A service at `url`, http://…, that serves a load over so many connections, and the nodes `behind` it."""
 
     url: str

@@ -14,7 +14,7 @@ Pick = Callable[[], int]
 """Gives the index of the node that serves the next operation."""
 
 
-class Serves(Protocol):
+class Pickable(Protocol):
     """A node, or the pool of connections to one, as far as a policy looks at it."""
 
     @property
@@ -28,7 +28,7 @@ class Serves(Protocol):
         ...
 
 
-def policy(name: Policy, nodes: Sequence[Serves], rng: random.Random | None = None) -> Pick:
+def policy(name: Policy, nodes: Sequence[Pickable], rng: random.Random | None = None) -> Pick:
     """How that policy picks from one or more nodes; `rng` is for those that choose by chance.
 
     A pick knows nothing of nodes that are away: whoever sees one go or come back asks for a pick from those that are
@@ -76,7 +76,7 @@ def _at_random(nodes: Sequence[object], rng: random.Random) -> Pick:
     return lambda: int(uniform() * count)
 
 
-def _least_in_flight(nodes: Sequence[Serves]) -> Pick:
+def _least_in_flight(nodes: Sequence[Pickable]) -> Pick:
     """The node with the fewest operations in flight; of several such, the next in turn after the last pick."""
     count, picked = len(nodes), len(nodes) - 1
 
@@ -89,7 +89,7 @@ def _least_in_flight(nodes: Sequence[Serves]) -> Pick:
     return pick
 
 
-def _two_random_choices(nodes: Sequence[Serves], rng: random.Random) -> Pick:
+def _two_random_choices(nodes: Sequence[Pickable], rng: random.Random) -> Pick:
     """Of two nodes chosen at random, the one with fewer operations in flight.
 
     It looks at two nodes, however many there are, and yet the busiest has hardly more to do than the others:
@@ -107,7 +107,7 @@ def _two_random_choices(nodes: Sequence[Serves], rng: random.Random) -> Pick:
     return pick
 
 
-def _latency_weighted(nodes: Sequence[Serves], rng: random.Random) -> Pick:
+def _latency_weighted(nodes: Sequence[Pickable], rng: random.Random) -> Pick:
     """Each node with a chance in inverse proportion to how long its answers took lately; a new one passes for the
     fastest."""
     every, choices = range(len(nodes)), rng.choices

@@ -9,7 +9,7 @@ from labkit import names
 
 
 @dataclass(frozen=True)
-class Route:
+class ReadRoute:
     """A way to the replicas.
 
     `policy`: how the load generator picks one for each request; without, one is chosen for each connection, by
@@ -31,18 +31,18 @@ class Route:
         return self.watched or self.balancer not in (None, "pgbouncer")
 
 
-def _direct(policy: names.Policy, *, watched: bool) -> Route:
-    return Route(names.watched(policy) if watched else policy, policy, watched)
+def _direct(policy: names.Policy, *, watched: bool) -> ReadRoute:
+    return ReadRoute(names.watched(policy) if watched else policy, policy, watched)
 
 
-def _behind(balancer: names.Balancer, mode: str) -> Route:
-    return Route(names.behind(balancer, mode), balancer=balancer, mode=mode)
+def _behind(balancer: names.Balancer, mode: str) -> ReadRoute:
+    return ReadRoute(names.behind(balancer, mode), balancer=balancer, mode=mode)
 
 
 _EVERY = (
     *(_direct(policy, watched=False) for policy in get_args(names.Policy)),
     *(_direct(policy, watched=True) for policy in get_args(names.Policy)),
-    Route(names.LIBPQ),
+    ReadRoute(names.LIBPQ),
     _behind("haproxy", "roundrobin"),
     _behind("haproxy", "leastconn"),
     _behind("envoy", "roundrobin"),

@@ -48,7 +48,7 @@ def fit(
     return near or answering or list(replicas)
 
 
-class Watch:
+class RouteWatch:
     """Keeps the file of a load's route up to date while the with-block runs.
 
     Every `interval_s` each node is asked for its role and position. A replica that has not answered for `silent_s`, or

@@ -19,8 +19,8 @@ _CONNECT_S = CONNECT_TIMEOUT_NS / 1e9  # as where each node has a pool of its ow
 
 
 @dataclass(frozen=True)
-class Watched(Serving):
-    """Those of the nodes that the file at `route` names, which a `Watch` keeps up to date."""
+class WatchedNodes(Serving):
+    """Those of the nodes that the file at `route` names, which a `RouteWatch` keeps up to date."""
 
     route: Path | None = None
 

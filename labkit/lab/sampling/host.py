@@ -13,8 +13,8 @@ from typing import Any
 import psutil
 
 from labkit.checkers.host_cpu import BUSY, HOST, IDLE, KERNEL, LAB, PIECES, PIECES_CPU, PROCESSES, STOLEN
-from labkit.lab import procfs
 from labkit.lab.sampling.probe import Reading
+from labkit.lab.system import procfs
 
 NO_ACCOUNT = (
     "this system does not say who used its CPU: what other programs used, and what the hypervisor took, is not known"

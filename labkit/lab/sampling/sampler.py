@@ -18,7 +18,7 @@ from typing import Self
 import psutil
 import psycopg
 
-from labkit.checkers.host_cpu import COUNTERS, Account
+from labkit.checkers.host_cpu import COUNTERS, CpuCounters
 from labkit.errors import ClusterError
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Measurable
@@ -146,12 +146,12 @@ class Sampler:
         if time.monotonic() - self._ticked_at > self.interval_s / 4:
             self.sample_now()
 
-    def account(self) -> Account:
+    def account(self) -> CpuCounters:
         """Who used this machine's CPU, as far as it has been sampled."""
         with self._counting:
             counters = {key: (list(times), list(values)) for key, (times, values) in self._counters.items()}
             late = set(self._late)
-        return Account(counters, psutil.cpu_count() or 1, blind=self._blind, late=late)
+        return CpuCounters(counters, psutil.cpu_count() or 1, blind=self._blind, late=late)
 
     @property
     def cost_fraction(self) -> float:

@@ -29,7 +29,7 @@ from labkit.errors import BadInput, LabkitError
 from labkit.lab.service.app import STATEMENTS, make_app
 from labkit.lab.service.bounds import bounded
 from labkit.lab.service.metrics import Metrics
-from labkit.lab.service.nodes import Nodes
+from labkit.lab.service.nodes import NodePools
 from labkit.lab.service.spec import ServiceSpec
 from labkit.remedies import advice
 
@@ -74,7 +74,7 @@ def main() -> int:
 
 async def _serve(spec: ServiceSpec, listener: socket.socket, say: TextIO, *, with_parent: bool) -> None:
     metrics = Metrics()
-    nodes = Nodes(spec, STATEMENTS, metrics)
+    nodes = NodePools(spec, STATEMENTS, metrics)
     if with_parent:
         await nodes.open()
     else:

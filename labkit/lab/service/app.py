@@ -22,9 +22,9 @@ from starlette.routing import Route, Router
 from labkit.lab import queries
 from labkit.lab.service import docs, openapi
 from labkit.lab.service.metrics import Metrics
-from labkit.lab.service.nodes import Nodes
+from labkit.lab.service.nodes import NodePools
 from labkit.lab.service.pool import Away
-from labkit.lab.service.timing import KEY, Endpoint
+from labkit.lab.service.timing import KEY, TimedEndpoint
 
 logger = logging.getLogger("labkit.service")
 
@@ -37,7 +37,7 @@ RETRY_AFTER_S = 1
 _identifier = TypeAdapter(dict[str, UUID]).validate_python
 
 
-def make_app(nodes: Nodes, metrics: Metrics) -> Router:
+def make_app(nodes: NodePools, metrics: Metrics) -> Router:
     """The application over nodes that are open."""
     document = openapi.document()
     page = docs.page(document)
@@ -95,8 +95,8 @@ def make_app(nodes: Nodes, metrics: Metrics) -> Router:
         "/docs": read_docs,
     }
 
-    def endpoint(path: str, answer: Callable[[Request], Awaitable[Response]]) -> Endpoint:
-        return Endpoint(path, answer, _explanation, metrics.requests)
+    def endpoint(path: str, answer: Callable[[Request], Awaitable[Response]]) -> TimedEndpoint:
+        return TimedEndpoint(path, answer, _explanation, metrics.requests)
 
     # Paths that lead nowhere are one route in the metrics: a stranger must not be able to make series.
     return Router(

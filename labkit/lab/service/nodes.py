@@ -31,7 +31,7 @@ _TIME_CURES = (
 _LOOK_S = 1.0  # how often a name that does not resolve is looked up again
 
 
-class Nodes:
+class NodePools:
     """A pool for each node, and the policy that picks among those that are there."""
 
     def __init__(self, spec: ServiceSpec, statements: Sequence[str], metrics: Metrics) -> None:

@@ -32,7 +32,7 @@ class Timing:
         self.pool_ns = self.query_ns = 0
 
 
-class Endpoint:
+class TimedEndpoint:
     """What answers the requests of one route, as an ASGI application: each is timed and counted, errors too.
 
     Starlette's own way from a function to its answer leads through nine more, and each is entered again at every await.

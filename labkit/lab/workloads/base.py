@@ -48,7 +48,7 @@ class Workload(Protocol):
         ...
 
 
-class Answer:
+class HttpAnswer:
     """What a service answered with a status of success, as the load generator hands it to a workload's judges."""
 
     __slots__ = ("body", "code", "ntuples", "status")
@@ -75,7 +75,7 @@ class OverHttp(Protocol):
         """Endless requests."""
         ...
 
-    def http_checker(self) -> Callable[[Answer, HttpRequest], bool]:
+    def http_checker(self) -> Callable[[HttpAnswer, HttpRequest], bool]:
         """A function that judges an answer by its shape: it sees every answer, so it parses nothing."""
         ...
 

@@ -11,15 +11,7 @@ from psycopg import pq
 
 from labkit import names
 from labkit.lab import dataset, queries
-from labkit.lab.workloads.base import (
-    CHUNK,
-    TEXT_OID,
-    UUID_OID,
-    Answer,
-    Check,
-    HttpRequest,
-    Parameters,
-)
+from labkit.lab.workloads.base import CHUNK, TEXT_OID, UUID_OID, Check, HttpAnswer, HttpRequest, Parameters
 
 _PATH = b"/user/get/"
 _UUID = b"........-....-....-....-............"
@@ -60,10 +52,10 @@ class GetUser:
             for at, user in zip(range(0, CHUNK * width, width), chosen.tolist(), strict=True):
                 yield text[at : at + width], user
 
-    def http_checker(self) -> Callable[[Answer, HttpRequest], bool]:
+    def http_checker(self) -> Callable[[HttpAnswer, HttpRequest], bool]:
         begins = len(_PATH)
 
-        def right(answer: Answer, request: HttpRequest) -> bool:
+        def right(answer: HttpAnswer, request: HttpRequest) -> bool:
             answer.ntuples = 1
             return request[0][begins:] in answer.body
 

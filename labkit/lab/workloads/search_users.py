@@ -13,7 +13,7 @@ from psycopg import pq
 
 from labkit import names
 from labkit.lab import dataset, queries
-from labkit.lab.workloads.base import CHUNK, TEXT_OID, Answer, Check, HttpRequest, Parameters
+from labkit.lab.workloads.base import CHUNK, TEXT_OID, Check, HttpAnswer, HttpRequest, Parameters
 
 _PREFIX = 4
 
@@ -87,10 +87,10 @@ class SearchUsers:
         for first, second in self._searches(rng, _quoted):
             yield b"/user/search?first_name=%b&last_name=%b" % (first, second), first, second
 
-    def http_checker(self) -> Callable[[Answer, HttpRequest], bool]:
+    def http_checker(self) -> Callable[[HttpAnswer, HttpRequest], bool]:
         known = {_quoted(name[:_PREFIX]) for name in dataset.names(self.data).second_pool}
 
-        def right(answer: Answer, request: HttpRequest) -> bool:
+        def right(answer: HttpAnswer, request: HttpRequest) -> bool:
             # Within a text a quotation mark is escaped, so this is found once in each user, and nowhere else.
             answer.ntuples = found = answer.body.count(b'"id":')
             return (found > 0) == (request[2] in known)

@@ -59,7 +59,7 @@ class Server(Record):
     settings: dict[str, str]  # those that matter here, as PostgreSQL shows them
 
 
-class DatasetSpec(Record):
+class RecordedDataset(Record):
     """Which rows the users table has."""
 
     users: int
@@ -70,7 +70,7 @@ class DatasetSpec(Record):
 class Seeding(Record):
     """The users table, and how long making it took; the parts are zero if the rows were there already."""
 
-    spec: DatasetSpec
+    spec: RecordedDataset
     already_there: bool
     table_bytes: int
     index_bytes: int

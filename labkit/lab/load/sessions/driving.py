@@ -30,7 +30,7 @@ _ENDING_S = 30.0
 
 
 @dataclass(frozen=True)
-class Asked:
+class SessionWork:
     """What sessions do, whatever the policy; see SessionsSpec."""
 
     sessions: int
@@ -86,7 +86,7 @@ def sessions(
     run: Run,
     generators: Generators,
     policy: ReadPolicy,
-    asked: Asked,
+    asked: SessionWork,
     block: int,
     observed: Sequence[str],
 ) -> Iterator[SessionLoad]:

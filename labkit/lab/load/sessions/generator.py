@@ -10,10 +10,10 @@ import time
 import uvloop
 
 from labkit.errors import LoadError
-from labkit.lab.load.sessions.nodes import Away, Nodes
+from labkit.lab.load.sessions.nodes import KnownNodes, NotConnected
 from labkit.lab.load.sessions.queries import Courses
-from labkit.lab.load.sessions.recording import Operations, Snapshots
-from labkit.lab.load.sessions.session import Course, Observer, Session
+from labkit.lab.load.sessions.recording import OperationRows, Snapshots
+from labkit.lab.load.sessions.session import LoadState, Observer, Session
 from labkit.lab.load.sessions.spec import SessionsSpec
 from labkit.lab.load.spec import LoadResult
 from labkit.names import PRIMARY_ONLY
@@ -33,7 +33,7 @@ def run_sessions(spec: SessionsSpec) -> LoadResult:
         PartWriter(spec.sessions_part, "sessions") as of_sessions,
         PartWriter(spec.snapshots_part, "snapshots") as of_observers,
     ):
-        operations = Operations(of_sessions, spec.block, names)
+        operations = OperationRows(of_sessions, spec.block, names)
         snapshots = Snapshots(of_observers, spec.block, names, spec.registers)
         gc.collect()
         gc.disable()  # a collection would be a stall of every session
@@ -48,8 +48,8 @@ def run_sessions(spec: SessionsSpec) -> LoadResult:
         return result
 
 
-async def _run(spec: SessionsSpec, operations: Operations, snapshots: Snapshots) -> LoadResult:
-    nodes, course = Nodes(spec), Course(spec.epoch_ns)
+async def _run(spec: SessionsSpec, operations: OperationRows, snapshots: Snapshots) -> LoadResult:
+    nodes, course = KnownNodes(spec), LoadState(spec.epoch_ns)
     courses = Courses(spec.scripts, spec.seed) if spec.scripts else None
     sessions = [Session(number, spec, nodes, operations, course, courses) for number in range(spec.sessions)]
     observers = [
@@ -91,7 +91,7 @@ async def _run(spec: SessionsSpec, operations: Operations, snapshots: Snapshots)
     return result
 
 
-async def _open(spec: SessionsSpec, nodes: Nodes, sessions: list[Session], observers: list[Observer]) -> None:
+async def _open(spec: SessionsSpec, nodes: KnownNodes, sessions: list[Session], observers: list[Observer]) -> None:
     """Open every connection that will be needed. Raises LoadError if a node refuses one."""
     asked = [nodes.primary] if spec.policy == PRIMARY_ONLY else range(len(nodes.names))
     turns = asyncio.Semaphore(_AT_ONCE)
@@ -103,5 +103,5 @@ async def _open(spec: SessionsSpec, nodes: Nodes, sessions: list[Session], obser
     wanted = [(who, node) for who in sessions for node in asked] + [(who, who.node) for who in observers]
     try:
         await asyncio.gather(*(open_one(who, node) for who, node in wanted))
-    except Away as error:
+    except NotConnected as error:
         raise LoadError(f"a session could not connect: {error}") from error

@@ -23,7 +23,7 @@ _RETRY_S = 0.05  # between two attempts to reach a node that is away
 CONNECT_S = 2.0
 
 
-class Away(Exception):
+class NotConnected(Exception):
     """Nothing was sent: there is no connection to the node."""
 
 
@@ -33,7 +33,7 @@ class LocalOnly(TimeoutError):
     sqlstate = records.WARNED
 
 
-class Nodes:
+class KnownNodes:
     """What all sessions in this process know about the servers; `tend` keeps it up to date."""
 
     def __init__(self, spec: SessionsSpec) -> None:
@@ -86,13 +86,13 @@ class Nodes:
         self._sort()
 
 
-class Links:
+class NodeConnections:
     """The connections of one session or observer, one to each node that it asks; what a read policy sees of the nodes.
 
     Statements are prepared once on each.
     """
 
-    def __init__(self, nodes: Nodes, level: Level | None = None) -> None:
+    def __init__(self, nodes: KnownNodes, level: Level | None = None) -> None:
         self._nodes = nodes
         self._settings = {"synchronous_commit": level, "client_min_messages": "warning"} if level else {}
         self._asking: asyncio.Task[Any] | None = None
@@ -113,7 +113,7 @@ class Links:
             return True
         try:
             (position,) = await self.ask(replica, registers.REPLAYED)
-        except (Away, *CANNOT_CONNECT):
+        except (NotConnected, *CANNOT_CONNECT):
             return False
         self.came(replica, position or 0)
         return self._nodes.replayed[replica] >= lsn
@@ -125,7 +125,7 @@ class Links:
         try:
             await self.open(replica)
             status = await self._connections[replica].fetchval(f"WAIT FOR LSN '{lsn_text(lsn)}' WITH ({options})")
-        except (Away, *CANNOT_CONNECT):
+        except (NotConnected, *CANNOT_CONNECT):
             return False
         if status != "success":
             return False
@@ -137,20 +137,22 @@ class Links:
         self._nodes.replayed[node] = max(self._nodes.replayed[node], lsn)
 
     async def open(self, node: int, timeout_s: float = CONNECT_S) -> None:
-        """Make sure there is a connection to the node. Raises Away."""
+        """Make sure there is a connection to the node. Raises NotConnected."""
         if self._is_over:
-            raise Away(f"{self._nodes.names[node]}: the load is over")
+            raise NotConnected(f"{self._nodes.names[node]}: the load is over")
         if (connection := self._connections[node]) is not None and not connection.is_closed():
             return
         if self._nodes.is_away(node):
-            raise Away(self._nodes.names[node])
+            raise NotConnected(self._nodes.names[node])
         try:
             self._connections[node] = await connect(
                 self._nodes.dsns[node], timeout=timeout_s, server_settings=self._settings
             )
         except CANNOT_CONNECT as error:
             self._nodes.lost(node)
-            raise Away(f"{self._nodes.names[node]}: {str(error) or f'no answer within {timeout_s:g} s'}") from error
+            raise NotConnected(
+                f"{self._nodes.names[node]}: {str(error) or f'no answer within {timeout_s:g} s'}"
+            ) from error
         self._connections[node].add_log_listener(self._noticed)
         self._links[node] = {}
 
@@ -158,7 +160,7 @@ class Links:
         self._warned |= message.severity_en == "WARNING"
 
     async def ask(self, node: int, statement: str, *arguments: object) -> Sequence[Any]:
-        """The first row of the answer. Raises Away if nothing was sent, else whatever CANNOT_CONNECT names."""
+        """The first row of the answer. Raises NotConnected if nothing was sent, else whatever CANNOT_CONNECT names."""
         await self.open(node)
         prepared, timeout_s = self._links[node].get(statement), self._nodes.timeout_s
         self._asking, self._warned = asyncio.current_task(), False

@@ -17,8 +17,8 @@ from labkit.lab.load.connections import BROKEN, Refusal
 from labkit.lab.load.polling import IN, OUT
 from labkit.lab.load.postgres import Hosts
 from labkit.lab.load.script_slot import ScriptSlot
-from labkit.lab.load.script_steps import Course
-from labkit.lab.load.sessions.nodes import CONNECT_S, Away, Nodes
+from labkit.lab.load.script_steps import ScriptSteps
+from labkit.lab.load.sessions.nodes import CONNECT_S, KnownNodes, NotConnected
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.replication import Level
 
@@ -42,7 +42,7 @@ class Courses:
         made, rng = scripts.courses(workload, Random(seed)), np.random.default_rng(seed)
         apart = dataclasses.replace(workload, writer="writes", readers=("reads",))
         kinds: tuple[Kind, ...] = ("reads", "writes") if workload.writes else ("reads",)
-        self.next: dict[Kind, Callable[[], Course]] = {
+        self.next: dict[Kind, Callable[[], ScriptSteps]] = {
             kind: map(made.__getitem__, apart.chosen(rng, kind)).__next__ for kind in kinds
         }
 
@@ -50,7 +50,7 @@ class Courses:
 class Queries:
     """The scripts of one session, over a connection of its own to each node that it asks; commits wait for `level`."""
 
-    def __init__(self, courses: Courses, nodes: Nodes, session: int, level: Level) -> None:
+    def __init__(self, courses: Courses, nodes: KnownNodes, session: int, level: Level) -> None:
         self._courses, self._nodes = courses, nodes
         variables = {**dict(courses.workload.variables), "client_id": session}
         statements = [(None, f"SET synchronous_commit = {level}".encode()), *courses.statements]
@@ -64,13 +64,13 @@ class Queries:
         self._news: asyncio.Future[None] | None = None
 
     async def open(self, node: int, timeout_s: float = CONNECT_S) -> None:
-        """Make sure there is a connection to the node, with every statement prepared. Raises Away."""
+        """Make sure there is a connection to the node, with every statement prepared. Raises NotConnected."""
         slot = self._slots[node]
         if self._is_open[node] and slot.lives() and slot.until_ns:
             return
         self._finish(node)
         if self._nodes.is_away(node):
-            raise Away(self._nodes.names[node])
+            raise NotConnected(self._nodes.names[node])
         try:
             async with asyncio.timeout(timeout_s):
                 slot.begin()
@@ -82,11 +82,13 @@ class Queries:
             self._finish(node)
             if not self._is_over:
                 self._nodes.lost(node)
-            raise Away(f"{self._nodes.names[node]}: {str(error) or f'no answer within {timeout_s:g} s'}") from error
+            raise NotConnected(
+                f"{self._nodes.names[node]}: {str(error) or f'no answer within {timeout_s:g} s'}"
+            ) from error
         self._is_open[node] = True
 
     async def run(self, node: int, kind: Kind) -> tuple[()]:
-        """Run the next script of that kind, if there is any. Raises Away if nothing was sent, ScriptFailed."""
+        """Run the next script of that kind, if there is any. Raises NotConnected if nothing was sent, ScriptFailed."""
         if kind in self._courses.next:
             self._used = node
             try:

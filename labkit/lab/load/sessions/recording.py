@@ -54,7 +54,7 @@ class _Rows:
         raise NotImplementedError
 
 
-class Operations(_Rows):
+class OperationRows(_Rows):
     """The table `sessions`."""
 
     def __init__(self, writer: PartWriter, block: int, nodes: Sequence[str]) -> None:

@@ -17,16 +17,16 @@ from labkit.lab.load import records
 from labkit.lab.load.given_up import CANCEL_S
 from labkit.lab.load.records import FAIL, OK, UNKNOWN
 from labkit.lab.load.sessions import registers
-from labkit.lab.load.sessions.nodes import Away, Links, Nodes, within
+from labkit.lab.load.sessions.nodes import KnownNodes, NodeConnections, NotConnected, within
 from labkit.lab.load.sessions.queries import Courses, Queries, ScriptFailed
-from labkit.lab.load.sessions.recording import READ, WRITE, Operations, Snapshots
+from labkit.lab.load.sessions.recording import READ, WRITE, OperationRows, Snapshots
 from labkit.lab.load.sessions.spec import SessionsSpec
 from labkit.lab.routing import sessions as routing
 from labkit.lab.service.pool import CANNOT_CONNECT
 
 
 @dataclass
-class Course:
+class LoadState:
     """How a load goes: `ended` ends it, and what went wrong is counted by SQLSTATE, with the first text of each."""
 
     epoch_ns: int
@@ -64,14 +64,14 @@ class Session:
         self,
         number: int,
         spec: SessionsSpec,
-        nodes: Nodes,
-        operations: Operations,
-        course: Course,
+        nodes: KnownNodes,
+        operations: OperationRows,
+        course: LoadState,
         scripts: Courses | None,
     ) -> None:
         self._number, self._nodes, self._add, self._course = number, nodes, operations.add, course
         level = "remote_apply" if spec.policy == "remote-apply" else spec.levels[number % len(spec.levels)]
-        self.links = Links(nodes, level)
+        self.links = NodeConnections(nodes, level)
         self._queries = Queries(scripts, nodes, number, level) if scripts else None
         self._memory = routing.Memory(turn=number)
         self._route = routing.route(spec.policy, self.links, after_write_s=spec.after_write_s, wait_s=spec.wait_s)
@@ -82,7 +82,7 @@ class Session:
         self._written: Counter[int] = Counter()  # register -> its last version
 
     async def open(self, node: int, timeout_s: float) -> None:
-        """Connect to a node that will be asked. Raises Away."""
+        """Connect to a node that will be asked. Raises NotConnected."""
         await self.links.open(node, timeout_s)
         if self._queries:
             await self._queries.open(node, timeout_s)
@@ -188,7 +188,7 @@ class Session:
         try:
             await queries.run(node, "reads")
             return await self.links.ask(node, registers.POSITION) if self._carries_tokens else (), OK
-        except (Away, ScriptFailed, *CANNOT_CONNECT) as error:
+        except (NotConnected, ScriptFailed, *CANNOT_CONNECT) as error:
             self._course.failed(error, self._nodes.names[node])
             return (), FAIL
 
@@ -205,7 +205,7 @@ class Session:
             node = await pick()
             try:
                 return node, await question(node), OK
-            except Away as error:
+            except NotConnected as error:
                 if time.monotonic() >= give_up or self._course.over:
                     self._course.failed(error, self._nodes.names[node])
                     return node, (), FAIL
@@ -223,11 +223,11 @@ class Observer:
     """Reads all shared registers of one node in one statement, as fast as it answers, or with a session's pauses."""
 
     def __init__(
-        self, number: int, node: int, spec: SessionsSpec, nodes: Nodes, snapshots: Snapshots, course: Course
+        self, number: int, node: int, spec: SessionsSpec, nodes: KnownNodes, snapshots: Snapshots, course: LoadState
     ) -> None:
         self._number, self.node, self._nodes, self._add, self._course = number, node, nodes, snapshots.add, course
         self._registers, self._think_s = spec.registers, spec.think_s
-        self.links = Links(nodes)
+        self.links = NodeConnections(nodes)
         self.open, self.give_up, self.close = self.links.open, self.links.give_up, self.links.close
 
     async def live(self) -> None:
@@ -238,7 +238,7 @@ class Observer:
             start_ns = time.monotonic_ns()
             try:
                 (versions,) = await self.links.ask(self.node, registers.READ_SHARED, self._registers)
-            except (Away, *CANNOT_CONNECT):
+            except (NotConnected, *CANNOT_CONNECT):
                 await within(lambda: not self._nodes.is_away(self.node) or self._course.over, 0.05)
                 continue
             self._add(start_ns - epoch_ns, time.monotonic_ns() - epoch_ns, self._number, self.node, versions)

@@ -15,11 +15,11 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import FailoverSteps, Policy, note
 from labkit.lab.managers.links import Relays
+from labkit.lab.managers.managed_cluster import LOOK_S, ManagedCluster, Member, Said
 from labkit.lab.managers.own_steps import log
 from labkit.lab.managers.own_steps.watcher import WORD
-from labkit.lab.managers.protocol import LOOK_S, ManagedCluster, Member, Said
-from labkit.lab.providers.embedded import account
-from labkit.lab.providers.embedded.agents import Agent
+from labkit.lab.system import account
+from labkit.lab.system.agents import Agent
 from labkit.remedies import advice
 
 

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import Literal, get_args
 
 from labkit import names
-from labkit.lab.managers.protocol import Said
+from labkit.lab.managers.managed_cluster import Said
 from labkit.run import steps
 
 Deed = names.Phase | Literal["watched", "fenced", "refused", "failed", "returned", "started"]

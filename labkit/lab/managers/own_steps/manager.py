@@ -9,14 +9,15 @@ from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.managers import links, record, requirements
 from labkit.lab.managers.declared import LABKIT
+from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.own_steps.cluster import OwnStepsCluster
 from labkit.lab.managers.own_steps.watcher import server
-from labkit.lab.managers.protocol import ManagedSpec
 from labkit.lab.managers.record import ManagerRecord
 from labkit.lab.providers import checks
-from labkit.lab.providers.embedded import binaries, state
+from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import binaries
 
 
 class OwnStepsManager:

@@ -16,14 +16,14 @@ from labkit.lab.cluster.node import role_or_none
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers import listeners
 from labkit.lab.managers.links import Relays
+from labkit.lab.managers.managed_cluster import LOOK_S, ManagedCluster, Member, Said
 from labkit.lab.managers.patroni import configuration, log, view
-from labkit.lab.managers.patroni.http import Refused, Silent, ask, basic
+from labkit.lab.managers.patroni.http import HttpRefusal, Silent, ask, basic
 from labkit.lab.managers.patroni.server import PatroniServer
-from labkit.lab.managers.protocol import LOOK_S, ManagedCluster, Member, Said
-from labkit.lab.providers.checks import HOST
-from labkit.lab.providers.embedded import account
-from labkit.lab.providers.embedded.agents import Agent
 from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.lab.system import account
+from labkit.lab.system.agents import Agent
+from labkit.lab.system.local_ports import HOST
 from labkit.remedies import advice
 from labkit.replication import Level, Mode, Replication
 
@@ -218,7 +218,7 @@ class PatroniCluster(ManagedCluster):
         for node, port in list(self.rest.items()):
             try:
                 answer = ask(port, path)
-            except (Refused, Silent) as error:  # refused: it does not reach etcd itself
+            except (HttpRefusal, Silent) as error:  # refused: it does not reach etcd itself
                 said.append(f"{node}: {error}")
                 continue
             if not isinstance(answer, dict):  # it ended while it answered
@@ -235,7 +235,7 @@ class PatroniCluster(ManagedCluster):
             try:
                 self._tell("/config", changes, method="PATCH", node=node)
             except ClusterError as error:
-                if isinstance(error.__cause__, Refused) and error.__cause__.status == HTTPStatus.CONFLICT:
+                if isinstance(error.__cause__, HttpRefusal) and error.__cause__.status == HTTPStatus.CONFLICT:
                     return False  # it does not know yet what another has just been told
                 raise
             return True
@@ -252,7 +252,7 @@ class PatroniCluster(ManagedCluster):
             raise ClusterError(f"another user listens on port {self.rest[told]} of its Patroni", node=told)
         try:
             ask(self.rest[told], path, content, method=method, headers=self._who, timeout_s=timeout_s)
-        except Refused as refused:
+        except HttpRefusal as refused:
             log_tail = self.agents[told].log_tail(12)  # its answer may leave out why
             raise ClusterError(f"Patroni refuses: {refused.words}", node=told, log_tail=log_tail) from refused
         except Silent as silent:

@@ -9,8 +9,8 @@ from typing import Any
 import yaml
 
 from labkit.lab.cluster.node import USERS
-from labkit.lab.providers.checks import HOST
 from labkit.lab.providers.embedded.state import NodeState
+from labkit.lab.system.local_ports import HOST
 from labkit.replication import Replication
 
 REST_USER = "patroni"

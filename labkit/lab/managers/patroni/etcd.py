@@ -18,11 +18,12 @@ from typing import Any
 from labkit.errors import ClusterError
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers import requirements
-from labkit.lab.managers.patroni.http import Refused, Silent, ask
-from labkit.lab.providers.checks import HOST
+from labkit.lab.managers.patroni.http import HttpRefusal, Silent, ask
 from labkit.lab.providers.embedded import creation
-from labkit.lab.providers.embedded.account import Account
-from labkit.lab.providers.embedded.agents import Agent
+from labkit.lab.system import owned_files
+from labkit.lab.system.account import Account
+from labkit.lab.system.agents import Agent
+from labkit.lab.system.local_ports import HOST
 
 LEAST = (3, 4)
 USER = "root"
@@ -92,7 +93,7 @@ class Etcd:
         members = ",".join(f"etcd{n}={scheme}://{HOST}:{port}" for n, port in enumerate(self.peers, 1))
         for agent, port, peer, told in zip(self.agents, self.ports, self.peers, self.addresses, strict=True):
             if not agent.folder.exists():
-                creation.make_folder(agent.folder, user)
+                owned_files.make_folder(agent.folder, user)
             options = {
                 "name": agent.name,
                 "data-dir": str(agent.folder / "data"),
@@ -122,10 +123,10 @@ class Etcd:
 
     def _certify(self, user: Account) -> None:
         folder = self.agents[0].folder
-        creation.make_folder(folder, user)
+        owned_files.make_folder(folder, user)
         hosts = sorted({HOST, *(address.partition(":")[0] for address in self.addresses)})
         request = _REQUEST.format(addresses=", ".join(f"IP:{host}" for host in hosts))
-        creation.write_secret(folder / "request.conf", request, user)
+        owned_files.write_secret(folder / "request.conf", request, user)
         key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-pkeyopt", "ec_param_enc:named_curve"]
         command = ["openssl", "req", "-x509", "-config", "request.conf", "-days", "7300", "-out", _CERTIFICATE]
         creation.finish([(folder.name, creation.begin([*command, *key, "-nodes", "-keyout", _KEY], user, folder))])
@@ -143,7 +144,7 @@ class Etcd:
                 raise ClusterError("etcd has ended", node=agent.name, log_tail=agent.log_tail())
             try:
                 return str(ask(port, "/health", tls=self._context()).get("health")) == "true"
-            except (Refused, Silent):
+            except (HttpRefusal, Silent):
                 return False
 
         wait_until(healthy, _READY_S, f"{agent.name} to be healthy", interval_s=0.02)
@@ -173,7 +174,7 @@ class Etcd:
         for agent, port in zip(self.agents, self.ports, strict=True):
             try:
                 return ask(port, path, content, headers=headers, timeout_s=5.0, tls=self._context())
-            except (Refused, Silent) as error:
+            except (HttpRefusal, Silent) as error:
                 said.append(f"{agent.name}: {error}")
         raise ClusterError(f"etcd does not do {path} ({'; '.join(said)})")
 

@@ -15,7 +15,7 @@ _DIRECT = urllib.request.ProxyHandler({})  # a proxy does not know this machine'
 _OPENER = urllib.request.build_opener(_DIRECT)
 
 
-class Refused(Exception):
+class HttpRefusal(Exception):
     """An answer that is no success; `words` is its text."""
 
     def __init__(self, status: int, words: str) -> None:
@@ -37,7 +37,7 @@ def ask(
     timeout_s: float = 2.0,
     tls: ssl.SSLContext | None = None,
 ) -> Any:
-    """What a program on 127.0.0.1 answers: parsed if it is JSON, else text. Raises Refused, Silent."""
+    """What a program on 127.0.0.1 answers: parsed if it is JSON, else text. Raises HttpRefusal, Silent."""
     request = urllib.request.Request(
         f"{'https' if tls else 'http'}://127.0.0.1:{port}{path}",
         data=None if content is None else json.dumps(content).encode(),
@@ -51,7 +51,7 @@ def ask(
         raise Silent(str(error)) from error
     if status is not None:
         # A page is made for browsers, and says no more than the status does.
-        raise Refused(status, reason if text.lower().startswith(("<!doctype", "<html")) else text)
+        raise HttpRefusal(status, reason if text.lower().startswith(("<!doctype", "<html")) else text)
     try:
         return json.loads(text)
     except ValueError:

@@ -24,8 +24,8 @@ from importlib import metadata
 from pathlib import Path
 
 from labkit.errors import ProviderUnavailable
-from labkit.lab.providers.embedded import account, processes
-from labkit.lab.providers.embedded.account import Account
+from labkit.lab.system import account, processes
+from labkit.lab.system.account import Account
 from labkit.remedies import Remedy, setting
 
 VARIABLE = "LABKIT_PYTHON"
@@ -114,7 +114,7 @@ def _find(user: Account, asked: str) -> Interpreter:
 
 
 @dataclass(frozen=True)
-class _Said:
+class _Versions:
     """What an interpreter reports: its minor version if it runs, Patroni's version if it has that."""
 
     python: tuple[int, ...] = ()
@@ -122,7 +122,7 @@ class _Said:
     problem: str = ""
 
 
-def _ask(program: str, user: Account, packages: Path | None = None) -> _Said:
+def _ask(program: str, user: Account, packages: Path | None = None) -> _Versions:
     try:
         ran = subprocess.run(
             [program, "-P", "-c", _ASK],
@@ -135,13 +135,13 @@ def _ask(program: str, user: Account, packages: Path | None = None) -> _Said:
             **user.process_options,
         )
     except (OSError, subprocess.SubprocessError) as error:
-        return _Said(problem=getattr(error, "strerror", "") or str(error))
+        return _Versions(problem=getattr(error, "strerror", "") or str(error))
     printed = str(ran.stdout).splitlines()
     python, version = [*printed, "", ""][:2]
     problem = (ran.stderr.strip().splitlines() or [f"exit {ran.returncode}"])[-1]
     if version and _numbers(version) < LEAST:
         version, problem = "", f"its Patroni {version} is too old"
-    return _Said(tuple(int(number) for number in python.split()), version, problem)
+    return _Versions(tuple(int(number) for number in python.split()), version, problem)
 
 
 def _candidates(asked: str) -> Iterator[str]:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 
 from labkit import names
-from labkit.lab.managers.protocol import Said
+from labkit.lab.managers.managed_cluster import Said
 
 _LINE = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d)[.,](\d{3}) (.*)")
 _OWNER = re.compile(r"INFO: Lock owner: (\S+); I am (\S+)")

@@ -16,15 +16,16 @@ from labkit.errors import BadInput
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.managers import record, requirements
 from labkit.lab.managers.declared import PATRONI
+from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.patroni import etcd, interpreter, parts
 from labkit.lab.managers.patroni.cluster import PatroniCluster
 from labkit.lab.managers.patroni.parts import Parts
-from labkit.lab.managers.protocol import ManagedSpec
 from labkit.lab.managers.record import ManagerRecord
 from labkit.lab.providers import checks
-from labkit.lab.providers.embedded import account, state
+from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import account
 
 _STORES = (1, 3)
 

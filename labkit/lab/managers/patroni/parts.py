@@ -17,8 +17,8 @@ from labkit.lab.managers.patroni import configuration, etcd, interpreter
 from labkit.lab.managers.patroni.cluster import PatroniCluster
 from labkit.lab.managers.patroni.etcd import Etcd
 from labkit.lab.managers.record import ManagerRecord
-from labkit.lab.providers import checks
-from labkit.lab.providers.embedded import account, agents, creation, state
+from labkit.lab.providers.embedded import state
+from labkit.lab.system import account, agents, local_ports, owned_files
 from labkit.remedies import Remedy
 
 SECRETS = [configuration.REST_USER, "etcd"]
@@ -33,7 +33,7 @@ def ports(nodes: list[str], stores: int, taken: list[int]) -> dict[str, int]:
     """Free ports for all that listens beside the servers. Raises ClusterError."""
     purposes = [f"{node}.rest" for node in nodes]
     purposes += [f"etcd{n}.{whom}" for n in range(1, stores + 1) for whom in ("client", "peer")]
-    return dict(zip(purposes, checks.free_ports(len(purposes), 0, purposes, taken), strict=True))
+    return dict(zip(purposes, local_ports.free_ports(len(purposes), 0, purposes, taken), strict=True))
 
 
 def begin(found: Cluster, known: ManagerRecord) -> Parts:
@@ -101,7 +101,7 @@ class Parts:
         for node in self.cluster.nodes:
             node.control.stop()
         for agent in self.etcd.agents:
-            creation.remove(agent.folder)
+            owned_files.remove(agent.folder)
         giving_back.finish(self.cluster.name, self.known.manager)
 
     # --- started ----------------------------------------------------------------------------------------------------
@@ -148,9 +148,9 @@ class Parts:
             etcd_tls=self.etcd.tls,
             server=node.peer,
             socket=server.socket,
-            rest=self._relays.rest(node.name) if self._relays else (checks.HOST, rest_port),
+            rest=self._relays.rest(node.name) if self._relays else (local_ports.HOST, rest_port),
         )
-        creation.write_secret(configuration.file(known.folder), text, user)
+        owned_files.write_secret(configuration.file(known.folder), text, user)
         starter = configuration.wrapper(known.folder)
         starter.write_text(configuration.wrapper_text(known, server.binaries), encoding="utf-8")
         starter.chmod(0o700)
@@ -167,13 +167,13 @@ class Parts:
         """Raises ClusterError if something else listens where a part that does not run is to listen."""
         for node in self.cluster.nodes:
             if not self.cluster.agents[node.name].running():
-                checks.check_port(node.name, self.known.ports[f"{node.name}.rest"])
+                local_ports.check_port(node.name, self.known.ports[f"{node.name}.rest"])
                 if not node.control.running():
-                    checks.check_port(node.name, node.port)
+                    local_ports.check_port(node.name, node.port)
         for agent in self.etcd.agents:
             if not agent.running():
                 for whom in ("client", "peer"):
-                    checks.check_port(agent.name, self.known.ports[f"{agent.name}.{whom}"])
+                    local_ports.check_port(agent.name, self.known.ports[f"{agent.name}.{whom}"])
 
     def _check_identifier(self) -> None:
         """Raises ClusterError if what etcd has under this name is another cluster's."""

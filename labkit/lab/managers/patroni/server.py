@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from labkit.lab.cluster.powers import StopMode
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.embedded.agents import Agent
 from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.lab.system.agents import Agent
 
 _STARTED_S = 60.0
 

@@ -14,10 +14,10 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import role_or_none
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers.declared import PG_AUTO_FAILOVER
+from labkit.lab.managers.managed_cluster import LOOK_S, Links, ManagedCluster, Member, Said
 from labkit.lab.managers.pg_auto_failover import log
 from labkit.lab.managers.pg_auto_failover.monitor import Monitor
 from labkit.lab.managers.pg_auto_failover.server import WatchedServer
-from labkit.lab.managers.protocol import LOOK_S, Links, ManagedCluster, Member, Said
 from labkit.replication import Level, Mode, Replication
 
 FORMATION = "default"

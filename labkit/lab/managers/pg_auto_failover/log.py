@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from datetime import UTC, datetime
 
-from labkit.lab.managers.protocol import Said
+from labkit.lab.managers.managed_cluster import Said
 
 _LINE = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+) UTC \[\d+\] .*?LOG:  (.*)")
 _NODE = r'node \d+ "([^"]+)" \([^)]*\)'

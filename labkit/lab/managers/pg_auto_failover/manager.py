@@ -19,16 +19,17 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers import record, requirements
 from labkit.lab.managers.declared import PG_AUTO_FAILOVER
+from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.pg_auto_failover import taking_over
 from labkit.lab.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
 from labkit.lab.managers.pg_auto_failover.monitor import EXTENSION, STARTING
 from labkit.lab.managers.pg_auto_failover.server import PROGRAM, SOCKET_BYTES
-from labkit.lab.managers.protocol import ManagedSpec
 from labkit.lab.managers.record import ManagerRecord
 from labkit.lab.providers import checks
-from labkit.lab.providers.embedded import account, binaries, state
+from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import account, binaries, local_ports
 from labkit.remedies import setting
 
 _LEAST = (2, 0)
@@ -88,7 +89,7 @@ class PgAutoFailoverManager:
         return checks.alone_on(paths.clusters(), name, EmbeddedProvider.lock_deadline_s)
 
     def _take_over(self, made: Cluster, spec: ManagedSpec, timings: Mapping[str, int]) -> PgAutoFailoverCluster:
-        port = checks.free_ports(1, 0, ["monitor"], [node.port for node in made.nodes])[0]
+        port = local_ports.free_ports(1, 0, ["monitor"], [node.port for node in made.nodes])[0]
         known = ManagerRecord(
             self.name, spec.preset, dict(spec.timings), links=spec.links, ports={taking_over.MONITOR: port}
         )
@@ -119,10 +120,10 @@ def _start(found: PgAutoFailoverCluster) -> None:
     Raises ClusterError, with nothing started, if a port is taken.
     """
     if not found.monitor.agent.running():
-        checks.check_port(taking_over.MONITOR, found.monitor.port)
+        local_ports.check_port(taking_over.MONITOR, found.monitor.port)
     for node in found.nodes:
         if not node.control.running():
-            checks.check_port(node.name, node.port)
+            local_ports.check_port(node.name, node.port)
     found.monitor.configure(STARTING)
     found.start_stores()
     began_s, primary = time.time(), found.leader()

@@ -20,12 +20,13 @@ from labkit.errors import ClusterError
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import SCRAM, USERS
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.checks import HOST, check_port
 from labkit.lab.providers.embedded import creation
-from labkit.lab.providers.embedded.account import Account
-from labkit.lab.providers.embedded.agents import Agent
-from labkit.lab.providers.embedded.binaries import Binaries
 from labkit.lab.providers.embedded.state import NodeState
+from labkit.lab.system import owned_files
+from labkit.lab.system.account import Account
+from labkit.lab.system.agents import Agent
+from labkit.lab.system.binaries import Binaries
+from labkit.lab.system.local_ports import HOST, check_port
 
 EXTENSION = "pgautofailover"
 DATABASE, NODE_USER = "pg_auto_failover", "autoctl_node"  # names that pg_autoctl insists on
@@ -63,7 +64,7 @@ class Monitor:
 
     def create(self, binaries: Binaries, user: Account, node_password: str, timings: Mapping[str, int]) -> None:
         """Make it, start it, and wait until nodes can register. Raises ClusterError, WaitTimeout."""
-        creation.remove(self.state.folder)
+        owned_files.remove(self.state.folder)
         creation.initdb(self.state, binaries, user, USERS["admin"], self.password)
         with (self.state.data / "postgresql.conf").open("a", encoding="utf-8") as file:
             file.write(f"include '../{self.timings.name}'\n")

@@ -18,12 +18,13 @@ from labkit.lab.cluster.node import DATABASE, USERS
 from labkit.lab.cluster.powers import StopMode
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers.pg_auto_failover import monitor
-from labkit.lab.providers.checks import HOST, check_port
-from labkit.lab.providers.embedded import creation, processes
-from labkit.lab.providers.embedded.account import Account
-from labkit.lab.providers.embedded.agents import Agent
-from labkit.lab.providers.embedded.server import EmbeddedServer, quoted
+from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.lab.providers.embedded.state import NodeState
+from labkit.lab.system import owned_files, processes
+from labkit.lab.system.account import Account
+from labkit.lab.system.agents import Agent
+from labkit.lab.system.conf_files import quoted
+from labkit.lab.system.local_ports import HOST, check_port
 
 PROGRAM = "pg_autoctl"
 REPLICATION_USER, HEALTH_USER = "pgautofailover_replicator", "pgautofailover_monitor"
@@ -220,7 +221,7 @@ class WatchedServer(EmbeddedServer):
         self.put("postgresql.conf", _MAIN)
         self.keeper.passfile.unlink(missing_ok=True)
         lines = "\n".join(f"*:*:*:{name}:{password}" for name, password in passwords.items())
-        creation.write_secret(self.keeper.passfile, lines, self.account)
+        owned_files.write_secret(self.keeper.passfile, lines, self.account)
         run = self.state.folder / "run"  # pg_autoctl uses /tmp if this is not there
         if not run.exists():
             run.mkdir(mode=0o700)

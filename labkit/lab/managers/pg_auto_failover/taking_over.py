@@ -18,8 +18,9 @@ from labkit.lab.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
 from labkit.lab.managers.pg_auto_failover.monitor import NODE_USER, STARTING, Monitor
 from labkit.lab.managers.pg_auto_failover.server import HEALTH_USER, PROGRAM, REPLICATION_USER, Keeper, WatchedServer
 from labkit.lab.managers.record import ManagerRecord
-from labkit.lab.providers.checks import HOST
-from labkit.lab.providers.embedded import account, agents, binaries, creation, state
+from labkit.lab.providers.embedded import state
+from labkit.lab.system import account, agents, binaries, owned_files
+from labkit.lab.system.local_ports import HOST
 
 MONITOR = "monitor"
 _FIRST_S = 60.0
@@ -110,5 +111,5 @@ def give_back(made: Cluster, known: ManagerRecord) -> None:
         server = result.server(node.name)
         server.stop()
         server.release()
-    creation.remove(result.monitor.state.folder)
+    owned_files.remove(result.monitor.state.folder)
     giving_back.finish(made.name, known.manager)

@@ -14,10 +14,10 @@ from labkit.lab.cluster import history, sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import USERS, Node, role_or_none
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.managers.protocol import LOOK_S, Links, ManagedCluster, Member, Said
+from labkit.lab.managers.managed_cluster import LOOK_S, Links, ManagedCluster, Member, Said
 from labkit.lab.managers.repmgr import log
 from labkit.lab.managers.repmgr.programs import DATABASE, SAYS_TROUBLE, Programs
-from labkit.lab.providers.embedded.agents import Agent
+from labkit.lab.system.agents import Agent
 
 _WATCHER = "SELECT repmgr.get_repmgrd_pid(), repmgr.get_upstream_node_id(), repmgr.get_upstream_last_seen()"
 _REGISTERED = "SELECT node_name, type, active, upstream_node_id FROM repmgr.nodes"

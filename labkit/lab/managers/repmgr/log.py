@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from typing import get_args
 
 from labkit import names
-from labkit.lab.managers.protocol import Said
+from labkit.lab.managers.managed_cluster import Said
 
 _WATCHER = re.compile(r"\[(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d)\] \[[A-Z]+\] (.*)")
 _SERVER = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+) UTC \[\d+\] .*?LOG:  (.*)")

@@ -21,16 +21,17 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import USERS, Node
 from labkit.lab.managers import links, record, requirements
 from labkit.lab.managers.declared import REPMGR
-from labkit.lab.managers.protocol import ManagedSpec
+from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.record import ManagerRecord
 from labkit.lab.managers.repmgr.cluster import RepmgrCluster
 from labkit.lab.managers.repmgr.programs import DATABASE, SENDER_TIMEOUT, Programs, slot
 from labkit.lab.managers.repmgr.server import SharedServer
 from labkit.lab.providers import checks
-from labkit.lab.providers.checks import HOST
-from labkit.lab.providers.embedded import account, agents, binaries, state
+from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import READY_DEADLINE_S, EmbeddedProvider
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import account, agents, binaries
+from labkit.lab.system.local_ports import HOST
 from labkit.remedies import Remedy, advice
 
 EXTENSION = "repmgr"

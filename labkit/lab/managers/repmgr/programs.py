@@ -15,9 +15,9 @@ from labkit import files
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster.node import USERS
 from labkit.lab.managers.repmgr.server import SharedServer
-from labkit.lab.providers.embedded import processes
-from labkit.lab.providers.embedded.agents import Agent
-from labkit.lab.providers.embedded.server import quoted
+from labkit.lab.system import processes
+from labkit.lab.system.agents import Agent
+from labkit.lab.system.conf_files import quoted
 
 DATABASE = "repmgr"
 """repmgr keeps its state in a database of its own, so that the lab's rows and its tables stay apart."""

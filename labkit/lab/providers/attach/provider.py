@@ -29,7 +29,7 @@ from labkit.lab.providers.attach.connection_strings import VARIABLE, connection_
 from labkit.lab.providers.attach.node import AttachedNode as AttachedNode
 from labkit.lab.providers.attach.node import refuse
 from labkit.lab.providers.declared import ATTACH, ProviderName
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.progress import notice
 from labkit.remedies import advice
 

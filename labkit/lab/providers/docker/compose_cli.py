@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 
 from labkit import paths
 from labkit.errors import ClusterError, ProviderUnavailable
-from labkit.lab import programs
 from labkit.lab.providers.docker.engine import EMBEDDED
+from labkit.lab.system import programs
 from labkit.remedies import Remedy, advice
 
 DEADLINE_S = 600.0

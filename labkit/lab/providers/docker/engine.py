@@ -27,8 +27,8 @@ from docker.models.containers import Container
 from docker.tls import TLSConfig
 
 from labkit.errors import ClusterError, ProviderUnavailable
-from labkit.lab.programs import FIXED
 from labkit.lab.providers.docker.limits import Capacity
+from labkit.lab.system.programs import FIXED
 from labkit.remedies import Remedy, advice, setting
 
 __all__ = ["EMBEDDED", "LABEL", "Container", "Engine", "refusals"]

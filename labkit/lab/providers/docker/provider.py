@@ -11,7 +11,6 @@ import shutil
 from collections.abc import Mapping, Sequence
 
 from labkit.errors import ClusterError
-from labkit.lab import programs
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
@@ -20,8 +19,9 @@ from labkit.lab.providers.declared import DOCKER
 from labkit.lab.providers.docker import compose_cli, limits, passwords
 from labkit.lab.providers.docker.container import PASSFILE, ContainerServer
 from labkit.lab.providers.docker.engine import Container, Engine
-from labkit.lab.providers.embedded.server import quoted
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import local_ports, programs
+from labkit.lab.system.conf_files import quoted
 from labkit.remedies import Remedy, advice
 from labkit.units import count
 
@@ -154,7 +154,7 @@ class ComposeProvider:
         nodes = [
             Node(
                 node,
-                checks.HOST,
+                local_ports.HOST,
                 _port(container) or 0,
                 ContainerServer(engine, name, node),
                 secrets,
@@ -199,11 +199,11 @@ def _ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dict[str, 
     else:
         missing = [node for node in spec.node_names if node not in known]
         wanted = known | dict(
-            zip(missing, checks.free_ports(len(missing), 0, missing, list(known.values())), strict=True)
+            zip(missing, local_ports.free_ports(len(missing), 0, missing, list(known.values())), strict=True)
         )
     for node in spec.node_names:
         if node not in containers or containers[node].status == "exited":
-            checks.check_port(node, wanted[node])
+            local_ports.check_port(node, wanted[node])
     return {node: wanted[node] for node in spec.node_names}
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -10,34 +9,17 @@ from pathlib import Path
 from psycopg.conninfo import make_conninfo
 
 from labkit.errors import ClusterError
-from labkit.lab.providers.checks import HOST
-from labkit.lab.providers.embedded import agents, processes, shared_memory
-from labkit.lab.providers.embedded.account import Account
-from labkit.lab.providers.embedded.binaries import Binaries
 from labkit.lab.providers.embedded.state import ClusterState, NodeState
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import processes
+from labkit.lab.system.account import Account
+from labkit.lab.system.binaries import Binaries
+from labkit.lab.system.local_ports import HOST
+from labkit.lab.system.owned_files import make_folder, write_secret
 from labkit.remedies import Remedy, advice, setting
 from labkit.units import count
 
 DEADLINE_S = 1800.0
-
-
-def make_folder(folder: Path, account: Account) -> None:
-    """A folder for one node that belongs to the servers' user."""
-    # Any user may enter the folder above, so that the servers' user gets through; only its owner may list it.
-    if not folder.parent.exists():
-        folder.parent.mkdir(parents=True)
-        folder.parent.chmod(0o711)
-    folder.mkdir(exist_ok=True)
-    folder.chmod(0o700)
-    account.give(folder)
-
-
-def write_secret(file: Path, text: str, account: Account) -> None:
-    """A new file that only the servers' user can read."""
-    file.touch(mode=0o600)
-    file.write_text(text + "\n", encoding="utf-8")
-    account.give(file)
 
 
 def write_passfile(node: NodeState, account: Account, user: str, password: str) -> None:
@@ -139,17 +121,6 @@ def finish(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> None:
             if process.poll() is None:
                 process.kill()
             process.wait()
-
-
-def remove(folder: Path) -> None:
-    """End agents and whatever of PostgreSQL still works in `folder`, of one server or of several, then delete it."""
-    if not folder.exists():
-        return
-    agents.end_all(folder)
-    processes.end_within(folder)
-    for pid_file in [*folder.glob("data/postmaster.pid"), *folder.glob("*/data/postmaster.pid")]:
-        shared_memory.release(pid_file.parent)
-    shutil.rmtree(folder)
 
 
 def check_same(recorded: ClusterState, spec: ClusterSpec, chosen: Binaries) -> None:

@@ -10,11 +10,11 @@ from pathlib import Path
 
 from labkit import paths
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.providers import checks
-from labkit.lab.providers.embedded import account, state
+from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.embedded.state import NodeState
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import account, local_ports
 
 
 class Prepared:
@@ -41,7 +41,7 @@ class Prepared:
         servers.chmod(0o711)
         # cp keeps owners and modes, and is quicker than Python.
         subprocess.run(["cp", "-Rp", *(str(node.folder) for node in kept), str(servers)], check=True)
-        ports = checks.free_ports(len(kept), 0, [])
+        ports = local_ports.free_ports(len(kept), 0, [])
         nodes = [NodeState(n.name, port, servers / n.name, ready=True) for n, port in zip(kept, ports, strict=True)]
         for node in nodes:
             node.log.unlink()

@@ -19,10 +19,11 @@ from labkit.lab.cluster.node import USERS, Node
 from labkit.lab.cluster.powers import StopMode
 from labkit.lab.providers import checks
 from labkit.lab.providers.declared import EMBEDDED
-from labkit.lab.providers.embedded import account, agents, binaries, creation, shared_memory, state
+from labkit.lab.providers.embedded import creation, state
 from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.lab.providers.embedded.state import ClusterState, NodeState
-from labkit.lab.providers.protocol import ClusterSpec
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system import account, agents, binaries, local_ports, owned_files, shared_memory
 from labkit.progress import notice
 from labkit.remedies import Remedy, advice
 from labkit.units import count
@@ -129,7 +130,7 @@ class EmbeddedProvider:
                 node.ready = False
             state.write(paths.clusters(), recorded)
             for node in gone:
-                creation.remove(node.folder)
+                owned_files.remove(node.folder)
             with primary.session() as connection:
                 for node in gone:
                     sql.drop_slot(connection, node.name)
@@ -148,7 +149,7 @@ class EmbeddedProvider:
     def _create(self, spec: ClusterSpec) -> Cluster:
         user = account.choose()
         chosen = account.reachable(binaries.find(self.extension), user)
-        ports = checks.free_ports(len(spec.node_names), spec.base_port, spec.node_names)
+        ports = local_ports.free_ports(len(spec.node_names), spec.base_port, spec.node_names)
         clusters = paths.clusters()
         servers = account.server_folder(state.folder(clusters, spec.name) / "servers", user)
         made = ClusterState(
@@ -165,7 +166,7 @@ class EmbeddedProvider:
         try:
             checks.check_disk(servers, checks.NODE_BYTES * len(made.nodes), count(len(made.nodes), "server"))
             state.write(clusters, made)
-            creation.remove(servers)  # of a cluster whose record was lost
+            owned_files.remove(servers)  # of a cluster whose record was lost
             passwords = state.make_passwords(clusters, spec.name, list(USERS.values()))
             first = made.nodes[0]
             creation.initdb(first, chosen, user, USERS["admin"], passwords[USERS["admin"]])
@@ -225,7 +226,7 @@ class EmbeddedProvider:
         creation.check_same(recorded, spec, chosen)
         without_data = [node.name for node in recorded.nodes if node.ready and not node.has_data]
         for node in [node for node in recorded.nodes if not node.ready]:
-            creation.remove(node.folder)  # cut off while it was being added
+            owned_files.remove(node.folder)  # cut off while it was being added
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = chosen.folder, chosen.version
         changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
@@ -247,14 +248,14 @@ class EmbeddedProvider:
             if spec.base_port:
                 ports = [spec.base_port + spec.node_names.index(name) for name in missing]
                 for name, port in zip(missing, ports, strict=True):
-                    checks.check_port(name, port)
+                    local_ports.check_port(name, port)
             else:
-                ports = checks.free_ports(len(missing), 0, missing, taken)
+                ports = local_ports.free_ports(len(missing), 0, missing, taken)
             added = [NodeState(name, port, recorded.servers / name) for name, port in zip(missing, ports, strict=True)]
             recorded.nodes = sorted([*recorded.nodes, *added], key=lambda node: node.name)
             state.write(clusters, recorded)
             for node in added:
-                creation.remove(node.folder)
+                owned_files.remove(node.folder)
             cluster = self._cluster(recorded, recorded.nodes)
             self._add_replicas(recorded, cluster, added, chosen, user)
         else:
@@ -269,12 +270,12 @@ class EmbeddedProvider:
         servers = [_server(node) for node in self._cluster(recorded, recorded.nodes).nodes]
         for node in [server.state for server in servers if not server.running()]:
             try:
-                checks.check_port(node.name, node.port)
+                local_ports.check_port(node.name, node.port)
             except ClusterError as taken:
                 if spec.base_port:
                     taken.remedies = (advice("end that process"), advice("leave the base port out: it gets another"))
                     raise
-                [port] = checks.free_ports(1, 0, [], [each.port for each in recorded.nodes])
+                [port] = local_ports.free_ports(1, 0, [], [each.port for each in recorded.nodes])
                 with interrupts.shielded():
                     for server in servers:
                         server.follow_to(node.port, port)
@@ -321,7 +322,7 @@ class EmbeddedProvider:
         made = [
             Node(
                 node.name,
-                checks.HOST,
+                local_ports.HOST,
                 node.port,
                 server := EmbeddedServer(node, recorded.binaries, user, recorded.settings),
                 passwords,
@@ -351,15 +352,15 @@ class EmbeddedProvider:
             shared_memory.release(server.state.data)
 
     def _remove(self, recorded: ClusterState) -> None:
-        creation.remove(recorded.servers)
+        owned_files.remove(recorded.servers)
         shutil.rmtree(state.folder(paths.clusters(), recorded.name), ignore_errors=True)
 
     def _remove_unrecorded(self, name: str) -> None:
         """Remove a cluster whose record is lost or unreadable from where its files must be."""
         home = state.folder(paths.clusters(), name)
         if home.exists():
-            creation.remove(account.server_folder(home / "servers", account.choose()))
-            creation.remove(home)
+            owned_files.remove(account.server_folder(home / "servers", account.choose()))
+            owned_files.remove(home)
 
 
 def _server(node: Node) -> EmbeddedServer:

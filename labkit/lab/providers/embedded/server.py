@@ -15,11 +15,13 @@ import psutil
 from labkit import files, paths
 from labkit.errors import ClusterError
 from labkit.lab.cluster.powers import KillScope, Signalled, StopMode, Usage
-from labkit.lab.providers.checks import HOST, check_port
-from labkit.lab.providers.embedded import processes, shared_memory, usage
-from labkit.lab.providers.embedded.account import Account
-from labkit.lab.providers.embedded.one_moment import signal_together
+from labkit.lab.providers.embedded import usage
 from labkit.lab.providers.embedded.state import NodeState
+from labkit.lab.system import processes, shared_memory
+from labkit.lab.system.account import Account
+from labkit.lab.system.conf_files import quoted
+from labkit.lab.system.local_ports import HOST, check_port
+from labkit.lab.system.one_moment import signal_together
 from labkit.remedies import advice
 
 STOP_DEADLINE_S = 60.0
@@ -330,8 +332,3 @@ class EmbeddedServer:
     def _own(self, path: Path) -> None:
         path.chmod(0o600)
         self.account.give(path)
-
-
-def quoted(settings: Mapping[str, str]) -> dict[str, str]:
-    """Values as they are written between quotes in a configuration file."""
-    return {name: str(value).replace("\\", "\\\\").replace("'", "''") for name, value in settings.items()}

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import psutil
 
-from labkit.lab import procfs
 from labkit.lab.cluster.powers import Usage
+from labkit.lab.system import procfs
 
 NOT_MEASURED = {
     "cached_bytes": "the page cache belongs to the host; the kernel accounts it to a node only inside a cgroup",

@@ -1,6 +1,6 @@
 """Balancers that people run, started by labkit on loopback in front of a cluster.
 
-`balancer` gives one by name; protocol.py says what each can do.
+`balancer` gives one by name; running_balancer.py says what each can do.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from labkit import names
 from labkit.errors import BadInput, ProviderUnavailable
 
 if TYPE_CHECKING:
-    from labkit.lab.routing.balancers.protocol import Balancer
+    from labkit.lab.routing.balancers.running_balancer import Balancer
 
 _CLASSES: dict[names.Balancer, str] = {
     "haproxy": "HAProxy",

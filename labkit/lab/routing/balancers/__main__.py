@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 
 from labkit.errors import LabkitError
-from labkit.lab.providers.embedded import creation
 from labkit.lab.routing.balancers import workplace
 from labkit.lab.routing.balancers.health import answer
+from labkit.lab.system import owned_files
 
 
 def main() -> None:
@@ -25,7 +25,7 @@ def main() -> None:
         print(json.dumps({"error": error.as_dict()}), flush=True)
     finally:
         workplace.end(Path(asked["folder"]))
-        creation.remove(Path(asked["folder"]))
+        owned_files.remove(Path(asked["folder"]))
 
 
 if __name__ == "__main__":

@@ -12,11 +12,11 @@ from typing import Any
 from labkit import names
 from labkit.errors import ClusterError, ProviderUnavailable
 from labkit.lab.managers import requirements
-from labkit.lab.providers.checks import HOST
-from labkit.lab.providers.embedded import account
 from labkit.lab.routing.balancers import workplace
-from labkit.lab.routing.balancers.forwarding import ADMIN, Endpoint, Forwarder, Plan, Server
-from labkit.lab.routing.balancers.protocol import chosen
+from labkit.lab.routing.balancers.forwarding import ADMIN, Backend, Endpoint, Forwarder, Plan
+from labkit.lab.routing.balancers.running_balancer import chosen
+from labkit.lab.system import account
+from labkit.lab.system.local_ports import HOST
 from labkit.remedies import advice, setting
 
 _LEAST = (1, 22)
@@ -65,7 +65,7 @@ class Envoy(Forwarder):
             indent=1,
         )
 
-    def servers(self, plan: Plan) -> Iterator[Server]:
+    def servers(self, plan: Plan) -> Iterator[Backend]:
         """From its administration interface, "GET /clusters". It listens when it has checked all, and not before."""
         connection = http.client.HTTPConnection("envoy")
         connection.auto_open = False
@@ -85,7 +85,7 @@ class Envoy(Forwarder):
                 held = {each["name"]: int(each.get("value", 0)) for each in host["stats"]}["cx_active"]
                 node = nodes[host["address"]["socket_address"]["port_value"]]
                 up = not host["health_status"].get("failed_active_health_check", False)
-                yield Server(cluster["name"], node, held, is_up=up, checked=checked)
+                yield Backend(cluster["name"], node, held, is_up=up, checked=checked)
 
 
 def _program() -> str | None:

@@ -14,10 +14,10 @@ from pathlib import Path
 
 from labkit.lab.cluster.node import Node, User
 from labkit.lab.managers.patroni.cluster import PatroniCluster
-from labkit.lab.providers import checks
 from labkit.lab.routing.balancers import workplace
-from labkit.lab.routing.balancers.protocol import Asked, Balancer, Running
+from labkit.lab.routing.balancers.running_balancer import Balancer, BalancerSpec, Running
 from labkit.lab.routing.balancers.workplace import Workplace
+from labkit.lab.system import local_ports
 from labkit.units import count
 
 READ, WRITE = "read", "write"
@@ -63,7 +63,7 @@ class Plan:
 
 
 @dataclass(frozen=True)
-class Server:
+class Backend:
     """A node behind an endpoint, as the balancer reports it."""
 
     endpoint: str
@@ -85,10 +85,10 @@ class Forwarder(Balancer):
         """The text of that file."""
 
     @abstractmethod
-    def servers(self, plan: Plan) -> Iterable[Server]:
+    def servers(self, plan: Plan) -> Iterable[Backend]:
         """Its own figures. Raises ClusterError if it does not answer."""
 
-    def run(self, asked: Asked, place: Workplace, opened: ExitStack) -> Running:
+    def run(self, asked: BalancerSpec, place: Workplace, opened: ExitStack) -> Running:
         cluster = asked.cluster
         command, file = self.command()
         read, write = workplace.ports(2, asked.base_port, self.title)
@@ -98,7 +98,7 @@ class Forwarder(Balancer):
             health = {node.name: cluster.rest[node.name] for node in cluster.nodes}
             answered = {}
         else:
-            more = checks.free_ports(len(cluster.nodes), 0, [], taken=[read, write])
+            more = local_ports.free_ports(len(cluster.nodes), 0, [], taken=[read, write])
             health = {node.name: port for node, port in zip(cluster.nodes, more, strict=True)}
             answered = {health[node.name]: node.own_conninfo("app") for node in cluster.nodes}
         opened.enter_context(workplace.attended(place, answered))

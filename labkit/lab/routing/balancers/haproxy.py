@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from labkit import names
 from labkit.errors import ClusterError
 from labkit.lab.managers import requirements
-from labkit.lab.providers.checks import HOST
 from labkit.lab.routing.balancers import workplace
-from labkit.lab.routing.balancers.forwarding import ADMIN, Endpoint, Forwarder, Plan, Server
-from labkit.lab.routing.balancers.protocol import chosen
+from labkit.lab.routing.balancers.forwarding import ADMIN, Backend, Endpoint, Forwarder, Plan
+from labkit.lab.routing.balancers.running_balancer import chosen
+from labkit.lab.system.local_ports import HOST
 
 _LEAST = (2, 2)  # http-check send
 _FILE = "haproxy.cfg"
@@ -38,7 +38,7 @@ class HAProxy(Forwarder):
         head = _TEXT.format(admin=ADMIN, most=2 * plan.connections + 10, connections=plan.connections)
         return head + "".join(_endpoint(endpoint, plan) for endpoint in plan.endpoints)
 
-    def servers(self, plan: Plan) -> Iterator[Server]:
+    def servers(self, plan: Plan) -> Iterator[Backend]:
         """From management.txt, "show stat"."""
         try:
             with plan.admin() as connection:
@@ -50,7 +50,7 @@ class HAProxy(Forwarder):
         for row in rows:
             checked = row["check_status"].strip("* ") not in ("", "INI")
             up = row["status"].startswith("UP")
-            yield Server(row["# pxname"], row["svname"], int(row["scur"]), is_up=up, checked=checked)
+            yield Backend(row["# pxname"], row["svname"], int(row["scur"]), is_up=up, checked=checked)
 
 
 def _endpoint(endpoint: Endpoint, plan: Plan) -> str:

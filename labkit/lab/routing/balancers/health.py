@@ -24,7 +24,7 @@ import psycopg
 
 from labkit.errors import ClusterError
 from labkit.lab.cluster import sql
-from labkit.lab.providers.checks import HOST, check_port
+from labkit.lab.system.local_ports import HOST, check_port
 
 _QUESTION = b"""
     SELECT CASE WHEN pg_is_in_recovery()
@@ -37,7 +37,7 @@ _CONNECT_S = 2  # psycopg takes no deadline below
 
 
 @dataclass(frozen=True)
-class Answer:
+class NodeHealth:
     """What a node said of itself. `position`: a primary's last WAL, or what a replica has replayed, in bytes."""
 
     role: str
@@ -49,7 +49,7 @@ class Health:
     """What all nodes said last. `nodes`: a key for each -> its connection string."""
 
     def __init__(self, nodes: Mapping[int, str]) -> None:
-        self._last: dict[int, Answer | None] = {}
+        self._last: dict[int, NodeHealth | None] = {}
         self._primary_at = 0
         """The position that a primary reported last; it is kept while there is no primary."""
         self._first = [threading.Event() for _ in nodes]
@@ -78,7 +78,7 @@ class Health:
                         made = psycopg.connect(conninfo, autocommit=True, connect_timeout=_CONNECT_S)
                         connection = opened.enter_context(contextlib.closing(made))
                     role, position = sql.answer(connection, _QUESTION, _PATIENCE_S).split()
-                    self._last[key] = Answer(role, int(position), time.monotonic())
+                    self._last[key] = NodeHealth(role, int(position), time.monotonic())
                     if role == "primary":
                         self._primary_at = int(position)
                 except (ClusterError, psycopg.Error):
@@ -109,7 +109,7 @@ class _Checks(http.server.ThreadingHTTPServer):
 
 
 def _server(health: Health, port: int) -> http.server.HTTPServer:
-    class Check(http.server.BaseHTTPRequestHandler):
+    class HealthHandler(http.server.BaseHTTPRequestHandler):
         timeout = _PATIENCE_S
 
         def do_GET(self) -> None:
@@ -120,4 +120,4 @@ def _server(health: Health, port: int) -> http.server.HTTPServer:
         def log_message(self, *_: object) -> None:
             """Several a second, from each balancer: the balancer's own log says what came of them."""
 
-    return _Checks((HOST, port), Check)
+    return _Checks((HOST, port), HealthHandler)

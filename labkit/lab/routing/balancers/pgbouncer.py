@@ -18,10 +18,10 @@ from labkit import names
 from labkit.errors import ClusterError, ProviderUnavailable
 from labkit.lab.cluster.node import SCRAM, Node, User
 from labkit.lab.managers import requirements
-from labkit.lab.providers.checks import HOST
 from labkit.lab.routing.balancers import workplace
-from labkit.lab.routing.balancers.protocol import Asked, Balancer, Running, chosen
+from labkit.lab.routing.balancers.running_balancer import Balancer, BalancerSpec, Running, chosen
 from labkit.lab.routing.balancers.workplace import Workplace
+from labkit.lab.system.local_ports import HOST
 from labkit.remedies import advice
 from labkit.units import count
 
@@ -54,7 +54,7 @@ class PgBouncer(Balancer):
             )
         return version
 
-    def run(self, asked: Asked, place: Workplace, opened: ExitStack) -> Running:
+    def run(self, asked: BalancerSpec, place: Workplace, opened: ExitStack) -> Running:
         """Reads go to those that are replicas now, whatever becomes of them. `max_lag_bytes` raises ClusterError."""
         if asked.max_lag_bytes is not None:
             raise ClusterError("PgBouncer does not know how far a replica is behind", remedy=advice("take HAProxy"))

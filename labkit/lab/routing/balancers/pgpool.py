@@ -14,10 +14,10 @@ from labkit import names
 from labkit.errors import ClusterError
 from labkit.lab.cluster.node import SCRAM, Node, User
 from labkit.lab.managers import requirements
-from labkit.lab.providers.checks import HOST
 from labkit.lab.routing.balancers import workplace
-from labkit.lab.routing.balancers.protocol import Asked, Balancer, Running, chosen
+from labkit.lab.routing.balancers.running_balancer import Balancer, BalancerSpec, Running, chosen
 from labkit.lab.routing.balancers.workplace import Workplace
+from labkit.lab.system.local_ports import HOST
 
 _LEAST = (4, 3)
 _SPARE = 3
@@ -38,7 +38,7 @@ class Pgpool(Balancer):
         chosen(self, mode)
         return requirements.version(workplace.program(self.name), self.title, _LEAST, "pgpool2")
 
-    def run(self, asked: Asked, place: Workplace, opened: ExitStack) -> Running:
+    def run(self, asked: BalancerSpec, place: Workplace, opened: ExitStack) -> Running:
         """With `max_lag_bytes` the primary answers reads that a replica is too far behind for."""
         program = workplace.program(self.name)
         assert program is not None

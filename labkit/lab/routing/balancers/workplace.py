@@ -23,12 +23,12 @@ from labkit import files, names, paths
 from labkit.errors import ClusterError, LabkitError
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
-from labkit.lab.providers import checks
 from labkit.lab.providers.declared import DECLARED, EMBEDDED
-from labkit.lab.providers.embedded import account, agents, creation, state
-from labkit.lab.providers.embedded.account import Account
-from labkit.lab.providers.embedded.agents import Agent
+from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.lab.system import account, agents, local_ports, owned_files
+from labkit.lab.system.account import Account
+from labkit.lab.system.agents import Agent
 from labkit.remedies import advice
 
 _SYSTEM = ("/usr/sbin", "/usr/local/sbin")
@@ -62,7 +62,7 @@ class Workplace:
         """
         agent = Agent(f"{self.name}-{part}" if part else self.name, self.folder)
         for name, text in files.items():
-            creation.write_secret(self.folder / name, text, self.user)
+            owned_files.write_secret(self.folder / name, text, self.user)
         agent.log.symlink_to(self.log)
         agent.start(command, self.user)
 
@@ -81,7 +81,7 @@ def program(name: str) -> str | None:
 def ports(count: int, base_port: int, name: str) -> list[int]:
     """Ports for so many endpoints, from `base_port` on; any that are free if it is 0. Raises ClusterError."""
     try:
-        return checks.free_ports(count, base_port, [name] * count)
+        return local_ports.free_ports(count, base_port, [name] * count)
     except ClusterError as error:
         if base_port:
             error.remedies = (
@@ -128,13 +128,13 @@ def opened(name: names.Balancer, mode: str, cluster: Cluster, logs: Path) -> Ite
         return ClusterError(running, remedy=advice("stop that one first"))
 
     with files.locked(folder.with_name(f".{folder.name}.lock"), busy):
-        creation.remove(folder)  # what a killed lab left
-        creation.make_folder(folder, user)
+        owned_files.remove(folder)  # what a killed lab left
+        owned_files.make_folder(folder, user)
         log.parent.mkdir(parents=True, exist_ok=True)
         try:
             yield Workplace(name, mode, cluster, folder, user, log)
         finally:
-            creation.remove(folder)
+            owned_files.remove(folder)
 
 
 def _folder(cluster: Cluster, name: str, user: Account) -> Path:

@@ -20,7 +20,7 @@ from labkit.errors import BadInput
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.sql import Connection
 from labkit.lab.workloads.script import constants
-from labkit.lab.workloads.script.commands import NotNull, Script, Set, Statement, Values
+from labkit.lab.workloads.script.commands import NotNull, Script, Set, Statement, ValuesFrom
 from labkit.lab.workloads.script.evaluation import Evaluator, Variables
 from labkit.lab.workloads.script.reading import read
 from labkit.lab.workloads.script.values import ScriptError, Value, as_text, decoded
@@ -57,7 +57,7 @@ _LOOKS: Final = "SET client_connection_check_interval = 500"
 
 
 @dataclasses.dataclass(frozen=True)
-class Asked:
+class AcceptedScripts:
     """Scripts that servers take, and of each what a read-only transaction refuses, in the server's words."""
 
     scripts: tuple[Script, ...]
@@ -86,7 +86,9 @@ def settings(connection: Connection, timeout_s: float, *, writes: bool) -> tuple
     )
 
 
-def ask(scripts: Sequence[Script], nodes: Sequence[Node], variables: Mapping[str, Value], timeout_s: float) -> Asked:
+def ask(
+    scripts: Sequence[Script], nodes: Sequence[Node], variables: Mapping[str, Value], timeout_s: float
+) -> AcceptedScripts:
     """Ask the nodes, the primary first; values are from there. What writes there is not asked of the others.
 
     Ctrl-C ends what is asked on the server too. Raises BadInput with everything that they refuse, ClusterError.
@@ -111,7 +113,7 @@ def ask(scripts: Sequence[Script], nodes: Sequence[Node], variables: Mapping[str
             lag = _lag(node, nodes[0]) if i else []
             raise BadInput([*dict.fromkeys(problems), *lag])
         found = found if i else answered  # values and types are those of the first
-    return Asked(tuple(found), tuple(map(tuple, refused)))
+    return AcceptedScripts(tuple(found), tuple(map(tuple, refused)))
 
 
 def _misread(scripts: Sequence[Script], names: set[str]) -> list[str]:
@@ -179,7 +181,7 @@ class _Asking:
             if isinstance(step, Statement):
                 steps[i] = self._statement(step, (script.name, i))
                 self._misses = self._misses or step.sets
-            elif isinstance(step, Values):
+            elif isinstance(step, ValuesFrom):
                 self._note(step.names)
                 steps[i] = drawn = step if step.rows else self._values(step, script.name)
                 for draw, variables in enumerate(self._draws if drawn.rows else ()):
@@ -201,7 +203,7 @@ class _Asking:
         for name in names:
             self._columns.pop(name, None)
 
-    def _values(self, step: Values, name: str) -> Values:
+    def _values(self, step: ValuesFrom, name: str) -> ValuesFrom:
         # As a part of a query that is sent alone it can only be one that reads.
         before = "SELECT * FROM ("
         limited = f"{before}{step.query}\n) AS labkit LIMIT {MOST_VALUES + 1}"

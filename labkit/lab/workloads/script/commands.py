@@ -25,7 +25,7 @@ Comparison = Literal["=", "<>", "<", "<=", ">", ">="]
 
 
 @dataclass(frozen=True)
-class Rows:
+class ExpectedRows:
     """`-- expect rows>0`: how many rows a right answer has, or a right command has changed."""
 
     comparison: Comparison
@@ -49,7 +49,7 @@ class Statement:
     sql: str
     variables: tuple[str, ...]
     line: int
-    expects: tuple[Rows | NotNull, ...] = ()
+    expects: tuple[ExpectedRows | NotNull, ...] = ()
     into: str | None = None
     one_row: bool = True
     binary: bool = False
@@ -143,7 +143,7 @@ class Pipeline:
 
 
 @dataclass(frozen=True)
-class Values:
+class ValuesFrom:
     """`-- values id from SELECT …`: every run of the script takes one row of the answer at random."""
 
     names: tuple[str, ...]
@@ -155,7 +155,7 @@ class Values:
     """What a server answered, once it was asked."""
 
 
-Step = Statement | Set | Sleep | Jump | Pipeline | Values
+Step = Statement | Set | Sleep | Jump | Pipeline | ValuesFrom
 
 
 @dataclass(frozen=True)

@@ -16,15 +16,15 @@ from typing import Final, Literal, cast
 from labkit.checkers.expectations import NAME, expected
 from labkit.lab.workloads.script.commands import (
     Comparison,
+    ExpectedRows,
     Jump,
     NotNull,
     Pipeline,
-    Rows,
     Script,
     Set,
     Sleep,
     Statement,
-    Values,
+    ValuesFrom,
 )
 from labkit.lab.workloads.script.expressions import (
     DEFAULT_SEED,
@@ -66,7 +66,7 @@ def read(text: str, name: str, defined: Collection[str] = ()) -> Script:
 
 
 @dataclasses.dataclass
-class _Branch:
+class _OpenIf:
     """An \\if that has not ended: the jump over the part that is being read, and those from each part to the end."""
 
     at: int
@@ -78,7 +78,7 @@ class _Reader(SqlReader):
     def __init__(self, text: str, known: Collection[str]) -> None:
         super().__init__(text, known)
         self._prefixes: list[str] = []  # of variables that \gset makes
-        self._branches: list[_Branch] = []
+        self._branches: list[_OpenIf] = []
         self._pipeline: int | None = None
         self.used: set[str] = set()
         self.is_marked = False
@@ -111,15 +111,15 @@ class _Reader(SqlReader):
         if expects:
             if not match:
                 raise Wrong(at, f"{rest.strip()!r} is not of the form `rows=1`, `rows>0` or `column NAME is not null`")
-            must: Rows | NotNull
+            must: ExpectedRows | NotNull
             if match["column"]:
                 must = NotNull(match["column"].strip('"') if '"' in rest else match["column"].lower())
             else:
-                must = Rows(cast(Comparison, match["comparison"]), int(match["number"]))
+                must = ExpectedRows(cast(Comparison, match["comparison"]), int(match["number"]))
             last = self._last_statement(at, "-- expect")
             self._steps[-1] = dataclasses.replace(last, expects=(*last.expects, must))
         elif values:
-            self._steps.append(Values(names, values["query"], *self._place(at + values.start("query"))))
+            self._steps.append(ValuesFrom(names, values["query"], *self._place(at + values.start("query"))))
             self._known.update(names)
         elif said == "writes":
             self.is_marked = True
@@ -184,7 +184,7 @@ class _Reader(SqlReader):
         self._steps.append(Sleep(time, _UNITS[unit], self._line(at)))
 
     def _if(self, at: int, begin: int, end: int) -> None:
-        self._branches.append(_Branch(at, None))
+        self._branches.append(_OpenIf(at, None))
         self._jump_unless(at, begin, end)
 
     def _jump_unless(self, at: int, begin: int, end: int) -> None:

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from labkit.lab.workloads.base import CHUNK, Check
-from labkit.lab.workloads.script.commands import Script, Set, Statement, Values
+from labkit.lab.workloads.script.commands import Script, Set, Statement, ValuesFrom
 from labkit.lab.workloads.script.values import Value
 
 
@@ -72,7 +72,7 @@ class Scripted:
         """The variables that no script gives another value."""
         steps = [step for script in self.scripts for step in script.steps]
         changed = {step.name for step in steps if isinstance(step, Set)}
-        changed |= {name for step in steps if isinstance(step, Values) for name in step.names}
+        changed |= {name for step in steps if isinstance(step, ValuesFrom) for name in step.names}
         kept = tuple(step.into for step in steps if isinstance(step, Statement) and step.into is not None)
         return {name: value for name, value in self.variables if name not in changed and not name.startswith(kept)}
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from labkit.errors import ClusterError, ProviderUnavailable
-from labkit.lab.providers.embedded.binaries import Binaries, wheel_root
+from labkit.lab.system.binaries import Binaries, wheel_root
 from labkit.remedies import Remedy, advice, setting
 
 ASIDE = Path("/var/tmp")

@@ -24,9 +24,8 @@ import psutil
 
 from labkit import files
 from labkit.errors import ClusterError
-from labkit.lab import procfs
-from labkit.lab.providers.embedded import processes, shared_memory
-from labkit.lab.providers.embedded.account import Account
+from labkit.lab.system import processes, procfs, shared_memory
+from labkit.lab.system.account import Account
 
 _SUFFIX = ".agent"
 _SERVER = "postgres"

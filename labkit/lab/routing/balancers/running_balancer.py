@@ -16,9 +16,9 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node, User
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.checks import HOST
 from labkit.lab.routing.balancers import workplace
 from labkit.lab.routing.balancers.workplace import Workplace
+from labkit.lab.system.local_ports import HOST
 
 CONNECTIONS = 100
 """How many clients an endpoint serves at a time, unless it is told otherwise."""
@@ -26,7 +26,7 @@ _READY_S = 30.0
 
 
 @dataclass(frozen=True)
-class Asked:
+class BalancerSpec:
     """What a balancer is started for, as `Balancer.start` takes it. `replicas`: the nodes that are replicas now."""
 
     version: str
@@ -79,13 +79,13 @@ class Balancer(ABC):
         """
         version, mode = self.check(mode), chosen(self, mode)
         replicas = workplace.replicas(cluster)
-        asked = Asked(version, mode, cluster, replicas, max_lag_bytes, connections, base_port)
+        asked = BalancerSpec(version, mode, cluster, replicas, max_lag_bytes, connections, base_port)
         with contextlib.ExitStack() as opened:
             place = opened.enter_context(workplace.opened(self.name, mode, cluster, folder))
             return self.run(asked, place, opened)
 
     @abstractmethod
-    def run(self, asked: Asked, place: Workplace, opened: contextlib.ExitStack) -> Running:
+    def run(self, asked: BalancerSpec, place: Workplace, opened: contextlib.ExitStack) -> Running:
         """Start it in its place, and wait until it serves. It takes over what is open, and closes that when it ends."""
 
 

@@ -19,9 +19,9 @@ import psutil
 
 from labkit.errors import WaitTimeout
 from labkit.lab.cluster.powers import Signalled
-from labkit.lab.programs import FIXED
-from labkit.lab.providers.embedded.account import Account
-from labkit.lab.providers.embedded.one_moment import signal_together
+from labkit.lab.system.account import Account
+from labkit.lab.system.one_moment import signal_together
+from labkit.lab.system.programs import FIXED
 
 _PROGRAMS = {"postgres", "initdb", "pg_basebackup", "pg_rewind", "pg_ctl"}
 _PROGRAMS |= {"patroni", "etcd", "pg_autoctl", "repmgrd", "haproxy", "envoy", "pgbouncer", "pgpool"}

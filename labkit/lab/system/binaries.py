@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from labkit.errors import ProviderUnavailable
-from labkit.lab import programs
+from labkit.lab.system import programs
 from labkit.remedies import Remedy, advice, setting
 
 PROGRAMS = ("postgres", "initdb", "pg_basebackup", "pg_ctl", "pg_rewind")

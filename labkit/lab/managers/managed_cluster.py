@@ -11,7 +11,7 @@ from labkit import names
 from labkit.errors import ClusterError
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.managers.declared import DECLARED
-from labkit.lab.providers.embedded.agents import Agent
+from labkit.lab.system.agents import Agent
 from labkit.remedies import Argument, Remedy, Verb, advice
 
 

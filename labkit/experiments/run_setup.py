@@ -1,52 +1,36 @@
-"""What every drive does around its own part: the run directory, the servers, the data, the samples.
+"""What every drive does around its own part: the run directory and the servers.
 
 on_cluster(p)        a new run, on a cluster that may be there already, and may stay
 held(p)              the same, for a drive that others go on with later
 fresh_clusters(p)    a new run, or one that goes on, with a cluster recreated for every trial
 on_others(p, …)      a new run, on servers that others own and change
-sampled(…)           samples, and who follows whom before and after
-accounted(…)         without them: who used this machine's CPU, and no more
-reading(p, …)        the users table, load generators, samples and blocks
 """
 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import errno
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Executor
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 from labkit import interrupts, paths
-from labkit.checkers.comparisons import comparisons
-from labkit.checkers.host_cpu import GENERATOR, disturbed
 from labkit.errors import BadInput, LabkitError, RunError
-from labkit.experiments import own_queries
 from labkit.experiments.refusals import check_unmanaged
-from labkit.experiments.room import check_allowance, check_connections
-from labkit.experiments.shared import OnACluster, OnServers, ReadingUsers
-from labkit.lab import dataset, environment, folders, lending, providers, routing
+from labkit.experiments.room import check_allowance
+from labkit.experiments.server_parameters import OnACluster, OnServers
+from labkit.lab import environment, folders, lending, providers
 from labkit.lab.cluster import synchronize
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.load.blocks import Blocks
-from labkit.lab.load.shards import Generators
-from labkit.lab.managers.protocol import ManagedCluster
+from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.lab.providers.declared import EMBEDDED
 from labkit.lab.providers.embedded.prepared import Copies
-from labkit.lab.providers.protocol import ClusterSpec
-from labkit.lab.routing import Serving
-from labkit.lab.routing.arms import Arm
-from labkit.lab.sampling.probe import Probe
-from labkit.lab.sampling.sampler import Sampler
-from labkit.lab.workloads import workload
-from labkit.lab.workloads.base import Workload
-from labkit.progress import Progress, notice
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.progress import notice
 from labkit.remedies import advice
 from labkit.run import layout
-from labkit.run.schema import Follower, Postgresql, Server
+from labkit.run.schema import Postgresql, Server
 from labkit.run.store import Run, RunStore, open_run
 
 T = TypeVar("T")
@@ -63,10 +47,6 @@ _SETTINGS = (
     "hot_standby_feedback",
     "jit",
 )
-CATCHUP_S = 60.0
-BESIDE = "beside"
-ACCOUNT_INTERVAL_S = 0.1
-"""The interval between samples of who uses the machine's CPU: they must resolve fractions of a second."""
 
 
 def recorded(p: OnServers) -> Run:
@@ -256,139 +236,3 @@ def replication_restored(cluster: Cluster) -> Iterator[None]:
     yield
     if all(node.control.running() for node in cluster.nodes):
         cluster.synchronous(before.mode, before.k, before.level)
-
-
-@contextlib.contextmanager
-def sampled(
-    run: Run, cluster: Cluster, interval_s: float, generators: Sequence[int], beside: Beside | None = None
-) -> Iterator[Sampler]:
-    """Servers, host and load generators (their pids) are sampled; who follows whom is noted before and after."""
-    run.update(replication=_followers(cluster))
-    more = beside or Beside()
-    pids = {GENERATOR: generators, **more.pids}
-    with _accounting(run, Sampler(cluster.nodes, run, interval_s, pids=pids, probes=more.probes)) as sampler:
-        yield sampler
-    run.update(replication_after=_followers(cluster), not_measured=sampler.not_measured, sampler=sampler.summary())
-
-
-def accounted(
-    run: Run,
-    cluster: Cluster,
-    generators: Sequence[int] = (),
-    *,
-    interval_s: float = ACCOUNT_INTERVAL_S,
-    beside: Sequence[int] | None = None,
-    block: int | None = None,
-) -> contextlib.AbstractContextManager[Sampler]:
-    """Only who uses this machine's CPU is sampled; blocks that are noted meanwhile say so afterwards.
-
-    `beside`: other programs of the run, such as the servers of blocks that are driven at the same time; `block` is then
-    the one that is meant.
-    """
-    pids = {GENERATOR: generators} | ({} if beside is None else {BESIDE: beside})
-    return _accounting(run, Sampler(cluster.nodes, run, interval_s, pids=pids, cpu_only=True), block)
-
-
-@contextlib.contextmanager
-def _accounting(run: Run, sampler: Sampler, block: int | None = None) -> Iterator[Sampler]:
-    """What every block of every experiment goes through: it is sampled, and then says who used this machine's CPU."""
-    with sampler:
-        try:
-            yield sampler
-        finally:
-            note_host_cpu(run, sampler, block)
-
-
-def note_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None:
-    """Note in every block so far, or in one, who used this machine's CPU, and whether other programs disturbed it."""
-    sampler.sample_now()
-    account = sampler.account()
-    if only is not None:
-        for block in run.blocks:
-            if block.block == only and (span := block.measured_ns):
-                used = account.of(*span)
-                judged = disturbed([(block, used)]) if used else {}
-                run.note_block(block.changed(host_cpu=used, disturbed=judged.get(only)))
-        return
-    blocks = [
-        block.changed(host_cpu=account.of(*block.measured_ns) or block.host_cpu)
-        if block.measured_ns and (block.host_cpu is None or block.host_cpu.others is None)
-        else block
-        for block in run.blocks
-    ]
-    found = disturbed([(block, block.host_cpu) for block in blocks if block.host_cpu is not None])
-    run.update(blocks=[block.changed(disturbed=found.get(block.block)) for block in blocks])
-
-
-def _followers(cluster: Cluster) -> list[Follower]:
-    return [Follower(**row) for row in cluster.replication()]
-
-
-@dataclasses.dataclass(frozen=True)
-class Beside:
-    """What is sampled beside servers, host and load generators: processes, by the node that they appear as, and probes.
-
-    The lists of processes may grow, and shrink before one ends.
-    """
-
-    pids: Mapping[str, Sequence[int]] = dataclasses.field(default_factory=dict)
-    probes: Sequence[Probe] = ()
-
-
-@dataclasses.dataclass(frozen=True)
-class Reads:
-    """What the blocks of a read load need: who serves in each arm, the data, and the blocks themselves."""
-
-    run: Run
-    serving: Mapping[Arm, Serving]
-    data: dataset.DatasetSpec
-    blocks: Blocks
-    generators: Generators
-    sampler: Sampler
-    bar: Progress
-    sampled_pids: list[int]
-    """The pids of the load generators; those that are started later are added."""
-    own: Workload | None = None
-    """The scripts, if such are asked for."""
-
-    def load(self, name: str, *, hit_ratio: float = 0.0) -> Workload:
-        """The workload that the run gives this name."""
-        return self.own or workload(name, self.data, hit_ratio=hit_ratio)
-
-
-@contextlib.contextmanager
-def reading(
-    p: ReadingUsers,
-    run: Run,
-    cluster: Cluster,
-    arms: Iterable[Arm],
-    seconds: float,
-    processes: int = 1,
-    executor: Executor | None = None,
-    beside: Beside | None = None,
-    made: Callable[[], Generators] | None = None,
-) -> Iterator[Reads]:
-    """Check connections, seed the users table and read it once, sample while the blocks run; a bar of so many seconds.
-
-    Scripts have tables of their own, and servers are asked about their statements first.
-
-    `made` makes other load generators than labkit's own. The run is then `measured`. Raises BadInput for connections
-    that do not fit the servers, before any load.
-    """
-    serving: Mapping[Arm, Serving] = {arm: routing.serving(arm, cluster, p.connections, p.picked_by) for arm in arms}
-    check_connections(p.connections, serving, processes, p.provider)
-    data = dataset.DatasetSpec(p.users, p.locale, p.seed)
-    own, serving = own_queries.prepared(p, run, cluster, serving)
-    with made() if made else Generators(processes, executor) as generators:
-        if own is None:
-            run.update(dataset=dataset.seed(cluster, data))
-            cluster.wait_for_catchup(CATCHUP_S)
-            dataset.read_once({node.name: node for who in serving.values() for node in who.nodes}.values())
-        pids = list(generators.pids)
-        with (
-            sampled(run, cluster, p.sample_interval_s, pids, beside) as sampler,
-            Progress("measuring", seconds, "s") as bar,
-        ):
-            yield Reads(run, serving, data, Blocks(run, generators, bar, p), generators, sampler, bar, pids, own)
-        run.update(comparisons=comparisons(run.experiment, run.blocks))
-        run.mark("measured")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from labkit.lab.cluster.cluster import Cluster
-    from labkit.lab.providers.declared import Declared
+    from labkit.lab.providers.declared import DeclaredProvider
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class ClusterSpec:
 class Provider(Protocol):
     """Creates a cluster and removes it again."""
 
-    declared: Declared
+    declared: DeclaredProvider
 
     @property
     def name(self) -> str: ...

@@ -1,116 +1,36 @@
-"""Parameters that several experiments have, and what they may be."""
+"""Parameters of the experiments that put load on servers, and what they may be."""
 
 from __future__ import annotations
 
 import functools
 import math
-import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self, get_args
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Annotated, ClassVar, get_args
 
 from pydantic import Field
 
 from labkit import paths
 from labkit.checkers import comparisons
 from labkit.errors import BadInput
-from labkit.experiments.parameters import Parameters, param
-from labkit.experiments.values import joined, one_of
+from labkit.experiments.parameters import param
+from labkit.experiments.server_parameters import OnACluster
+from labkit.experiments.values import one_of
 from labkit.lab.dataset.locales import Locale
-from labkit.lab.failover.fault import FAULTS, NEEDS, Fault
-from labkit.lab.providers import names
-from labkit.lab.providers.declared import ATTACH, DECLARED, Owned, ProviderName, lacking
+from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.arms import ALL_NODES, PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE, Arm
 from labkit.lab.workloads.script.mix import Mix, definitions, read_mix, read_setup
 from labkit.names import GET_USER, Policy, ReadWorkload
 from labkit.remedies import advice
-from labkit.replication import ASYNC, Replication
 from labkit.units import count
 
 ReadArm = Annotated[Arm, one_of(PRIMARY_ONLY, REPLICAS, ALL_NODES, PRIMARY_ONLY_MORE, REPLICAS_MORE)]
 Users = Annotated[int, Field(ge=1)]
-AnyFault = Annotated[Fault, one_of(*FAULTS)]
-Mode = Annotated[Replication, one_of(*map(Replication.parse, (ASYNC, "FIRST 1", "ANY 1", "ANY 2")))]
-"""Which replicas commits wait for; the level is a parameter of its own."""
-
-Fit = tuple[str, object, str]
-"""A parameter, a value for it, and why: `as …`."""
 
 SCRIPTS = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
 SPARE_CONNECTIONS = 10  # for the sampler, replication and a reader
 OBSERVERS = 2
 """Connections to a node beside those of sessions, at most."""
-
-
-class OnServers(Parameters):
-    """Which run to read, or which servers to drive."""
-
-    experiment: ClassVar[str]
-    """The name of the experiment that these are parameters of."""
-
-    run_id: str = param("", "a recorded run to read; empty: drive a new one")
-    provider: ProviderName = param("embedded", "where the servers come from")
-    cluster: str = param("lab", "name of the cluster; it is found again if it exists")
-
-    def needs(self) -> Mapping[type, str]:
-        """The powers that are asked of the provider, each with a parameter and its value that ask for it."""
-        return {}
-
-    def adapted(self) -> list[str]:
-        """Where the run deviates from a default, because it does not go with what was given; one line each."""
-        return [
-            f"{name}: {_written(getattr(self, name))} in place of {_written(default)}, {why}"
-            for name, (default, why) in self._gave_way.items()
-        ]
-
-    def fitting(self) -> Iterator[Fit]:
-        """What would go with the other parameters where a parameter does not. It counts only in place of a default,
-        also one that a notebook spells out, and does so at once: what is yielded later sees it."""
-        return iter(())
-
-    def model_post_init(self, _context: object, /) -> None:
-        for name, value, why in () if self.run_id else self.fitting():
-            default = type(self).model_fields[name].default
-            if _written(getattr(self, name)) == _written(default) != _written(value):
-                vars(self)[name], self._gave_way[name] = value, (default, why)
-
-    def replace(self, **changes: Any) -> Self:
-        """A validated copy, in which defaults adapt again."""
-        return super().replace(**{name: default for name, (default, _) in self._gave_way.items()} | changes)
-
-    @functools.cached_property
-    def _gave_way(self) -> dict[str, tuple[object, str]]:
-        return {}
-
-    def conflicts(self) -> list[str]:
-        named = [f"cluster: {problem}" for problem in names.problems(self.cluster)]
-        return named + lacking(self.provider, self.needs())
-
-
-class OnACluster(OnServers):
-    """On a cluster that may be there already, and may stay."""
-
-    replicas: int = param(2, "streaming replicas beside the primary", low=0, high=8)
-    keep_cluster: bool = param(False, "leave a cluster that this run started running afterwards")
-
-    @classmethod
-    def build(cls, values: Mapping[str, Any]) -> Self:
-        """Of attached servers there are as many replicas as are named, unless a number is given."""
-        if values.get("provider") == ATTACH.name and values.get("replicas") is None:
-            from labkit.lab.providers.attach.connection_strings import replicas_named  # brings psycopg along
-
-            values = {**values, **replicas_named(os.environ)}
-        return super().build(values)
-
-    @property
-    def makes_tables(self) -> bool:
-        """Whether the run writes to the servers: on attached servers, the rights for that are then checked."""
-        return True
-
-    @property
-    def seeds(self) -> bool:
-        """Whether the users table is among what it writes."""
-        return False
 
 
 class TakesScripts(OnACluster):
@@ -311,10 +231,6 @@ class OneWorkload(OwnQueries):
     warmup_s: float = param(0.5, "seconds at the start of every block that are not counted", low=0, high=600)
 
 
-def _written(value: object) -> str:
-    return joined(value) if isinstance(value, tuple) else f"{value:g}" if isinstance(value, int | float) else str(value)
-
-
 def _problems(name: str, read: Callable[[], object]) -> list[str]:
     """What reading a parameter finds wrong with it."""
     try:
@@ -365,22 +281,6 @@ def too_many_processes(processes: int, **shared: int) -> list[str]:
         for name, limit in shared.items()
         if 0 < limit < processes
     ]
-
-
-def impossible_modes(name: str, modes: Iterable[Replication], replicas: int) -> list[str]:
-    """Modes that wait for more replicas than there are; `name` is the parameter."""
-    found = []
-    for mode in modes:
-        try:
-            mode.check(replicas)
-        except BadInput as error:
-            found += [f"{name}: {problem}" for problem in error.problems]
-    return found
-
-
-def powers_for(name: str, faults: Sequence[Fault]) -> dict[type, str]:
-    """What faults need of the provider; `name` is the parameter. The first fault speaks for others like it."""
-    return {NEEDS.get(fault.does, Owned): f"{name}: {fault}" for fault in reversed(faults)}
 
 
 def max_connections() -> int:

@@ -1,0 +1,114 @@
+"""Parameters that say which servers an experiment drives, and which modes and faults these allow."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Annotated, Any, ClassVar, Self
+
+from labkit.errors import BadInput
+from labkit.experiments.parameters import Parameters, param
+from labkit.experiments.values import joined, one_of
+from labkit.lab.failover.fault import FAULTS, NEEDS, PrimaryFault
+from labkit.lab.providers import names
+from labkit.lab.providers.declared import ATTACH, Owned, ProviderName, lacking
+from labkit.replication import ASYNC, Replication
+
+AnyFault = Annotated[PrimaryFault, one_of(*FAULTS)]
+Mode = Annotated[Replication, one_of(*map(Replication.parse, (ASYNC, "FIRST 1", "ANY 1", "ANY 2")))]
+"""Which replicas commits wait for; the level is a parameter of its own."""
+
+Fit = tuple[str, object, str]
+"""A parameter, a value for it, and why: `as …`."""
+
+
+class OnServers(Parameters):
+    """Which run to read, or which servers to drive."""
+
+    experiment: ClassVar[str]
+    """The name of the experiment that these are parameters of."""
+
+    run_id: str = param("", "a recorded run to read; empty: drive a new one")
+    provider: ProviderName = param("embedded", "where the servers come from")
+    cluster: str = param("lab", "name of the cluster; it is found again if it exists")
+
+    def needs(self) -> Mapping[type, str]:
+        """The powers that are asked of the provider, each with a parameter and its value that ask for it."""
+        return {}
+
+    def adapted(self) -> list[str]:
+        """Where the run deviates from a default, because it does not go with what was given; one line each."""
+        return [
+            f"{name}: {_written(getattr(self, name))} in place of {_written(default)}, {why}"
+            for name, (default, why) in self._gave_way.items()
+        ]
+
+    def fitting(self) -> Iterator[Fit]:
+        """What would go with the other parameters where a parameter does not. It counts only in place of a default,
+        also one that a notebook spells out, and does so at once: what is yielded later sees it."""
+        return iter(())
+
+    def model_post_init(self, _context: object, /) -> None:
+        for name, value, why in () if self.run_id else self.fitting():
+            default = type(self).model_fields[name].default
+            if _written(getattr(self, name)) == _written(default) != _written(value):
+                vars(self)[name], self._gave_way[name] = value, (default, why)
+
+    def replace(self, **changes: Any) -> Self:
+        """A validated copy, in which defaults adapt again."""
+        return super().replace(**{name: default for name, (default, _) in self._gave_way.items()} | changes)
+
+    @functools.cached_property
+    def _gave_way(self) -> dict[str, tuple[object, str]]:
+        return {}
+
+    def conflicts(self) -> list[str]:
+        named = [f"cluster: {problem}" for problem in names.problems(self.cluster)]
+        return named + lacking(self.provider, self.needs())
+
+
+class OnACluster(OnServers):
+    """On a cluster that may be there already, and may stay."""
+
+    replicas: int = param(2, "streaming replicas beside the primary", low=0, high=8)
+    keep_cluster: bool = param(False, "leave a cluster that this run started running afterwards")
+
+    @classmethod
+    def build(cls, values: Mapping[str, Any]) -> Self:
+        """Of attached servers there are as many replicas as are named, unless a number is given."""
+        if values.get("provider") == ATTACH.name and values.get("replicas") is None:
+            from labkit.lab.providers.attach.connection_strings import replicas_named  # brings psycopg along
+
+            values = {**values, **replicas_named(os.environ)}
+        return super().build(values)
+
+    @property
+    def makes_tables(self) -> bool:
+        """Whether the run writes to the servers: on attached servers, the rights for that are then checked."""
+        return True
+
+    @property
+    def seeds(self) -> bool:
+        """Whether the users table is among what it writes."""
+        return False
+
+
+def _written(value: object) -> str:
+    return joined(value) if isinstance(value, tuple) else f"{value:g}" if isinstance(value, int | float) else str(value)
+
+
+def impossible_modes(name: str, modes: Iterable[Replication], replicas: int) -> list[str]:
+    """Modes that wait for more replicas than there are; `name` is the parameter."""
+    found = []
+    for mode in modes:
+        try:
+            mode.check(replicas)
+        except BadInput as error:
+            found += [f"{name}: {problem}" for problem in error.problems]
+    return found
+
+
+def powers_for(name: str, faults: Sequence[PrimaryFault]) -> dict[type, str]:
+    """What faults need of the provider; `name` is the parameter. The first fault speaks for others like it."""
+    return {NEEDS.get(fault.does, Owned): f"{name}: {fault}" for fault in reversed(faults)}
