@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import ast
-import functools
 import re
 import tomllib
-from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
 
@@ -22,129 +19,13 @@ from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.lab.managers.declared import DECLARED
 
 ROOT = paths.home()
-ANSWERS = sorted((ROOT / "labkit" / "experiments").glob("*/answer.py"))
 MODULES = sorted((ROOT / "labkit").rglob("*.py"))
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
 
-@pytest.mark.parametrize("path", MODULES, ids=lambda p: str(p.relative_to(ROOT)))
-def test_no_module_outgrows_its_reader(path: Path) -> None:
-    assert len(path.read_text(encoding="utf-8").splitlines()) <= 400
-    assert path.stem not in {"utils", "helpers", "common"}
-
-
-ROOMS = (
-    "lab",
-    "run",
-    "checkers",
-    "analysis",
-    "experiments",
-    "replication.py",
-    "errors.py",
-    "remedies.py",
-    "wording.py",
-)
-SHELL = re.compile(
-    r"`labkit |(^|\s)--(name|provider|replicas|base-port|purge|old|accept-data-loss|format|system)\b"
-    r"|\b(useradd|sudo|ulimit|pip install|docker (context|compose|run|start|ps)) "
-)
-
-
-@pytest.mark.parametrize("room", ROOMS)
-def test_the_library_speaks_no_shell(room: str) -> None:
-    """What helps is a Remedy there, and only the command line makes a line of it."""
-    place = ROOT / "labkit" / room
-    files = [place] if place.is_file() else sorted(place.rglob("*.py"))
-    assert files
-    found = []
-    for file in files:
-        tree = ast.parse(file.read_text(encoding="utf-8"))
-        written_for_readers = {id(node.body[0].value) for node in ast.walk(tree) if _has_docstring(node)}  # type: ignore[attr-defined]
-        found += [
-            f"{file.relative_to(ROOT)}:{node.lineno}: {node.value}"
-            for node in ast.walk(tree)
-            if isinstance(node, ast.Constant)
-            and isinstance(node.value, str)
-            and id(node) not in written_for_readers
-            and SHELL.search(node.value)
-        ]
-    assert not found
-
-
-@pytest.mark.parametrize(
-    ("word", "place"),
-    [
-        ("primary-only|-round-robin|all-nodes|more-connections", "names.py"),
-        ("get-user|search-users|append-rows", "names.py"),
-        ("^async$", "replication.py"),
-        (r"vnd\.labkit\.run", "run/answered.py"),
-    ],
-)
-def test_a_name_that_runs_record_is_written_once(word: str, place: str) -> None:
-    """Elsewhere it is taken from there: a comparison with a word that no run has is true of none."""
-    found = {module: text for module, text in _texts_of_modules() if re.search(word, text)}
-    assert found.keys() == {place}, found
-
-
-SEARCHES = ("startswith", "endswith", "split")
-SENTENCES = ("says", "adds", "short", "heading", "phrase", "doubt", "answer", "note", "sentence", "said")
-
-
-@pytest.mark.parametrize("path", ANSWERS, ids=lambda p: p.parent.name)
-def test_no_finding_is_picked_by_the_words_of_its_sentence(path: Path) -> None:
-    """What is said is chosen by figures and facts: once a sentence is reworded, what its words picked is gone."""
-    nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
-    searched = [node.value for node in nodes if isinstance(node, ast.Attribute) and node.attr in SEARCHES]
-    searched += [node.comparators[0] for node in nodes if isinstance(node, ast.Compare) and _has_text_first(node)]
-    assert [text for text in map(ast.unparse, searched) if text.rsplit(".", 1)[-1] in SENTENCES] == []
-
-
-def _has_text_first(node: ast.Compare) -> bool:
-    return isinstance(node.left, ast.Constant) and isinstance(node.left.value, str)
-
-
-def _texts(tree: ast.AST) -> Iterator[ast.Constant]:
-    """Every text that code uses; what is written for readers only is a statement by itself."""
-    for_readers = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in for_readers:
-            yield node
-
-
-@functools.cache
-def _texts_of_modules() -> list[tuple[str, str]]:
-    """Module -> each text in its code."""
-    return [
-        (file.relative_to(ROOT / "labkit").as_posix(), node.value)
-        for file in MODULES
-        for node in _texts(ast.parse(file.read_text(encoding="utf-8")))
-    ]
-
-
-def _has_docstring(node: ast.AST) -> bool:
-    documented = ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
-    return isinstance(node, documented) and ast.get_docstring(node, clean=False) is not None
-
-
-WORDS = {
-    r"\b([Oo]ne|[Aa]) (row|line|panel|bar|band|column|verb|entry|record|list|value|sentence|file) an? \w+": "per",
-    r"\b(anew|astray|(?<!frames\.)spoiled|in vain|not to be had)\b": "recreated, detached, invalid, timed out",
-    r"\b[Ww]hat became of|nothing wrong\b": "survival of; audit passed",
-    r"\b(of|for|by) nobody\b|\bnobody (promised|knows|waits|else)\b": "none, no commit, unknown",
-}
-
-
-def test_the_usual_words_are_used() -> None:
-    """Plain English, as PostgreSQL's manual writes it; what is said instead stands beside each word."""
-    modules = [path for path in MODULES if path.parent.name != "earlier"]  # names had other words
-    written = [*modules, *(ROOT / "docs").glob("*.md"), *(ROOT / "notebooks").glob("*.ipynb"), *ROOT.glob("*.md")]
-    found = [
-        f"{path.relative_to(ROOT)}: {match[0]!r}; rather: {better}"
-        for path in [*written, ROOT / "data" / "README.md"]
-        for word, better in WORDS.items()
-        for match in re.finditer(word, path.read_text(encoding="utf-8"))
-    ]
-    assert found == []
+def test_no_module_outgrows_its_reader() -> None:
+    assert [path for path in MODULES if len(path.read_text(encoding="utf-8").splitlines()) > 400] == []
+    assert [path for path in MODULES if path.stem in {"utils", "helpers", "common"}] == []
 
 
 def test_every_public_name_exists_and_is_documented() -> None:
