@@ -66,7 +66,7 @@ def _whole(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
     source, name = providers.provider(provider), spec.name
     if last := noted(provider, name, "unfinished"):
         if noted(provider, name, "own"):
-            notice(f"Run {last} did not finish. Cluster {name}, which only runs have used, is made anew.")
+            notice(f"Run {last} did not finish. Cluster {name}, which only runs have used, is recreated.")
             source.down(name, purge=True)
         else:
             notice(f"Run {last} did not finish. Cluster {name} is yours, and stays as that run left it.")

@@ -6,7 +6,7 @@ Beside the clusters of a provider lie, for each NAME:
     .NAME.run               the run that will take the servers down; if it is killed, its guard does
     .NAME.guard.lock        held by the guard while it does
     .NAME.unfinished        the last run on it, until that has ended well: the servers may be in any state
-    .NAME.own               a run made it, and nobody but runs has used it: labkit may make it anew
+    .NAME.own               a run made it, and only runs have used it: labkit may recreate it
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def keep(provider: ProviderName, cluster: str) -> None:
 
 
 def hand_over(provider: ProviderName, cluster: str) -> None:
-    """A cluster is its user's from now on: labkit never makes it anew."""
+    """A cluster is its user's from now on: labkit never recreates it."""
     forget(provider, cluster, "own", "unfinished")
 
 

@@ -53,7 +53,7 @@ def test_the_servers_of_a_killed_job_end_and_the_next_job_runs(capsys: pytest.Ca
     with run_setup.on_cluster(JOB) as (_, cluster):
         assert cluster.roles() == {"pg1": "primary", "pg2": "replica"}
         insert(cluster.primary())
-    assert capsys.readouterr().out.count("is made anew") == 1
+    assert capsys.readouterr().out.count("is recreated") == 1
     assert rows(labkit.up("night", 1).primary()) == 1, "after a run that ended well it is not"
 
 

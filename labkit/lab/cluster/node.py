@@ -60,7 +60,7 @@ class Node:
     def upstream(self) -> tuple[str, int]:
         """Host and port for its replicas, pg_basebackup and pg_rewind: `peer`, or the folder of its `socket`.
 
-        A libpq before 16 gives its password to whoever listens on a port and asks. In that folder nobody else can
+        A libpq before 16 gives its password to whoever listens on a port and asks. In that folder no other user can
         listen. Where a manager has put a relay in the place of `peer`, the relay is used.
         """
         return self._socket.get(self.peer, self.peer)

@@ -1,4 +1,4 @@
-"""Why a wait would not end: commits that wait for nobody who is there, a replica that does not catch up."""
+"""Why a wait would not end: commits that wait for a missing replica, a replica that does not catch up."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from labkit.lab.cluster import sql, synchronize
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.remedies import advice
+from labkit.replication import ASYNC
 from labkit.units import count
 
 SOON_S = 2.0
@@ -26,7 +27,7 @@ def check_commits(primary: Node) -> None:
         needed = synchronize.current(connection).promises
 
         def there() -> int:  # a state that the user may not see is None, and counts
-            return sum(row["sync_state"] != "async" for row in sql.replication(connection))
+            return sum(row["sync_state"] != ASYNC for row in sql.replication(connection))
 
         with contextlib.suppress(WaitTimeout):
             wait_until(lambda: not needed or there() >= needed, SOON_S, "synchronous replicas")
