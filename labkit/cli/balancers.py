@@ -13,6 +13,8 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from labkit import files, names, paths
 from labkit.cli.clusters import cluster_name, found, provider_option
 from labkit.errors import ClusterError
+from labkit.lab.cluster.node import SCRAM
+from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.balancers import balancer
 
 _LOOK_S = 0.5
@@ -52,7 +54,7 @@ def balancer_command(
                 f"{running.name} {running.version} serves cluster {name}; Ctrl-C ends it. Its log is {running.log}"
             )
             for what, lead in (("reads ", running.read), ("writes", running.write)):
-                click.echo(f"  {what}  {_string(lead, folder)}")
+                click.echo(f"  {what}  {_string(lead, folder, DECLARED[cluster.provider].owns)}")
             while True:
                 running.check_runs()
                 time.sleep(_LOOK_S)
@@ -60,7 +62,7 @@ def balancer_command(
         click.echo("the balancer has ended")
 
 
-def _string(lead: Callable[[], str], folder: Path) -> str:
+def _string(lead: Callable[[], str], folder: Path, is_own: bool) -> str:
     """A line for psql, whose password is in a file that only its owner can read; or why there is none."""
     try:
         keywords = conninfo_to_dict(lead())
@@ -69,7 +71,9 @@ def _string(lead: Callable[[], str], folder: Path) -> str:
     passfile = folder / "pgpass"
     files.replace(passfile, f"*:*:*:{keywords['user']}:{keywords.pop('password', '')}", mode=0o600)
     wanted = {name: keywords[name] for name in _SHOWN if name in keywords}
-    return f"psql '{make_conninfo('', **wanted, passfile=str(passfile))}'"
+    # The line outlives the balancer, whose port anybody may take. As a keyword, a psql before 16 would refuse this.
+    guard = f"PGREQUIREAUTH={SCRAM} " if is_own else ""
+    return f"{guard}psql '{make_conninfo('', **wanted, passfile=str(passfile))}'"
 
 
 commands: list[click.Command] = [balancer_command]

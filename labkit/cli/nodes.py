@@ -12,6 +12,7 @@ from labkit.cli.clusters import cluster_name, found, provider_option, reserved
 from labkit.cli.failovers import warn
 from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import SCRAM
 from labkit.lab.cluster.powers import ReplicaKeeper
 from labkit.lab.exercises.exercise import check_by_hand
 from labkit.lab.failover import rejoining
@@ -21,6 +22,7 @@ from labkit.lab.providers.declared import DECLARED
 from labkit.lab.reservation import hand_over
 from labkit.lab.system import binaries
 from labkit.remedies import Remedy
+from labkit.wording import printable
 
 
 @click.group()
@@ -103,7 +105,7 @@ def logs(node: str, lines: int, name: str, provider_name: str) -> None:
     text = found(name, provider_name).node(node).control.log_tail(lines)
     if not text:
         raise ClusterError("there is no log to show: nothing is written yet, or the server is not labkit's", node=node)
-    click.echo(text)
+    click.echo(printable(text))  # anybody can write into it: a refused login is logged with its user name
 
 
 @click.command(context_settings={"ignore_unknown_options": True})
@@ -114,16 +116,20 @@ def logs(node: str, lines: int, name: str, provider_name: str) -> None:
 @click.pass_context
 def psql(context: click.Context, node: str, arguments: tuple[str, ...], name: str, provider_name: str) -> None:
     """Open psql on NODE as its administrator; ARGUMENTS go to psql, such as -c 'SELECT 1'."""
-    program = binaries.psql()
     cluster = found(name, provider_name)
+    # Whoever has the port of a dead server may ask for the password in clear text. Before 16, psql always answers.
+    is_own = DECLARED[cluster.provider].owns
+    program = binaries.newer_psql(16) if is_own else binaries.psql()
     keywords = conninfo_to_dict(cluster.node(node).conninfo("admin", application_name="psql"))
     if cluster.node(node).control.running():
         hand_over(cluster.provider, name)
+    elif is_own:
+        raise ClusterError("the server is not running", node=node)
     # Every user can read a command line.
     password = str(keywords.pop("password", "") or "")
     environment = os.environ | ({"PGPASSWORD": password} if password else {})
-    if DECLARED[cluster.provider].owns:  # whoever has the port of a dead server may ask for the password in clear text
-        environment["PGREQUIREAUTH"] = "scram-sha-256"
+    if is_own:
+        environment["PGREQUIREAUTH"] = SCRAM
     context.exit(subprocess.call([program, "--dbname", make_conninfo("", **keywords), *arguments], env=environment))
 
 

@@ -17,6 +17,7 @@ from psycopg.conninfo import conninfo_to_dict
 from labkit.errors import ClusterError
 from labkit.lab.cluster.node import USERS
 from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.exercises import connections
 from labkit.lab.failover import faults
 from labkit.lab.providers import checks
 from labkit.lab.service.connecting import connect, dsn
@@ -30,7 +31,8 @@ while True:
     with client:
         try:
             client.settimeout(5)
-            client.recv(1000)
+            while len(client.recv(1000)) == 8:  # asks for encryption
+                client.sendall(b"N")
             client.sendall(b"R\0\0\0\x08\0\0\0\x03")  # AuthenticationCleartextPassword
             print(client.recv(1000), flush=True)
         except OSError:
@@ -66,6 +68,14 @@ def test_whoever_takes_a_dead_server_s_port_gets_no_password(
             tried = replica.control.log_tail(10_000).count("could not connect")
             invoke("status", "--name", cluster.name)
             invoke("failover", "--name", cluster.name)
+            assert "pg1: the server is not running" in invoke("psql", "pg1", "--name", cluster.name).stderr
+            with monkeypatch.context() as patched:  # as if it died a moment after it was looked at
+                patched.setattr(type(dead.control), "running", lambda _: True)
+                invoke("psql", "pg1", "--name", cluster.name, "-Xc", "SELECT 1")
+            answer = f"host=127.0.0.1 port={dead.port} sslmode=disable gssencmode=disable"
+            with pytest.raises(ClusterError, match=f"pg1: port {dead.port} is taken"):
+                connections._reached(cluster, answer)
+            assert not connections._answers(cluster, answer)
             with pytest.raises(asyncpg.PostgresConnectionError, match="does not log in by scram"):
                 asyncio.run(connect(dsn(dead.own_conninfo("app"))))
             host, port = dead.upstream

@@ -8,6 +8,7 @@ import pytest
 from click.testing import Result
 from fix_cli import invoke, shell
 
+from labkit.errors import ClusterError
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.provisioning import Provider
@@ -56,6 +57,14 @@ def test_clean_deletes_nothing_unless_told_to(labkit: Command, each_cluster: Clu
 def test_logs_show_the_server_s_own_words(labkit: Command) -> None:
     assert "database system is ready to accept" in labkit("logs", "pg1", "-n", "10000").stdout
     assert "there are pg1, pg2, pg3" in labkit("logs", "pg9").stderr
+
+
+def test_what_a_stranger_wrote_into_a_log_reaches_no_terminal(labkit: Command, each_cluster: Cluster) -> None:
+    node = each_cluster.node("pg1")
+    with pytest.raises(ClusterError):
+        node.connect("app", dbname="\x1b]0;title\x07")
+    for text in (labkit("logs", "pg1").stdout, str(ClusterError("failed", log_tail=node.control.log_tail(50)))):
+        assert (r"\x1b]0;title\x07" in text, "\x1b" in text) == (True, False)
 
 
 def test_psql_asks_the_node_and_passes_its_exit_code_on(each_cluster: Cluster) -> None:

@@ -12,10 +12,12 @@ from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit.checkers.points import Point
-from labkit.errors import BadInput
+from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import SCRAM
 from labkit.lab.exercises.exercise import Exercise, ExerciseRows, count_rows, hanging, node_and_rows, promote_one
-from labkit.lab.system import binaries
+from labkit.lab.system import binaries, local_ports
+from labkit.remedies import advice
 
 _HANGS = "A server that hangs still takes connections: libpq waits for its answer. For how long, and what then?"
 PATIENCE_S = 4.0
@@ -124,7 +126,17 @@ def _keywords(conninfo: str) -> dict[str, str | int | None]:
 
 
 def _reached(cluster: Cluster, conninfo: str) -> int:
-    """The port of the server that it leads to. Raises BadInput with libpq's words if it leads to none."""
+    """The port of the server that it leads to. Raises BadInput with libpq's words if it leads to none.
+
+    Raises ClusterError if another program has the port of a stopped server: libpq would not go on to the next one.
+    """
+    for node in cluster.nodes:
+        if not node.control.running():
+            try:
+                local_ports.check_port(node.name, node.port)
+            except ClusterError as error:
+                error.remedies = (advice("end that process"), advice("begin the exercise again"))
+                raise
     asked = _ask(cluster, conninfo)
     if asked is None or asked.returncode:
         said = " ".join(asked.stderr.split()) if asked else f"no answer within {PATIENCE_S:g} s"
@@ -154,6 +166,7 @@ def _ask(cluster: Cluster, conninfo: str) -> subprocess.CompletedProcess[str] | 
     _keywords(conninfo)
     known = conninfo_to_dict(cluster.nodes[0].conninfo("app"))
     added = {"PGUSER": known["user"], "PGPASSWORD": known["password"], "PGDATABASE": known["dbname"]}
+    added["PGREQUIREAUTH"] = SCRAM  # whoever has the port of a dead server may ask for the password in clear text
     try:
         return subprocess.run(
             [binaries.newer_psql(16), "--dbname", conninfo, "-XAtwc", "SELECT inet_server_port()"],
