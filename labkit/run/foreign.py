@@ -19,18 +19,19 @@ if TYPE_CHECKING:
     import pandas as pd
 
 _MOST_MIB = 64
+_SPARSE_FROM_BYTES, _SPARSE_TIMES = 2**30, 10  # a file system that compresses also stores less than a file's length
 _READ_WHOLE = (layout.RECORD, layout.EVENTS, layout.SUMMARY)
 _NAMES = frozenset({"experiment", "workload", "arm", "name", "node", "nodes", "old", "new", "cluster", "fault"})
 _MAY_HOLD_CONTROL = re.compile(rb"\\|\x7f|\xc2[\x80-\x9f]")
 
 
 def check_folder(folder: Path) -> None:
-    """Raises RunUnreadable if a run holds a link, a pipe or a device, or a record that is too large to be read.
+    """Raises RunUnreadable if a run holds a link, a pipe, a device, sparse files, or a record that is too large.
 
     labkit makes none of these. A link may lead to the reader's own files, and the others may never end.
     """
     _check_name(f"{folder.parent.name}/{folder.name}", folder)
-    folders = [folder]
+    folders, length, stored = [folder], 0, 0
     try:
         while folders:
             # A run that is under way removes files of its own.
@@ -38,10 +39,16 @@ def check_folder(folder: Path) -> None:
                 for entry in entries:
                     if entry.is_dir(follow_symlinks=False):
                         folders.append(Path(entry.path))
-                    elif entry.name in _READ_WHOLE or not entry.is_file(follow_symlinks=False):
+                        continue
+                    if entry.name in _READ_WHOLE or not entry.is_file(follow_symlinks=False):
                         check_entry(Path(entry.path))
+                    with contextlib.suppress(FileNotFoundError):
+                        found = entry.stat(follow_symlinks=False)
+                        length, stored = length + found.st_size, stored + found.st_blocks * 512
     except OSError as error:
         raise RunUnreadable(f"{error.filename} cannot be read: {error.strerror}") from error
+    if length > max(_SPARSE_FROM_BYTES, _SPARSE_TIMES * stored):
+        raise RunUnreadable(f"{folder} holds sparse files: {length:,} bytes, of which {stored:,} are on disk")
 
 
 def check_entry(path: Path) -> None:

@@ -73,8 +73,15 @@ def collect(names: Sequence[str]) -> list[CollectedRun | Unreadable]:
 def _read(path: Path, machine: str) -> CollectedRun | Unreadable:
     try:
         return CollectedRun(_known(read_run(path)), machine)
-    except LabkitError as error:
-        return Unreadable(path, machine, error.reason)
+    except Exception as error:
+        return Unreadable(path, machine, reason_of(error))
+
+
+def reason_of(error: Exception) -> str:
+    """Why one run is not shown. It may be anybody's and raise anything, which must not keep the others off the site."""
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror  # its path may be one of the site's own
+    return error.reason if isinstance(error, LabkitError) else f"{type(error).__name__}: {error}"
 
 
 def _known(run: Run) -> Run:

@@ -12,10 +12,10 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from labkit import paths, progress
-from labkit.errors import LabkitError
 from labkit.lab import folders
 from labkit.run.layout import RECORD
 from labkit.run.store import Run
+from labkit.site.collect import reason_of
 
 _PACKAGE = Path(paths.__file__).parent
 _DRAWS = ("*.py", *(f"{folder}/**/*.py" for folder in ("analysis", "checkers", "experiments", "run")))
@@ -76,9 +76,9 @@ def _execute(notebook: Path, runs: tuple[tuple[str, Path], ...], place: Path) ->
     unfinished = place.with_suffix(f".{os.getpid()}.tmp")
     try:
         report.execute(notebook, {name: str(run) for name, run in runs}, output=unfinished)
-    except LabkitError as error:
+    except Exception as error:
         unfinished.unlink(missing_ok=True)
-        return error.reason
+        return reason_of(error)
     unfinished.replace(place)
     return ""
 
@@ -89,7 +89,7 @@ def _place(notebook: Path, runs: tuple[tuple[str, Path], ...]) -> Path:
     digest.update(notebook.read_bytes())
     for name, run in runs:
         digest.update((run / RECORD).read_bytes())  # it holds the digests of all tables
-        digest.update(f"{name}={run}".encode())
+        digest.update(os.fsencode(f"{name}={run}"))
     return paths.data() / "site" / f"{digest.hexdigest()[:32]}.ipynb"
 
 

@@ -15,7 +15,7 @@ from labkit.analysis.words import arm_words
 from labkit.errors import LabkitError
 from labkit.experiments import catalogue
 from labkit.site import sources
-from labkit.site.collect import CollectedRun, Unreadable
+from labkit.site.collect import CollectedRun, Unreadable, reason_of
 from labkit.wording import printable
 
 _FIGURES = {
@@ -63,6 +63,13 @@ def card(found: CollectedRun, notebook: Path | str, folder: Path) -> Card:
 
     `notebook` is the executed one, or the reason why there is none.
     """
+    try:
+        return _card(found, notebook, folder)
+    except Exception as error:
+        return unreadable(Unreadable(found.path, found.machine, reason_of(error)))
+
+
+def _card(found: CollectedRun, notebook: Path | str, folder: Path) -> Card:
     run = found.run
     host = run.record.host
     facts: dict[str, Any] = {

@@ -7,14 +7,16 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+import nbformat
 import pytest
 from fix_cli import invoke
 
 from labkit import paths
+from labkit.analysis.report import report
 from labkit.errors import RunUnreadable
 from labkit.run.schema import events
 from labkit.run.store import Run, read_run
-from labkit.site import collect, gallery
+from labkit.site import collect, drawing, gallery
 
 CLEAR = "\x1b[2J"
 
@@ -50,6 +52,8 @@ def edit(run: Run, **entries: object) -> None:
         (lambda run: edit(run, scripts={"../../mine": "sha256:0"}), "not the name of a file inside the run"),
         (lambda run: os.mkfifo(run.path / "ops" / "more.parquet"), "is a pipe or a device"),
         (lambda run: os.truncate(run.path / "run.json", 2**27), "larger than 64 MiB"),
+        (lambda run: os.truncate(next(run.path.glob("ops/*")), 2**40), "holds sparse files"),
+        (lambda run: edit(run, epoch={"utc": "x", "monotonic_ns": 0}), "epoch.utc: Invalid isoformat"),
     ],
 )
 def test_nothing_is_read_without_end(run: Run, harm: Callable[[Run], None], said: str) -> None:
@@ -70,6 +74,17 @@ def test_a_run_with_a_control_character_in_a_name_is_listed_as_unreadable(run: R
     for text in (refused, gallery.unreadable(found).heading):
         assert r"\x1b[2J' holds a control character" in text
         assert "\x1b" not in text
+
+
+def test_whatever_one_run_raises_the_site_goes_on(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    nbformat.write(nbformat.v4.new_notebook(), notebook := tmp_path / "drawn.ipynb")
+    long = read_run(run.path.rename(run.path.with_name("n" * 250)))
+    card = gallery.card(collect.CollectedRun(long, "ann"), notebook, tmp_path)
+    assert (card.state, card.heading) == ("unreadable", "cannot be read: File name too long")
+    monkeypatch.setattr(report, "execute", lambda *_, **__: 1 / 0)
+    assert "ZeroDivisionError" in drawing._execute(notebook, (), tmp_path / "place")
+    monkeypatch.setattr(collect, "read_run", lambda _: 1 / 0)
+    assert all(isinstance(each, collect.Unreadable) for each in collect.collect([str(long.path.parent)]))
 
 
 def test_a_table_with_such_a_name_is_not_read(run: Run) -> None:

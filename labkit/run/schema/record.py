@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import functools
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -25,6 +26,13 @@ class Epoch(Record):
 
     utc: str  # ISO 8601
     monotonic_ns: int  # the same moment on the monotonic clock of the machine that drives the run
+
+    @field_validator("utc")
+    @classmethod
+    def _is_a_time(cls, utc: str) -> str:
+        if dt.datetime.fromisoformat(utc).tzinfo is None:
+            raise ValueError(f"{utc!r} has no time zone")
+        return utc
 
 
 class Git(Record):
