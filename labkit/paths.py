@@ -32,7 +32,12 @@ def docs() -> Path:
 
 def from_here(path: Path) -> Path:
     """A path as it is, or from the project's folder where it exists only there: `configs/experiments/quick/…`."""
-    return home() / path if not path.exists() and (home() / path).exists() else path
+    return home() / path if not (is_in_reach(path) and path.exists()) and (home() / path).exists() else path
+
+
+def is_in_reach(path: Path) -> bool:
+    """False for a relative path if the current folder is closed to this user, as a teacher's is after `sudo -u`."""
+    return path.is_absolute() or os.access(os.curdir, os.X_OK)
 
 
 def workplace() -> Path:
@@ -61,7 +66,7 @@ def data() -> Path:
     if chosen := os.environ.get("LABKIT_DATA"):
         return Path(chosen).expanduser().resolve()
     place = workplace()
-    if place == home() or any(next(place.glob(sign), None) for sign in _WORKED_IN):
+    if place == home() or (os.access(place, os.X_OK) and any(next(place.glob(sign), None) for sign in _WORKED_IN)):
         return place / "data"
     return users_data() or place / "data"
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import json
+import os
 import textwrap
-from collections.abc import Mapping, Sequence
+import traceback
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from labkit import paths
+from labkit import files, paths
 from labkit.checkers.points import Point
 from labkit.cli.options import as_json_option
 from labkit.errors import BadInput, LabkitError, RunNotFound
@@ -21,6 +25,7 @@ from labkit.lab.exercises import EXERCISES
 from labkit.lab.exercises.exercise import REPLICAS, Exercise, begin, begun_on, note_solved, unsolved_on
 from labkit.lab.reservation import alone_on, keep
 from labkit.remedies import Remedy, advice
+from labkit.wording import printable
 
 if TYPE_CHECKING:
     from labkit.experiments.run_exercises.judging import RunExercise
@@ -28,6 +33,7 @@ if TYPE_CHECKING:
 CLUSTER = "exercise"
 _CHECKS = "checks.jsonl"
 """In the data folder: a line for each answer that was judged, so that a teacher can have it judged again."""
+_LAST_CHECKS = 100_000
 _WITH_BLANKS = ("CONNECTION_STRING", "MODE/LEVEL")
 """Answers that a shell would take apart."""
 own_cluster = click.option("--name", default=CLUSTER, show_default=True, help="Name of the exercise's cluster.")
@@ -96,16 +102,11 @@ def check(chosen: str, answer: tuple[str, ...], name: str, run_name: str | None,
 
     Exit code: 0 solved, 1 not yet, 2 it could not be checked.
     """
-    task = _named(chosen)
-    try:
+    with _or_not_judged(chosen, as_json):
+        task = _named(chosen)
         question = _Question(answer, name, run_name)
         question = _last(task, question) if again else question
         asked, points = _judged(task, question)
-    except LabkitError as error:
-        error.exit_code = 2  # 1 would say that it is not solved
-        if as_json:
-            click.echo(json.dumps({"exercise": task.name, "solved": None, "problem": error.reason}, indent=1))
-        raise
     solved = all(point.right for point in points)
     if as_json:
         rows = [asdict(point) | {"hint": None if point.right else point.hint} for point in points]
@@ -119,6 +120,24 @@ def check(chosen: str, answer: tuple[str, ...], name: str, run_name: str | None,
             click.echo(f"Its servers are still running; `labkit down --name {question.cluster} --purge` ends them.")
     if not solved:
         raise SystemExit(1)
+
+
+@contextlib.contextmanager
+def _or_not_judged(name: str, as_json: bool) -> Iterator[None]:
+    """Whatever goes wrong, whoever grades gets JSON, and never exit code 1, which says that it is not solved."""
+    try:
+        yield
+    except BaseException as error:
+        problem = error.reason if isinstance(error, LabkitError) else f"{type(error).__name__}: {error}"
+        if as_json:
+            click.echo(json.dumps({"exercise": name, "solved": None, "problem": problem}, indent=1))
+        if isinstance(error, LabkitError):
+            error.exit_code = 2
+        elif isinstance(error, Exception):
+            if not isinstance(error, OSError):
+                click.echo(printable(traceback.format_exc()), err=True)
+            raise LabkitError(f"{name} could not be checked: {problem}") from error
+        raise
 
 
 @dataclass(frozen=True)
@@ -169,21 +188,32 @@ def _note(task: Exercise | RunExercise, question: _Question) -> None:
     if not paths.data().is_dir():
         return
     try:
-        with (paths.data() / _CHECKS).open("a", encoding="utf-8") as file:
-            file.write(json.dumps({"exercise": task.name} | asdict(question)) + "\n")
-    except OSError as error:  # the verdict stands
+        with _checks().open("a+b") as file:
+            is_torn = file.tell() and os.pread(file.fileno(), 1, file.tell() - 1) != b"\n"
+            line = json.dumps({"exercise": task.name} | asdict(question))
+            file.write((f"\n{line}\n" if is_torn else f"{line}\n").encode())
+    except (OSError, BadInput) as error:  # the verdict stands
         click.echo(f"this answer could not be saved for --again: {error}", err=True)
+
+
+def _checks() -> Path:
+    """The file of answers. Raises BadInput if a pipe or the like is in its place, which may never end."""
+    file = paths.data() / _CHECKS
+    if file.exists() and not file.is_file():
+        raise BadInput(f"{file} is not a regular file", remedy=advice("remove it"))
+    return file
 
 
 def _last(task: Exercise | RunExercise, asked: _Question) -> _Question:
     """What was judged last; what is `asked` if nothing was and it takes no answer. Raises BadInput."""
     if asked.answer or asked.run:
         raise BadInput("--again repeats the last check: give no answer and no --run")
-    file = paths.data() / _CHECKS
-    lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
-    for noted in map(json.loads, reversed(lines)):
-        if noted.pop("exercise") == task.name:
-            return _Question(**noted)
+    file = _checks()
+    for line in reversed(files.tail(file, _LAST_CHECKS).splitlines()):
+        with contextlib.suppress(ValueError):  # a crash or a full disk leaves part of a line
+            match json.loads(line):
+                case {"exercise": task.name, "answer": list(words), "cluster": str(name), "run": str() | None as run}:
+                    return _Question([str(word) for word in words], name, run)
     if not task.answer:
         return asked
     raise BadInput(f"{task.name} was not checked yet: {file} has no answer to judge again")

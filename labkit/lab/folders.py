@@ -38,6 +38,8 @@ def private(folder: Path) -> None:
 
 def _narrow(path: Path, most: int) -> None:
     with contextlib.suppress(OSError):
-        found = path.stat()
+        found = path.lstat()
+        if stat.S_ISLNK(found.st_mode):  # the owner chose where it leads, and who may read there
+            return
         if found.st_uid == os.geteuid() and found.st_mode & 0o777 & ~most:
             path.chmod(stat.S_IMODE(found.st_mode) & most)

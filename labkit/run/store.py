@@ -353,7 +353,7 @@ class RunStore:
         Raises RunNotFound if the name fits several, RunUnreadable if it is a directory of something else.
         """
         text = str(name)
-        for path in (Path(text).expanduser(), self.root / text):
+        for path in filter(paths.is_in_reach, (Path(text).expanduser(), self.root / text)):
             if (path / layout.RECORD).exists():
                 return path.resolve()
             if path.is_dir() and text not in ("", "."):

@@ -1,7 +1,8 @@
-"""What docs/teaching.md tells the administrator of a class: limits are kept, and runs are collected safely."""
+"""What docs/teaching.md tells the administrator of a class: limits are kept, work is graded and collected safely."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -10,10 +11,11 @@ import textwrap
 
 import psutil
 import pytest
-from fix_cli import invoke
+from fix_cli import LABKIT, invoke
 
 from labkit import paths
-from labkit.lab import allowance
+from labkit.cli import exercises
+from labkit.lab import allowance, folders
 from labkit.run.store import open_run
 
 SUDO = """#!/bin/sh
@@ -69,11 +71,11 @@ def test_the_answer_of_a_run_under_a_quota_says_so(tmp_path):
 def test_a_student_cannot_hand_in_the_runs_of_a_neighbour(student, neighbour, tmp_path):
     for user in (student, neighbour):
         user.run("mkdir", "-pm", "700", user.data)
-    neighbour.run("sh", "-c", "mkdir labkit/runs && echo solved > labkit/runs/run.json")
+    neighbour.run("sh", "-c", "mkdir labkit/runs && cd labkit/runs && echo solved > run.json && truncate -s 1T huge")
     student.run("sh", "-c", 'rm -rf labkit/runs && ln -s "$0/runs" labkit/runs', neighbour.data)
 
     page = (paths.docs() / "teaching.md").read_text(encoding="utf-8")
-    loop = textwrap.dedent(re.search(r"^    for student.*\n.*mkdir -p class.*\n(.*\n)*?    done\n", page, re.M)[0])
+    loop = textwrap.dedent(re.search(r"^    for student.*\n.*install -d.* class.*\n(.*\n)*?    done\n", page, re.M)[0])
     loop = loop.replace("ann bob cem", f"{student.name} {neighbour.name}").replace("/home/", "$HOMES/")
     (tmp_path / "sudo").write_text(SUDO)
     (tmp_path / "sudo").chmod(0o755)
@@ -86,3 +88,46 @@ def test_a_student_cannot_hand_in_the_runs_of_a_neighbour(student, neighbour, tm
 
     collected = [path.relative_to(tmp_path / "class").parts for path in tmp_path.glob("class/*/run.json")]
     assert collected == [(neighbour.name, "run.json")]
+    copied = [tmp_path / "class", *tmp_path.glob("class/**/*")]
+    assert {path.stat().st_uid for path in copied} == {os.geteuid()}
+    assert copied[0].stat().st_mode & 0o777 == 0o700
+    assert sum(path.stat().st_blocks for path in copied) < 1000
+
+
+def test_a_student_is_graded_from_a_folder_that_is_closed_to_them(student, tmp_path):
+    data = student.home / "graded"
+    shutil.copytree(paths.sample_runs() / "failover", data / "runs" / "failover")
+    tmp_path.chmod(0o700)
+    options = student.options(LABKIT_DATA=str(data)) | {"cwd": tmp_path}
+    command = [LABKIT, "check", "predict-the-outage", "--again", "--json"]
+    done = subprocess.run(command, capture_output=True, timeout=120, check=False, **options)
+    assert json.loads(done.stdout)["solved"] is False, done.stderr
+
+
+def test_whoever_grades_gets_json_whatever_the_file_of_answers_holds(tmp_path, monkeypatch):
+    def again(exercise="find-the-queue"):
+        done = invoke("check", exercise, "--again", "--json")
+        return done.exit_code, json.loads(done.stdout)["solved"]
+
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
+    (file := tmp_path / "checks.jsonl").write_bytes(b'[]\n\xff\n{"exercise": "find-the-queue"}\n{"exercise": "find-the')
+    assert again() == again("no-such-exercise") == (2, None)
+    answer = ("check", "find-the-queue", "1000", "--run", "latest")
+    assert invoke(*answer).exit_code == 1
+    assert again() == (1, False)
+    file.unlink()
+    os.mkfifo(file)
+    assert again() == (2, None)
+    assert "is not a regular file" in invoke(*answer).stderr
+    monkeypatch.setattr(exercises, "_last", lambda *_: 1 / 0)
+    assert again() == (2, None)
+
+
+def test_a_folder_that_a_link_leads_to_keeps_its_mode(tmp_path, monkeypatch):
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))
+    for name in ("data", "shared"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "shared").chmod(0o2775)
+    paths.runs().symlink_to(tmp_path / "shared")
+    folders.private(paths.runs())
+    assert (tmp_path / "shared").stat().st_mode & 0o7777 == 0o2775
