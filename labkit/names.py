@@ -16,9 +16,6 @@ SEARCH_USERS: Final = "search-users"
 APPEND_ROWS: Final = "append-rows"
 REGISTERS: Final = "registers"
 
-ReadWorkload = Literal["get-user", "search-users"]
-"""The arms that an experiment on reads may be asked for."""
-
 BuiltInScript = Literal["select-only", "simple-update", "tpcb-like"]
 """pgbench's built-in scripts, which need no file."""
 

@@ -1,4 +1,4 @@
-// What get_user.js and search_users.js share: users who ask, wait for the answer, and ask again at once.
+// What the other scripts share: users who ask, wait for the answer, and ask again at once.
 //
 //   URL         where the service answers, http://127.0.0.1:8000 unless given
 //   VUS         virtual users, 1000

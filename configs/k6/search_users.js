@@ -5,7 +5,7 @@
 //   labkit import k6 summary.json
 //
 // load.js lists what else can be set. SEARCHES: a JSON file with a list of paths, /user/search?first_name=…&last_name=…,
-// to choose from; labkit writes one, so that k6 asks what its own load generator would.
+// to choose from.
 
 import { SharedArray } from 'k6/data';
 import { ask } from './load.js';

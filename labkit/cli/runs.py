@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
 import click
 
@@ -19,7 +19,8 @@ from labkit.cli.options import as_json_option, full_option, output_option
 from labkit.cli.run_names import namer, near
 from labkit.errors import LabkitError
 from labkit.experiments import catalogue
-from labkit.names import GET_USER, ReadWorkload
+from labkit.lab.workloads import SERVED
+from labkit.names import GET_USER
 from labkit.run import k6
 from labkit.run.store import Run, open_run
 from labkit.wording import printable
@@ -140,7 +141,7 @@ def export_command(run_name: str, name: str, output: Path | None) -> None:
 @click.argument("files", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path))
 @click.option(
     "--workload",
-    type=click.Choice(get_args(ReadWorkload)),
+    type=click.Choice(list(SERVED)),
     default=GET_USER,
     show_default=True,
     help="The load that k6 ran.",
@@ -150,7 +151,7 @@ def export_command(run_name: str, name: str, output: Path | None) -> None:
 )
 @as_json_option
 def import_command(
-    tool: str, files: tuple[Path, ...], workload: ReadWorkload, run_names: tuple[str, ...], as_json: bool
+    tool: str, files: tuple[Path, ...], workload: str, run_names: tuple[str, ...], as_json: bool
 ) -> None:
     """Show what k6 measured beside labkit's runs and the original report.
 

@@ -11,14 +11,14 @@ from labkit.analysis.report import tables
 from labkit.analysis.statistics import intervals, usl
 from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.lab.failover import fault
-from labkit.names import ReadWorkload
+from labkit.lab.workloads import READS
 from labkit.replication import ASYNC, Replication
 from labkit.run.store import Run
 
 FAULTS = get_args(fault.Injection)
 KILL, POSTMASTER, PAUSE, ISOLATE, SWITCHOVER = FAULTS
 MODES = (ASYNC, "FIRST 1", "ANY 1", "ANY 2")
-WORKLOADS = get_args(ReadWorkload)
+WORKLOADS = tuple(READS)
 
 parse_names = Replication.from_setting
 

@@ -184,7 +184,6 @@ NAMES = {
     "store.part_name": "run.layout.of_block",
     "synchronous.Synchronous": "replication.Replication",
     "synchronous.parse_names": "earlier.functions.parse_names",
-    "workloads.COLUMNS": "lab.queries.COLUMNS",
 }
 """Earlier name -> today's, where it is not found by MODULES or was another one."""
 

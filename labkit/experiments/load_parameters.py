@@ -6,7 +6,7 @@ import functools
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Annotated, ClassVar, get_args
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from pydantic import Field
 
@@ -19,12 +19,15 @@ from labkit.experiments.values import one_of
 from labkit.lab.dataset.locales import Locale
 from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.arms import ALL_NODES, PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE, Arm
+from labkit.lab.workloads import READS, SERVED
 from labkit.lab.workloads.script.mix import Mix, definitions, read_mix, read_setup
-from labkit.names import GET_USER, Policy, ReadWorkload
+from labkit.names import GET_USER, Policy
 from labkit.remedies import advice
 from labkit.units import count
 
 ReadArm = Annotated[Arm, one_of(PRIMARY_ONLY, REPLICAS, ALL_NODES, PRIMARY_ONLY_MORE, REPLICAS_MORE)]
+ReadWorkload = Annotated[str, one_of(*READS)]
+ServedWorkload = Annotated[str, one_of(*SERVED)]
 Users = Annotated[int, Field(ge=1)]
 
 SCRIPTS = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
@@ -205,7 +208,7 @@ class InRounds(Repeated):
 class OwnQueries(TakesScripts, ReadingUsers):
     """Read load on the users table, or scripts of one's own on any tables."""
 
-    named = get_args(ReadWorkload)
+    named = tuple(READS)
 
     @property
     def asked(self) -> tuple[str, ...]:
@@ -224,10 +227,7 @@ class OwnQueries(TakesScripts, ReadingUsers):
 class OneWorkload(OwnQueries):
     """Load of one kind."""
 
-    workload: str = param(
-        GET_USER,
-        f"what a request asks for: {', '.join(get_args(ReadWorkload))}, or your own: {SCRIPTS}",
-    )
+    workload: str = param(GET_USER, f"what a request asks for: {', '.join(READS)}, or your own: {SCRIPTS}")
     warmup_s: float = param(0.5, "seconds at the start of every block that are not counted", low=0, high=600)
 
 

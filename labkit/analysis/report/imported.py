@@ -17,7 +17,6 @@ from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_words
 from labkit.errors import RunUnreadable
-from labkit.names import ReadWorkload
 from labkit.run.k6 import Iterations
 from labkit.run.schema import LoadBlock, Reported
 from labkit.run.store import Run, RunStore, read_run
@@ -36,7 +35,7 @@ _FIGURES = (
 )
 
 
-def beside(tests: Mapping[str, Reported], workload: ReadWorkload, runs: Sequence[Run]) -> pd.DataFrame:
+def beside(tests: Mapping[str, Reported], workload: str, runs: Sequence[Run]) -> pd.DataFrame:
     """One row per test, then per arm of each run, then per arm of the original report; for one workload.
 
     Of a run through a service only its two arms: the others tell of pool sizes, policies and the way past the service.
@@ -69,7 +68,7 @@ def table(found: pd.DataFrame) -> pd.DataFrame:
     return read.set_axis(pd.MultiIndex.from_arrays([found["source"], arms])).rename_axis([None, None]).transpose()
 
 
-def newest(workload: ReadWorkload) -> Run | None:
+def newest(workload: str) -> Run | None:
     """The newest complete run that asked the original report's question of this workload, one's own before the samples;
     None if there is none."""
     for root in (paths.runs(), paths.sample_runs()):

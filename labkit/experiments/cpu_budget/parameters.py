@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Literal
 
+from labkit.experiments.load_parameters import ReadWorkload
 from labkit.experiments.parameters import param
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.values import Several, joined, one_of
 from labkit.lab.cluster.powers import Limitable
 from labkit.lab.providers.declared import ProviderName
 from labkit.lab.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, Arm, some_replicas
-from labkit.names import GET_USER, ReadWorkload
+from labkit.names import GET_USER
 
 MOST_REPLICAS = 8
 BudgetArm = Annotated[Arm, one_of(PRIMARY_ONLY, *map(some_replicas, range(1, MOST_REPLICAS)), REPLICAS, ALL_NODES)]

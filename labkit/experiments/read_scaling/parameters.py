@@ -12,6 +12,7 @@ from labkit.experiments.load_parameters import (
     InRounds,
     OwnQueries,
     ReadArm,
+    ReadWorkload,
     max_connections,
     too_many_processes,
 )
@@ -22,7 +23,7 @@ from labkit.experiments.values import Several, TextForm, Values, joined
 from labkit.lab.load.arrivals import ArrivalKind, Stage, parse_stages
 from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
-from labkit.names import GET_USER, SEARCH_USERS, ReadWorkload
+from labkit.names import GET_USER, SEARCH_USERS
 
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Annotated
 
 from labkit.checkers.comparisons import IN_TURN
-from labkit.experiments.load_parameters import SCRIPTS, OwnQueries, Repeated
+from labkit.experiments.load_parameters import SCRIPTS, OwnQueries, ReadWorkload, Repeated
 from labkit.experiments.parameters import param
 from labkit.experiments.values import Several, joined, one_of
 from labkit.lab.routing.arms import REPLICAS, Arm
 from labkit.lab.routing.routes import ROUTES, ReadRoute
-from labkit.names import GET_USER, SEARCH_USERS, Condition, ReadWorkload, Trouble
+from labkit.names import GET_USER, SEARCH_USERS, Condition, Trouble
 
 AnyRoute = Annotated[ReadRoute, one_of(*ROUTES.values())]
 

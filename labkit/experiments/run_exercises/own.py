@@ -12,7 +12,7 @@ from labkit.analysis.statistics import compare
 from labkit.checkers.expectations import expected
 from labkit.checkers.points import Point
 from labkit.experiments.run_exercises.judging import RunExercise, as_number
-from labkit.names import BuiltInScript, ReadWorkload
+from labkit.names import BuiltInScript
 from labkit.run.scripts import script_text
 from labkit.run.store import Run
 
@@ -70,10 +70,10 @@ def _own_question(run: Run, _: Sequence[str]) -> list[Point]:
 
 def _files(run: Run) -> list[str]:
     """The names of the student's own scripts that were asked for."""
+    if run.record.dataset and not run.record.scripts:  # one of labkit's workloads, on the users table
+        return []
     asked = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
-    return [
-        Path(name).name for name in asked if name and name not in (*get_args(BuiltInScript), *get_args(ReadWorkload))
-    ]
+    return [Path(name).name for name in asked if name and name not in get_args(BuiltInScript)]
 
 
 def _script(run: Run) -> str:

@@ -10,14 +10,14 @@ from pydantic import Field
 
 from labkit import paths
 from labkit.checkers.comparisons import IN_TURN
-from labkit.experiments.load_parameters import SPARE_CONNECTIONS, max_connections, too_many_processes
+from labkit.experiments.load_parameters import SPARE_CONNECTIONS, ServedWorkload, max_connections, too_many_processes
 from labkit.experiments.paired import Paired
 from labkit.experiments.parameters import param
 from labkit.experiments.values import Several, joined
 from labkit.lab.load import k6_program
 from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
-from labkit.names import GET_USER, SEARCH_USERS, Policy, ReadWorkload
+from labkit.names import GET_USER, SEARCH_USERS, Policy
 
 ARMS = (PRIMARY_ONLY, REPLICAS)
 PoolSize = Annotated[int, Field(ge=1)]
@@ -29,7 +29,7 @@ class ThroughAService(Paired):
     experiment = "service"
 
     sample_interval_s: float = param(0.5, "seconds between two samples of servers and host", low=0.1, high=60)
-    workloads: Several[ReadWorkload] = param(
+    workloads: Several[ServedWorkload] = param(
         joined((GET_USER, SEARCH_USERS)), "which loads to run; the first one also with each pool size and policy"
     )
     vus: int = param(

@@ -59,6 +59,16 @@ class DatasetSpec:
             raise BadInput(problems, subject="dataset")
 
     @property
+    def ids(self) -> bytes:
+        """See `ids`."""
+        return ids(self)
+
+    @property
+    def names(self) -> Names:
+        """See `names`."""
+        return names(self)
+
+    @property
     def fingerprint(self) -> str:
         """What determines the rows, including the versions of the libraries that generate them."""
         versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in ("faker", "numpy"))

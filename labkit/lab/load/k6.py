@@ -32,21 +32,19 @@ from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import LoadResult, LoadSpec
 from labkit.lab.system import programs
-from labkit.lab.workloads.base import OverHttp
-from labkit.lab.workloads.get_user import GetUser
-from labkit.names import GET_USER, SEARCH_USERS
+from labkit.lab.workloads import SERVED
+from labkit.lab.workloads.base import OverHttp, Read
 from labkit.remedies import advice
 from labkit.run import k6 as summaries
 from labkit.run.schema import UNEXPLAINED
 
 _FOLDER = "labkit-k6-"
-_SCRIPTS = {GET_USER: "get_user.js", SEARCH_USERS: "search_users.js"}
 _BEGINS = b"the users begin to ask"  # what the scripts log then: k6 prepares its users first, for seconds
 _PREPARING_S = 60.0
 _ENDING_S = 15.0  # for the summary of many requests
 _EVERY_S = 0.05
 _INTERRUPTED = 105  # k6's exit code after SIGINT
-_SEARCHES = 10_000
+_PATHS = 10_000
 _PERCENTS = (*range(100), *(99 + tenth / 10 for tenth in range(1, 10)), 99.99, 100)
 """Enough percentiles that those of several rounds together can be derived from them."""
 _STATISTICS = ",".join(["avg", *(f"p({percent:g})" for percent in _PERCENTS)])
@@ -60,21 +58,21 @@ def generators() -> Generators:
 
 def run_load(spec: LoadSpec) -> LoadResult:
     """Run one load with k6, to the last answer. Raises LoadError, and BadInput for a load that it cannot be asked."""
-    program, words = k6_program.found(), _words(spec)
+    program, (script, words) = k6_program.found(), _script(spec)
     if program is None:
         raise LoadError("there is no k6 on PATH", remedy=k6_program.GET_IT)
     while (early_s := spec.start_ns / 1e9 - time.monotonic()) > 0:
         time.sleep(early_s)
     _remove_left()
     with tempfile.TemporaryDirectory(prefix=f"{_FOLDER}{os.getpid()}-") as folder:
-        summary, searches = Path(folder) / "summary.json", Path(folder) / "searches.json"
-        if spec.workload.name == SEARCH_USERS:
-            searches.write_text(json.dumps(_searches(spec)), encoding="utf-8")
-            words["SEARCHES"] = str(searches)
+        summary, asked = Path(folder) / "summary.json", Path(folder) / "paths.json"
+        if script == Read.k6_script:
+            asked.write_text(json.dumps(_paths(spec)), encoding="utf-8")
+            words["PATHS"] = str(asked)
         line = [program, "run", "--no-usage-report", "--summary-export", str(summary)]
         line += ["--summary-trend-stats", _STATISTICS]
         line += [part for name, value in words.items() for part in ("-e", f"{name}={value}")]
-        with _Test([*line, str(paths.configs() / "k6" / _SCRIPTS[spec.workload.name])]) as test:
+        with _Test([*line, str(paths.configs() / "k6" / script)]) as test:
             return _drive(test, spec, summary)
 
 
@@ -86,30 +84,28 @@ def _remove_left() -> None:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _words(spec: LoadSpec) -> dict[str, object]:
-    """What the scripts take from the environment."""
-    when, targets = spec.arrivals, spec.targets
+def _script(spec: LoadSpec) -> tuple[str, dict[str, object]]:
+    """The script of a load, and what it takes from the environment."""
+    load, when, targets = spec.workload, spec.arrivals, spec.targets
     problems = []
-    if spec.workload.name not in _SCRIPTS:
-        problems.append(f"k6 has no script for {spec.workload.name}, only for {', '.join(_SCRIPTS)}")
+    if load.name not in SERVED:
+        problems.append(f"k6 has no script for {load.name}, only for {', '.join(SERVED)}")
     if len(targets) != 1 or urlsplit(targets[0].conninfo).scheme not in ("http", "https"):
         problems.append("k6 asks one HTTP service")
     if not isinstance(when, Closed) or when.stages:
         problems.append("k6 is driven with a fixed number of users here")
-    if problems or not isinstance(when, Closed):
+    if problems or not isinstance(when, Closed) or not isinstance(load, Read):
         raise BadInput(problems, subject="load")
     words: dict[str, object] = {"URL": targets[0].conninfo, "VUS": when.users, "THINK_S": when.think_s}
     words |= {"WARMUP_S": spec.warmup_s, "DURATION_S": spec.duration_s, "TIMEOUT_S": spec.timeout_s}
-    if isinstance(spec.workload, GetUser):
-        words |= {"USERS": spec.workload.data.users, "SEED": spec.workload.data.seed}
-    return words
+    return load.k6_script, words | {"WORKLOAD": load.name, "USERS": load.data.users, "SEED": load.data.seed}
 
 
-def _searches(spec: LoadSpec) -> list[str]:
+def _paths(spec: LoadSpec) -> list[str]:
     """Some of the paths that the lab's own generator would ask for."""
     assert isinstance(spec.workload, OverHttp)
     requests = spec.workload.http_requests(np.random.default_rng(spec.seed))
-    return [request[0].decode() for request in itertools.islice(requests, _SEARCHES)]
+    return [request[0].decode() for request in itertools.islice(requests, _PATHS)]
 
 
 class _Test:

@@ -1,4 +1,4 @@
-"""An HTTP service over a cluster, as a team would run one: two reads, a pool of connections to every node, metrics.
+"""An HTTP service over a cluster, as a team would run one: the reads, a pool of connections to every node, metrics.
 
 `running(spec, log)` starts it in a process of its own. That process imports little beside the web framework, the
 database driver and these modules: it is measured, and an image that holds nothing else can run it.

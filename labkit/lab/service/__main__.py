@@ -26,7 +26,7 @@ import uvicorn
 import uvloop
 
 from labkit.errors import BadInput, LabkitError
-from labkit.lab.service.app import STATEMENTS, make_app
+from labkit.lab.service.app import make_app, statements
 from labkit.lab.service.bounds import bounded
 from labkit.lab.service.metrics import Metrics
 from labkit.lab.service.nodes import NodePools
@@ -74,7 +74,7 @@ def main() -> int:
 
 async def _serve(spec: ServiceSpec, listener: socket.socket, say: TextIO, *, with_parent: bool) -> None:
     metrics = Metrics()
-    nodes = NodePools(spec, STATEMENTS, metrics)
+    nodes = NodePools(spec, statements(), metrics)
     if with_parent:
         await nodes.open()
     else:

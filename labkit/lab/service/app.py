@@ -1,4 +1,4 @@
-"""The HTTP interface: two reads under the paths of the course's specification and of the original system.
+"""The HTTP interface: the read workloads that have an endpoint, and what tells how the service is.
 
 Written with Starlette, which costs a request half of what FastAPI does (docs/service.md).
 """
@@ -19,42 +19,30 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.routing import Route, Router
 
-from labkit.lab import queries
 from labkit.lab.service import docs, openapi
 from labkit.lab.service.metrics import Metrics
 from labkit.lab.service.nodes import NodePools
 from labkit.lab.service.pool import Away
 from labkit.lab.service.timing import KEY, TimedEndpoint
+from labkit.lab.workloads import READS, SERVED
+from labkit.lab.workloads.base import Endpoint
 
 logger = logging.getLogger("labkit.service")
 
-GET_USER = queries.GET_USER
-SEARCH_USERS = f"{queries.SEARCH_USERS} LIMIT $3"
-STATEMENTS = (GET_USER, SEARCH_USERS)
-
 RETRY_AFTER_S = 1
 
-_identifier = TypeAdapter(dict[str, UUID]).validate_python
+_Answer = Callable[[Request], Awaitable[Response]]
+
+
+def statements() -> list[str]:
+    """What every connection prepares."""
+    return [_statement(name) for name in SERVED]
 
 
 def make_app(nodes: NodePools, metrics: Metrics) -> Router:
     """The application over nodes that are open."""
     document = openapi.document()
     page = docs.page(document)
-
-    async def get_user(request: Request) -> Response:
-        rows = await nodes.read(GET_USER, _identifier(request.path_params)["id"], timing=request.scope[KEY])
-        if not rows:
-            return _problem(404, f"there is no user {request.path_params['id']}")
-        return Response(to_json(_plain(rows[0])), media_type="application/json")
-
-    async def search_users(request: Request) -> Response:
-        asked = openapi.Search.model_validate(dict(request.query_params))
-        patterns = queries.starting_with(asked.first_name), queries.starting_with(asked.last_name)
-        rows = await nodes.read(SEARCH_USERS, *patterns, asked.limit + 1, timing=request.scope[KEY])
-        said = {"X-Limit": str(asked.limit), "X-Truncated": "true" if len(rows) > asked.limit else "false"}
-        found = to_json([_plain(row) for row in rows[: asked.limit]])
-        return Response(found, media_type="application/json", headers=said)
 
     async def health(request: Request) -> Response:
         del request
@@ -83,11 +71,9 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
         del request
         return HTMLResponse(page)
 
-    paths = {
-        "/user/get/{id}": get_user,
-        "/user/search": search_users,
-        "/v1/user/search": search_users,  # before the next, which would take `search` for an id
-        "/v1/user/{id}": get_user,
+    reads = {name: _reading(nodes, _statement(name), each) for name, each in SERVED.items()}
+    # Sorted, /v1/user/search comes before /v1/user/{id}, which would take `search` for an id.
+    paths = dict(sorted((path, reads[name]) for name, each in SERVED.items() for path in each.paths)) | {
         "/health": health,
         "/ready": ready,
         "/metrics": read_metrics,
@@ -95,7 +81,7 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
         "/docs": read_docs,
     }
 
-    def endpoint(path: str, answer: Callable[[Request], Awaitable[Response]]) -> TimedEndpoint:
+    def endpoint(path: str, answer: _Answer) -> TimedEndpoint:
         return TimedEndpoint(path, answer, _explanation, metrics.requests)
 
     # Paths that lead nowhere are one route in the metrics: a stranger must not be able to make series.
@@ -106,6 +92,37 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
     )
 
 
+def _statement(name: str) -> str:
+    """The statement of a workload; of a list, its last argument says how many rows are wanted."""
+    read = READS[name]
+    if SERVED[name].one:
+        return read.statement
+    return f"SELECT * FROM ({read.statement}) AS found LIMIT ${len(read.types) + 1}"
+
+
+def _reading(nodes: NodePools, statement: str, endpoint: Endpoint) -> _Answer:
+    """What answers the requests of a workload."""
+    checked = TypeAdapter(openapi.request_model(endpoint)).validate_python
+    has_query = any(f"{{{name}}}" not in path for name in endpoint.parameters for path in endpoint.paths)
+
+    async def one(request: Request) -> Response:
+        given = {**request.query_params, **request.path_params} if has_query else request.path_params
+        values = vars(checked(given)).values()
+        rows = await nodes.read(statement, *endpoint.arguments(*values), timing=request.scope[KEY])
+        if not rows:
+            named = " ".join(given[name] for name in endpoint.parameters)
+            return _problem(404, f"there is no {endpoint.row.__name__.lower()} {named}")
+        return Response(to_json(_plain(rows[0])), media_type="application/json")
+
+    async def several(request: Request) -> Response:
+        *values, limit = vars(checked({**request.query_params, **request.path_params})).values()
+        rows = await nodes.read(statement, *endpoint.arguments(*values), limit + 1, timing=request.scope[KEY])
+        said = {"X-Limit": str(limit), "X-Truncated": "true" if len(rows) > limit else "false"}
+        return Response(to_json([_plain(row) for row in rows[:limit]]), media_type="application/json", headers=said)
+
+    return one if endpoint.one else several
+
+
 async def _nowhere(request: Request) -> Response:
     del request
     raise HTTPException(404)
@@ -113,7 +130,7 @@ async def _nowhere(request: Request) -> Response:
 
 def _plain(row: Any) -> dict[str, Any]:
     """A row as it is, for the database has typed it; but asyncpg's UUIDs, which pydantic takes long to recognize."""
-    return {**row, "id": str(row["id"])}
+    return {**row, "id": str(found)} if isinstance(found := row.get("id"), UUID) else dict(row)
 
 
 def _explanation(request: Request, error: Exception) -> Response:

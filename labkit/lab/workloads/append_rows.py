@@ -7,11 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar
 
-import numpy as np
-from psycopg import pq
-
 from labkit import names
-from labkit.lab.workloads.base import INT8_OID, TEXT_OID, Check, Parameters
+from labkit.lab.workloads.base import INT8_OID, TEXT_OID, Check, Parameters, Result, Rng
 
 
 @dataclass(frozen=True)
@@ -44,7 +41,7 @@ class AppendRows:
         last = self.rows_per_tx - 1
         return f"INSERT INTO {self.table} (key, payload) SELECT $1 + i, $2 FROM generate_series(0, {last}) AS i"
 
-    def requests(self, rng: np.random.Generator) -> Iterator[Parameters]:
+    def requests(self, rng: Rng) -> Iterator[Parameters]:
         payload = rng.bytes(self.payload_bytes).hex()[: self.payload_bytes].encode()
         for key in itertools.count(self.first_key, self.rows_per_tx):
             yield [key.to_bytes(8, "big"), payload]
@@ -52,7 +49,7 @@ class AppendRows:
     def checker(self) -> Check:
         written = self.rows_per_tx
 
-        def right(result: pq.abc.PGresult, parameters: Parameters) -> bool:
+        def right(result: Result, parameters: Parameters) -> bool:
             del parameters
             return result.command_tuples == written
 

@@ -2,105 +2,101 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from typing import Any, ClassVar
-
-import numpy as np
-from psycopg import pq
+from collections.abc import Iterator
+from typing import Any
+from uuid import UUID
 
 from labkit import names
-from labkit.lab import dataset, queries
-from labkit.lab.workloads.base import CHUNK, TEXT_OID, UUID_OID, Check, HttpAnswer, HttpRequest, Parameters
+from labkit.lab.workloads import base
 
 _PATH = b"/user/get/"
 _UUID = b"........-....-....-....-............"
 
 
-@dataclass(frozen=True)
-class GetUser:
+class GetUser(base.Read):
     """One random existing user by id."""
 
-    data: dataset.DatasetSpec
-    name: ClassVar[str] = names.GET_USER
-    writes: ClassVar[bool] = False
-    statement: ClassVar[str] = queries.GET_USER
-    types: ClassVar[tuple[int, ...]] = (UUID_OID,)
+    name = names.GET_USER
+    statement = f"SELECT {base.COLUMNS} FROM users WHERE id = $1"
+    types = (base.UUID_OID,)
+    endpoint = base.Endpoint("One user.", ("/user/get/{id}", "/v1/user/{id}"), {"id": UUID}, one=True)
+    k6_script = "get_user.js"  # it asks for every user, where a list of paths would stay in the servers' buffers
 
-    def requests(self, rng: np.random.Generator) -> Iterator[Parameters]:
-        ids = dataset.ids(self.data)
+    def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
+        ids = self.data.ids
         while True:
-            for i in rng.integers(0, self.data.users, CHUNK).tolist():
+            for i in rng.integers(0, self.data.users, base.CHUNK).tolist():
                 yield [ids[16 * i : 16 * i + 16]]
 
-    def checker(self) -> Check:
-        def right(result: pq.abc.PGresult, parameters: Parameters) -> bool:
+    def checker(self) -> base.Check:
+        def right(result: base.Result, parameters: base.Parameters) -> bool:
             return result.ntuples == 1 and result.get_value(0, 0) == parameters[0]
 
         return right
 
-    def http_requests(self, rng: np.random.Generator) -> Iterator[HttpRequest]:
+    def http_requests(self, rng: base.Rng) -> Iterator[base.HttpRequest]:
         """Endless requests, each with the user's number."""
-        ids = np.frombuffer(dataset.ids(self.data), dtype=np.uint8).reshape(-1, 16)
-        width = len(_PATH + _UUID)
-        paths = np.tile(np.frombuffer(_PATH + _UUID, dtype=np.uint8), (CHUNK, 1))
-        digits = np.flatnonzero(paths[0, len(_PATH) :] == ord(".")) + len(_PATH)
+        ids, width = self.data.ids, len(_PATH + _UUID)
+        paths = bytearray((_PATH + _UUID) * base.CHUNK)
+        places = [len(_PATH) + at for at, character in enumerate(_UUID) if character == ord(".")]
         while True:
-            chosen = rng.integers(0, self.data.users, CHUNK)
-            paths[:, digits] = np.frombuffer(ids[chosen].tobytes().hex().encode(), dtype=np.uint8).reshape(CHUNK, -1)
-            text = paths.tobytes()
-            for at, user in zip(range(0, CHUNK * width, width), chosen.tolist(), strict=True):
+            chosen = rng.integers(0, self.data.users, base.CHUNK).tolist()
+            digits = b"".join([ids[16 * i : 16 * i + 16] for i in chosen]).hex().encode()
+            for digit, place in enumerate(places):  # of all paths at once
+                paths[place::width] = digits[digit :: len(places)]
+            text = bytes(paths)
+            for at, user in zip(range(0, len(text), width), chosen, strict=True):
                 yield text[at : at + width], user
 
-    def http_checker(self) -> Callable[[HttpAnswer, HttpRequest], bool]:
+    def http_checker(self) -> base.HttpCheck:
         begins = len(_PATH)
 
-        def right(answer: HttpAnswer, request: HttpRequest) -> bool:
+        def right(answer: base.HttpAnswer, request: base.HttpRequest) -> bool:
             answer.ntuples = 1
             return request[0][begins:] in answer.body
 
         return right
 
-    def http_judge(self) -> Callable[[Any, HttpRequest], bool]:
-        names, columns = dataset.names(self.data), set(queries.COLUMNS.split(", "))
+    def http_judge(self) -> base.HttpJudge:
+        known = self.data.names
 
-        def right(user: Any, request: HttpRequest) -> bool:
+        def right(user: Any, request: base.HttpRequest) -> bool:
             return (
                 isinstance(user, dict)
-                and user.keys() == columns
+                and user.keys() == base.USER_KEYS
                 and user["id"] == request[0][len(_PATH) :].decode()
-                and (user["first_name"], user["second_name"]) == names.of(request[1])
+                and (user["first_name"], user["second_name"]) == known.of(request[1])
             )
 
         return right
 
 
-@dataclass(frozen=True)
-class GetUserByNumber:
+class GetUserByNumber(base.Read):
     """One random existing user, whose id the server computes from the user's number.
 
     The benchmark's query: pgbench can send a random number but no random uuid.
     """
 
-    data: dataset.DatasetSpec
-    name: ClassVar[str] = names.GET_USER_BY_NUMBER
-    writes: ClassVar[bool] = False
-    types: ClassVar[tuple[int, ...]] = (TEXT_OID,)
+    name = names.GET_USER_BY_NUMBER
+    types = (base.TEXT_OID,)
 
     @property
-    def statement(self) -> str:
-        return f"SELECT {queries.COLUMNS} FROM users WHERE id = md5('{self.data.seed}:' || $1)::uuid"
+    def statement(self) -> str:  # type: ignore[override]
+        return f"SELECT {base.COLUMNS} FROM users WHERE id = md5('{self.data.seed}:' || $1)::uuid"
 
-    def requests(self, rng: np.random.Generator) -> Iterator[Parameters]:
+    def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
         while True:
-            for i in rng.integers(0, self.data.users, CHUNK).tolist():
+            for i in rng.integers(0, self.data.users, base.CHUNK).tolist():
                 yield [b"%d" % i]
 
-    def checker(self) -> Check:
-        ids = dataset.ids(self.data)
+    def checker(self) -> base.Check:
+        ids = self.data.ids
 
-        def right(result: pq.abc.PGresult, parameters: Parameters) -> bool:
+        def right(result: base.Result, parameters: base.Parameters) -> bool:
             i = 16 * int(parameters[0])
             return result.ntuples == 1 and result.get_value(0, 0) == ids[i : i + 16]
 
         return right
+
+
+OFFERED = GetUser

@@ -1,0 +1,14 @@
+// Any workload: each request is one of a list of paths. labkit writes the list, so that k6 asks what its own load generator would.
+//
+// PATHS: a JSON file with the list. WORKLOAD: the name of the requests. load.js lists what else can be set.
+
+import { SharedArray } from 'k6/data';
+import { ask } from './load.js';
+
+export { options, setup } from './load.js';
+
+const paths = new SharedArray('paths', () => JSON.parse(open(__ENV.PATHS)));
+
+export default function () {
+  ask(paths[Math.floor(paths.length * Math.random())], __ENV.WORKLOAD || 'paths');
+}
