@@ -21,6 +21,10 @@ def interrupting(label, after):
     """A progress that is Ctrl-C once the bar called `label` has come to `after`."""
 
     class Interrupting(Progress):
+        def __enter__(self):
+            self.update(0)
+            return super().__enter__()
+
         def update(self, done):
             if self.label == label and done >= after:
                 raise KeyboardInterrupt
