@@ -28,21 +28,19 @@ WAY, POLICY, ROUTE = "way to them", "policy", "route"
 IN_TURN: Policy = "round-robin"  # as a load generator asks several nodes, too
 _ALIKE = 0.01  # users and rates are means over the measured part, which stages make a little uneven
 
-_READS = ("read-scaling", "cpu-budget", "concurrency-sweep")
-
 
 def comparisons(experiment: str, blocks: Sequence[Block]) -> list[Comparison]:
     """The comparisons that a run makes, in the order of its arms; none where arms are not compared."""
     if costs := [block for block in blocks if isinstance(block, CostBlock)]:
         return _of_costs(costs)
     sides = _sides([block for block in blocks if isinstance(block, LoadBlock) and block.counts])
-    if experiment in _READS:
-        return of_reads(sides)
     pairs = {
         "measuring-honestly": ((OPEN, CLOSED), SELF),
         "service": _of_service(sides),
         "routing": [(IN_TURN, arm) for arm in sides if arm != IN_TURN],
-    }.get(experiment, ())
+    }.get(experiment)
+    if pairs is None:
+        return of_reads(sides)
     return [_compared(sides, arm, against) for against, arm in pairs if {arm, against} <= sides.keys()]
 
 

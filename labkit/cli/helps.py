@@ -72,12 +72,12 @@ def experiments(formatter: click.HelpFormatter, words: Sequence[str]) -> None:
     kind = next((EXPERIMENTS[word] for word in words if word in EXPERIMENTS), None)
     if kind is None:
         with formatter.section("Experiments"):
-            formatter.write_dl([(name, course.question(each.notebook)) for name, each in EXPERIMENTS.items()])
+            formatter.write_dl([(name, each.question) for name, each in EXPERIMENTS.items()])
         formatter.write_paragraph()
         formatter.write_text("`labkit run EXPERIMENT --help` lists the parameters of one.")
         return
     with formatter.section(kind.name):
-        formatter.write_text(course.question(kind.notebook))
+        formatter.write_text(kind.question)
         formatter.write_text(f"With the defaults it takes about {course.takes(kind.notebook)}.")
     rows = sorted(kind.parameters.table(), key=lambda row: row["name"] not in kind.key_parameters)
     with formatter.section("Parameters and their defaults (set one with -p NAME=VALUE)"):

@@ -6,50 +6,19 @@ import difflib
 import importlib
 import shlex
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar, cast, get_args
 from weakref import WeakKeyDictionary
 
-from labkit import paths
 from labkit.analysis.answers import html, text
 from labkit.analysis.charts import Chart
 from labkit.analysis.report import findings as in_short
-from labkit.analysis.report.findings import Answers, Findings
 from labkit.analysis.words import Sentences
 from labkit.checkers import evidence
 from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
 from labkit.experiments import collected
-from labkit.experiments.concurrency_sweep import findings as concurrency_sweep
-from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
-from labkit.experiments.cpu_budget import findings as cpu_budget
-from labkit.experiments.cpu_budget.parameters import CpuBudget
-from labkit.experiments.durability_matrix import findings as durability_matrix
-from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
-from labkit.experiments.failover import findings as failover
-from labkit.experiments.failover.parameters import Failover
-from labkit.experiments.managed_failover import findings as managed_failover
-from labkit.experiments.managed_failover.parameters import ManagedFailover
-from labkit.experiments.max_throughput import findings as max_throughput
-from labkit.experiments.max_throughput.parameters import MaxThroughput
-from labkit.experiments.measuring_honestly import findings as measuring_honestly
-from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
+from labkit.experiments.declared import Experiment
 from labkit.experiments.parameters import FailIf
-from labkit.experiments.promotion_crash import findings as promotion_crash
-from labkit.experiments.promotion_crash.parameters import PromotionCrash
-from labkit.experiments.quorum_commit import findings as quorum_commit
-from labkit.experiments.quorum_commit.parameters import QuorumCommit
-from labkit.experiments.read_consistency import findings as read_consistency
-from labkit.experiments.read_consistency.parameters import ReadConsistency
-from labkit.experiments.read_scaling import findings as read_scaling
-from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.routing import findings as routing
-from labkit.experiments.routing.parameters import Routing
-from labkit.experiments.server_parameters import OnServers
-from labkit.experiments.service import findings as service
-from labkit.experiments.service.parameters import ThroughAService
-from labkit.experiments.streaming_replication import findings as streaming_replication
-from labkit.experiments.streaming_replication.parameters import StreamingReplication
 from labkit.run.schema import Scalar, Summary
 from labkit.run.schema.answer import Answer
 from labkit.run.store import Run
@@ -57,83 +26,25 @@ from labkit.run.store import Run
 T = TypeVar("T")
 _KEPT: WeakKeyDictionary[Run, dict[object, object]] = WeakKeyDictionary()
 
-
-@dataclass(frozen=True)
-class Experiment:
-    """One kind of run. `key_parameters` are those that a list of runs shows."""
-
-    parameters: type[OnServers]
-    findings: Findings
-    notebook: str
-    key_parameters: tuple[str, ...]
-
-    @property
-    def name(self) -> str:
-        return self.parameters.experiment
-
-    @property
-    def answers(self) -> Answers:
-        """The module `answer` of its folder."""
-        return cast(Answers, importlib.import_module(f"{__package__}.{self.name.replace('-', '_')}.answer"))
-
-    @property
-    def notebook_path(self) -> Path:
-        return paths.notebooks() / self.notebook
-
-
-_READ_KEYS = ("users", "vus", "connections", "duration_s", "rounds")
-_BUDGET_KEYS = ("replicas", "node_cpus", "vus", "connections", "duration_s", "rounds")
-_ALL = (
-    Experiment(ReadScaling, read_scaling, "01_read_scaling.ipynb", _READ_KEYS),
-    Experiment(CpuBudget, cpu_budget, "02_where_replicas_help.ipynb", _BUDGET_KEYS),
-    Experiment(
-        StreamingReplication,
-        streaming_replication,
-        "06_streaming_replication.ipynb",
-        ("provider", "replicas", "commits", "levels"),
-    ),
-    Experiment(
-        ReadConsistency,
-        read_consistency,
-        "07_what_users_see.ipynb",
-        ("policies", "scenarios", "mode", "levels", "sessions", "rounds"),
-    ),
-    Experiment(Failover, failover, "11_failover.ipynb", ("mode", "level", "fault", "writers")),
-    Experiment(
-        DurabilityMatrix,
-        durability_matrix,
-        "12_durability_matrix.ipynb",
-        ("modes", "levels", "faults", "kills"),
-    ),
-    Experiment(
-        ManagedFailover,
-        managed_failover,
-        "14_who_should_promote.ipynb",
-        ("manager", "presets", "faults", "modes", "trials"),
-    ),
-    Experiment(QuorumCommit, quorum_commit, "10_quorum_commit.ipynb", ("modes", "levels", "writers", "rounds")),
-    Experiment(PromotionCrash, promotion_crash, "13_the_promotion_that_crashed.ipynb", ("causes",)),
-    Experiment(
-        MaxThroughput,
-        max_throughput,
-        "04_max_throughput.ipynb",
-        ("arm", "p99_limit_ms", "users", "connections"),
-    ),
-    Experiment(
-        ConcurrencySweep,
-        concurrency_sweep,
-        "05_concurrency_sweep.ipynb",
-        ("levels", "users", "connections", "rounds"),
-    ),
-    Experiment(
-        MeasuringHonestly,
-        measuring_honestly,
-        "03_measuring_honestly.ipynb",
-        ("vus", "rate", "stall_s", "comparisons"),
-    ),
-    Experiment(ThroughAService, service, "08_through_a_service.ipynb", _READ_KEYS),
-    Experiment(Routing, routing, "09_who_chooses_the_replica.ipynb", ("routes", "conditions", "rounds")),
+_FOLDERS = (
+    # generated: experiments
+    "read_scaling",
+    "cpu_budget",
+    "measuring_honestly",
+    "max_throughput",
+    "concurrency_sweep",
+    "streaming_replication",
+    "read_consistency",
+    "service",
+    "routing",
+    "quorum_commit",
+    "failover",
+    "durability_matrix",
+    "promotion_crash",
+    "managed_failover",
+    # end of generated
 )
+_ALL: list[Experiment] = [importlib.import_module(f"{__package__}.{each}.parameters").EXPERIMENT for each in _FOLDERS]
 EXPERIMENTS = {experiment.name: experiment for experiment in _ALL}
 
 

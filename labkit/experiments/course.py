@@ -1,34 +1,35 @@
-"""The course: its parts and lessons in the order in which they build on each other, written once, here.
-
-What each notebook says of the lessons before and after it, and the map in the first one, follow from it.
-"""
+"""The course: its lessons in the order in which they build on each other, which is that of their file names."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from labkit import paths
-from labkit.errors import BadInput
 
-PARTS: Mapping[str, tuple[str, ...]] = {
-    "Begin": ("00_start_here.ipynb",),
-    "Reads": ("01_read_scaling.ipynb", "02_where_replicas_help.ipynb"),
-    "Honesty": ("03_measuring_honestly.ipynb",),
-    "Limits": ("04_max_throughput.ipynb", "05_concurrency_sweep.ipynb"),
-    "What users see": ("06_streaming_replication.ipynb", "07_what_users_see.ipynb"),
-    "A service": ("08_through_a_service.ipynb", "09_who_chooses_the_replica.ipynb"),
-    "Durability": ("10_quorum_commit.ipynb",),
-    "Failover": ("11_failover.ipynb", "12_durability_matrix.ipynb", "13_the_promotion_that_crashed.ipynb"),
-    "Managers": ("14_who_should_promote.ipynb",),
-    "Your own": ("15_your_own_queries.ipynb", "16_compare_runs.ipynb"),
-}
-"""The notebooks of each part, by their file names."""
-
-LESSONS = tuple(notebook for notebooks in PARTS.values() for notebook in notebooks)
+LESSONS = (
+    # generated: lessons
+    "00_start_here.ipynb",
+    "01_read_scaling.ipynb",
+    "02_where_replicas_help.ipynb",
+    "03_measuring_honestly.ipynb",
+    "04_max_throughput.ipynb",
+    "05_concurrency_sweep.ipynb",
+    "06_streaming_replication.ipynb",
+    "07_what_users_see.ipynb",
+    "08_through_a_service.ipynb",
+    "09_who_chooses_the_replica.ipynb",
+    "10_quorum_commit.ipynb",
+    "11_failover.ipynb",
+    "12_durability_matrix.ipynb",
+    "13_the_promotion_that_crashed.ipynb",
+    "14_who_should_promote.ipynb",
+    "15_your_own_queries.ipynb",
+    "16_compare_runs.ipynb",
+    # end of generated
+)
 
 
 def notebooks() -> list[Path]:
@@ -47,42 +48,6 @@ def takes(notebook: str) -> str:
     found = re.search(r"takes about (.+?)(?= on 2 cores|[.;,])", need)
     assert found is not None, notebook
     return found[1]
-
-
-def way(notebook: str) -> str:
-    """The links to the lessons before and after, as the notebook has it. Raises BadInput if it is not a lesson."""
-    if notebook not in LESSONS:
-        raise BadInput(f"{notebook} is not a lesson of the course")
-    place = LESSONS.index(notebook)
-    steps = {"Before this": LESSONS[max(0, place - 1) : place], "After this": LESSONS[place + 1 : place + 2]}
-    said = [f"*{when}:* {_link(other)}" for when, others in steps.items() for other in others]
-    return " · ".join([*said, *([f"[All lessons]({LESSONS[0]})"] if place else [])])
-
-
-def exercises(notebook: str) -> list[str]:
-    """The names of a lesson's exercises, which its notebook has too."""
-    # pandas takes a second to load: `labkit lab` does without.
-    from labkit.experiments.run_exercises import RUN_EXERCISES
-    from labkit.lab.exercises import EXERCISES
-
-    lessons = [(name, each.lesson) for name, each in EXERCISES.items()]
-    lessons += [(name, each.lesson) for name, each in RUN_EXERCISES.items()]
-    return [name for name, lesson in lessons if lesson == notebook]
-
-
-def contents() -> str:
-    """The map: a table with a line per lesson."""
-    lines = [
-        f"| {part if notebook == notebooks[0] else ''} | {_link(notebook)} | {takes(notebook)} |"
-        for part, notebooks in PARTS.items()
-        for notebook in notebooks
-        if notebook != LESSONS[0]
-    ]
-    return "\n".join(["| part | question | takes about |", "|:--|:--|:--|", *lines])
-
-
-def _link(notebook: str) -> str:
-    return f"[{question(notebook)}]({notebook})"
 
 
 def _texts(notebook: str) -> list[str]:

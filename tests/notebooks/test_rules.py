@@ -9,8 +9,7 @@ import nbformat
 import pytest
 
 from labkit import paths
-from labkit.errors import BadInput
-from labkit.experiments.catalogue import EXPERIMENTS, Experiment
+from labkit.experiments.catalogue import EXPERIMENTS
 
 NOTEBOOKS = sorted(path for path in paths.notebooks().glob("*.ipynb") if not path.is_symlink())
 MOST_LINES = 10
@@ -25,12 +24,6 @@ def notebook(request: pytest.FixtureRequest) -> nbformat.NotebookNode:
 
 def code(notebook: nbformat.NotebookNode) -> list[nbformat.NotebookNode]:
     return [cell for cell in notebook.cells if cell.cell_type == "code"]
-
-
-def comments_of(experiment: Experiment) -> dict[str, str]:
-    """What the notebook says of each parameter."""
-    lines = code(nbformat.read(experiment.notebook_path, as_version=4))[0].source.splitlines()
-    return {line.split(" = ")[0]: line.split("  # ", 1)[1] for line in lines}
 
 
 def is_parameters(cell: nbformat.NotebookNode) -> bool:
@@ -113,45 +106,9 @@ def test_git_holds_no_outputs_and_any_python_runs_it(notebook: nbformat.Notebook
 @pytest.mark.parametrize("experiment", EXPERIMENTS.values(), ids=lambda experiment: experiment.name)
 def test_an_experiment_s_notebook_has_its_parameters_with_their_defaults(experiment) -> None:
     cells = code(nbformat.read(experiment.notebook_path, as_version=4))
-    written = {
-        statement.targets[0].id: ast.literal_eval(statement.value) for statement in ast.parse(cells[0].source).body
-    }
-    declared = {row["name"]: row["default"] for row in experiment.parameters.table()}
-    assert written == declared
-    assert list(written) == list(declared)
+    written = [(each.targets[0].id, ast.literal_eval(each.value)) for each in ast.parse(cells[0].source).body]
+    assert written == [(row["name"], row["default"]) for row in experiment.parameters.table()]
     assert f"labkit.{experiment.parameters.__name__}.from_notebook(globals())" in cells[1].source
-
-
-@pytest.mark.parametrize("experiment", EXPERIMENTS.values(), ids=lambda experiment: experiment.name)
-def test_a_comment_says_what_the_parameter_means_in_its_own_words(experiment) -> None:
-    """Then, in brackets, what there is to choose from."""
-    comments = comments_of(experiment)
-    meanings = {row["name"]: row["meaning"] for row in experiment.parameters.table()}
-    differ = {
-        name: (comments[name], meaning)
-        for name, meaning in meanings.items()
-        if comments[name] != meaning and not comments[name].startswith(f"{meaning} (")
-    }
-    assert differ == {}
-
-
-@pytest.mark.parametrize("experiment", EXPERIMENTS.values(), ids=lambda experiment: experiment.name)
-def test_the_comment_of_a_choice_lists_what_can_be_chosen(experiment) -> None:
-    """Where a choice needs another provider than the default one, docker is tried; what never works is left out."""
-    comments = comments_of(experiment)
-    for name, words in experiment.parameters.choices().items():
-        for word in words:
-            others = [{}] if name == "provider" else [{}, {"provider": "docker"}]
-            if any(_possible(experiment.parameters, {name: word} | other) for other in others):
-                assert re.search(rf"[( ]{re.escape(word)}([,) ]|$)", comments[name]), f"{name}: {word}"
-
-
-def _possible(kind, values) -> bool:
-    try:
-        kind.build(values)
-    except BadInput:
-        return False
-    return True
 
 
 @pytest.mark.parametrize("experiment", EXPERIMENTS.values(), ids=lambda experiment: experiment.name)

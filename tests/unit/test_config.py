@@ -201,9 +201,8 @@ def test_every_experiment_has_a_quick_preset_that_asks_for_less(name: str) -> No
     assert not changed.keys() & {"run_id", "provider", "cluster", "replicas", "seed", "keep_cluster"}
 
 
-EXPERIMENT_FILES = sorted(
-    file for file in (paths.configs() / "experiments").rglob("*.yaml") if not file.is_symlink()
-)  # a link is an earlier name of another
+# quick.yaml is an earlier name of another.
+EXPERIMENT_FILES = sorted(file for file in (paths.configs() / "experiments").rglob("*.yaml") if file.stem != "quick")
 
 
 @pytest.mark.parametrize("file", EXPERIMENT_FILES, ids=lambda f: f.stem)

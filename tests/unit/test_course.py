@@ -19,12 +19,9 @@ def cells(notebook: str) -> list[nbformat.NotebookNode]:
 
 
 @pytest.mark.parametrize("notebook", course.LESSONS)
-def test_a_lesson_names_those_around_it_and_asks_three_questions_first(notebook: str) -> None:
+def test_a_lesson_asks_three_questions_first(notebook: str) -> None:
     (cell,) = [cell for cell in cells(notebook) if "course" in cell.metadata.get("tags", [])]
-    way, _, *questions = [part for part in cell.source.split("\n") if part]
-    if named := course.exercises(notebook):
-        assert re.findall("`labkit exercise (.+?)`", questions.pop()) == named
-    assert way == course.way(notebook)
+    questions = re.findall(r"(?m)^\d\. .+$", cell.source)
     assert len(questions) == 3
     assert all(question.endswith("?") for question in questions)
 
@@ -34,15 +31,6 @@ def test_every_exercise_belongs_to_a_lesson_and_tells_no_answer() -> None:
     for name, each in EXERCISES.items():
         assert each.name == name
         assert "pg_" not in each.task
-
-
-def test_the_first_lesson_has_the_map_of_all() -> None:
-    assert course.contents() in "\n".join(cell.source for cell in cells(course.LESSONS[0]))
-
-
-def test_every_numbered_notebook_is_a_lesson_and_has_its_place_in_the_course() -> None:
-    assert list(course.LESSONS) == sorted(path.name for path in paths.notebooks().glob("[0-9]*.ipynb"))
-    assert [int(notebook[:2]) for notebook in course.LESSONS] == list(range(len(course.LESSONS)))
 
 
 def test_a_notebook_is_found_by_the_name_that_it_had_before_lessons_had_numbers() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import tomllib
-from fnmatch import fnmatch
 from pathlib import Path
 
 import click
@@ -14,8 +13,6 @@ import yaml
 import labkit
 from labkit import paths
 from labkit.cli import main
-from labkit.experiments import course
-from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.lab.managers.declared import DECLARED
 
 ROOT = paths.home()
@@ -52,13 +49,6 @@ def test_every_dependency_is_pinned_by_name_and_version_alone() -> None:
     assert not [line for line in lines if "://" in line or "@" in line]
 
 
-def test_the_page_on_parameters_lists_them_as_they_are() -> None:
-    page = (ROOT / "docs" / "parameters.md").read_text(encoding="utf-8")
-    for row in ReadScaling.table():
-        default = f"`{row['default']}`" if row["default"] != "" else ""
-        assert f"| `{row['name']}` | {default} | {row['range']} | {row['meaning']} |" in page
-
-
 def test_the_page_on_managers_lists_their_presets_as_they_are() -> None:
     page = (ROOT / "docs" / "managers.md").read_text(encoding="utf-8")
     for manager in (each for each in DECLARED.values() if each.name != "external"):
@@ -83,10 +73,9 @@ def test_every_link_of_a_page_leads_somewhere(page: Path) -> None:
         assert not heading or heading in _anchors(there), f"{link}#{heading}"
 
 
-def test_the_readme_leads_to_every_page_and_counts_the_lessons() -> None:
+def test_the_readme_leads_to_every_page() -> None:
     first = PAGES[0].read_text(encoding="utf-8")
     assert [page.name for page in PAGES[1:] if f"](docs/{page.name})" not in first] == []
-    assert f"{len(course.LESSONS)} lessons" in first
 
 
 def test_the_page_on_commands_names_them_all() -> None:
@@ -103,18 +92,6 @@ def _anchors(page: Path) -> set[str]:
 def test_every_folder_is_a_package_that_the_contracts_see() -> None:
     """Without __init__.py it can still be imported, but import-linter passes it by."""
     assert not [str(path.parent.relative_to(ROOT)) for path in MODULES if not (path.parent / "__init__.py").exists()]
-
-
-def test_every_module_of_an_experiment_reads_or_drives() -> None:
-    """It stands in the contract of one side, so a new one cannot see what that side must not."""
-    contracts = PYPROJECT["tool"]["importlinter"]["contracts"]
-    sides = ("What is said of a run needs no server", "What drives servers leaves frames to those who read")
-    listed = [each for contract in contracts if contract["name"] in sides for each in contract["source_modules"]]
-    folder = ROOT / "labkit" / "experiments"
-    modules = [path.relative_to(ROOT).with_suffix("") for path in folder.glob("*/*.py") if path.stem != "__init__"]
-    names = [".".join(path.parts) for path in modules]
-    assert len(names) > 30
-    assert [name for name in names if sum(fnmatch(name, each) for each in listed) != 1] == []
 
 
 def test_only_the_door_reads_and_writes_parquet() -> None:

@@ -1,4 +1,1 @@
-# One loss of the primary, in less than half a minute.
-#   labkit run failover -f configs/experiments/quick/failover.yaml
-before_s: 1
-after_s: 0.5
+../../../labkit/experiments/failover/quick.yaml

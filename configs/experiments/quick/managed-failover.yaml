@@ -1,7 +1,1 @@
-# Two trials of labkit's own steps, in about a minute; add other managers with -p manager=labkit,patroni.
-#   labkit run managed-failover -f configs/experiments/quick/managed-failover.yaml
-manager: labkit
-faults: postgres-killed,node-killed
-modes: ANY 1
-before_s: 1
-after_s: 1
+../../../labkit/experiments/managed_failover/quick.yaml

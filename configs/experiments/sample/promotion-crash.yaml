@@ -1,2 +1,1 @@
-# A sample of promotion-crash for data/sample: every set-up.
-causes: deleted,mounted,immutable,sticky,unwritable,foreign
+../../../labkit/experiments/promotion_crash/sample.yaml

@@ -1,2 +1,1 @@
-# A sample of quorum-commit for data/sample, at its defaults.
-rounds: 4
+../../../labkit/experiments/quorum_commit/sample.yaml

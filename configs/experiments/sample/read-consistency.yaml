@@ -1,4 +1,1 @@
-# A sample of read-consistency for data/sample: every policy, in normal operation and while a query holds up replay.
-scenarios: steady,replay-held
-rounds: 4
-block_s: 2
+../../../labkit/experiments/read_consistency/sample.yaml

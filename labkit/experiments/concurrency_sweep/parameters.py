@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Iterator
 
 from labkit import renamed
+from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import InRounds, OneWorkload, ReadArm, Users
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import Fit
@@ -48,3 +49,11 @@ class ConcurrencySweep(renamed.Members, OneWorkload, InRounds):
     @property
     def generators(self) -> int:
         return self.processes
+
+
+EXPERIMENT = Experiment(
+    ConcurrencySweep,
+    question="How do throughput and latency change from one user to a thousand?",
+    notebook="05_concurrency_sweep.ipynb",
+    key_parameters=("levels", "users", "connections", "rounds"),
+)

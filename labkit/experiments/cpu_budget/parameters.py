@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Literal
 
+from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import ReadWorkload
 from labkit.experiments.parameters import param
 from labkit.experiments.read_scaling.parameters import ReadScaling
@@ -50,3 +51,11 @@ class CpuBudget(ReadScaling):
 
     def needs(self) -> Mapping[type, str]:
         return {Limitable: "budgets: limited"} if "limited" in self.budgets else {}
+
+
+EXPERIMENT = Experiment(
+    CpuBudget,
+    question="Where do replicas help: when they add servers, or when they add CPU?",
+    notebook="02_where_replicas_help.ipynb",
+    key_parameters=("replicas", "node_cpus", "vus", "connections", "duration_s", "rounds"),
+)

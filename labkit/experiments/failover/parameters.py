@@ -5,39 +5,46 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated
 
+from labkit.experiments.declared import Experiment
 from labkit.experiments.parameters import param
-from labkit.experiments.server_parameters import AnyFault, OnACluster, impossible_modes, powers_for
+from labkit.experiments.server_parameters import AnyFault, OnACluster, OnServers, impossible_modes, powers_for
 from labkit.experiments.values import TextForm
 from labkit.lab.failover.policy import Policy
 from labkit.replication import Level, Replication
+from labkit.run.schema import TrialBlock
 
 AnyMode = Annotated[Replication, TextForm(Replication.parse)]
 
 
-class Failover(OnACluster):
+class LosesPrimary(OnServers):
+    """Write load under which a primary is lost."""
+
+    replicas: int = param(2, "streaming replicas beside the primary", low=1, high=8)
+    writers: int = param(10, "writers, each waiting for its answer before it writes again", low=1, high=1000)
+    rows_per_tx: int = param(1, "rows of one transaction", low=1, high=10_000)
+    payload_bytes: int = param(64, "length of each row's text", low=1, high=100_000)
+    before_s: float = param(3.0, "seconds of writing before the fault", low=0.1, high=3600)
+    behind_s: float = param(0.3, "for the faults that end in -behind: seconds without receiving", low=0.01, high=60)
+    after_s: float = param(2.0, "seconds of writing after the new primary's first row", low=0.1, high=3600)
+    hold_writes: bool = param(
+        True, "where commits waited for a replica, the new primary acknowledges no commit until one follows it"
+    )
+    seed: int = param(20230604, "seed of the payload and of every random choice", low=0, high=2**31 - 1)
+    timeout_s: float = param(30.0, "deadline of one transaction", low=0.1, high=600)
+
+
+class Failover(LosesPrimary, OnACluster):
     """Write load, the primary lost under it, a replica promoted, and an audit of every row."""
 
     experiment = "failover"
 
-    replicas: int = param(2, "streaming replicas beside the primary", low=1, high=8)
     mode: AnyMode = param("ANY 1", "which replicas a commit waits for: async, FIRST k or ANY k")
     level: Level = param("on", "synchronous_commit: how far the replica must have come")
-    writers: int = param(10, "writers, each waiting for its answer before it writes again", low=1, high=1000)
-    rows_per_tx: int = param(1, "rows of one transaction", low=1, high=10_000)
-    payload_bytes: int = param(64, "length of each row's text", low=1, high=100_000)
     fault: AnyFault = param("kill", "how the primary is lost; switchover is a clean stop")
-    before_s: float = param(3.0, "seconds of writing before the fault", low=0.1, high=3600)
-    behind_s: float = param(0.3, "for the faults that end in -behind: seconds without receiving", low=0.01, high=60)
-    after_s: float = param(2.0, "seconds of writing after the new primary's first row", low=0.1, high=3600)
     max_lag_bytes: int = param(Policy.max_lag_bytes, "a replica further behind is not promoted", low=0)
     accept_data_loss: bool = param(False, "promote even if committed rows may be lost")
-    hold_writes: bool = param(
-        True, "where commits waited for a replica, the new primary acknowledges no commit until one follows it"
-    )
     rejoin: bool = param(True, "read the old primary's own rows, then make it a replica")
     by_hand: bool = param(False, "each verb of the drill takes its step; otherwise all are taken at once, then shown")
-    seed: int = param(20230604, "seed of the payload and of every random choice", low=0, high=2**31 - 1)
-    timeout_s: float = param(30.0, "deadline of one transaction", low=0.1, high=600)
     sample_interval_s: float = param(0.5, "seconds between two samples of servers and host", low=0.1, high=60)
     expect_outage_ms: float = param(
         0.0, "your prediction: for how many milliseconds no row will be acknowledged; 0: none", low=0, high=1e6
@@ -53,3 +60,13 @@ class Failover(OnACluster):
     def replication(self) -> Replication:
         """What commits wait for: `mode` at `level`."""
         return self.mode.at(self.level)
+
+
+EXPERIMENT = Experiment(
+    Failover,
+    question="What do I lose when the primary dies?",
+    notebook="11_failover.ipynb",
+    key_parameters=("mode", "level", "fault", "writers"),
+    blocks=TrialBlock,
+    drive="run_failover",
+)

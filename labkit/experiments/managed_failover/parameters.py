@@ -7,13 +7,14 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from labkit import names
+from labkit.experiments.declared import Experiment
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import Mode, OnServers, impossible_modes
 from labkit.experiments.values import Several, TextForm, joined, one_of
 from labkit.lab.managers.declared import DECLARED, FASTEST, FENCED
 from labkit.lab.managers.fault import KINDS, ManagedFault
 from labkit.replication import Level, Replication
-from labkit.run.schema import LeftOut
+from labkit.run.schema import LeftOut, ManagedBlock
 
 EXTERNAL: names.Manager = "external"
 _PRESETS = tuple(dict.fromkeys(preset for each in DECLARED.values() for preset in each.presets))
@@ -154,3 +155,12 @@ class ManagedFailover(OnServers):
                 if (lacks := fault.why_not(manager))
             ]
         return found
+
+
+EXPERIMENT = Experiment(
+    ManagedFailover,
+    question="Who should promote when the primary dies?",
+    notebook="14_who_should_promote.ipynb",
+    key_parameters=("manager", "presets", "faults", "modes", "trials"),
+    blocks=ManagedBlock,
+)

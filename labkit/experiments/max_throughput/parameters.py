@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import OneWorkload, ReadArm, too_many_processes
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import Fit
@@ -46,3 +47,11 @@ class MaxThroughput(OneWorkload):
     @property
     def generators(self) -> int:
         return self.processes
+
+
+EXPERIMENT = Experiment(
+    MaxThroughput,
+    question="How many requests per second can a server take before they become slow?",
+    notebook="04_max_throughput.ipynb",
+    key_parameters=("arm", "p99_limit_ms", "users", "connections"),
+)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import OneWorkload, Users
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import Fit
@@ -51,3 +52,11 @@ class MeasuringHonestly(OneWorkload):
 
     def needs(self) -> Mapping[type, str]:
         return {Killable: "stall_s: a stall"}
+
+
+EXPERIMENT = Experiment(
+    MeasuringHonestly,
+    question="When does a load test lie?",
+    notebook="03_measuring_honestly.ipynb",
+    key_parameters=("vus", "rate", "stall_s", "comparisons"),
+)

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import get_args
 
+from labkit.experiments.declared import Experiment
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import OnServers
 from labkit.experiments.values import Several
 from labkit.lab.cluster.powers import Damageable
-from labkit.run.schema import Cause
+from labkit.run.schema import AttemptBlock, Cause
 
 CAUSES: tuple[Cause, ...] = get_args(Cause)
 
@@ -24,3 +25,12 @@ class PromotionCrash(OnServers):
 
     def needs(self) -> Mapping[type, str]:
         return {Damageable: "causes: damage to a data directory"}
+
+
+EXPERIMENT = Experiment(
+    PromotionCrash,
+    question="Why does pg_promote() say that another server process crashed?",
+    notebook="13_the_promotion_that_crashed.ipynb",
+    key_parameters=("causes",),
+    blocks=AttemptBlock,
+)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from labkit.experiments.declared import Experiment
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import Mode, OnACluster, impossible_modes
 from labkit.experiments.values import Several, joined
 from labkit.lab.providers.declared import Owned
 from labkit.replication import LEVELS, REMOTE_LEVELS, Level, Replication
+from labkit.run.schema import CostBlock
 
 
 class QuorumCommit(OnACluster):
@@ -47,3 +49,12 @@ class QuorumCommit(OnACluster):
             for level in self.levels
             if (level in REMOTE_LEVELS) == (mode.mode != "off")
         ]
+
+
+EXPERIMENT = Experiment(
+    QuorumCommit,
+    question="What does it cost to wait for a replica?",
+    notebook="10_quorum_commit.ipynb",
+    key_parameters=("modes", "levels", "writers", "rounds"),
+    blocks=CostBlock,
+)

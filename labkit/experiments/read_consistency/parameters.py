@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import OBSERVERS, SCRIPTS, TakesScripts
 from labkit.experiments.parameters import param
 from labkit.experiments.read_consistency.promises import DEFAULT_POLICIES
@@ -13,6 +14,7 @@ from labkit.lab.cluster.powers import Killable, Repairable
 from labkit.lab.providers.declared import DECLARED, Owned
 from labkit.names import PRIMARY_ONLY, ReadPolicy, ReadScenario
 from labkit.replication import Level
+from labkit.run.schema import ConsistencyBlock
 
 Expected = AnyNumber[ReadPolicy]
 _NEEDS: dict[ReadScenario, type] = {
@@ -131,3 +133,12 @@ class ReadConsistency(TakesScripts):
 
     def needs(self) -> Mapping[type, str]:
         return {_NEEDS[each]: f"scenarios: {each}" for each in reversed(self.scenarios) if each in _NEEDS}
+
+
+EXPERIMENT = Experiment(
+    ReadConsistency,
+    question="What do my users see when they read from replicas?",
+    notebook="07_what_users_see.ipynb",
+    key_parameters=("policies", "scenarios", "mode", "levels", "sessions", "rounds"),
+    blocks=ConsistencyBlock,
+)

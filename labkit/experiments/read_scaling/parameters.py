@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 from typing import Annotated
 
+from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import (
     SCRIPTS,
     SPARE_CONNECTIONS,
@@ -122,3 +123,11 @@ class ReadScaling(OwnQueries, InRounds, Paired):
     def _staged_s(self) -> float:
         """How long the stages take after the warm-up."""
         return sum(stage.seconds for stage in self.stages) - self.warmup_s
+
+
+EXPERIMENT = Experiment(
+    ReadScaling,
+    question="What do streaming replicas buy for reads?",
+    notebook="01_read_scaling.ipynb",
+    key_parameters=("users", "vus", "connections", "duration_s", "rounds"),
+)

@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Annotated
 
 from labkit.checkers.comparisons import IN_TURN
+from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import SCRIPTS, OwnQueries, ReadWorkload, Repeated
 from labkit.experiments.parameters import param
 from labkit.experiments.values import Several, joined, one_of
 from labkit.lab.routing.arms import REPLICAS, Arm
 from labkit.lab.routing.routes import ROUTES, ReadRoute
 from labkit.names import GET_USER, SEARCH_USERS, Condition, Trouble
+from labkit.run.schema import RouteBlock
 
 AnyRoute = Annotated[ReadRoute, one_of(*ROUTES.values())]
 
@@ -82,3 +84,12 @@ class Routing(OwnQueries, Repeated):
         if ROUTES[IN_TURN] not in self.routes:
             found.append(f"routes: {IN_TURN} is missing, the others are compared with it")
         return found
+
+
+EXPERIMENT = Experiment(
+    Routing,
+    question="Who should choose the replica that a read goes to?",
+    notebook="09_who_chooses_the_replica.ipynb",
+    key_parameters=("routes", "conditions", "rounds"),
+    blocks=RouteBlock,
+)

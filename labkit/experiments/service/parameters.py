@@ -10,6 +10,7 @@ from pydantic import Field
 
 from labkit import paths
 from labkit.checkers.comparisons import IN_TURN
+from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import SPARE_CONNECTIONS, ServedWorkload, max_connections, too_many_processes
 from labkit.experiments.paired import Paired
 from labkit.experiments.parameters import param
@@ -139,3 +140,12 @@ class ThroughAService(Paired):
                 f"{paths.configs() / 'postgresql'} sets max_connections to {allowed}, in both primary/ and replica/"
             )
         return found
+
+
+EXPERIMENT = Experiment(
+    ThroughAService,
+    question="What do replicas buy behind an HTTP service?",
+    notebook="08_through_a_service.ipynb",
+    key_parameters=("users", "vus", "connections", "duration_s", "rounds"),
+    drive="through_a_service",
+)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from labkit.experiments.declared import Experiment
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import OnACluster
 from labkit.experiments.values import Several, joined
 from labkit.lab.cluster.powers import ReplicaKeeper
 from labkit.replication import LEVELS, Level
+from labkit.run.schema import LessonBlock
 
 
 class StreamingReplication(OnACluster):
@@ -28,3 +30,12 @@ class StreamingReplication(OnACluster):
 
     def needs(self) -> Mapping[type, str]:
         return {ReplicaKeeper: "slot_keep_mb: a replica that is recreated"}
+
+
+EXPERIMENT = Experiment(
+    StreamingReplication,
+    question="What does a streaming replica know, and when does it know it?",
+    notebook="06_streaming_replication.ipynb",
+    key_parameters=("provider", "replicas", "commits", "levels"),
+    blocks=LessonBlock,
+)

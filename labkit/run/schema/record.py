@@ -281,20 +281,22 @@ class Summary(Record):
 
 
 BLOCKS: dict[str, type[Block]] = {
+    # generated: blocks
     "read-scaling": LoadBlock,
     "cpu-budget": LoadBlock,
+    "measuring-honestly": LoadBlock,
     "max-throughput": LoadBlock,
     "concurrency-sweep": LoadBlock,
-    "measuring-honestly": LoadBlock,
-    "service": LoadBlock,
     "streaming-replication": LessonBlock,
+    "read-consistency": ConsistencyBlock,
+    "service": LoadBlock,
+    "routing": RouteBlock,
     "quorum-commit": CostBlock,
     "failover": TrialBlock,
     "durability-matrix": TrialBlock,
-    "managed-failover": ManagedBlock,
     "promotion-crash": AttemptBlock,
-    "routing": RouteBlock,
-    "read-consistency": ConsistencyBlock,
+    "managed-failover": ManagedBlock,
+    # end of generated
 }
 """Experiment -> the type of its blocks. Blocks of any other have a number, and keep what else they hold."""
 

@@ -1,0 +1,1 @@
+"""Writes what follows from labkit's declarations into code, notebooks and pages: `make generated`."""

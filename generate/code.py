@@ -1,0 +1,47 @@
+"""The lists in labkit's code and in its import contracts."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import grimp
+
+from generate.declared import experiments, folder, lessons
+from generate.marks import Texts
+
+FILES = (
+    "labkit/experiments/catalogue.py",
+    "labkit/experiments/course.py",
+    "labkit/run/schema/record.py",
+    "pyproject.toml",
+)
+
+
+def public_names(stub: Path) -> str:
+    """The stub with the drive and the parameters of every experiment, in the order in which ruff has imports."""
+    head, _, imports = stub.read_text(encoding="utf-8").partition("\n\n")
+    lines = [
+        line for line in imports.splitlines() if not re.match(r"from \.experiments\.\w+\.(drive|parameters) ", line)
+    ]
+    for each in experiments():
+        for module, name in (("drive", each.drive or folder(each)), ("parameters", each.parameters.__name__)):
+            lines.append(f"from .experiments.{folder(each)}.{module} import {name} as {name}")
+    return "\n".join([head, "", *sorted(lines, key=lambda line: line.split()[1]), ""])
+
+
+def _reading_modules() -> str:
+    """A module of an experiment that no drive imports is one that reads. The drives' contract holds the others."""
+    graph = grimp.build_graph("labkit", cache_dir=None)
+    driving = {module for each in experiments() for module in graph.find_upstream_modules(f"{each.package}.drive")}
+    own = {module for each in experiments() for module in graph.find_descendants(each.package)}
+    others = [name for name in own - driving if not name.endswith((".drive", ".answer", ".findings", ".figures"))]
+    return "\n".join(f'"{name}",' for name in sorted(others))
+
+
+TEXTS: Texts = {
+    "experiments": lambda: "\n".join(f'"{folder(each)}",' for each in experiments()),
+    "lessons": lambda: "\n".join(f'"{lesson}",' for lesson in lessons()),
+    "blocks": lambda: "\n".join(f'"{each.name}": {each.blocks.__name__},' for each in experiments()),
+    "modules that read": _reading_modules,
+}

@@ -1,0 +1,76 @@
+"""What is generated of a notebook: the links to the lessons around it, its exercises, and the map of all lessons;
+of an experiment's notebook also the question and the parameter cell."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from generate import pages
+from generate.declared import experiments, lessons
+from generate.marks import filled
+from generate.parameter_cells import parameter_cell
+from labkit import paths
+from labkit.experiments import course
+from labkit.experiments.run_exercises import RUN_EXERCISES
+from labkit.lab.exercises import EXERCISES
+
+PARTS: Mapping[str, str] = {
+    "01": "Reads",
+    "03": "Honesty",
+    "04": "Limits",
+    "06": "What users see",
+    "08": "A service",
+    "10": "Durability",
+    "11": "Failover",
+    "14": "Managers",
+    "15": "Your own",
+}
+"""The parts of the course, by the number of the lesson with which each begins."""
+
+_AFTERWARDS = "Afterwards, do it yourself, in a terminal:"
+
+
+def written(lesson: str) -> str:
+    """The notebook as it must be, in the JSON that Jupyter writes."""
+    document: dict[str, Any] = json.loads((paths.notebooks() / lesson).read_text(encoding="utf-8"))
+    experiment = next((each for each in experiments() if each.notebook == lesson), None)
+    for number, cell in enumerate(document["cells"]):
+        source, tags = "".join(cell["source"]), cell["metadata"].get("tags", [])
+        if experiment and number == 0:
+            source = "\n".join([f"# {experiment.question}", *source.split("\n")[1:]])
+        elif experiment and "parameters" in tags:
+            source = parameter_cell(experiment.parameters)
+        elif "course" in tags:
+            own = [part for part in source.split("\n\n") if not re.match(rf"\*(Before|After) this|{_AFTERWARDS}", part)]
+            source = "\n\n".join([_way(lesson), *own, *_exercises(lesson)])
+        elif cell["cell_type"] == "markdown":
+            source = filled(source, {**pages.TEXTS, "map": _map})
+        cell["source"] = source.splitlines(keepends=True)
+    return json.dumps(document, indent=1, ensure_ascii=False) + "\n"
+
+
+def _way(lesson: str) -> str:
+    every = lessons()
+    place = every.index(lesson)
+    steps = {"Before this": every[max(0, place - 1) : place], "After this": every[place + 1 : place + 2]}
+    said = [f"*{when}:* {_link(other)}" for when, others in steps.items() for other in others]
+    return " · ".join([*said, *([f"[All lessons]({every[0]})"] if place else [])])
+
+
+def _exercises(lesson: str) -> list[str]:
+    every = (*EXERCISES.values(), *RUN_EXERCISES.values())
+    named = [f"`labkit exercise {each.name}`" for each in every if each.lesson == lesson]
+    return [f"{_AFTERWARDS} {', '.join(named)}."] if named else []
+
+
+def _map() -> str:
+    rows = [(PARTS.get(lesson.split("_")[0], ""), _link(lesson), course.takes(lesson)) for lesson in lessons()[1:]]
+    return pages.table(("part", "question", "takes about"), rows).replace("|---", "|:--")
+
+
+def _link(lesson: str) -> str:
+    question = next((each.question for each in experiments() if each.notebook == lesson), None)
+    return f"[{question or course.question(lesson)}]({lesson})"

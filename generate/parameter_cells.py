@@ -1,0 +1,54 @@
+"""The parameter cell of an experiment: every parameter with its default, its meaning, and what can be chosen."""
+
+from __future__ import annotations
+
+import json
+from typing import get_origin
+
+from generate.pages import listed
+from labkit.errors import BadInput
+from labkit.experiments.parameters import Parameters
+
+
+def parameter_cell(kind: type[Parameters]) -> str:
+    return "\n".join(
+        f"{row['name']} = {_literal(row['default'])}  # {row['meaning']}{_choices(kind, row['name'])}"
+        for row in kind.table()
+    )
+
+
+def _literal(value: object) -> str:
+    if isinstance(value, str):
+        return json.dumps(value, ensure_ascii=False)
+    is_round = isinstance(value, int | float) and value >= 10_000 and value % 1024 * (value % 1000) == 0
+    return f"{value:_}" if is_round else repr(value)
+
+
+def _choices(kind: type[Parameters], name: str) -> str:
+    words = [said for word in kind.choices().get(name, ()) if (said := _offered(kind, name, word))]
+    if not words:
+        return ""
+    if get_origin(kind.model_fields[name].annotation) is tuple:
+        return f" (any of {', '.join(words)})"
+    # "a or b with c" would say that a needs c too.
+    return f" ({', '.join(words) if ' with ' in words[-1] else listed(words, 'or')})"
+
+
+def _offered(kind: type[Parameters], name: str, word: str) -> str:
+    """A choice, with the provider that it needs; a provider with the choice that it needs, or empty if none helps."""
+    if _possible(kind, {name: word}):
+        return word
+    for other, choices in kind.choices().items():
+        if (name == "provider") != (other == "provider"):
+            for choice in choices:
+                if _possible(kind, {name: word, other: choice}):
+                    return f"{word} with {other} {choice}"
+    return "" if name == "provider" else word
+
+
+def _possible(kind: type[Parameters], values: dict[str, str]) -> bool:
+    try:
+        kind.model_validate(values)  # not `build`, which asks the environment for attached servers
+    except BadInput:
+        return False
+    return True

@@ -1,0 +1,54 @@
+"""The record with which an experiment declares itself, as `EXPERIMENT` in the parameters.py of its folder.
+
+Beside that module lie drive.py, findings.py, answer.py, and the presets quick.yaml and sample.yaml.
+`make generated` writes every list of experiments from these records.
+"""
+
+from __future__ import annotations
+
+import importlib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+from labkit import paths
+from labkit.experiments.server_parameters import OnServers
+from labkit.run.schema import Block, LoadBlock
+
+if TYPE_CHECKING:  # with pandas, which parameters do without
+    from labkit.analysis.report.findings import Answers, Findings
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """One kind of run."""
+
+    parameters: type[OnServers]
+    question: str
+    notebook: str
+    """The file of its lesson, which also draws its reports."""
+    key_parameters: tuple[str, ...]
+    """Those that a list of runs shows."""
+    blocks: type[Block] = LoadBlock
+    drive: str = ""
+    """The function of drive.py that makes a run, unless it is called as the folder is."""
+
+    @property
+    def name(self) -> str:
+        return self.parameters.experiment
+
+    @property
+    def package(self) -> str:
+        return self.parameters.__module__.removesuffix(".parameters")
+
+    @property
+    def findings(self) -> Findings:
+        return cast("Findings", importlib.import_module(f"{self.package}.findings"))
+
+    @property
+    def answers(self) -> Answers:
+        return cast("Answers", importlib.import_module(f"{self.package}.answer"))
+
+    @property
+    def notebook_path(self) -> Path:
+        return paths.notebooks() / self.notebook

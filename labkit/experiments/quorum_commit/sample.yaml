@@ -1,0 +1,2 @@
+# A sample of quorum-commit for data/sample, at its defaults.
+rounds: 4
