@@ -11,29 +11,11 @@
 Each is a record that shows itself in a notebook. Figures to save as images are matplotlib's: `labkit.plots`.
 """
 
+# mypy: implicit-reexport
+# ruff: noqa: F401
 from labkit.analysis.charts.bars import Bar, Bars, Part, Phases
 from labkit.analysis.charts.changes import Changes
 from labkit.analysis.charts.grid import Grid, GridCell
 from labkit.analysis.charts.markup import Below, Beside, Chart, Tone, style, styled
 from labkit.analysis.charts.plot import Mark, Plot, Series
 from labkit.analysis.charts.scales import Axis
-
-__all__ = [
-    "Axis",
-    "Bar",
-    "Bars",
-    "Below",
-    "Beside",
-    "Changes",
-    "Chart",
-    "Grid",
-    "GridCell",
-    "Mark",
-    "Part",
-    "Phases",
-    "Plot",
-    "Series",
-    "Tone",
-    "style",
-    "styled",
-]

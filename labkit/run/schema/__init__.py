@@ -2,146 +2,17 @@
 
 Files hold a record's fields by their names. A field that was not set is not written; one that this labkit does not
 know, because a newer one wrote it, is kept.
+
+What a module of this package defines can be imported from here; events and answers are taken from their own modules.
 """
 
-from labkit.run.schema.base import (
-    CANNOT_CONNECT,
-    DROPPED,
-    LAB_KILLED,
-    OUTCOMES,
-    SCHEMA_VERSION,
-    STATUSES,
-    UNEXPLAINED,
-    VERDICT_WORDS,
-    WRITE_OUTCOMES,
-    WRONG_ANSWER,
-    Record,
-    State,
-    Status,
-    Verdict,
-)
-from labkit.run.schema.blocks import (
-    Asked,
-    AttemptBlock,
-    Block,
-    Cause,
-    Cell,
-    CostBlock,
-    Intervention,
-    LessonBlock,
-    LoadBlock,
-    LoadFigures,
-    Outage,
-    RowCounts,
-    Standing,
-    TrialBlock,
-    WriteFigures,
-)
-from labkit.run.schema.consistency import ConsistencyBlock, Disturbance, FirstReads, Found, Judged, Moment, Served
-from labkit.run.schema.events import Event
-from labkit.run.schema.host_cpu import SHARE_THAT_MATTERS, HostCpu
-from labkit.run.schema.managed import (
-    Acknowledged,
-    Claim,
-    FaultKind,
-    LeftOut,
-    ManagedBlock,
-    PhaseReached,
-    SplitBrain,
-    Watched,
-)
-from labkit.run.schema.record import (
-    BLOCKS,
-    Comparison,
-    Demonstration,
-    Difference,
-    Epoch,
-    Facts,
-    Follower,
-    Git,
-    Host,
-    Lines,
-    Postgresql,
-    RecordedDataset,
-    RunRecord,
-    Sampling,
-    Scalar,
-    Seeding,
-    Server,
-    Summary,
-    record_of,
-)
-from labkit.run.schema.reported import Reported
-from labkit.run.schema.routing import RouteBlock, Through
-
-__all__ = [
-    "BLOCKS",
-    "CANNOT_CONNECT",
-    "DROPPED",
-    "LAB_KILLED",
-    "OUTCOMES",
-    "SCHEMA_VERSION",
-    "SHARE_THAT_MATTERS",
-    "STATUSES",
-    "UNEXPLAINED",
-    "VERDICT_WORDS",
-    "WRITE_OUTCOMES",
-    "WRONG_ANSWER",
-    "Acknowledged",
-    "Asked",
-    "AttemptBlock",
-    "Block",
-    "Cause",
-    "Cell",
-    "Claim",
-    "Comparison",
-    "ConsistencyBlock",
-    "CostBlock",
-    "Demonstration",
-    "Difference",
-    "Disturbance",
-    "Epoch",
-    "Event",
-    "Facts",
-    "FaultKind",
-    "FirstReads",
-    "Follower",
-    "Found",
-    "Git",
-    "Host",
-    "HostCpu",
-    "Intervention",
-    "Judged",
-    "LeftOut",
-    "LessonBlock",
-    "Lines",
-    "LoadBlock",
-    "LoadFigures",
-    "ManagedBlock",
-    "Moment",
-    "Outage",
-    "PhaseReached",
-    "Postgresql",
-    "Record",
-    "RecordedDataset",
-    "Reported",
-    "RouteBlock",
-    "RowCounts",
-    "RunRecord",
-    "Sampling",
-    "Scalar",
-    "Seeding",
-    "Served",
-    "Server",
-    "SplitBrain",
-    "Standing",
-    "State",
-    "Status",
-    "Summary",
-    "Through",
-    "TrialBlock",
-    "Verdict",
-    "Watched",
-    "WriteFigures",
-    "record_of",
-]
+# ruff: noqa: F403
+from labkit.run.schema.base import *
+from labkit.run.schema.blocks import *
+from labkit.run.schema.consistency import *
+from labkit.run.schema.events import Event as Event
+from labkit.run.schema.host_cpu import *
+from labkit.run.schema.managed import *
+from labkit.run.schema.record import *
+from labkit.run.schema.reported import *
+from labkit.run.schema.routing import *
