@@ -11,7 +11,7 @@
         └── RunUnreadable     cut off before it was measured, or written by a newer labkit
             └── RunDamaged    a part of a table is not what was recorded
 
-Each holds fields; text is made where it is shown: wording.py for Python and notebooks, cli/wording.py for a shell.
+Each holds fields; wording.py makes the text where it is shown, for Python and notebooks or for a shell.
 What is wrong with a cluster, and what helps, is also reported without being raised: then it is one of these as a value.
 
 A failed operation under load is a row in the run, never one of these.

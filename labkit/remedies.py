@@ -1,71 +1,66 @@
-"""What helps after an error, as a value: a verb and its arguments. How it reads is decided where it is shown."""
+"""What helps after an error, as a value: a verb and its arguments; and how each verb reads, wherever it is shown."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, NamedTuple
 
-Verb = Literal[
-    "up",
-    "down",
-    "recreate",
-    "failover",
-    "switchover",
-    "rejoin",
-    "rebuild",
-    "clean",
-    "stop_replicas",
-    "run",
-    "audit",
-    "report",
-    "begin",
-    "again",
-    "install",
-    "open_files",
-    "set",
-    "sql",
-    "add_account",
-    "list_contexts",
-    "use_context",
-    "do",
-]
+Verb = str
+"""One of `VERBS`."""
 Argument = str | int | float | bool
 DEFAULT_PROVIDER = "embedded"
 """Where a cluster's provider is not said, it is this one."""
+
+
+class Form(NamedTuple):
+    """How a verb reads. It has one of `command`, `line` and `words`; wording.py fills in the arguments.
+
+    Attributes:
+        command: labkit's, which takes the arguments as its options.
+        call: the same in Python, where labkit has a function for it; else `labkit.command` takes the command.
+        line: for a shell, of another program.
+        words: in plain English.
+    """
+
+    command: str = ""
+    call: str = ""
+    line: str = ""
+    words: str = ""
+
+
+VERBS: Mapping[Verb, Form] = {
+    "up": Form("up", call="labkit.up({arguments})"),
+    "down": Form("down", call="labkit.down({arguments})"),
+    "recreate": Form("up", call="labkit.up({arguments})"),  # after `down` with `purge`
+    "failover": Form("failover"),
+    "switchover": Form("switchover"),
+    "rejoin": Form("rejoin {node}"),
+    "rebuild": Form("replicas rebuild {node}"),
+    "clean": Form("replicas clean"),
+    "stop_replicas": Form("replicas stop"),
+    "run": Form("run {experiment}"),
+    "audit": Form("audit {run}"),
+    "report": Form("report {run}", call="labkit.report(labkit.open_run({run}))"),
+    "begin": Form("exercise {exercise}"),
+    "again": Form(words="`{arguments}`"),  # what was just asked for, with these
+    "install": Form(line="{installing}"),  # `packages` of Python or `system`, Debian's, with blanks between; `kernel`
+    "open_files": Form(line="ulimit -n {number}"),
+    "add_account": Form(line="useradd --system {user}"),
+    "list_contexts": Form(line="docker context ls"),
+    "use_context": Form(line="docker context use {context}"),
+    "set": Form(words="set {variable} to {to}"),
+    "sql": Form(words="{statement} on {node}"),  # without `node`: on the one that the error names
+    "do": Form(words="{words}"),
+}
 
 
 @dataclass(frozen=True, init=False)
 class Remedy:
     """One thing that helps: `Remedy("rejoin", "makes it a replica", node="pg1", name="lab", provider="embedded")`.
 
-    Verbs and their arguments:
-        up            name, provider, replicas, base_port, manager: bring the cluster up
-        down          name, provider, purge: stop it, or delete it
-        recreate      name, provider, base_port, manager: delete it, and bring it up again
-        failover      name, provider, old: promote a replica in place of a primary that failed
-        switchover    name: have its manager make another node primary
-        rejoin        node, name, provider: make an old primary a replica
-        rebuild       node, name, provider: replace a node's data by a copy of the primary's
-        clean         name, provider, purge: remove the replicas
-        stop_replicas name, provider: leave the primary alone
-        run           experiment: drive it
-        audit         run: judge it again
-        report        run: draw it again
-        begin         exercise, name, discard: recreate its servers and set the task
-        again         options: what was just asked for, with these
-        install       packages, with blanks between them; system: the same, of Debian and Ubuntu; or kernel: a Jupyter
-                      kernel of that name
-        open_files    number: let a process have so many files open
-        set           variable, to: an environment variable; `to` says in words what to
-        sql           statement, node: run there; on the node that the error names if none is given
-        add_account   user: an account of this machine for servers
-        list_contexts no arguments: the contexts of Docker that there are
-        use_context   context: of Docker, from now on
-        do            words: anything else, in plain English
-
     Attributes:
-        verb: what to do.
+        verb: what to do, one of `VERBS`.
         effect: what comes of it, the end of a sentence that begins with the verb; may be empty.
         arguments: of the verb, by name.
     """

@@ -1,18 +1,24 @@
-"""How errors and remedies read in Python and in a notebook. The command line has words of its own, cli/wording.py."""
+"""Puts errors and remedies into words, for Python and notebooks or for a shell."""
 
 from __future__ import annotations
 
 import json
 import re
+import shlex
+import shutil
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
-from labkit.remedies import DEFAULT_PROVIDER, Argument, Remedy
+from labkit.remedies import DEFAULT_PROVIDER, VERBS, Argument, Remedy
 
 Say = Callable[[Remedy], str]
 """Gives the words for a remedy's verb and arguments."""
 
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")  # the last are bytes of a file's name that are no text
+_ELSEWHERE = {"etcd-server": "etcd", "etcd-client": "etcd", "haproxy": "haproxy", "pgbouncer": "pgbouncer"}
+"""Debian's package -> what Homebrew and conda-forge call it."""
+_CLUSTER = ("name", "provider")
 
 
 class Explainable(Protocol):
@@ -29,62 +35,13 @@ class Explainable(Protocol):
 
 
 def in_python(remedy: Remedy) -> str:
-    """A remedy as a call of labkit's public names; in plain words where there is none."""
-    given = dict(remedy.arguments)
-    match remedy.verb:
-        case "up" | "down":
-            return _call(f"labkit.{remedy.verb}", given)
-        case "recreate":
-            where = {name: value for name, value in given.items() if name in ("name", "provider")}
-            return f"{_call('labkit.down', where | {'purge': True})}, then {_call('labkit.up', given)}"
-        case "failover":
-            return f'`labkit.FailoverSteps(cluster, cluster.node("{given.get("old", "NODE")}")).run()`'
-        case "switchover":
-            return "`cluster.switchover()`"
-        case "rejoin":
-            return f"rejoining {given['node']} to cluster {given['name']}"
-        case "rebuild":
-            return f"rebuilding {given['node']} of cluster {given['name']}"
-        case "clean" | "stop_replicas":
-            what = "removing" if remedy.verb == "clean" else "stopping"
-            return f"{what} the replicas of cluster {given['name']}"
-        case "run":
-            return f"running the experiment {given['experiment']}"
-        case "audit":
-            return f"auditing run {given['run']}"
-        case "report":
-            return f"drawing the report of {given['run']}"
-        case "begin":
-            return f"beginning the exercise {given['exercise']}"
-        case "again":
-            return f"`{', '.join(f'{name}={_literal(value)}' for name, value in given.items())}`"
-        case "install" if "system" in given:
-            return f"install with apt: {given['system']}"
-        case "install":
-            what = f"with pip: {given['packages']}" if "packages" in given else f"a Jupyter kernel {given['kernel']}"
-            return f"install {what}"
-        case "open_files":
-            return f"let this process have {given['number']} files open"
-        case "add_account":
-            return f"adding a system account {given['user']}"
-        case "list_contexts":
-            return "Docker's list of contexts"
-        case "use_context":
-            return f"choosing {given['context']} as Docker's context"
-        case _:
-            return in_plain_words(remedy)
+    """A remedy as a call of labkit's public names, unless it is another program's or has plain words."""
+    return _worded(remedy, python=True)
 
 
-def in_plain_words(remedy: Remedy) -> str:
-    """A remedy that reads the same everywhere."""
-    given = remedy.arguments
-    match remedy.verb:
-        case "set":
-            return f"set {given['variable']} to {given['to']}"
-        case "sql":
-            return f"{given['statement']} on {given.get('node', 'it')}"
-        case _:
-            return str(given["words"])
+def in_shell(remedy: Remedy) -> str:
+    """A remedy as a line to type, unless it has plain words."""
+    return _worded(remedy, python=False)
 
 
 def explain(error: Explainable, say: Say = in_python) -> str:
@@ -109,15 +66,60 @@ def suggest(remedies: Sequence[Remedy], say: Say = in_python) -> str:
     return f"{', '.join(first)}, or {last}" if first else last
 
 
-def _call(function: str, arguments: Mapping[str, Argument]) -> str:
-    first = [_literal(value) for name, value in arguments.items() if name == "name"]
-    others = [
-        f"{name}={_literal(value)}"
-        for name, value in arguments.items()
-        if name != "name" and (name, value) != ("provider", DEFAULT_PROVIDER)
-    ]
-    return f"`{function}({', '.join([*first, *others])})`"
+def _worded(remedy: Remedy, *, python: bool) -> str:
+    form = VERBS[remedy.verb]
+    given = {name: value for name, value in remedy.arguments.items() if (name, value) != ("provider", DEFAULT_PROVIDER)}
+    if form.words:
+        return form.words.format_map({"node": "it", "arguments": (_keywords if python else _options)(given)} | given)
+    quoted = {name: shlex.quote(str(value)) for name, value in given.items()}
+    if form.line:
+        line = form.line.format(**quoted, installing=_installing(given) if remedy.verb == "install" else "")
+        return f"`{line}` in a shell" if python else f"`{line}`"
+    options = _options({name: value for name, value in given.items() if f"{{{name}}}" not in form.command})
+    line = f"{form.command.format_map(quoted)} {options}".rstrip()
+    if not python:
+        said = f"`labkit {line}`"
+    elif form.call:
+        literals = {name: _literal(value) for name, value in given.items()}
+        said = f"`{form.call.format(**literals, arguments=_keywords(given))}`"
+    else:
+        said = f"`labkit.command({_literal(line)})`"
+    if remedy.verb != "recreate":
+        return said
+    deleted = Remedy("down", **{name: given[name] for name in _CLUSTER if name in given}, purge=True)
+    return f"{_worded(deleted, python=python)}, then {said}"
+
+
+def _keywords(given: Mapping[str, Argument]) -> str:
+    """The arguments of a call; the cluster's name is the first."""
+    first = [_literal(value) for name, value in given.items() if name == "name"]
+    return ", ".join([*first, *(f"{name}={_literal(value)}" for name, value in given.items() if name != "name")])
+
+
+def _options(given: Mapping[str, Argument]) -> str:
+    """The options of a command; those that name the cluster are the last."""
+    words = []
+    for name in [name for name in given if name not in _CLUSTER] + [name for name in _CLUSTER if name in given]:
+        option, value = f"--{name.replace('_', '-')}", given[name]
+        if value is not False:
+            words.append(option if value is True else f"{option} {shlex.quote(str(value))}")
+    return " ".join(words)
 
 
 def _literal(value: Argument) -> str:
-    return json.dumps(value) if isinstance(value, str) else repr(value)
+    return json.dumps(value, ensure_ascii=False) if isinstance(value, str) else repr(value)
+
+
+def _installing(given: Mapping[str, Argument]) -> str:
+    """The line that installs something; for Debian's packages, those that this machine's manager has instead."""
+    if kernel := given.get("kernel"):
+        return shlex.join([sys.executable, "-m", "ipykernel", "install", "--sys-prefix", "--name", str(kernel)])
+    if "packages" in given:
+        return f"pip install {shlex.join(str(given['packages']).split())}"
+    packages = str(given["system"]).split()
+    elsewhere = {_ELSEWHERE.get(package, "") for package in packages}
+    if shutil.which("apt") is None and all(elsewhere):
+        for program, line in (("brew", "brew install"), ("conda", "conda install -c conda-forge")):
+            if shutil.which(program):
+                return f"{line} {shlex.join(sorted(elsewhere))}"
+    return f"apt install {shlex.join(packages)}"

@@ -67,8 +67,7 @@ def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) 
             for line in lines[1:]:
                 click.echo(f"{'':<24}{line}")
 
-    lost = cluster.node(old) if old else None
-    with contextlib.closing(FailoverSteps(cluster, lost, policy, log=tell)) as taking:
+    with contextlib.closing(FailoverSteps(cluster, old or None, policy, log=tell)) as taking:
         lost = taking.old
         if taking.serves_again():
             taking.give_up()

@@ -115,9 +115,9 @@ def test_a_context_that_leads_nowhere_gets_one_error(monkeypatch: pytest.MonkeyP
     for name, said in (
         (
             "empty",
-            r"no Docker engine answers \(context empty, unix://.*absent.sock: .*CONTEXT as Docker's context takes",
+            r"no Docker engine answers \(context empty, unix://.*absent.sock: .*use CONTEXT` in a shell takes",
         ),
-        ("never-made", r"no Docker engine answers \(there is no context never-made.*Docker's list of contexts shows"),
+        ("never-made", r"no Docker engine answers \(there is no context never-made.*context ls` in a shell shows"),
         ("far", r"ssh://somebody@elsewhere.invalid \(context far\) is on another machine.*provider attach"),
     ):
         monkeypatch.setenv("DOCKER_CONTEXT", name)

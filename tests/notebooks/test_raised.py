@@ -63,7 +63,7 @@ def test_it_comes_back_with_its_fields_and_in_the_shell_s_words(tmp_path: Path, 
         if output.output_type == "error"
     ]
     assert shown.traceback == ["line 5: raise error", *shown.traceback[1:]]
-    assert shown.traceback[1].startswith("ClusterError: pg1: it hangs; rejoining pg1 to cluster own helps")
+    assert shown.traceback[1].startswith('ClusterError: pg1: it hangs; `labkit.command("rejoin pg1 --name own")` helps')
 
 
 @BOTH_WAYS

@@ -98,13 +98,13 @@ def test_only_a_folder_with_the_extension_will_do(tmp_path: Path, monkeypatch: p
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(binaries.shutil, "which", lambda _: None)
     monkeypatch.setattr(binaries.sys, "prefix", "/nowhere")
-    with pytest.raises(ProviderUnavailable, match="install with apt: postgresql-VERSION-repmgr"):
+    with pytest.raises(ProviderUnavailable, match="apt install postgresql-VERSION-repmgr"):
         binaries.find("repmgr")
     (apt := tmp_path / "apt-cache").write_text(
         "#!/bin/sh\necho postgresql-17-repmgr postgresql-18 postgresql-19-repmgr"
     )
     apt.chmod(0o755)
-    with pytest.raises(ProviderUnavailable, match="install with apt: postgresql-17-repmgr"):
+    with pytest.raises(ProviderUnavailable, match="apt install postgresql-17-repmgr"):
         binaries.find("repmgr")
     (tmp_path / "15.9" / "share" / "extension").mkdir(parents=True)
     (tmp_path / "15.9" / "share" / "extension" / "repmgr.control").touch()

@@ -2,64 +2,74 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import pickle
 import shlex
-from typing import get_args
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
 
+import labkit
 from labkit import errors, wording
 from labkit.cli import main
 from labkit.cli import wording as in_cli
 from labkit.errors import BadInput, ClusterError, LabkitError, WaitTimeout
 from labkit.lab.failover import Refused
-from labkit.remedies import Remedy, Verb, advice, setting
+from labkit.remedies import VERBS, Remedy, advice, setting
 from labkit.replication import Replication
 
 REJOIN = Remedy("rejoin", "makes it a replica", node="pg1", name="own", provider="embedded")
-EXAMPLES = [
-    Remedy("up", "starts it", name="own", provider="docker", replicas=2, base_port=0),
-    Remedy("down", name="own", purge=True),
-    Remedy("recreate", name="own", provider="docker", base_port=7000),
-    Remedy("failover", "promotes a replica", old="pg1", name="own"),
-    Remedy("switchover", "has Patroni promote another", name="own"),
-    REJOIN,
-    Remedy("rebuild", node="pg1", name="own"),
-    Remedy("clean", purge=True, name="own"),
-    Remedy("stop_replicas", name="own"),
-    Remedy("run", experiment="read-scaling"),
-    Remedy("audit", run="failover/20260101T000000Z-abc"),
-    Remedy("report", run="failover/20260101T000000Z-abc"),
-    Remedy("begin", exercise="promote-by-hand", name="own"),
-    Remedy("again", accept_data_loss=True),
-    Remedy("install", packages="psycopg[binary]"),
-    Remedy("install", kernel="python3"),
-    Remedy("install", system="etcd-server etcd-client"),
-    Remedy("open_files", number=4096),
-    setting("LABKIT_DATA", "a larger disk"),
-    Remedy("sql", statement="SELECT pg_wal_replay_resume()", node="pg2"),
-    Remedy("add_account", user="postgres"),
-    Remedy("list_contexts"),
-    Remedy("use_context", context="CONTEXT"),
-    advice("wait for its end"),
-]
+VALUES = {"provider": "docker", "manager": "patroni", "experiment": "read-scaling", "name": "it's own"}
+"""For arguments that are known only when an error is raised; any other is 2."""
 
 
-def test_there_is_an_example_of_every_verb() -> None:
-    assert {remedy.verb for remedy in EXAMPLES} == set(get_args(Verb))
+def offered() -> Iterator[Remedy]:
+    """Every remedy that labkit's code makes."""
+    for file in Path(labkit.__file__).parent.rglob("*.py"):
+        for call in ast.walk(ast.parse(text)) if "emedy(" in (text := file.read_text(encoding="utf-8")) else ():
+            match call:
+                case ast.Call(ast.Name("Remedy") | ast.Attribute(attr="remedy"), [ast.Constant(str(verb)), *_], named):
+                    given = {
+                        each.arg: each.value.value if isinstance(each.value, ast.Constant) else VALUES.get(each.arg, 2)
+                        for each in named
+                        if each.arg
+                    }
+                    if given or not named:
+                        yield Remedy(verb, **given)
 
 
-@pytest.mark.parametrize("remedy", EXAMPLES, ids=lambda remedy: remedy.verb)
-def test_every_verb_has_words_in_python_and_in_the_shell_and_survives_as_plain_values(remedy: Remedy) -> None:
-    assert wording.in_python(remedy)
-    assert "labkit " not in wording.in_python(remedy).replace("labkit.", "")
-    assert Remedy.from_dict(remedy.as_dict()) == remedy
-    assert pickle.loads(pickle.dumps(remedy)) == remedy
-    for part in in_cli.in_shell(remedy).split("`")[1::2]:
-        if part.startswith("labkit "):
-            _, *arguments = shlex.split(part)
-            takes(main, arguments)
+def test_every_remedy_is_a_command_and_a_call_that_labkit_takes_and_survives_as_plain_values() -> None:
+    def bound(function: Callable[..., object]) -> Callable[..., object]:
+        return inspect.signature(function).bind
+
+    checked = SimpleNamespace(**{name: bound(getattr(labkit, name)) for name in ("up", "down", "report", "open_run")})
+    checked.command = lambda line: takes(main, shlex.split(line))
+    # What raises an error that says "again".
+    asked = {*inspect.signature(labkit.FailoverSteps).parameters, *inspect.signature(labkit.Policy).parameters}
+    asked |= {option.name for option in main.get_command(click.Context(main), "service").params}
+    every = list(offered())
+    assert {remedy.verb for remedy in every} == VERBS.keys()
+    for remedy in every:
+        assert Remedy.from_dict(remedy.as_dict()) == pickle.loads(pickle.dumps(remedy)) == remedy
+        calls, lines = (say(remedy).split("`")[1::2] for say in (wording.in_python, wording.in_shell))
+        if remedy.verb == "again":
+            assert remedy.arguments.keys() <= asked
+        elif VERBS[remedy.verb].command:
+            assert calls
+            for call, line in zip(calls, lines, strict=True):
+                eval(call, {"labkit": checked})
+                checked.command(line.removeprefix("labkit "))
+
+
+def test_python_runs_a_command_and_hears_when_it_fails(capfd: pytest.CaptureFixture[str]) -> None:
+    labkit.command("rejoin --help")
+    assert "Usage: labkit rejoin" in capfd.readouterr().out
+    with pytest.raises(LabkitError, match="`labkit nothing` ended with exit code 2"):
+        labkit.command("nothing")
 
 
 def takes(command: click.Command, arguments: list[str]) -> None:
@@ -75,7 +85,10 @@ def takes(command: click.Command, arguments: list[str]) -> None:
 def test_the_shell_s_words() -> None:
     for remedy, line in (
         (REJOIN, "`labkit rejoin pg1 --name own`"),
-        (EXAMPLES[0], "`labkit up --replicas 2 --base-port 0 --name own --provider docker`"),
+        (
+            Remedy("up", provider="docker", replicas=2, base_port=0, name="own"),
+            "`labkit up --replicas 2 --base-port 0 --name own --provider docker`",
+        ),
         (Remedy("up", name="two words"), "`labkit up --name 'two words'`"),
         (Remedy("recreate", name="own"), "`labkit down --purge --name own`, then `labkit up --name own`"),
         (Remedy("again", accept_data_loss=True), "`--accept-data-loss`"),
@@ -86,27 +99,26 @@ def test_the_shell_s_words() -> None:
         (Remedy("list_contexts"), "`docker context ls`"),
         (Remedy("use_context", context="CONTEXT"), "`docker context use CONTEXT`"),
     ):
-        assert in_cli.in_shell(remedy) == line
+        assert wording.in_shell(remedy) == line
 
 
 def test_packages_have_the_names_of_this_machine_s_package_manager(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd, repmgr = Remedy("install", system="etcd-server"), Remedy("install", system="postgresql-15-repmgr")
     for there, line in (("apt", "apt install etcd-server"), ("brew", "brew install etcd")):
-        monkeypatch.setattr(in_cli.shutil, "which", lambda program, there=there: there if program == there else None)
-        assert in_cli.in_shell(etcd) == f"`{line}`"
-    assert in_cli.in_shell(repmgr) == "`apt install postgresql-15-repmgr`"  # Homebrew has none
+        monkeypatch.setattr(wording.shutil, "which", lambda program, there=there: there if program == there else None)
+        assert wording.in_shell(etcd) == f"`{line}`"
+    assert wording.in_shell(repmgr) == "`apt install postgresql-15-repmgr`"  # Homebrew has none
 
 
 def test_python_s_words() -> None:
     for remedy, said in (
-        (REJOIN, "rejoining pg1 to cluster own"),
+        (REJOIN, '`labkit.command("rejoin pg1 --name own")`'),
         (Remedy("up", name="own", provider="docker"), '`labkit.up("own", provider="docker")`'),
         (Remedy("recreate", name="own"), '`labkit.down("own", purge=True)`, then `labkit.up("own")`'),
         (Remedy("again", accept_data_loss=True), "`accept_data_loss=True`"),
         (setting("LABKIT_DATA", "a larger disk"), "set LABKIT_DATA to a larger disk"),
-        (Remedy("add_account", user="postgres"), "adding a system account postgres"),
-        (Remedy("list_contexts"), "Docker's list of contexts"),
-        (Remedy("use_context", context="CONTEXT"), "choosing CONTEXT as Docker's context"),
+        (Remedy("add_account", user="postgres"), "`useradd --system postgres` in a shell"),
+        (Remedy("report", run="latest"), '`labkit.report(labkit.open_run("latest"))`'),
     ):
         assert wording.in_python(remedy) == said
 
@@ -123,7 +135,7 @@ def test_an_error_is_one_sentence_with_what_helps_and_the_log() -> None:
     error = ClusterError("it hangs", node="pg1", remedy=[REJOIN, advice("wait")], log_tail="one\ntwo\n")
     error.add_note("What was measured is kept.")
     assert str(error) == (
-        "pg1: it hangs; rejoining pg1 to cluster own makes it a replica, or wait\n"
+        'pg1: it hangs; `labkit.command("rejoin pg1 --name own")` makes it a replica, or wait\n'
         "  last lines of the log of pg1:\n    one\n    two"
     )
     assert in_cli.explain(error) == (

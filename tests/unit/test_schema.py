@@ -221,9 +221,7 @@ def test_a_damaged_summary_is_named_and_what_makes_it_again(run: Run) -> None:
     assert run.summary() is None
     file = run.derived / "summary.json"
     file.write_text('{"id": "x"}', encoding="utf-8")
-    with pytest.raises(
-        RunUnreadable, match=r"summary\.json .*path is missing; .*drawing the report of .* makes it again"
-    ):
+    with pytest.raises(RunUnreadable, match=r"summary\.json .*path is missing; .*labkit.report.* makes it again"):
         run.summary()
 
 

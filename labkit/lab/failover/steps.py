@@ -74,7 +74,7 @@ class FailoverSteps:
     def __init__(
         self,
         cluster: Cluster,
-        old: Node | None = None,
+        old: Node | str | None = None,
         policy: Policy | None = None,
         *,
         primary_lsn: int | None = None,
@@ -83,6 +83,7 @@ class FailoverSteps:
         sessions: Mapping[str, sql.Connection] | None = None,
         log: Log | None = None,
     ) -> None:
+        old = cluster.node(old) if isinstance(old, str) else old
         cluster.check_owned("failed over")
         self.cluster, self.policy = cluster, policy or Policy()
         self.primary_lsn, self.replication = primary_lsn, replication
