@@ -18,7 +18,7 @@ VUS      ?=
 DURATION ?=
 PARAMS   := $(if $(USERS),-p users=$(USERS)) $(if $(VUS),-p vus=$(VUS)) $(if $(DURATION),-p duration_s=$(DURATION))
 
-.PHONY: help report docker-report lab site unit test test-more walks check bench sample evidence release clean install install-dev
+.PHONY: help report docker-report lab site unit test test-more walks check generated bench sample evidence release clean install install-dev
 
 help:
 	@echo "make report   measure, and write one HTML file   (USERS=1000000 VUS=1000 DURATION=300: as large as the original)"
@@ -29,7 +29,8 @@ help:
 	@echo "make test     tests on real servers, in under ten minutes"
 	@echo "make test-more   long tests, and those of programs that labkit can do without: Docker, Patroni, HAProxy and others"
 	@echo "make walks    random walks over clusters that look for states in which a failover goes wrong   (WALKS=1000 SEED=1)"
-	@echo "make check    ruff, mypy, import contracts, notebook rules"
+	@echo "make check    ruff, mypy, generated files, import contracts, notebook rules"
+	@echo "make generated   write what follows from declarations: parameter cells, the map of lessons, lists and tables"
 	@echo "make bench    labkit's load generator beside pgbench and other clients, and over HTTP beside wrk, k6 and others"
 	@echo "make sample NAME=failover   record a small run for data/sample; data/README.md lists them"
 	@echo "make release NAME=0.3.0   write down what a release offers, and keep small things that it stored   (COMMIT=HEAD)"
@@ -76,8 +77,12 @@ check: install-dev
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
+	$(BIN)/python -m generate --check
 	$(BIN)/lint-imports
 	$(BIN)/python -m pytest -q tests/notebooks/test_rules.py
+
+generated: install-dev
+	$(BIN)/python -m generate
 
 bench: install-dev
 	$(BIN)/python -m benchmarks.load
