@@ -36,7 +36,7 @@ def test_each_cell_shows_its_step(data: Path) -> None:
     assert "is the primary" in shown["drill.promote()"]
     assert "rows read back" in shown["drill.read_back()"]
     assert "no note of it" not in str(shown)
-    assert "between the cells" not in shown["labkit.verdicts(run, fail_if)"]
+    assert "between the cells" not in shown["labkit.verdicts(run, p.fail_if)"]
     assert nodes_running() == [False, False, False]
 
 
