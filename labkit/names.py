@@ -29,9 +29,6 @@ Policy = Literal[
 ]
 """How the node that serves an operation is picked, see `labkit.lab.routing.policies`."""
 
-Balancer = Literal["haproxy", "envoy", "pgbouncer", "pgpool"]
-"""Programs between clients and servers that choose the server, see `labkit.lab.routing.balancers`."""
-
 LIBPQ: Final = "libpq"
 """The route on which libpq chooses a host for each connection."""
 
@@ -106,11 +103,6 @@ def several(arm: str) -> str:
 def watched(policy: Policy) -> str:
     """The route on which that policy picks among replicas that neither hang nor lag."""
     return f"{policy}-watched"
-
-
-def behind(balancer: Balancer, mode: str) -> str:
-    """The route through a balancer."""
-    return f"{balancer}-{mode}"
 
 
 def pool_of(connections: int) -> str:

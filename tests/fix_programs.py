@@ -10,17 +10,16 @@ import os
 import shutil
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import get_args
 
 import pytest
 
-from labkit import names
 from labkit.analysis.report import pdf
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.lab import managers
 from labkit.lab.load import k6_program
 from labkit.lab.providers.docker.provider import DEFAULT_IMAGE, IMAGE
-from labkit.lab.routing import balancers
+from labkit.lab.routing.balancers import balancer
+from labkit.lab.routing.balancers.known import BALANCERS
 from labkit.remedies import advice
 
 needs = pytest.mark.needs
@@ -53,7 +52,7 @@ def k6() -> None:
 
 PROGRAMS: dict[str, Callable[[], object]] = {
     **{name: lambda name=name: managers.manager(name).check() for name in ("patroni", "pg_auto_failover", "repmgr")},
-    **{name: lambda name=name: balancers.balancer(name).check() for name in get_args(names.Balancer)},
+    **{name: lambda name=name: balancer(name).check() for name in BALANCERS},
     "docker": docker,
     "k6": k6,
     "prometheus": on_path("prometheus", "Debian's package prometheus, or https://prometheus.io/download"),

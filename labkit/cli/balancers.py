@@ -5,24 +5,24 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import get_args
 
 import click
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit import files, names, paths
+from labkit import files, paths
 from labkit.cli.clusters import cluster_name, found, provider_option
 from labkit.errors import ClusterError
 from labkit.lab.cluster.node import SCRAM
 from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.balancers import balancer
+from labkit.lab.routing.balancers.known import BALANCERS
 
 _LOOK_S = 0.5
 _SHOWN = ("host", "port", "dbname", "user", "application_name")  # Pgpool-II knows by the last one who writes
 
 
 @click.command("balancer")
-@click.argument("which", type=click.Choice(get_args(names.Balancer)))
+@click.argument("which", type=click.Choice(list(BALANCERS)))
 @cluster_name
 @provider_option
 @click.option(

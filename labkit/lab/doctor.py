@@ -21,7 +21,8 @@ from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.lab import allowance, managers
 from labkit.lab.managers.declared import DECLARED
 from labkit.lab.providers import checks
-from labkit.lab.routing import balancers
+from labkit.lab.routing.balancers import balancer
+from labkit.lab.routing.balancers.known import BALANCERS
 from labkit.lab.system import account, binaries, local_ports
 from labkit.remedies import Remedy, advice, setting
 from labkit.units import GIB, count, gib
@@ -69,7 +70,11 @@ def _others() -> list[Check]:
     looked: list[tuple[str, str, str | ProviderUnavailable]] = [
         (name, DECLARED[name].title, found) for name, found in managers.installed().items() if name != "labkit"
     ]
-    looked += [(name, balancers.balancer(name).title, found) for name, found in balancers.installed().items()]
+    for name, declared in BALANCERS.items():
+        try:
+            looked.append((name, declared.title, balancer(name).check()))
+        except ProviderUnavailable as error:
+            looked.append((name, declared.title, error))
     return [
         Check(name, "warn", f"{title} is unavailable: {found.reason}", found.remedies)
         if isinstance(found, ProviderUnavailable)

@@ -30,7 +30,7 @@ from fix_neighbours import User
 from fix_programs import needs
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit import names, paths
+from labkit import paths
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.powers import Killable
@@ -41,12 +41,12 @@ from labkit.lab.providers.attach.provider import AttachProvider
 from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.routing.balancers import balancer, envoy, haproxy, workplace
-from labkit.lab.routing.balancers import installed as installed_balancers
-from labkit.lab.routing.balancers.forwarding import ADMIN, RunningForwarder
-from labkit.lab.routing.balancers.running_balancer import Running
+from labkit.lab.routing.balancers import balancer, workplace
+from labkit.lab.routing.balancers.declared import ADMIN
+from labkit.lab.routing.balancers.known import BALANCERS, haproxy
+from labkit.lab.routing.balancers.runner import Running
 
-NAMES: tuple[names.Balancer, ...] = ("haproxy", "envoy", "pgbouncer", "pgpool")
+NAMES = tuple(BALANCERS)
 pytestmark = needs(*NAMES)
 KNOW_ROLES = ("haproxy", "envoy", "pgpool")
 NEAR_BYTES = 100_000
@@ -167,7 +167,6 @@ def test_one_bad_answer_takes_no_node_from_envoy(
     mocks: list[http.server.HTTPServer] = []
     monkeypatch.setattr(workplace, "attended", attended)
     with balancer("envoy").start(fronted, tmp_path, "leastconn") as running:
-        assert isinstance(running, RunningForwarder)
         whole = {endpoint: ["pg1", "pg2", "pg3"] for endpoint in ("read", "write")}
         wait_until(lambda: running.leads_to() == whole, 20, "Envoy to lead to all")
         answers += [503, 200, 200, 200]
@@ -267,14 +266,13 @@ def test_what_cannot_be_started_is_said_at_once(
         old.setattr(workplace, "program", lambda _: str(program))
         with pytest.raises(ProviderUnavailable, match=r"too old, 1\.16 or later"):
             balancer("pgbouncer").check()
-        old.setattr(requirements, "version", lambda *_: "1.18.0")
+        old.setattr(requirements, "version", lambda *_, **__: "1.18.0")
         with pytest.raises(ProviderUnavailable, match=r"1\.18\.0 has no prepared statements in transaction pooling"):
             balancer("pgbouncer").check("transaction")
     monkeypatch.setattr(workplace, "program", lambda _: None)
-    monkeypatch.setattr(envoy, "_program", lambda: None)
-    for name, found in installed_balancers().items():
-        assert isinstance(found, ProviderUnavailable)
-        assert re.search(rf"is not installed.*{name}", str(found))
+    for name in NAMES:
+        with pytest.raises(ProviderUnavailable, match=rf"is not installed.*{name}"):
+            balancer(name).check()
 
 
 def test_the_command_leads_to_the_cluster_until_ctrl_c(fronted: Cluster) -> None:

@@ -17,7 +17,7 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.spec import LoadSpec
 from labkit.lab.routing import Serving
-from labkit.lab.routing.watch import RouteWatch
+from labkit.lab.routing.watch import watching
 from labkit.lab.routing.ways import WatchedNodes, by_libpq
 from labkit.names import Policy
 
@@ -52,7 +52,7 @@ def test_a_watched_replica_that_hangs_or_lags_is_asked_nothing_until_it_is_fit_a
             assert time.monotonic() < give_up, f"{asked()} are asked, not {names}"
             time.sleep(0.01)
 
-    with RouteWatch(own_cluster.nodes, replicas, tmp_path / "route", max_lag_bytes=100_000):
+    with watching(own_cluster.nodes, replicas, tmp_path / "route", max_lag_bytes=100_000):
         until_told = replace(load, arrivals=Closed(20, think_s=0.01), duration_s=60, stop_file=tmp_path / "stop")
         ended = in_background(way.sends(replace(until_told, targets=way.targets, timeout_s=1)))
         wait_for({"pg2", "pg3"})

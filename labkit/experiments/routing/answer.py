@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import get_args
 
 import pandas as pd
 
-from labkit import names
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts, loads
 from labkit.analysis.charts import Axis, Changes, Chart, Plot, Series, Tone
 from labkit.analysis.frames.rows import each
 from labkit.checkers.comparisons import IN_TURN
-from labkit.experiments.routing.costs import costs
+from labkit.experiments.routing.costs import costs, is_balancer
 from labkit.experiments.routing.troubles import bad_seconds, of_writes, routes, troubles
 from labkit.experiments.service import mutex
 from labkit.run.schema.answer import Answer, Doubt, Next, Row
@@ -30,8 +28,8 @@ def answer(run: Run) -> Answer:
     found = costs(run)
     condition = "alike" if (found["condition"] == "alike").any() else str(found["condition"].iloc[0])
     workloads = found.loc[found["condition"] == condition, "workload"].unique()
-    rows = sorted(_rows(run, condition), key=lambda row: not _is_balancer(row.label))
-    balancers = [row for row in rows if _is_balancer(row.label)]
+    rows = sorted(_rows(run, condition), key=lambda row: not is_balancer(row.label))
+    balancers = [row for row in rows if is_balancer(row.label)]
     asked, bad_s = balancers or rows, bad_seconds(run)
     load = f" ({workloads[0].rpartition(', ')[0]})" if len(workloads) > 1 else ""
     who = asked[0].label if len(asked) == 1 else "balancers" if balancers else "other routes"
@@ -58,7 +56,7 @@ def picture(run: Run) -> Chart | None:
     if found.empty:
         said = answer(run)
         return Changes(said.rows, said.sides) if said.rows else None
-    between = found["route"].map(_is_balancer).astype(bool)
+    between = found["route"].map(is_balancer).astype(bool)
     kinds: list[tuple[str, Tone, pd.DataFrame]] = [
         ("the client chooses", "blue", found[~between]),
         ("a balancer chooses", "red", found[between]),
@@ -73,10 +71,6 @@ def picture(run: Run) -> Chart | None:
     cpu = Axis("CPU per request in normal operation", "µs", low=max(0.0, least - room), high=most + room)
     hint = "one failure of each kind; lower left is better"
     return Plot("Seconds in which reads failed or hung", dots, cpu, Axis(unit="s"), hint=hint, height=15)
-
-
-def _is_balancer(route: str) -> bool:
-    return route.startswith(get_args(names.Balancer))
 
 
 def _rows(run: Run, condition: str) -> list[Row]:

@@ -20,6 +20,12 @@ from labkit.checkers.comparisons import IN_TURN
 from labkit.run.store import Run
 
 _RELATIVE = ("relative", "relative_low", "relative_high")
+_DIRECT = {names.LIBPQ, *get_args(names.Policy), *map(names.watched, get_args(names.Policy))}
+
+
+def is_balancer(route: str) -> bool:
+    """Whether a balancer chooses on this route; also one that only the labkit which made the run has."""
+    return route not in _DIRECT
 
 
 @once_a_run
@@ -83,10 +89,9 @@ def _cpu(run: Run, blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
     if account is None or not answers:
         return dict.fromkeys(("client_us", "balancer_us", "servers_us", "cpu_us"), np.nan)
     each_us = 1e6 * sum(block.measured_s for block in blocks) / answers
-    is_between = blocks[0].facts.arm.startswith(get_args(names.Balancer))
     found = {
         "client_us": account.generator * each_us,
-        "balancer_us": (account.service or 0.0) * each_us if is_between else 0.0,
+        "balancer_us": (account.service or 0.0) * each_us if is_balancer(blocks[0].facts.arm) else 0.0,
         "servers_us": sum(account.servers.values()) * each_us if account.servers else np.nan,
     }
     return found | {"cpu_us": sum(found.values())}

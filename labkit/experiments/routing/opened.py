@@ -13,9 +13,9 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.blocks import Serves
 from labkit.lab.routing import Serving
 from labkit.lab.routing.balancers import balancer
-from labkit.lab.routing.balancers.running_balancer import Running
+from labkit.lab.routing.balancers.runner import Running
 from labkit.lab.routing.routes import ReadRoute
-from labkit.lab.routing.watch import RouteWatch
+from labkit.lab.routing.watch import watching
 from labkit.lab.routing.ways import WatchedNodes, by_libpq, through, to_primary_by_libpq
 from labkit.progress import notice
 from labkit.run import layout
@@ -96,5 +96,5 @@ def opened(
                 pids.extend(made.pids)
                 ends.callback(_forget, pids, made.pids)  # before they end
         if any(route.watched for route in routes):
-            ends.enter_context(RouteWatch(cluster.nodes, replicas, watched, max_lag_bytes=p.max_lag_bytes))
+            ends.enter_context(watching(cluster.nodes, replicas, watched, p.max_lag_bytes))
         yield Routes(cluster, running, watched)

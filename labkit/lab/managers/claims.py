@@ -2,21 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Sequence
 
-import psycopg
-
-from labkit.errors import ClusterError
-from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node
 from labkit.lab.managers.per_node import PerNode
+from labkit.lab.routing.asking import answers
 from labkit.run.schema import Claim
-
-_QUESTION = b"SELECT pg_is_in_recovery()"
-_PATIENCE_S = 1.0
-_CONNECT_S = 2  # no part of any outage: a server that wakes up lets in who is waiting
 
 
 class Claims(PerNode):
@@ -25,10 +17,10 @@ class Claims(PerNode):
     A node claims to be primary from an answer that says so until the last one before it answers otherwise, or not.
     """
 
-    def __init__(self, nodes: Sequence[Node], epoch_ns: int, interval_s: float = 0.1) -> None:
-        self._epoch_ns, self._interval_s = epoch_ns, interval_s
+    def __init__(self, nodes: Sequence[Node], epoch_ns: int) -> None:
+        self._epoch_ns = epoch_ns
         self._found: dict[str, list[list[int]]] = {node.name: [] for node in nodes}
-        self._now: dict[str, bool | None] = dict.fromkeys(self._found)
+        self._now: dict[str, bool] = dict.fromkeys(self._found, False)
         super().__init__(nodes, self._ask, "claims")
 
     def now(self) -> list[str]:
@@ -45,22 +37,11 @@ class Claims(PerNode):
         return [Claim(node=name, from_ns=begin, to_ns=end) for begin, end, name in sorted(spans)]
 
     def _ask(self, node: Node) -> None:
-        with contextlib.ExitStack() as opened:
-            connection: sql.Connection | None = None
-            while not self._ending.wait(self._interval_s):
-                try:
-                    if connection is None:
-                        connection = opened.enter_context(contextlib.closing(node.connect(connect_timeout=_CONNECT_S)))
-                    claims = sql.answer(connection, _QUESTION, _PATIENCE_S) == "f"
-                except (ClusterError, psycopg.Error):
-                    opened.close()
-                    connection, claims = None, None
-                self._note(node.name, claims, time.monotonic_ns() - self._epoch_ns)
-
-    def _note(self, name: str, claims: bool | None, at_ns: int) -> None:
-        spans = self._found[name]
-        if claims and self._now[name]:
-            spans[-1][1] = at_ns
-        elif claims:
-            spans.append([at_ns, at_ns])
-        self._now[name] = claims
+        spans = self._found[node.name]
+        for in_recovery in answers(node.connect, b"SELECT pg_is_in_recovery()", self._ending):
+            claims, at_ns = in_recovery == "f", time.monotonic_ns() - self._epoch_ns
+            if claims and self._now[node.name]:
+                spans[-1][1] = at_ns
+            elif claims:
+                spans.append([at_ns, at_ns])
+            self._now[node.name] = claims

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import get_args
 
 from labkit import names
+from labkit.lab.routing.balancers.known import BALANCERS
 
 
 @dataclass(frozen=True)
@@ -19,7 +20,7 @@ class ReadRoute:
     name: str
     policy: names.Policy | None = None
     watched: bool = False
-    balancer: names.Balancer | None = None
+    balancer: str | None = None
     mode: str = ""
 
     def __str__(self) -> str:
@@ -28,27 +29,24 @@ class ReadRoute:
     @property
     def looks_at_lag(self) -> bool:
         """Whether it can leave out replicas that are too far behind."""
-        return self.watched or self.balancer not in (None, "pgbouncer")
+        return self.watched or (self.balancer is not None and BALANCERS[self.balancer].health_checks != "none")
 
 
 def _direct(policy: names.Policy, *, watched: bool) -> ReadRoute:
     return ReadRoute(names.watched(policy) if watched else policy, policy, watched)
 
 
-def _behind(balancer: names.Balancer, mode: str) -> ReadRoute:
-    return ReadRoute(names.behind(balancer, mode), balancer=balancer, mode=mode)
+def _behind(balancer: str, mode: str) -> ReadRoute:
+    return ReadRoute(f"{balancer}-{mode}", balancer=balancer, mode=mode)
 
 
 _EVERY = (
     *(_direct(policy, watched=False) for policy in get_args(names.Policy)),
     *(_direct(policy, watched=True) for policy in get_args(names.Policy)),
     ReadRoute(names.LIBPQ),
-    _behind("haproxy", "roundrobin"),
-    _behind("haproxy", "leastconn"),
-    _behind("envoy", "roundrobin"),
-    _behind("envoy", "leastconn"),
-    _behind("pgbouncer", "session"),
-    _behind("pgpool", "session"),
+    *(_behind(name, mode) for name, balancer in BALANCERS.items() for mode in balancer.routes),
 )
 ROUTES = {route.name: route for route in _EVERY}
 """By the names that runs record."""
+BALANCED = tuple(_behind(name, mode) for name, balancer in BALANCERS.items() for mode in balancer.default_routes)
+"""The routes through balancers that are tried unless others are asked for."""

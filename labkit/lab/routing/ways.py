@@ -20,7 +20,7 @@ _CONNECT_S = CONNECT_TIMEOUT_NS / 1e9  # as where each node has a pool of its ow
 
 @dataclass(frozen=True)
 class WatchedNodes(Serving):
-    """Those of the nodes that the file at `route` names, which a `RouteWatch` keeps up to date."""
+    """Those of the nodes that the file at `route` names, which `watching` keeps up to date."""
 
     route: Path | None = None
 

@@ -1,43 +1,24 @@
 """Balancers that people run, started by labkit on loopback in front of a cluster.
 
-`balancer` gives one by name; running_balancer.py says what each can do.
+Each is declared in one file of known/, in the terms of declared.py; runner.py starts any of them.
 """
 
 from __future__ import annotations
 
-import importlib
 from typing import TYPE_CHECKING
 
-from labkit import names
-from labkit.errors import BadInput, ProviderUnavailable
+from labkit.errors import BadInput
+from labkit.lab.routing.balancers.known import BALANCERS
 
 if TYPE_CHECKING:
-    from labkit.lab.routing.balancers.running_balancer import Balancer
-
-_CLASSES: dict[names.Balancer, str] = {
-    "haproxy": "HAProxy",
-    "envoy": "Envoy",
-    "pgbouncer": "PgBouncer",
-    "pgpool": "Pgpool",
-}
-"""Balancer -> its class, in the module of that name. Only the one that is asked for is loaded."""
+    from labkit.lab.routing.balancers.runner import Balancer
 
 
 def balancer(name: str) -> Balancer:
     """The balancer of that name. Raises BadInput naming those that exist."""
-    for known, kind in _CLASSES.items():
-        if known == name:
-            made: Balancer = getattr(importlib.import_module(f"{__name__}.{known}"), kind)()
-            return made
-    raise BadInput(f"there is no balancer {name!r}; there are: {', '.join(_CLASSES)}")
+    # Parameters import this package for the names of routes, and must not wait for psycopg.
+    from labkit.lab.routing.balancers.runner import Balancer
 
-
-def installed() -> dict[names.Balancer, str | ProviderUnavailable]:
-    """Each balancer -> its version here, or what is missing and helps."""
-    looked: dict[names.Balancer, str | ProviderUnavailable] = {}
-    for name in _CLASSES:
-        try:
-            looked[name] = balancer(name).check()
-        except ProviderUnavailable as error:
-            looked[name] = error
-    return looked
+    if name not in BALANCERS:
+        raise BadInput(f"there is no balancer {name!r}; there are: {', '.join(BALANCERS)}")
+    return Balancer(BALANCERS[name])

@@ -6,6 +6,7 @@ It reads one line of JSON, answers health checks, and ends the balancer when its
 from __future__ import annotations
 
 import json
+import signal
 import sys
 from pathlib import Path
 
@@ -24,7 +25,7 @@ def main() -> None:
     except LabkitError as error:
         print(json.dumps({"error": error.as_dict()}), flush=True)
     finally:
-        workplace.end(Path(asked["folder"]))
+        workplace.end(Path(asked["folder"]), signal.Signals(asked["ended_by"]))
         owned_files.remove(Path(asked["folder"]))
 
 

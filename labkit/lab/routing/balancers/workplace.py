@@ -8,24 +8,26 @@ SIGKILL. Should both be killed, the next start ends what they left.
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import json
 import select
 import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from labkit import files, names, paths
+from labkit import files, paths
 from labkit.errors import ClusterError, LabkitError
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.providers.declared import DECLARED, EMBEDDED
 from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.lab.routing.balancers.declared import DeclaredBalancer, Program
 from labkit.lab.system import account, agents, local_ports, owned_files
 from labkit.lab.system.account import Account
 from labkit.lab.system.agents import Agent
@@ -34,18 +36,13 @@ from labkit.remedies import advice
 _SYSTEM = ("/usr/sbin", "/usr/local/sbin")
 """Where Debian installs such programs, outside its users' PATH."""
 _STARTED_S, _STOPPED_S = 30.0, 10.0
-_ENDED_BY = {"haproxy": signal.SIGTERM, "envoy": signal.SIGTERM, "pgbouncer": signal.SIGKILL, "pgpool": signal.SIGINT}
-"""The signal that ends each at once. Other signals make PgBouncer (from 1.23) and Pgpool-II wait for their clients;
-Pgpool-II has shared memory to give back, PgBouncer has nothing."""
 
 
 @dataclass(frozen=True)
 class Workplace:
     """The folder of one balancer, which belongs to the user that it runs as. All its processes write one log."""
 
-    name: names.Balancer
-    mode: str
-    cluster: Cluster
+    balancer: DeclaredBalancer
     folder: Path
     user: Account
     log: Path
@@ -55,27 +52,29 @@ class Workplace:
         """The balancer's programs: one, or one for each of several servers."""
         return agents.found_in(self.folder)
 
-    def start(self, command: Sequence[str], files: Mapping[str, str], part: str = "") -> None:
-        """Start a program of the balancer, or one of several, distinguished by `part`.
-
-        `files`: name -> text, for its user alone to read. Raises ClusterError if it cannot be run.
-        """
-        agent = Agent(f"{self.name}-{part}" if part else self.name, self.folder)
-        for name, text in files.items():
+    def start(self, started: Program) -> None:
+        """Start a program of the balancer. Raises ClusterError if it cannot be run."""
+        agent = Agent(f"{self.balancer.name}-{started.part}" if started.part else self.balancer.name, self.folder)
+        for name, text in started.files.items():
             owned_files.write_secret(self.folder / name, text, self.user)
         agent.log.symlink_to(self.log)
-        agent.start(command, self.user)
+        agent.start([str(program(self.balancer)), *started.arguments], self.user)
 
 
-def end(folder: Path) -> None:
+def end(folder: Path, by: signal.Signals) -> None:
     """End the balancer that works in a folder, whoever is connected to it. No error if it has ended."""
     for agent in agents.found_in(folder):
-        agent.stop(_STOPPED_S, _ENDED_BY[agent.name.partition("-")[0]])
+        agent.stop(_STOPPED_S, by)
 
 
-def program(name: str) -> str | None:
-    """The path of an installed program; None if there is none."""
-    return shutil.which(name) or shutil.which(name, path=":".join(_SYSTEM))
+def program(balancer: DeclaredBalancer) -> str | None:
+    """The path of its program: the one in its Python package, else one on PATH; None if there is none."""
+    package, _, path = balancer.in_package.partition("/")
+    found = importlib.util.find_spec(package) if package else None
+    for folder in (found.submodule_search_locations if found else None) or ():
+        if Path(folder, path).exists():
+            return str(Path(folder, path))
+    return shutil.which(balancer.name) or shutil.which(balancer.name, path=":".join(_SYSTEM))
 
 
 def ports(count: int, base_port: int, name: str) -> list[int]:
@@ -91,36 +90,19 @@ def ports(count: int, base_port: int, name: str) -> list[int]:
         raise
 
 
-def host(node: Node) -> str:
-    """Where a balancer that holds passwords reaches a node: the folder of its socket, if it has one.
-
-    PgBouncer and Pgpool-II send a password in clear text to whoever listens on a port and asks for that.
-    """
+def private_host(node: Node) -> str:
+    """The folder of its socket, if it has one; else its host."""
     return (node.control.socket if isinstance(node.control, EmbeddedServer) else None) or node.host
 
 
-def quoted(text: str) -> str:
-    """As the files of PgBouncer and Pgpool-II take it."""
-    return "'" + text.replace("'", "''") + "'"
-
-
-def replicas(cluster: Cluster) -> list[Node]:
-    """The nodes that are replicas now. Raises ClusterError if there is none."""
-    if found := cluster.replicas():
-        return found
-    helps = cluster.remedy("up", "adds some", replicas=2)
-    raise ClusterError(
-        f"cluster {cluster.name} has no replica that answers, so there is nothing to balance", remedy=helps
-    )
-
-
 @contextlib.contextmanager
-def opened(name: names.Balancer, mode: str, cluster: Cluster, logs: Path) -> Iterator[Workplace]:
+def opened(balancer: DeclaredBalancer, mode: str, cluster: Cluster, logs: Path) -> Iterator[Workplace]:
     """A new, empty folder for a balancer, for as long as the with-block; what runs there ends with it.
 
     Its log is written to `logs`. Raises ClusterError if one of that name and mode runs in front of the cluster already.
     """
-    user, log = account.choose(), logs.resolve() / f"{name}-{mode}.log"
+    name, user = balancer.name, account.choose()
+    log = logs.resolve() / f"{name}-{mode}.log"
     folder = _folder(cluster, f"{name}-{mode}", user)
 
     def busy(process: str) -> ClusterError:
@@ -132,7 +114,7 @@ def opened(name: names.Balancer, mode: str, cluster: Cluster, logs: Path) -> Ite
         owned_files.make_folder(folder, user)
         log.parent.mkdir(parents=True, exist_ok=True)
         try:
-            yield Workplace(name, mode, cluster, folder, user, log)
+            yield Workplace(balancer, folder, user, log)
         finally:
             owned_files.remove(folder)
 
@@ -163,13 +145,14 @@ def attended(place: Workplace, health: Mapping[int, str]) -> Iterator[None]:
     assert process.stdout is not None
     try:
         # Passwords go this way: every user can read a command line.
-        process.stdin.write(f"{json.dumps({'folder': str(place.folder), 'health': health})}\n".encode())
+        asked = {"folder": str(place.folder), "ended_by": place.balancer.ended_by, "health": health}
+        process.stdin.write(f"{json.dumps(asked)}\n".encode())
         process.stdin.flush()
         if health:  # else there is nothing to wait for: it ends the balancer also if it finds the lab gone already
             _check_started(process.stdout, place)
         yield
     finally:
-        end(place.folder)
+        end(place.folder, place.balancer.ended_by)
         process.stdin.close()
         try:
             process.wait(_STOPPED_S)
@@ -181,7 +164,7 @@ def attended(place: Workplace, health: Mapping[int, str]) -> Iterator[None]:
 
 def _check_started(answer: IO[bytes], place: Workplace) -> None:
     if not select.select([answer], [], [], _STARTED_S)[0]:
-        raise ClusterError(f"timed out after {_STARTED_S:g} s waiting for the health checks of {place.name}")
+        raise ClusterError(f"timed out after {_STARTED_S:g} s waiting for the health checks of {place.balancer.name}")
     said: dict[str, Any] = json.loads(answer.readline() or '{"ended": true}')
     if "error" in said:
         raise LabkitError.from_dict(said["error"])
