@@ -61,7 +61,7 @@ def _keys(cluster: Cluster) -> list[int]:
 
 def test_the_ledger_and_the_table_agree(cluster: Cluster, run: Run, begin: Begin) -> None:
     rows_per_tx = 7
-    with writing.writing(begin(rows_per_tx, duration_s=0.5, timeout_s=5)) as load:
+    with begin(rows_per_tx, duration_s=0.5, timeout_s=5) as load:
         load.future.result(20)
     writes = run.table("writes")
     assert set(writes["outcome"]) == {"ok"}

@@ -53,7 +53,7 @@ def begin(own_cluster: Cluster, run: Run, generators: Generators) -> Iterator[Be
         def made(**options: float) -> WriteLoad:
             clients = Clients(WRITERS, **options)
             load = writing.begin_clients(own_cluster, run, generators, AppendRows(), clients, timeout_s=5)
-            ending.enter_context(writing.writing(load))
+            ending.enter_context(load)
             load.wait_acknowledged(100, deadline_s=20)
             return load
 

@@ -50,7 +50,7 @@ def test_the_twelve_steps(each_cluster: Cluster, run: Run, generators: Generator
     writing.prepare(cluster, workload, deadline_s=20)
     old = cluster.primary()
     load = writing.begin(cluster, run, generators, workload, writers=4, timeout_s=10)
-    with writing.writing(load):
+    with load:
         load.wait_acknowledged(deadline_s=40)
         with Watch(old) as watch:
             faults.inject(old, fault)
@@ -113,7 +113,7 @@ def test_an_asynchronous_loss_is_found_and_shown_by_key_and_commit(
     writing.prepare(cluster, AppendRows(3), deadline_s=20)
     old = cluster.primary()
     load = writing.begin(cluster, run, generators, AppendRows(3), writers=4, timeout_s=10)
-    with writing.writing(load):
+    with load:
         load.wait_acknowledged(deadline_s=40)
         for node in cluster.replicas():
             faults.stop_receiving(node)

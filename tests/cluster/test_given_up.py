@@ -20,7 +20,8 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import records
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.sessions import registers
-from labkit.lab.load.sessions.driving import SessionWork, sessions
+from labkit.lab.load.sessions.driving import sessions
+from labkit.lab.load.sessions.spec import SessionWork
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import LoadSpec
 from labkit.lab.managers.external import TABLE, ExternalCluster, own_table

@@ -11,7 +11,8 @@ import pytest
 
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.sessions import registers
-from labkit.lab.load.sessions.driving import SessionWork, sessions
+from labkit.lab.load.sessions.driving import sessions
+from labkit.lab.load.sessions.spec import SessionWork
 from labkit.lab.load.shards import Generators
 from labkit.names import ReadPolicy
 from labkit.run.store import Run, RunStore

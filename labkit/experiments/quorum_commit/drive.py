@@ -67,7 +67,7 @@ def _measure(
         block=number,
         duration_s=p.warmup_s + p.block_s,
     )
-    with writing.writing(load):
+    with load:
         load.future.result(_DEADLINE_S + p.warmup_s + p.block_s)
     assert load.result is not None
     writes = run.table("writes", block=number)

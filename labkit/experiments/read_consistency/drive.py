@@ -19,7 +19,8 @@ from labkit.lab import clusters
 from labkit.lab.cluster import stalls, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.sessions import registers
-from labkit.lab.load.sessions.driving import SessionWork, sessions
+from labkit.lab.load.sessions.driving import sessions
+from labkit.lab.load.sessions.spec import SessionWork
 from labkit.lab.load.shards import Generators
 from labkit.lab.providers.declared import DECLARED, EMBEDDED
 from labkit.lab.system import binaries

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -51,6 +51,21 @@ class Sends(Protocol):
         ...
 
 
+def block_spec(
+    run: Run,
+    block: int,
+    load: Workload,
+    targets: tuple[Target, ...],
+    when: Arrivals,
+    duration_s: float,
+    timeout_s: float,
+    seed: int,
+) -> LoadSpec:
+    """A load without a warm-up that is recorded as a block of the run, and ends early at the run's stop file."""
+    part, stop = run.tables.new("ops", block), layout.stop(run.path)
+    return LoadSpec(load, targets, when, duration_s, 0.0, timeout_s, seed, part, block, run.epoch_ns, stop_file=stop)
+
+
 def latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
     """The latencies of the right answers to what was due in a block's measured part, read back from its records."""
     found = [np.empty(0)]
@@ -92,18 +107,10 @@ class Blocks:
         beside: Table | None = "scripts" if isinstance(load, Scripted) and len(load.scripts) > 1 else None
         if checked_share and over_http(serving.targets):
             beside = "timings"
-        spec = LoadSpec(
-            workload=load,
-            targets=serving.targets,
-            arrivals=when,
-            duration_s=duration_s,
+        seed = p.seed + cell.round  # the arms of a round are asked the same at the same times
+        spec = replace(
+            block_spec(run, number, load, serving.targets, when, duration_s, p.timeout_s, seed),
             warmup_s=p.warmup_s,
-            timeout_s=p.timeout_s,
-            seed=p.seed + cell.round,  # the arms of a round are asked the same at the same times
-            part=run.tables.new("ops", number),
-            block=number,
-            epoch_ns=run.epoch_ns,
-            stop_file=layout.stop(run.path),
             live_file=self._live.file(number) if self._live else None,
             checked_share=checked_share,
             beside=run.tables.new(beside, number) if beside else None,

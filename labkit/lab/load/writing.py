@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
-from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 from labkit.errors import ClusterError, LoadError
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import route
 from labkit.lab.load.arrivals import Closed
+from labkit.lab.load.background import Background
+from labkit.lab.load.blocks import block_spec
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import Clients, LoadResult, LoadSpec, Target
 from labkit.lab.workloads.append_rows import AppendRows
@@ -31,23 +31,21 @@ _ENDING_S = 15.0
 _PATIENCE_S = 1.0  # with writers whose trial has ended early; a notebook server waits for little more
 
 
-@dataclass
-class WriteLoad:
-    """Writers under way. `result` is there after `stop`."""
+class WriteLoad(Background[LoadResult]):
+    """Writers, who begin at once; `stop` settles their ledger into the run."""
 
-    run: Run
-    spec: LoadSpec
-    future: concurrent.futures.Future[LoadResult]
-    serving: str | None
-    """The node that writers are sent to; None where they look for the primary themselves."""
-    result: LoadResult | None = None
-    cut_off: int = field(default=0)
-    """Transactions without an outcome in the ledger, because their generator was killed."""
+    def __init__(self, run: Run, generators: Generators, spec: LoadSpec, serving: str | None) -> None:
+        assert spec.stop_file is not None
+        super().__init__(generators.begin(spec), spec.stop_file, spec.timeout_s + _ENDING_S, spec.route)
+        self.run, self.spec = run, spec
+        self.serving = serving
+        """The node that writers are sent to; None where they look for the primary themselves."""
+        self.cut_off = 0
+        """Transactions without an outcome in the ledger, because their generator was killed."""
+        self._ledger = layout.ledger(run.path, spec.block)
 
     def follow(self, node: Node) -> None:
-        """Send the writers to another node; they notice within 10 ms."""
-        assert self.spec.route is not None
-        route.point(self.spec.route, node.name)
+        super().follow(node)
         self.serving = node.name
 
     def wait_acknowledged(self, transactions: int = 1, deadline_s: float = 40.0) -> None:
@@ -55,36 +53,20 @@ class WriteLoad:
 
         Raises LoadError if the load ended instead, WaitTimeout.
         """
-        assert self.spec.ledger is not None
-        path, before = self.spec.ledger, ledger.noted(self.spec.ledger)
+        before = ledger.noted(self._ledger)
+        what = count(transactions, "more acknowledged transaction") + f" on {self.serving}" * bool(self.serving)
+        self.wait_until(
+            lambda: ledger.acknowledged(self._ledger, self.serving, before) >= transactions, deadline_s, what
+        )
 
-        def there() -> bool:
-            if self.future.done():
-                self.stop()
-                raise LoadError("the write load ended before its time")
-            return ledger.acknowledged(path, self.serving, before) >= transactions
+    def _died(self) -> LoadError:
+        helps = Remedy("audit", "reads it", run=self.run.id)
+        return LoadError("the load generator died; its ledger is kept", remedy=helps)
 
-        where = f" on {self.serving}" * bool(self.serving)
-        wait_until(there, deadline_s, f"{count(transactions, 'more acknowledged transaction')}{where}")
-
-    def stop(self) -> LoadResult:
-        """End the load, wait for the last answers and settle the ledger into the run. Raises LoadError."""
-        if self.result is not None:
-            return self.result
-        assert self.spec.stop_file is not None
-        assert self.spec.ledger is not None
-        self.spec.stop_file.touch()
-        try:
-            self.result = self.future.result(self.spec.timeout_s + _ENDING_S)
-        except concurrent.futures.process.BrokenProcessPool as error:
-            helps = Remedy("audit", "reads it", run=self.run.id)
-            raise LoadError("the load generator died; its ledger is kept", remedy=helps) from error
-        finally:
-            self.spec.stop_file.unlink(missing_ok=True)
-        if self.spec.route is not None:
-            self.spec.route.unlink()
-        self.cut_off = ledger.settle_file(self.spec.ledger, self.run, self.spec.block)
-        return self.result
+    def _ended(self) -> None:
+        if self.route is not None:
+            self.route.unlink()
+        self.cut_off = ledger.settle_file(self._ledger, self.run, self.spec.block)
 
 
 def prepare(cluster: Cluster, workload: AppendRows, deadline_s: float = 30.0) -> None:
@@ -115,12 +97,11 @@ def begin(
     primary = cluster.primary()
     nodes = [node for node in cluster.nodes if node.control.running()]
     targets = tuple(Target(node.name, node.own_conninfo("app"), writers) for node in nodes)
-    spec = _spec(run, workload, targets, writers, timeout_s, seed, block, duration_s)
-    spec = replace(spec, route=layout.route(run.path, block))
-    assert spec.route is not None
-    spec.route.parent.mkdir(exist_ok=True)
-    route.point(spec.route, primary.name)
-    return WriteLoad(run, spec, generators.begin(spec), primary.name)
+    routed = layout.route(run.path, block)
+    routed.parent.mkdir(exist_ok=True)
+    route.point(routed, primary.name)
+    spec = block_spec(run, block, workload, targets, Closed(writers), duration_s, timeout_s, seed)
+    return WriteLoad(run, generators, replace(spec, ledger=layout.ledger(run.path, block), route=routed), primary.name)
 
 
 def begin_clients(
@@ -142,58 +123,18 @@ def begin_clients(
     as `begin` does.
     """
     targets = tuple(Target(node.name, node.own_conninfo("app", options=WARNINGS), 0) for node in cluster.nodes)
-    spec = _spec(run, workload, targets, clients.connections, timeout_s, seed, block, duration_s)
-    spec = replace(spec, clients=clients, arrivals=Closed(clients.connections, think_s))
-    return WriteLoad(run, spec, generators.begin(spec), None)
-
-
-def _spec(
-    run: Run,
-    workload: AppendRows,
-    targets: tuple[Target, ...],
-    writers: int,
-    timeout_s: float,
-    seed: int,
-    block: int,
-    duration_s: float,
-) -> LoadSpec:
-    return LoadSpec(
-        workload=workload,
-        targets=targets,
-        arrivals=Closed(writers),
-        duration_s=duration_s,
-        warmup_s=0.0,
-        timeout_s=timeout_s,
-        seed=seed,
-        part=run.tables.new("ops", block),
-        block=block,
-        epoch_ns=run.epoch_ns,
-        stop_file=layout.stop(run.path),
-        ledger=layout.ledger(run.path, block),
-    )
+    writers = Closed(clients.connections, think_s)
+    spec = block_spec(run, block, workload, targets, writers, duration_s, timeout_s, seed)
+    return WriteLoad(run, generators, replace(spec, ledger=layout.ledger(run.path, block), clients=clients), None)
 
 
 def abandon(load: WriteLoad, generators: Generators) -> None:
     """End a load whose trial ends early. Commits that wait for a replica then end without an outcome."""
     if load.result is not None:
         return
-    assert load.spec.stop_file is not None
-    load.spec.stop_file.touch()
+    load.stop_file.touch()
     if not concurrent.futures.wait([load.future], _PATIENCE_S).done:
         generators.kill()
     # What went wrong before must not be hidden by the load's own trouble, nor by what came of it.
     with contextlib.suppress(LoadError, ClusterError):
         load.stop()
-
-
-@contextlib.contextmanager
-def writing(load: WriteLoad) -> Iterator[WriteLoad]:
-    """The load, which is always stopped at the end."""
-    try:
-        yield load
-    except BaseException:
-        # The load's own trouble must not hide what went wrong here.
-        with contextlib.suppress(LoadError, ClusterError):
-            load.stop()
-        raise
-    load.stop()

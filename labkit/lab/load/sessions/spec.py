@@ -12,13 +12,10 @@ from labkit.replication import Level
 
 
 @dataclass(frozen=True)
-class SessionsSpec:
-    """Sessions and observers on some nodes, until the stop file appears.
+class SessionWork:
+    """What sessions do, whatever the policy.
 
     Attributes:
-        nodes: all that take part, the primary first. A session has a connection of its own to each that it asks.
-        route: the file that names the primary; writes follow it.
-        observed: the names of the nodes that an observer reads, one each; a name that comes twice has two.
         think_s: how long a session waits before each read and write.
         registers: how many are shared, at most as many as there are sessions.
         reloads: how often a session reads what it has just written.
@@ -27,15 +24,8 @@ class SessionsSpec:
         timeout_s: deadline of one statement, and of one script.
         scripts: what a session runs beside its registers, where these are: a script that only reads with every read,
             one that writes with every write.
-        sessions_part, snapshots_part: the files that the records go to.
-        epoch_ns: the run's epoch on the monotonic clock; recorded times count from it.
-        ready_file: appears when every connection is open and the load begins.
     """
 
-    nodes: tuple[Target, ...]
-    route: Path
-    policy: ReadPolicy
-    observed: tuple[str, ...]
     sessions: int
     think_s: float
     registers: int
@@ -46,7 +36,26 @@ class SessionsSpec:
     warmup_s: float
     timeout_s: float
     seed: int
-    scripts: Scripted | None
+    scripts: Scripted | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class SessionsSpec(SessionWork):
+    """Sessions and observers on some nodes, until the stop file appears.
+
+    Attributes:
+        nodes: all that take part, the primary first. A session has a connection of its own to each that it asks.
+        route: the file that names the primary; writes follow it.
+        observed: the names of the nodes that an observer reads, one each; a name that comes twice has two.
+        sessions_part, snapshots_part: the files that the records go to.
+        epoch_ns: the run's epoch on the monotonic clock; recorded times count from it.
+        ready_file: appears when every connection is open and the load begins.
+    """
+
+    nodes: tuple[Target, ...]
+    route: Path
+    policy: ReadPolicy
+    observed: tuple[str, ...]
     sessions_part: Path
     snapshots_part: Path
     block: int

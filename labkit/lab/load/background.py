@@ -1,0 +1,77 @@
+"""A load that goes on while its caller does something else: it is followed to another node, and stopped."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from concurrent.futures import BrokenExecutor, Future
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Generic, Self, TypeVar
+
+from labkit.errors import ClusterError, LoadError
+from labkit.lab.cluster.node import Node
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.load import route
+
+T = TypeVar("T")
+
+
+@dataclass
+class Background(Generic[T]):
+    """What `Generators.begin` has begun; as a context manager it is always stopped at the end.
+
+    Attributes:
+        ending_s: how long its last answers may take.
+        route: the file that names the node that it follows, if it follows one.
+        result: is there after `stop`.
+    """
+
+    future: Future[T]
+    stop_file: Path
+    ending_s: float
+    route: Path | None = None
+    result: T | None = None
+
+    def follow(self, node: Node) -> None:
+        """Send the load to another node; it notices within 10 ms."""
+        assert self.route is not None
+        route.point(self.route, node.name)
+
+    def wait_until(self, holds: Callable[[], bool], deadline_s: float, what: str) -> None:
+        """Raises LoadError if the load ends instead, WaitTimeout."""
+
+        def there() -> bool:
+            if self.future.done():
+                self.stop()
+                raise LoadError("the load ended before its time")
+            return holds()
+
+        wait_until(there, deadline_s, what)
+
+    def stop(self) -> T:
+        """End the load and wait for the last answers. Raises LoadError."""
+        if self.result is None:
+            self.stop_file.touch()
+            try:
+                self.result = self.future.result(self.ending_s)
+            except BrokenExecutor as error:
+                raise self._died() from error
+            finally:
+                self.stop_file.unlink(missing_ok=True)
+            self._ended()
+        return self.result
+
+    def _died(self) -> LoadError:
+        return LoadError("the load generator died; its last operations are lost")
+
+    def _ended(self) -> None:
+        """What is left to do once the generator has written all that it had."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
+        # The load's own trouble must not hide what went wrong in the with-block.
+        with contextlib.suppress(*((LoadError, ClusterError, TimeoutError) if failure else ())):
+            self.stop()
