@@ -135,13 +135,19 @@ def test_a_neighbour_reaches_only_their_endpoints(fronts: Mapping[str, Running],
         assert neighbour.run("test", "-w", admin).returncode == 1
 
 
-def test_silent_callers_hold_up_no_health_check(fronts: Mapping[str, Running]) -> None:
+def test_slow_callers_hold_up_no_health_check_and_are_dropped(fronts: Mapping[str, Running]) -> None:
     beside = [each for each in psutil.Process().children() if "labkit.lab.routing.balancers" in each.cmdline()]
     port = min(port for each in beside for port in listening(each))
     with ExitStack() as held:
-        *_, asks = (held.enter_context(socket.create_connection(("127.0.0.1", port), 8)) for _ in range(20))
+        oldest, *_, slow, asks = (
+            held.enter_context(socket.create_connection(("127.0.0.1", port), 8)) for _ in range(100)
+        )
         asks.sendall(b"GET /nothing HTTP/1.0\r\n\r\n")
         assert b" 503 " in asks.recv(100)
+        oldest.setblocking(False)
+        assert oldest.recv(1) == b""
+        with pytest.raises(ConnectionError):
+            wait_until(lambda: not slow.send(b"G"), 5, "a caller that never finishes to be dropped")
     assert fronts
 
 

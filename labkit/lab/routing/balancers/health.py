@@ -10,16 +10,21 @@ all the time, over one connection of its own; a check is answered from what it s
 
 from __future__ import annotations
 
+import contextlib
 import http.server
 import socket
 import threading
 import time
 import urllib.parse
+from collections import deque
 from collections.abc import Mapping
 from http import HTTPStatus
 
 from labkit.lab.routing.asking import PATIENCE_S, Positions
 from labkit.lab.system.local_ports import HOST, check_port
+
+_MOST_CALLERS = 64
+"""On each port: those of nine nodes stay below the usual limit of 1,024 open files."""
 
 
 def answer(nodes: Mapping[int, str]) -> None:
@@ -30,7 +35,7 @@ def answer(nodes: Mapping[int, str]) -> None:
     positions, servers = Positions({str(port): conninfo for port, conninfo in nodes.items()}), []
     for port in nodes:
         check_port("health checks", port)
-        servers.append(_server(positions, port))
+        servers.append(_Checks(positions, port))
     positions.wait_asked()
     for server in servers:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -48,21 +53,38 @@ def _serves(positions: Positions, node: str, path: str) -> bool:
 
 
 class _Checks(http.server.ThreadingHTTPServer):
-    """Each caller has a thread, so one that says nothing holds up no check."""
+    """Answers for one node. Each caller has a thread, so one that is slow holds up no check; and it is dropped after a
+    second, or when many have come after it, so that callers cannot use up this program's open files."""
 
     request_queue_size = socket.SOMAXCONN
 
+    def __init__(self, positions: Positions, port: int) -> None:
+        self.positions = positions
+        self._callers: deque[tuple[float, socket.socket]] = deque()
+        super().__init__((HOST, port), _Check)
 
-def _server(positions: Positions, port: int) -> http.server.HTTPServer:
-    class HealthHandler(http.server.BaseHTTPRequestHandler):
-        timeout = PATIENCE_S
+    def get_request(self) -> tuple[socket.socket, object]:
+        caller, address = super().get_request()
+        self._callers.append((time.monotonic() + PATIENCE_S, caller))
+        return caller, address
 
-        def do_GET(self) -> None:
-            good = _serves(positions, str(port), self.path)
-            self.send_response_only(HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE)
-            self.end_headers()
+    def service_actions(self) -> None:
+        while self._callers and (len(self._callers) > _MOST_CALLERS or self._callers[0][0] < time.monotonic()):
+            with contextlib.suppress(OSError):  # most are answered and closed
+                self._callers.popleft()[1].shutdown(socket.SHUT_RDWR)
 
-        def log_message(self, *_: object) -> None:
-            """Several a second, from each balancer: the balancer's own log says what came of them."""
 
-    return _Checks((HOST, port), HealthHandler)
+class _Check(http.server.BaseHTTPRequestHandler):
+    server: _Checks
+
+    def handle(self) -> None:
+        with contextlib.suppress(ConnectionError):  # it has left, or was dropped
+            super().handle()
+
+    def do_GET(self) -> None:
+        good = _serves(self.server.positions, str(self.server.server_port), self.path)
+        self.send_response_only(HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE)
+        self.end_headers()
+
+    def log_message(self, *_: object) -> None:
+        """Several a second, from each balancer: the balancer's own log says what came of them."""
