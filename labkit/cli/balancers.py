@@ -54,7 +54,7 @@ def balancer_command(
                 f"{running.name} {running.version} serves cluster {name}; Ctrl-C ends it. Its log is {running.log}"
             )
             for what, lead in (("reads ", running.read), ("writes", running.write)):
-                click.echo(f"  {what}  {_string(lead, folder, DECLARED[cluster.provider].owns)}")
+                click.echo(f"  {what}  {_string(lead, running.folder, DECLARED[cluster.provider].owns)}")
             while True:
                 running.check_runs()
                 time.sleep(_LOOK_S)

@@ -296,6 +296,7 @@ def test_the_command_leads_to_the_cluster_until_ctrl_c(fronted: Cluster) -> None
         process.send_signal(signal.SIGINT)
         assert "has ended" in process.stdout.read()
     assert process.returncode == 0
+    assert not Path(str(conninfo_to_dict(shown[1])["passfile"])).exists(), "whoever takes its port gets no password"
     assert invoke("balancer", "pgbouncer", "--name", fronted.name, "--mode", "leastconn").exit_code == 2
 
 

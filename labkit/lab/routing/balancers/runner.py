@@ -123,6 +123,7 @@ class Running:
     Attributes:
         name, version, mode: which one it is.
         log: what it has to say; the file stays.
+        folder: where it works; it is removed when it ends, however that comes.
         pids: its processes, for the sampler.
         prepares: whether clients may use prepared statements.
     """
@@ -131,6 +132,7 @@ class Running:
         self._cluster, self._place, self._plan, self._end, self._declared = cluster, place, plan, end, place.balancer
         self.name, self.version, self.mode, self.log = place.balancer.name, plan.version, plan.mode, place.log
         self.pids: Sequence[int] = [found.pid for agent in place.agents if (found := agent.process())]
+        self.folder = place.folder
         self.prepares = not self.mode.endswith("-unprepared")
 
     def __enter__(self) -> Self:
