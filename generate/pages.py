@@ -10,6 +10,7 @@ from generate.declared import experiments, lessons, presets
 from generate.marks import Texts, filled
 from labkit.experiments.load_parameters import OwnQueries
 from labkit.experiments.read_scaling.parameters import ReadScaling
+from labkit.lab.routing.balancers.known import BALANCERS
 from labkit.run import schema
 
 
@@ -66,7 +67,23 @@ def _with_own_queries() -> str:
     return listed([f"`{each.name}`" for each in experiments() if issubclass(each.parameters, OwnQueries)])
 
 
+def _balancers() -> str:
+    rows = [
+        (
+            each.title,
+            f"`{each.name}`",
+            f"`{each.package}` of {'Python' if each.in_package else 'Debian'}",
+            ".".join(map(str, each.oldest)),
+            ", ".join(f"`{mode}`" for mode in each.modes),
+        )
+        for each in BALANCERS.values()
+    ]
+    return table(("balancer", "name", "package", "oldest version", "modes, the default first"), rows)
+
+
 TEXTS: Texts = {
+    "balancers": _balancers,
+    "any balancer": lambda: listed([each.title for each in BALANCERS.values()], "or"),
     "parameters of read-scaling": _parameters,
     "blocks": _blocks,
     "samples": _samples,
