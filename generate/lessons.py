@@ -61,8 +61,9 @@ def _way(lesson: str) -> str:
 
 
 def _exercises(lesson: str) -> list[str]:
-    every = (*EXERCISES.values(), *RUN_EXERCISES.values())
-    named = [f"`labkit exercise {each.name}`" for each in every if each.lesson == lesson]
+    own = [name for name, each in EXERCISES.items() if each.lesson == lesson]
+    own += [name for name, each in RUN_EXERCISES.items() if each.lesson == lesson]
+    named = [f"`labkit exercise {name}`" for name in own]
     return [f"{_AFTERWARDS} {', '.join(named)}."] if named else []
 
 

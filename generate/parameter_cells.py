@@ -20,7 +20,7 @@ def parameter_cell(kind: type[Parameters]) -> str:
 def _literal(value: object) -> str:
     if isinstance(value, str):
         return json.dumps(value, ensure_ascii=False)
-    is_round = isinstance(value, int | float) and value >= 10_000 and value % 1024 * (value % 1000) == 0
+    is_round = isinstance(value, int | float) and value >= 10_000 and 0 in (value % 1000, value % 1024)
     return f"{value:_}" if is_round else repr(value)
 
 

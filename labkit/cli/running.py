@@ -17,7 +17,7 @@ from labkit.experiments import course
 from labkit.experiments.parameters import Parameters, assignments, read_yaml
 
 if TYPE_CHECKING:
-    from labkit.experiments.catalogue import Experiment
+    from labkit.experiments.declared import Experiment
 
 
 class _Run(click.Command):

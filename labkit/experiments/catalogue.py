@@ -1,4 +1,4 @@
-"""The experiments by name, one entry each: parameters, findings, notebook; and the report that these make of a run."""
+"""The experiments by name, and the answer and the report that each makes of a run."""
 
 from __future__ import annotations
 

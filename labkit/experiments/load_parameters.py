@@ -15,13 +15,13 @@ from labkit.checkers import comparisons
 from labkit.errors import BadInput
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import OnACluster
-from labkit.experiments.values import one_of
+from labkit.experiments.values import Several, joined, one_of
 from labkit.lab.dataset.locales import Locale
 from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.arms import ALL_NODES, PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE, Arm
 from labkit.lab.workloads import READS, SERVED
 from labkit.lab.workloads.script.mix import Mix, definitions, read_mix, read_setup
-from labkit.names import GET_USER, Policy
+from labkit.names import GET_USER, SEARCH_USERS, Policy
 from labkit.remedies import advice
 from labkit.units import count
 
@@ -181,6 +181,24 @@ class ReadingUsers(OnACluster):
         return found
 
 
+class InProcesses(ReadingUsers):
+    """Read load that several load generators may share."""
+
+    processes: int = param(1, "load generator processes; each takes its share of the load", low=1, high=256)
+
+    @property
+    def generators(self) -> int:
+        return self.processes
+
+
+class Searching(ReadingUsers):
+    """Read load of which a part may be searches."""
+
+    hit_ratio: float = param(
+        0.0, "share of searches for names that exist; the original searched for none", low=0, high=1
+    )
+
+
 class Repeated(ReadingUsers):
     """Read load in rounds that are compared, and measured again where they were disturbed."""
 
@@ -228,7 +246,17 @@ class OneWorkload(OwnQueries):
     """Load of one kind."""
 
     workload: str = param(GET_USER, f"what a request asks for: {', '.join(READS)}, or your own: {SCRIPTS}")
-    warmup_s: float = param(0.5, "seconds at the start of every block that are not counted", low=0, high=600)
+
+
+class SeveralWorkloads(OwnQueries, Searching):
+    """Loads of several kinds, one after another."""
+
+    workloads: Several[ReadWorkload] = param(joined((GET_USER, SEARCH_USERS)), "which loads to run")
+    workload: str = param("", f"your own load in the place of workloads: {SCRIPTS}")
+
+    @property
+    def asked(self) -> tuple[str, ...]:
+        return super().asked if self.workload else self.workloads
 
 
 def _problems(name: str, read: Callable[[], object]) -> list[str]:

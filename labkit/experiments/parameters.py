@@ -41,6 +41,13 @@ def param(default: Any, doc: str, *, low: float | None = None, high: float | Non
     return Field(default, description=doc, ge=low, le=high)
 
 
+def like(other: type[Parameters], name: str, default: Any, *, low: float | None = None) -> Any:
+    """The parameter of that name in another class, with its meaning and its limits, and a default of its own."""
+    field = other.model_fields[name]
+    least, most = _bounds(field)
+    return param(default, field.description or "", low=least if low is None else low, high=most)
+
+
 class Parameters(BaseModel):
     """Base of every experiment's parameters; subclasses declare fields with `param`.
 

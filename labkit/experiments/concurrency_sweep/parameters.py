@@ -7,7 +7,13 @@ from collections.abc import Iterator
 
 from labkit import renamed
 from labkit.experiments.declared import Experiment
-from labkit.experiments.load_parameters import InRounds, OneWorkload, ReadArm, Users
+from labkit.experiments.load_parameters import (
+    InProcesses,
+    InRounds,
+    OneWorkload,
+    ReadArm,
+    Users,
+)
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import Fit
 from labkit.experiments.values import Several, Values, joined
@@ -15,7 +21,7 @@ from labkit.lab.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 from labkit.units import count
 
 
-class ConcurrencySweep(renamed.Members, OneWorkload, InRounds):
+class ConcurrencySweep(renamed.Members, OneWorkload, InProcesses, InRounds):
     """Throughput and latency from one user to a thousand, on each arm."""
 
     experiment = "concurrency-sweep"
@@ -24,7 +30,6 @@ class ConcurrencySweep(renamed.Members, OneWorkload, InRounds):
     levels: Several[Users] = param("1,2,5,10,20,50,100,200,500,1000", "numbers of users, ascending")
     rounds: int = param(3, "repetitions of every level on every arm", low=1, high=100)
     step_s: float = param(1.5, "measured seconds of one level in one round", low=0.5, high=3600)
-    processes: int = param(1, "load generator processes; each takes its share of the load", low=1, high=256)
     up_to_nodes: int = param(8, "nodes up to which the model is extrapolated", low=2, high=64)
 
     def fitting(self) -> Iterator[Fit]:
@@ -45,10 +50,6 @@ class ConcurrencySweep(renamed.Members, OneWorkload, InRounds):
     @property
     def measured(self) -> tuple[Arm, ...]:
         return self.arms
-
-    @property
-    def generators(self) -> int:
-        return self.processes
 
 
 EXPERIMENT = Experiment(

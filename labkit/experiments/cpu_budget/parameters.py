@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import ReadWorkload
-from labkit.experiments.parameters import param
+from labkit.experiments.parameters import like, param
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.values import Several, joined, one_of
 from labkit.lab.cluster.powers import Limitable
@@ -26,15 +26,13 @@ class CpuBudget(ReadScaling):
     experiment = "cpu-budget"
 
     provider: ProviderName = param("docker", "where the servers come from; CPU limits need docker")
-    users: int = param(100_000, "rows of the users table", low=100, high=100_000_000)
-    workloads: Several[ReadWorkload] = param(GET_USER, "which loads to run")
+    users: int = like(ReadScaling, "users", 100_000)
+    workloads: Several[ReadWorkload] = like(ReadScaling, "workloads", GET_USER)
     arms: Several[BudgetArm] = param(
         joined((PRIMARY_ONLY, some_replicas(1), REPLICAS, ALL_NODES)),
         f"where reads go; {some_replicas(1)} is one replica alone",
     )
-    connections: int = param(
-        30, "database connections of an arm in all, shared out between its nodes", low=1, high=1000
-    )
+    connections: int = like(ReadScaling, "connections", 30)
     budgets: Several[Budget] = param("shared,limited", "CPU shared by all nodes, or limited for each")
     node_cpus: float = param(0.25, "CPUs that each node may use under the budget `limited`", low=0.01, high=64)
 

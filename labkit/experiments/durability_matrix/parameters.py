@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from labkit.experiments.declared import Experiment
 from labkit.experiments.failover.parameters import LosesPrimary
-from labkit.experiments.parameters import param
+from labkit.experiments.parameters import like, param
 from labkit.experiments.server_parameters import AnyFault, Fit, Mode, impossible_modes, powers_for
 from labkit.experiments.values import Several, Values, joined
 from labkit.lab.failover.fault import PrimaryFault
@@ -26,9 +26,9 @@ class DurabilityMatrix(LosesPrimary):
     faults: Several[AnyFault] = param("kill,kill-all-behind", "how the primary is lost")
     kills: int = param(2, "trials of every mode, level and fault", low=1, high=10_000)
     before_s: float = param(0.7, "seconds of writing before the fault; up to half of it more at random", low=0.1)
-    behind_s: float = param(0.2, "for the faults that end in -behind: seconds without receiving", low=0.01, high=60)
-    after_s: float = param(0.3, "seconds of writing after the new primary's first row", low=0.05, high=3600)
-    timeout_s: float = param(20.0, "deadline of one transaction", low=0.1, high=600)
+    behind_s: float = like(LosesPrimary, "behind_s", 0.2)
+    after_s: float = like(LosesPrimary, "after_s", 0.3, low=0.05)
+    timeout_s: float = like(LosesPrimary, "timeout_s", 20.0)
 
     def fitting(self) -> Iterator[Fit]:
         yield from super().fitting()

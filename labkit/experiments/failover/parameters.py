@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Annotated
 
 from labkit.experiments.declared import Experiment
-from labkit.experiments.parameters import param
+from labkit.experiments.parameters import like, param
 from labkit.experiments.server_parameters import AnyFault, OnACluster, OnServers, impossible_modes, powers_for
 from labkit.experiments.values import TextForm
 from labkit.lab.failover.policy import Policy
@@ -19,7 +19,7 @@ AnyMode = Annotated[Replication, TextForm(Replication.parse)]
 class LosesPrimary(OnServers):
     """Write load under which a primary is lost."""
 
-    replicas: int = param(2, "streaming replicas beside the primary", low=1, high=8)
+    replicas: int = like(OnACluster, "replicas", 2, low=1)
     writers: int = param(10, "writers, each waiting for its answer before it writes again", low=1, high=1000)
     rows_per_tx: int = param(1, "rows of one transaction", low=1, high=10_000)
     payload_bytes: int = param(64, "length of each row's text", low=1, high=100_000)

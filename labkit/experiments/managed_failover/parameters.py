@@ -8,7 +8,8 @@ from typing import Annotated
 
 from labkit import names
 from labkit.experiments.declared import Experiment
-from labkit.experiments.parameters import param
+from labkit.experiments.failover.parameters import LosesPrimary
+from labkit.experiments.parameters import like, param
 from labkit.experiments.server_parameters import Mode, OnServers, impossible_modes
 from labkit.experiments.values import Several, TextForm, joined, one_of
 from labkit.lab.managers.declared import DECLARED, FASTEST, FENCED
@@ -68,12 +69,12 @@ class ManagedFailover(OnServers):
     level: Level = param("on", "synchronous_commit: how far a replica must have come")
     trials: int = param(1, "trials of every manager, preset, fault and mode", low=1, high=10_000)
     at_once: int = param(1, "clusters that are tried side by side: most of a trial is waiting", low=1, high=32)
-    replicas: int = param(2, "streaming replicas beside the primary", low=1, high=8)
+    replicas: int = like(LosesPrimary, "replicas", 2)
     stores: int = param(1, "members of the etcd that Patroni uses: 1 or 3", low=1, high=3)
     writers: int = param(10, "writers, each waiting for its answer before it writes again", low=1, high=200)
     think_s: float = param(0.01, "seconds that a writer waits after each answer; 0: none", low=0, high=60)
     lifetime_s: float = param(5.0, "seconds until a writer's connection is replaced, as pools do", low=0.1, high=3600)
-    timeout_s: float = param(5.0, "deadline of one transaction", low=0.1, high=600)
+    timeout_s: float = like(LosesPrimary, "timeout_s", 5.0)
     before_s: float = param(2.0, "seconds of writing before it, and a random part of a cycle", low=0.1, high=600)
     watch_s: float = param(
         0.0,

@@ -5,14 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from labkit.experiments.declared import Experiment
-from labkit.experiments.load_parameters import OneWorkload, ReadArm, too_many_processes
+from labkit.experiments.load_parameters import (
+    InProcesses,
+    OneWorkload,
+    ReadArm,
+    too_many_processes,
+)
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import Fit
 from labkit.lab.load.arrivals import ArrivalKind
 from labkit.lab.routing.arms import PRIMARY_ONLY, Arm
 
 
-class MaxThroughput(OneWorkload):
+class MaxThroughput(InProcesses, OneWorkload):
     """The highest rate that keeps the p99 latency under a limit, found by bisection."""
 
     experiment = "max-throughput"
@@ -25,7 +30,6 @@ class MaxThroughput(OneWorkload):
     confirm: int = param(3, "repetitions of the rate that was found; most of them must hold", low=1, high=100)
     trial_s: float = param(4.0, "measured seconds of one trial", low=0.5, high=3600)
     arrival: ArrivalKind = param("poisson", "how requests are spaced")
-    processes: int = param(1, "load generator processes; each takes its share of the load", low=1, high=256)
     max_in_flight: int = param(1000, "requests under way at once; more are dropped, and a drop fails", low=1, high=1e6)
 
     def fitting(self) -> Iterator[Fit]:
@@ -43,10 +47,6 @@ class MaxThroughput(OneWorkload):
     @property
     def measured(self) -> tuple[Arm, ...]:
         return (self.arm,)
-
-    @property
-    def generators(self) -> int:
-        return self.processes
 
 
 EXPERIMENT = Experiment(

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import OneWorkload, Users
-from labkit.experiments.parameters import param
+from labkit.experiments.parameters import like, param
 from labkit.experiments.server_parameters import Fit
 from labkit.experiments.values import Several
 from labkit.lab.cluster.powers import Killable
@@ -17,7 +17,7 @@ class MeasuringHonestly(OneWorkload):
 
     experiment = "measuring-honestly"
 
-    users: int = param(100_000, "rows of the users table", low=100, high=100_000_000)
+    users: int = like(OneWorkload, "users", 100_000)
     vus: int = param(
         16,
         "users of the closed loop; they think for so long that they ask about `rate` times a second",

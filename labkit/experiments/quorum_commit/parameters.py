@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from labkit.experiments.declared import Experiment
-from labkit.experiments.parameters import param
+from labkit.experiments.parameters import like, param
 from labkit.experiments.server_parameters import Mode, OnACluster, impossible_modes
 from labkit.experiments.values import Several, joined
 from labkit.lab.providers.declared import Owned
@@ -18,7 +18,7 @@ class QuorumCommit(OnACluster):
 
     experiment = "quorum-commit"
 
-    replicas: int = param(2, "streaming replicas beside the primary", low=2, high=8)
+    replicas: int = like(OnACluster, "replicas", 2, low=2)
     modes: Several[Mode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
     levels: Several[Level] = param(joined(LEVELS), "how far a replica must have come")
     rounds: int = param(4, "rounds over all modes and levels", low=1, high=1000)

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import OBSERVERS, SCRIPTS, TakesScripts
-from labkit.experiments.parameters import param
+from labkit.experiments.parameters import like, param
 from labkit.experiments.read_consistency.promises import DEFAULT_POLICIES
 from labkit.experiments.server_parameters import Fit, Mode, impossible_modes
 from labkit.experiments.values import AnyNumber, Several, joined
@@ -32,8 +32,7 @@ class ReadConsistency(TakesScripts):
 
     experiment = "read-consistency"
 
-    cluster: str = param("consistency", "name of the cluster; it is found again if it exists")
-    replicas: int = param(2, "streaming replicas beside the primary", low=0, high=8)
+    cluster: str = like(TakesScripts, "cluster", "consistency")
     policies: Several[ReadPolicy] = param(
         joined(DEFAULT_POLICIES),
         f"where sessions read; {CONTROL} is the control and always among them",

@@ -8,12 +8,11 @@ from typing import Annotated
 
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import (
-    SCRIPTS,
     SPARE_CONNECTIONS,
+    InProcesses,
     InRounds,
-    OwnQueries,
     ReadArm,
-    ReadWorkload,
+    SeveralWorkloads,
     max_connections,
     too_many_processes,
 )
@@ -24,18 +23,15 @@ from labkit.experiments.values import Several, TextForm, Values, joined
 from labkit.lab.load.arrivals import ArrivalKind, Stage, parse_stages
 from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
-from labkit.names import GET_USER, SEARCH_USERS
 
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
 
 
-class ReadScaling(OwnQueries, InRounds, Paired):
+class ReadScaling(InProcesses, SeveralWorkloads, InRounds, Paired):
     """Read load against the primary only and against the replicas, in interleaved rounds."""
 
     experiment = "read-scaling"
 
-    workloads: Several[ReadWorkload] = param(joined((GET_USER, SEARCH_USERS)), "which loads to run")
-    workload: str = param("", f"your own load in the place of workloads: {SCRIPTS}")
     arms: Several[ReadArm] = param(joined(_ARMS), "where reads go")
     vus: int = param(
         1000, "virtual users, each waiting for its answer before it asks again; 0 with a rate", low=0, high=100_000
@@ -50,10 +46,6 @@ class ReadScaling(OwnQueries, InRounds, Paired):
     )
     stages: Annotated[tuple[Stage, ...], TextForm(lambda text: Values(parse_stages(text)), joined)] = param(
         "", "change of users or rate in every block, as value:seconds,…: 100:10,500:30 ramps to 100 in 10 s; 0 s steps"
-    )
-    processes: int = param(1, "load generator processes; each takes its share of the load", low=1, high=256)
-    hit_ratio: float = param(
-        0.0, "share of searches for names that exist; the original searched for none", low=0, high=1
     )
     duration_s: float = param(
         18.0, "measured seconds of each workload on each arm, all rounds together", low=1, high=86_400
@@ -93,10 +85,6 @@ class ReadScaling(OwnQueries, InRounds, Paired):
         return found
 
     @property
-    def asked(self) -> tuple[str, ...]:
-        return super().asked if self.workload else self.workloads
-
-    @property
     def pace(self) -> str:
         return f"{self.rate:g} requests per second" if self.rate else super().pace
 
@@ -110,10 +98,6 @@ class ReadScaling(OwnQueries, InRounds, Paired):
         most = self.connections * self.replicas + SPARE_CONNECTIONS
         spared = self.replicas == 1 or not DECLARED[self.provider].owns or most > max_connections()
         return _ARMS[:-1] if self.arms == _ARMS and spared else self.arms
-
-    @property
-    def generators(self) -> int:
-        return self.processes
 
     @property
     def least_s(self) -> float:

@@ -6,41 +6,41 @@ from typing import Annotated
 
 from labkit.checkers.comparisons import IN_TURN
 from labkit.experiments.declared import Experiment
-from labkit.experiments.load_parameters import SCRIPTS, OwnQueries, ReadWorkload, Repeated
-from labkit.experiments.parameters import param
+from labkit.experiments.load_parameters import (
+    ReadWorkload,
+    Repeated,
+    SeveralWorkloads,
+)
+from labkit.experiments.parameters import like, param
 from labkit.experiments.values import Several, joined, one_of
 from labkit.lab.routing.arms import REPLICAS, Arm
-from labkit.lab.routing.routes import ROUTES, ReadRoute
+from labkit.lab.routing.routes import BALANCED, ROUTES, ReadRoute
 from labkit.names import GET_USER, SEARCH_USERS, Condition, Trouble
 from labkit.run.schema import RouteBlock
 
 AnyRoute = Annotated[ReadRoute, one_of(*ROUTES.values())]
 
 
-class Routing(OwnQueries, Repeated):
+class Routing(SeveralWorkloads, Repeated):
     """Reads from replicas on several routes, in normal operation and in failures: who should choose the replica?"""
 
     experiment = "routing"
 
-    replicas: int = param(2, "streaming replicas beside the primary", low=2, high=8)
-    users: int = param(100_000, "rows of the users table", low=100, high=100_000_000)
-    timeout_s: float = param(3.0, "deadline of one request, waiting for a connection included", low=0.1, high=600)
-    warmup_s: float = param(0.2, "seconds at the start of every block that are not counted", low=0, high=600)
-    sample_interval_s: float = param(0.5, "seconds between two samples of servers and host", low=0.1, high=60)
+    replicas: int = like(Repeated, "replicas", 2, low=2)
+    users: int = like(Repeated, "users", 100_000)
+    timeout_s: float = like(Repeated, "timeout_s", 3.0)
+    warmup_s: float = like(Repeated, "warmup_s", 0.2)
+    sample_interval_s: float = like(Repeated, "sample_interval_s", 0.5)
     routes: Several[AnyRoute] = param(
         f"{IN_TURN},least-in-flight,two-random-choices,latency-weighted,least-in-flight-watched,"
-        "libpq,haproxy-roundrobin,haproxy-leastconn,envoy-leastconn,pgbouncer-session,pgpool-session",
+        f"libpq,{joined(BALANCED)}",
         f"who chooses the replica; the others are compared with {IN_TURN}",
     )
     workloads: Several[ReadWorkload] = param(joined((GET_USER, SEARCH_USERS)), "which loads to run in normal operation")
-    workload: str = param("", f"your own load in the place of workloads: {SCRIPTS}")
     conditions: Several[Condition] = param(
         "alike,slowed,behind", "how the replicas are meanwhile: one may have half of its CPU time, or old data"
     )
     vus: int = param(200, "virtual users, each waiting for its answer before it asks again", low=1, high=100_000)
-    hit_ratio: float = param(
-        0.0, "share of searches for names that exist; the original searched for none", low=0, high=1
-    )
     block_s: float = param(0.6, "measured seconds of one load on one route in one round", low=0.3, high=3600)
     rounds: int = param(3, "rounds of each load at most", low=1, high=1000)
     precision: float = param(
@@ -68,10 +68,6 @@ class Routing(OwnQueries, Repeated):
     @property
     def measured(self) -> tuple[Arm, ...]:
         return (REPLICAS,)
-
-    @property
-    def asked(self) -> tuple[str, ...]:
-        return super().asked if self.workload else self.workloads
 
     def trial_s(self, what: Trouble) -> float:
         """How long the loads of one trial last."""

@@ -11,9 +11,16 @@ from pydantic import Field
 from labkit import paths
 from labkit.checkers.comparisons import IN_TURN
 from labkit.experiments.declared import Experiment
-from labkit.experiments.load_parameters import SPARE_CONNECTIONS, ServedWorkload, max_connections, too_many_processes
+from labkit.experiments.load_parameters import (
+    SPARE_CONNECTIONS,
+    InProcesses,
+    Searching,
+    ServedWorkload,
+    max_connections,
+    too_many_processes,
+)
 from labkit.experiments.paired import Paired
-from labkit.experiments.parameters import param
+from labkit.experiments.parameters import like, param
 from labkit.experiments.values import Several, joined
 from labkit.lab.load import k6_program
 from labkit.lab.providers.declared import DECLARED
@@ -24,12 +31,12 @@ ARMS = (PRIMARY_ONLY, REPLICAS)
 PoolSize = Annotated[int, Field(ge=1)]
 
 
-class ThroughAService(Paired):
+class ThroughAService(InProcesses, Searching, Paired):
     """Read load through an HTTP service: with and without replicas, with several pool sizes and policies."""
 
     experiment = "service"
 
-    sample_interval_s: float = param(0.5, "seconds between two samples of servers and host", low=0.1, high=60)
+    sample_interval_s: float = like(Paired, "sample_interval_s", 0.5)
     workloads: Several[ServedWorkload] = param(
         joined((GET_USER, SEARCH_USERS)), "which loads to run; the first one also with each pool size and policy"
     )
@@ -39,13 +46,9 @@ class ThroughAService(Paired):
         low=1,
         high=10_000,
     )
-    hit_ratio: float = param(
-        0.0, "share of searches for names that exist; the original searched for none", low=0, high=1
-    )
     generator: Literal["labkit", "k6"] = param(
         "labkit", "what sends the requests to the service; k6 must be on PATH, and tells less of each request"
     )
-    processes: int = param(1, "load generator processes; each takes its share of the load", low=1, high=256)
     service_processes: int = param(
         2, "processes of the service that are measured beside a single one; they share its connections", low=1, high=64
     )
@@ -76,10 +79,6 @@ class ThroughAService(Paired):
     @property
     def measured(self) -> tuple[Arm, ...]:
         return ARMS
-
-    @property
-    def generators(self) -> int:
-        return self.processes
 
     @property
     def goes_past(self) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from labkit.experiments.declared import Experiment
-from labkit.experiments.parameters import param
+from labkit.experiments.parameters import like, param
 from labkit.experiments.server_parameters import OnACluster
 from labkit.experiments.values import Several, joined
 from labkit.lab.cluster.powers import ReplicaKeeper
@@ -18,8 +18,8 @@ class StreamingReplication(OnACluster):
 
     experiment = "streaming-replication"
 
-    cluster: str = param("replication", "name of the cluster; it is found again if it exists")
-    replicas: int = param(2, "streaming replicas beside the primary", low=1, high=8)
+    cluster: str = like(OnACluster, "cluster", "replication")
+    replicas: int = like(OnACluster, "replicas", 2, low=1)
     levels: Several[Level] = param(joined(LEVELS), "levels of synchronous_commit")
     commits: int = param(200, "commits whose visibility on each replica is timed, at each level", low=2, high=100_000)
     interval_ms: float = param(10.0, "milliseconds between two of these commits", low=0, high=10_000)
