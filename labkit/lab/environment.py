@@ -31,11 +31,7 @@ def commit() -> Git | None:
     """The checkout's commit and whether it was changed since; None outside a git checkout."""
 
     def git(*words: str) -> str:
-        command = ["git", "-C", str(paths.home()), *words]
-        asked = subprocess.run(
-            command, env=programs.environment(), capture_output=True, text=True, timeout=10, check=True
-        )
-        return asked.stdout.strip()
+        return programs.ask("git", "-C", paths.home(), *words, deadline_s=10).stdout.strip()
 
     try:
         return Git(commit=git("rev-parse", "HEAD"), dirty=bool(git("status", "--porcelain")))

@@ -69,9 +69,7 @@ def version(
     if program is None:
         raise ProviderUnavailable(f"{name} is not installed", remedy=install)
     try:
-        asked = subprocess.run(
-            [program, option], env=programs.environment(), capture_output=True, text=True, timeout=30, check=True
-        )
+        asked = programs.ask(program, option)
         told = asked.stdout or asked.stderr
     except (OSError, subprocess.SubprocessError) as error:
         raise ProviderUnavailable(f"{program} does not run: {error}", remedy=install) from error

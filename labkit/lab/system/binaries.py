@@ -88,8 +88,7 @@ def package(extension: str) -> str:
     """The newest Debian package with an extension that apt knows of; with VERSION in its name if it knows of none."""
     name, listed = f"postgresql-{{}}-{EXTENSIONS[extension]}", ""
     with contextlib.suppress(OSError, subprocess.SubprocessError):
-        command = ["apt-cache", "pkgnames", "postgresql-"]
-        listed = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout
+        listed = programs.ask("apt-cache", "pkgnames", "postgresql-").stdout
     return name.format(max((major for major in MAJORS if name.format(major) in listed.split()), default="VERSION"))
 
 
@@ -119,11 +118,7 @@ def has_extension(folder: Path, extension: str) -> bool:
     """Whether the PostgreSQL in `folder` can be told CREATE EXTENSION with that name."""
     shares = [folder.parent / "share", folder.parent / "share" / "postgresql"]
     with contextlib.suppress(OSError, subprocess.SubprocessError):  # some packages come without pg_config
-        command = [str(folder / "pg_config"), "--sharedir"]
-        told = subprocess.run(
-            command, env=programs.environment(), capture_output=True, text=True, timeout=30, check=True
-        )
-        shares = [Path(told.stdout.strip())]
+        shares = [Path(programs.ask(folder / "pg_config", "--sharedir").stdout.strip())]
     return any((share / "extension" / f"{extension}.control").exists() for share in shares)
 
 
@@ -131,14 +126,7 @@ def has_extension(folder: Path, extension: str) -> bool:
 def version(folder: Path) -> str:
     """The version of the `postgres` in `folder`, such as `18.6`. Raises ProviderUnavailable if it does not run."""
     try:
-        shown = subprocess.run(
-            [folder / "postgres", "--version"],
-            env=programs.environment(),
-            capture_output=True,
-            text=True,
-            timeout=30,
-            check=True,
-        ).stdout
+        shown = programs.ask(folder / "postgres", "--version").stdout
     except (OSError, subprocess.SubprocessError) as error:
         raise ProviderUnavailable(f"{folder / 'postgres'} does not run: {_words(error)}") from error
     found = re.search(r"\(PostgreSQL\) (\d+(?:\.\d+)?)", shown)

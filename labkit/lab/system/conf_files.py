@@ -5,6 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 
-def quoted(settings: Mapping[str, str]) -> dict[str, str]:
+def quoted(settings: Mapping[str, object]) -> dict[str, str]:
     """Values as they are written between quotes in a configuration file."""
     return {name: str(value).replace("\\", "\\\\").replace("'", "''") for name, value in settings.items()}
+
+
+def text(settings: Mapping[str, object]) -> str:
+    """A configuration file with these settings."""
+    return "".join(f"{name} = '{value}'\n" for name, value in quoted(settings).items())

@@ -55,6 +55,27 @@ def launch(
     return process.pid
 
 
+def run(
+    argv: Sequence[str],
+    account: Account,
+    folder: Path,
+    extra: Mapping[str, str] | None = None,
+    deadline_s: float | None = None,
+) -> subprocess.CompletedProcess[str]:
+    """As `launch`, but wait for its end, whatever its exit status is. Raises OSError, TimeoutExpired."""
+    return subprocess.run(
+        argv,
+        cwd=folder,
+        env=environment(extra),
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=deadline_s,
+        **account.process_options,
+    )
+
+
 def environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
     """What PostgreSQL's programs get to see: none of the lab's own environment, which may hold secrets, or PG* names
     that would change what they do."""

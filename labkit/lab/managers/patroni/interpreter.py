@@ -123,17 +123,9 @@ class _Versions:
 
 
 def _ask(program: str, user: Account, packages: Path | None = None) -> _Versions:
+    extra = {"PYTHONPATH": str(packages)} if packages else None
     try:
-        ran = subprocess.run(
-            [program, "-P", "-c", _ASK],
-            cwd="/",
-            env=processes.environment({"PYTHONPATH": str(packages)} if packages else None),
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=60,
-            **user.process_options,
-        )
+        ran = processes.run([program, "-P", "-c", _ASK], user, Path("/"), extra, 60)
     except (OSError, subprocess.SubprocessError) as error:
         return _Versions(problem=getattr(error, "strerror", "") or str(error))
     printed = str(ran.stdout).splitlines()

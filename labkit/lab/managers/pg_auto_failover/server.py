@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import configparser
 import shutil
-import subprocess
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,10 +19,9 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers.pg_auto_failover import monitor
 from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.lab.providers.embedded.state import NodeState
-from labkit.lab.system import owned_files, processes
+from labkit.lab.system import conf_files, owned_files, processes
 from labkit.lab.system.account import Account
 from labkit.lab.system.agents import Agent
-from labkit.lab.system.conf_files import quoted
 from labkit.lab.system.local_ports import HOST, check_port
 
 PROGRAM = "pg_autoctl"
@@ -121,16 +119,8 @@ class Keeper:
         return self.state.folder / "slot"
 
     def _tell(self, *words: str) -> None:
-        ran = subprocess.run(
-            [self.program, *words, "--pgdata", str(self.state.data)],
-            cwd=self.state.folder,
-            env=processes.environment(self.environment),
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=60,
-            **self.user.process_options,
-        )
+        command = [self.program, *words, "--pgdata", str(self.state.data)]
+        ran = processes.run(command, self.user, self.state.folder, self.environment, 60)
         if ran.returncode:
             said = ran.stderr or ran.stdout
             raise ClusterError(f"pg_autoctl {' '.join(words)} failed", node=self.state.name, log_tail=said)
@@ -209,8 +199,7 @@ class WatchedServer(EmbeddedServer):
             "log_rotation_age": 0,
             "log_rotation_size": 0,
         }
-        lines = [f"{name} = '{value}'\n" for name, value in quoted({k: str(v) for k, v in told.items()}).items()]
-        (folder / "server.conf").write_text("".join(lines), encoding="utf-8")
+        (folder / "server.conf").write_text(conf_files.text(told), encoding="utf-8")
         self._own(folder / "server.conf")
         self.state.log.touch()
         self._own(self.state.log)

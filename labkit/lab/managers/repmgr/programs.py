@@ -15,9 +15,8 @@ from labkit import files
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster.node import USERS
 from labkit.lab.managers.repmgr.server import SharedServer
-from labkit.lab.system import processes
+from labkit.lab.system import conf_files, processes
 from labkit.lab.system.agents import Agent
-from labkit.lab.system.conf_files import quoted
 
 DATABASE = "repmgr"
 """repmgr keeps its state in a database of its own, so that the lab's rows and its tables stay apart."""
@@ -115,8 +114,7 @@ class Programs:
         if "child_nodes_disconnect_timeout" in timings:
             stop = [str(self.server.binaries / "pg_ctl"), "stop", f"--pgdata={self.server.state.data}"]
             told["child_nodes_disconnect_command"] = shlex.join([*stop, "--mode=immediate"])
-        lines = [f"{name} = '{value}'\n" for name, value in quoted({k: str(v) for k, v in told.items()}).items()]
-        return "".join(lines)
+        return conf_files.text(told)
 
     def watch(self) -> None:
         """Start repmgrd. One that runs is left alone, and resumed if it is paused."""
@@ -127,20 +125,10 @@ class Programs:
     def tell(self, *words: str, deadline_s: float = 120.0, accepted: tuple[int, ...] = (0,)) -> str:
         """Run repmgr here; returns its output. Raises ClusterError with its message if it fails, WaitTimeout."""
         command = [str(self.server.binaries / "repmgr"), "-f", str(self.folder / "repmgr.conf"), *words]
-        environment = processes.environment(self._environment)
-        environment["PATH"] = f"{self.folder / 'bin'}:{environment.get('PATH', '/usr/bin:/bin')}"
+        path = f"{self.folder / 'bin'}:{processes.environment().get('PATH', '/usr/bin:/bin')}"
+        extra = {**self._environment, "PATH": path}
         try:
-            ran: subprocess.CompletedProcess[str] = subprocess.run(
-                command,
-                cwd=self.folder,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                text=True,
-                check=False,
-                timeout=deadline_s,
-                **self.server.account.process_options,
-            )
+            ran = processes.run(command, self.server.account, self.folder, extra, deadline_s)
         except subprocess.TimeoutExpired as error:
             what = " ".join(words[:2])
             raise WaitTimeout(f"timed out after {deadline_s:g} s waiting for repmgr {what}", node=self.name) from error

@@ -20,8 +20,7 @@ from labkit.lab.providers.docker import compose_cli, limits, passwords
 from labkit.lab.providers.docker.container import PASSFILE, ContainerServer
 from labkit.lab.providers.docker.engine import Container, Engine
 from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.system import local_ports, programs
-from labkit.lab.system.conf_files import quoted
+from labkit.lab.system import conf_files, local_ports, programs
 from labkit.remedies import Remedy, advice
 from labkit.units import count
 
@@ -219,7 +218,7 @@ def _give_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, s
     Returns what was there before, by node, where it changed. Raises ClusterError if a running server refuses them; the
     old ones then stay in use.
     """
-    text = "".join(f"{name} = '{value}'\n" for name, value in quoted(settings).items())
+    text = conf_files.text(settings)
     before = {node.name: _server(node).settings_text() for node in cluster.nodes}
     before = {name: old for name, old in before.items() if old != text}
     differing = {line for old in before.values() for line in set(old.splitlines()) ^ set(text.splitlines())}

@@ -17,9 +17,8 @@ from labkit.errors import ClusterError
 from labkit.lab.cluster.powers import KillScope, Signalled, StopMode, Usage
 from labkit.lab.providers.embedded import usage
 from labkit.lab.providers.embedded.state import NodeState
-from labkit.lab.system import processes, shared_memory
+from labkit.lab.system import conf_files, processes, shared_memory
 from labkit.lab.system.account import Account
-from labkit.lab.system.conf_files import quoted
 from labkit.lab.system.local_ports import HOST, check_port
 from labkit.lab.system.one_moment import signal_together
 from labkit.remedies import advice
@@ -103,19 +102,10 @@ class EmbeddedServer:
         for name in ("postgresql.conf", "pg_hba.conf"):
             self._own(shutil.copyfile(source / name, self.state.folder / name))
         experiment = self.state.folder / "experiment.conf"
-        lines = [f"{name} = '{value}'\n" for name, value in quoted(self.settings).items()]
-        experiment.write_text("".join(lines), encoding="utf-8")
+        experiment.write_text(conf_files.text(self.settings), encoding="utf-8")
         self._own(experiment)
         # With -C the server reads and checks its whole configuration, prints one value and ends.
-        checked = subprocess.run(
-            [*self._command(), "-C", "max_connections"],
-            cwd=self.state.folder,
-            env=processes.environment(),
-            capture_output=True,
-            text=True,
-            check=False,
-            **self.account.process_options,
-        )
+        checked = processes.run([*self._command(), "-C", "max_connections"], self.account, self.state.folder)
         if checked.returncode:
             raise ClusterError("the server refuses its settings", node=self.state.name, log_tail=checked.stderr)
 
@@ -248,17 +238,8 @@ class EmbeddedServer:
 
     def program(self, name: str, *arguments: str, password: str = "") -> str:
         """Run one of PostgreSQL's programs as the server's user; returns its output. Raises ClusterError."""
-        command = [str(self.binaries / name), *arguments]
         extra = {"PGPASSWORD": password} if password else None
-        ran: subprocess.CompletedProcess[str] = subprocess.run(
-            command,
-            cwd=self.state.folder,
-            env=processes.environment(extra),
-            capture_output=True,
-            text=True,
-            check=False,
-            **self.account.process_options,
-        )
+        ran = processes.run([str(self.binaries / name), *arguments], self.account, self.state.folder, extra)
         if ran.returncode:
             raise ClusterError(
                 f"{name} failed (exit {ran.returncode})", node=self.state.name, log_tail=ran.stderr or ran.stdout
