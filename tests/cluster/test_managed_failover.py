@@ -17,7 +17,7 @@ from labkit.lab.managers.claims import Claims
 from labkit.lab.managers.fault import ManagedFault
 from labkit.lab.managers.first_commits import FirstCommits
 from labkit.lab.managers.managed_cluster import ManagedSpec
-from labkit.lab.managers.repmgr import RepmgrManager
+from labkit.lab.managers.repmgr.manager import RepmgrManager
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.run.schema import ManagedBlock

@@ -36,18 +36,18 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.lab import clusters
 from labkit.lab.cluster import synchronize
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover.candidates import SurveyedReplica, decide
 from labkit.lab.managers import faults, record
 from labkit.lab.managers.fault import ManagedFault
 from labkit.lab.managers.managed_cluster import ManagedSpec
-from labkit.lab.managers.patroni import PatroniManager, http, parts
+from labkit.lab.managers.patroni import http, parts
 from labkit.lab.managers.patroni.cluster import PatroniCluster
+from labkit.lab.managers.patroni.manager import PatroniManager
 from labkit.lab.providers.attach.connection_strings import connection_strings
 from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.routing.balancers.haproxy import HAProxy
 from labkit.lab.system import agents, processes
@@ -80,11 +80,6 @@ def cluster(managed: PatroniCluster) -> PatroniCluster:
     return managed
 
 
-def _server(node: Node) -> EmbeddedServer:
-    assert isinstance(node.control, EmbeddedServer)
-    return node.control
-
-
 def _new_primary(managed: PatroniCluster, old: str, deadline_s: float) -> str:
     def promoted() -> str | None:
         return next((name for name, role in managed.roles().items() if role == "primary" and name != old), None)
@@ -96,7 +91,8 @@ def _new_primary(managed: PatroniCluster, old: str, deadline_s: float) -> str:
 
 CUT_OFF = """
 import os, signal, sys
-from labkit.lab.managers.patroni import PatroniManager, etcd, parts
+from labkit.lab.managers.patroni import etcd, parts
+from labkit.lab.managers.patroni.manager import PatroniManager
 from labkit.lab.managers.managed_cluster import ManagedSpec
 (name,) = sys.argv[1:]
 for whose, step in (etcd.Etcd, "put"), (parts.Parts, "start"):
@@ -128,7 +124,7 @@ def test_it_takes_a_cluster_over_as_it_is(managed: PatroniCluster) -> None:
         "synchronous_commit": "on",
         "max_connections": "300",
     }
-    assert "ready to accept connections" in _server(managed.nodes[0]).log_tail(200)
+    assert "ready to accept connections" in server_of(managed.nodes[0]).log_tail(200)
 
 
 def test_other_users_of_the_machine_cannot_change_it(managed: PatroniCluster) -> None:
@@ -143,7 +139,7 @@ def test_other_users_of_the_machine_cannot_change_it(managed: PatroniCluster) ->
             http.ask(known.ports["etcd1.peer"], "/members", tls=tls)
     with pytest.raises(http.HttpRefusal, match="401"):
         http.ask(known.ports["pg1.rest"], "/config", {"ttl": 60}, method="PATCH")
-    assert _server(managed.nodes[0]).state.folder.stat().st_mode & 0o077 == 0
+    assert server_of(managed.nodes[0]).state.folder.stat().st_mode & 0o077 == 0
 
 
 def test_others_attach_its_servers_by_the_address_of_one_api(cluster: PatroniCluster) -> None:
@@ -196,7 +192,7 @@ def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(manag
     old, (behind, ahead) = managed.primary(), managed.replicas()
     receiver = next(
         process
-        for process in processes.tree(psutil.Process(_server(behind).pid()))
+        for process in processes.tree(psutil.Process(server_of(behind).pid()))
         if "walreceiver" in " ".join(process.cmdline())
     )
     receiver.send_signal(signal.SIGSTOP)
@@ -265,7 +261,7 @@ def test_after_a_killed_node_every_acknowledged_row_is_there(managed: PatroniClu
 def test_up_brings_back_what_was_killed_altogether(managed: PatroniCluster) -> None:
     """As a machine that lost its power, and with it the lab. Another cluster of its name in etcd is refused."""
     before, leader = rows(managed), managed.leader()
-    servers = _server(managed.nodes[0]).state.folder.parent
+    servers = server_of(managed.nodes[0]).state.folder.parent
     agents.end_all(servers)
     processes.end_within(servers)
     with pytest.raises(ClusterError, match=r"Patroni does not answer.*labkit\.up"):

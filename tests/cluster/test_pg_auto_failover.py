@@ -23,8 +23,8 @@ from labkit.lab.managers import faults
 from labkit.lab.managers.declared import FASTEST
 from labkit.lab.managers.fault import ManagedFault
 from labkit.lab.managers.managed_cluster import ManagedSpec
-from labkit.lab.managers.pg_auto_failover import PgAutoFailoverManager
 from labkit.lab.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
+from labkit.lab.managers.pg_auto_failover.manager import PgAutoFailoverManager
 from labkit.lab.managers.pg_auto_failover.monitor import EXTENSION
 from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import EmbeddedProvider

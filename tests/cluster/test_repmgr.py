@@ -24,9 +24,8 @@ from labkit.lab.managers import faults
 from labkit.lab.managers.declared import FASTEST
 from labkit.lab.managers.fault import ManagedFault
 from labkit.lab.managers.managed_cluster import ManagedSpec
-from labkit.lab.managers.repmgr import RepmgrManager
 from labkit.lab.managers.repmgr.cluster import RepmgrCluster
-from labkit.lab.managers.repmgr.manager import EXTENSION
+from labkit.lab.managers.repmgr.manager import EXTENSION, RepmgrManager
 from labkit.lab.managers.repmgr.programs import DATABASE
 from labkit.lab.system import binaries
 from labkit.replication import Replication

@@ -14,7 +14,7 @@ from labkit.lab.load import writing
 from labkit.lab.load.shards import Generators
 from labkit.lab.managers import faults
 from labkit.lab.managers.declared import DECLARED
-from labkit.lab.managers.managed_cluster import ManagedCluster
+from labkit.lab.managers.managed_cluster import ManagedCluster, streaming_from
 from labkit.lab.sampling.sampler import Sampler
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.run import steps
@@ -173,8 +173,7 @@ class ManagedTrial:
     def _follows(self, node: Node) -> bool:
         """Whether a node streams from the primary: the cluster may lack something else."""
         with contextlib.suppress(ClusterError):
-            streaming = [row["application_name"] for row in self.cluster.replication() if row["state"] == "streaming"]
-            return node.application_name in streaming
+            return node.application_name in streaming_from(self.cluster.primary())
         return False
 
     # --- afterwards ---------------------------------------------------------------------------------------------------

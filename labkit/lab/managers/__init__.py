@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from labkit.lab.managers.managed_cluster import ManagedCluster, Manager
 
 _CLASSES: dict[names.Manager, tuple[str, str]] = {
-    "labkit": ("own_steps", "OwnStepsManager"),
-    "patroni": ("patroni", "PatroniManager"),
-    "pg_auto_failover": ("pg_auto_failover", "PgAutoFailoverManager"),
-    "repmgr": ("repmgr", "RepmgrManager"),
+    "labkit": ("own_steps.manager", "OwnStepsManager"),
+    "patroni": ("patroni.manager", "PatroniManager"),
+    "pg_auto_failover": ("pg_auto_failover.manager", "PgAutoFailoverManager"),
+    "repmgr": ("repmgr.manager", "RepmgrManager"),
     "external": ("external", "ExternalManager"),
 }
 """Manager -> its module here, and its class. Only the one that is asked for is loaded."""

@@ -54,6 +54,7 @@ class DeclaredManager:
         store: what holds its knowledge: etcd, a monitor, the database itself.
         rule: says what is wrong with timings that are each allowed by themselves; empty if nothing is.
         waits: says why commits cannot wait for these of so many replicas; empty if they can.
+        grows: a cluster that it has can be given more replicas, and other settings.
     """
 
     name: names.Manager
@@ -64,6 +65,7 @@ class DeclaredManager:
     majors: tuple[int, ...] = ()
     rule: Callable[[Mapping[str, int]], str] | None = None
     waits: Callable[[Replication, int], str] = lambda _mode, _replicas: ""
+    grows: bool = False
 
     def timings(self, preset: str = DEFAULT, changed: Mapping[str, int] | None = None) -> dict[str, int]:
         """The timings of a preset, with some changed. Raises BadInput naming everything that is invalid."""
@@ -272,6 +274,7 @@ REPMGR = DeclaredManager(
     },
     least={"monitor_interval_secs": 1, "child_nodes_check_interval": 1, "wal_sender_timeout": 1},
     majors=(15,),
+    grows=True,
 )
 EXTERNAL = DeclaredManager("external", "the servers' own manager", "unknown", {DEFAULT: Preset()})
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import NoReturn
 
 from labkit import interrupts
@@ -14,10 +14,9 @@ from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import limits
 from labkit.lab.managers.declared import EXTERNAL
-from labkit.lab.managers.managed_cluster import LOOK_S, ManagedCluster, ManagedSpec, Member, Said
+from labkit.lab.managers.managed_cluster import ManagedCluster, ManagedSpec, Member, Said
 from labkit.lab.providers.attach.connection_strings import VARIABLE
 from labkit.lab.providers.attach.provider import AttachProvider
-from labkit.lab.system.agents import Agent
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.progress import notice
 from labkit.remedies import advice
@@ -38,11 +37,7 @@ class ExternalCluster(ManagedCluster):
     manager = EXTERNAL.name
 
     def __init__(self, cluster: Cluster) -> None:
-        super().__init__(
-            cluster.name, cluster.provider, cluster.nodes, binaries=cluster.binaries, version=cluster.version
-        )
-        self.agents, self.links = {}, None
-        self.stores: Sequence[Agent] = ()
+        super().__init__(cluster, {}, (), None)
         self._attached = cluster
 
     def primary(self) -> Node:
@@ -70,23 +65,17 @@ class ExternalCluster(ManagedCluster):
                 timelines[row[0]] = node
         return timelines[max(timelines)] if timelines else None
 
-    def said(self, since_s: float) -> list[Said]:
+    def _logged(self) -> list[Said]:
         """Always empty: only the owner has its logs."""
-        del since_s
         return []
 
     def switchover(self, to: str = "", deadline_s: float = 60.0) -> str:  # noqa: ARG002
         """Always refused: raises ClusterError."""
         _refuse(f"cluster {self.name}", "switched over")
 
-    def wait_whole(self, deadline_s: float = 120.0) -> None:
-        """Until one of them is primary and all others are replicas. Raises WaitTimeout."""
-
-        def whole() -> bool:
-            roles = list(self.roles().values())
-            return roles.count("primary") == 1 and None not in roles
-
-        wait_until(whole, deadline_s, "one primary, and all others to be replicas", interval_s=LOOK_S)
+    def _lacks(self) -> str:
+        roles = list(self.roles().values())
+        return "" if roles.count("primary") == 1 and None not in roles else "one primary, and all others as replicas"
 
     def start_agent(self, node: str) -> None:
         """Always refused: raises ClusterError."""
@@ -95,8 +84,6 @@ class ExternalCluster(ManagedCluster):
 
 class ExternalManager:
     """Finds the servers that $LABKIT_ATTACH names. Nothing is taken over."""
-
-    name = EXTERNAL.name
 
     def check(self) -> str:
         """Nothing of theirs is installed here."""

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Protocol
 
 from labkit import names
-from labkit.errors import ClusterError
+from labkit.errors import ClusterError, WaitTimeout
+from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import Node
+from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers.declared import DECLARED
 from labkit.lab.system.agents import Agent
 from labkit.remedies import Argument, Remedy, Verb, advice
@@ -91,7 +96,7 @@ class Links(Protocol):
         ...
 
 
-LOOK_S = 0.5
+_LOOK_S = 0.5
 """The interval between checks whether a cluster is whole. Each takes new connections to every node: more often, and
 clusters side by side take the CPU from the failover that is measured."""
 
@@ -107,9 +112,17 @@ class ManagedCluster(Cluster):
     """
 
     manager: names.Manager
-    agents: Mapping[str, Agent]
-    stores: Sequence[Agent]
-    links: Links | None
+
+    def __init__(
+        self, cluster: Cluster, agents: Mapping[str, Agent], stores: Sequence[Agent], links: Links | None
+    ) -> None:
+        super().__init__(
+            cluster.name, cluster.provider, cluster.nodes, binaries=cluster.binaries, version=cluster.version
+        )
+        self.agents, self.stores, self.links = agents, stores, links
+        if links is not None:
+            for node in self.nodes:
+                node.peer = links.peer(node.name)
 
     @property
     def title(self) -> str:
@@ -140,9 +153,13 @@ class ManagedCluster(Cluster):
         """The node that the manager calls primary; None if it names none. Raises ClusterError."""
         return next((member.node for member in self.members() if member.role == "primary"), None)
 
-    @abstractmethod
     def said(self, since_s: float) -> list[Said]:
         """What the manager's logs say about failovers since a wall-clock time, in order of time."""
+        return [said for said in self._logged() if said.at_s >= since_s]
+
+    @abstractmethod
+    def _logged(self) -> Iterable[Said]:
+        """All that they say about failovers, in order of time."""
 
     @abstractmethod
     def switchover(self, to: str = "", deadline_s: float = 60.0) -> str:
@@ -151,9 +168,36 @@ class ManagedCluster(Cluster):
         Raises ClusterError with the manager's message if it refuses, WaitTimeout.
         """
 
-    @abstractmethod
     def wait_whole(self, deadline_s: float = 120.0) -> None:
-        """Until one node is primary, all others stream from it, and the manager says the same. Raises WaitTimeout."""
+        """Until one node is primary, all others stream from it, and the manager says the same.
+
+        Raises WaitTimeout saying what is still missing; ClusterError at once where it is of no use to wait.
+        """
+        lacks, began = "", [name for name, agent in self.agents.items() if agent.running()]
+
+        def whole() -> bool:
+            nonlocal lacks
+            self._check_agents(began)
+            lacks = self._lacks()
+            return not lacks
+
+        try:
+            wait_until(whole, deadline_s, f"cluster {self.name} to be whole", interval_s=_LOOK_S)
+        except WaitTimeout as error:
+            error.reason += f": {lacks}"
+            error.log_tail = self._log_tail()
+            raise
+
+    @abstractmethod
+    def _lacks(self) -> str:
+        """What keeps the cluster from being whole, the end of a sentence; empty if nothing does."""
+
+    def _check_agents(self, began: Sequence[str]) -> None:
+        """Raises ClusterError if the cluster cannot become whole, because the agent of one of these nodes has ended."""
+
+    def _log_tail(self) -> str:
+        """The end of the logs that may say why it is not whole."""
+        return ""
 
     def rejoin(self, node: str, deadline_s: float = 120.0) -> None:
         """Make a node that a failover left behind a replica again. Nothing to do where the manager does it by itself.
@@ -172,10 +216,7 @@ class ManagedCluster(Cluster):
 
 
 class Manager(Protocol):
-    """Takes over clusters of embedded servers."""
-
-    @property
-    def name(self) -> names.Manager: ...
+    """Brings up clusters that it watches, and finds them again; see embedded_manager.py."""
 
     def check(self) -> str:
         """Its installed programs, with versions: `Patroni 4.1.5, etcd 3.4.23`. Starts nothing.
@@ -185,13 +226,21 @@ class Manager(Protocol):
         ...
 
     def up(self, spec: ManagedSpec) -> ManagedCluster:
-        """Bring a managed cluster up, or find it running; idempotent.
-
-        A cluster of that name that labkit had made is taken over with its rows. Raises BadInput, ProviderUnavailable,
-        ClusterError, WaitTimeout; what it had begun is then gone again.
-        """
+        """Bring a managed cluster up, or find it running; idempotent. Raises LabkitError."""
         ...
 
     def find(self, name: str) -> ManagedCluster | None:
         """The cluster in its current state, running or not; None if there is none that this manager has."""
         ...
+
+
+def streaming_from(primary: Node) -> set[str]:
+    """The application names of the replicas that stream from it. Raises ClusterError."""
+    with primary.session() as connection:
+        return {row["application_name"] for row in sql.replication(connection) if row["state"] == "streaming"}
+
+
+def log_lines(file: Path) -> Iterator[str]:
+    """The lines of a log; none if it is not there."""
+    with contextlib.suppress(FileNotFoundError), file.open(encoding="utf-8", errors="replace") as opened:
+        yield from opened

@@ -12,10 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from labkit import files, names, paths
-from labkit.errors import ClusterError
 from labkit.lab.managers.declared import DECLARED, DEFAULT
 from labkit.lab.providers.embedded import state
-from labkit.remedies import Remedy
 
 SCHEMA_VERSION = 1
 
@@ -47,6 +45,11 @@ class ManagerRecord:
         """A copy with other fields: `record.now(ready=True)`."""
         return replace(self, **changes)
 
+    @property
+    def all_timings(self) -> dict[str, int]:
+        """Those of the preset, and what differs from it."""
+        return DECLARED[self.manager].timings(self.preset, self.timings)
+
 
 def read(name: str) -> ManagerRecord | None:
     """The record of a cluster; None if no manager has it, or there is no such cluster. Raises ClusterError if the file
@@ -57,7 +60,7 @@ def read(name: str) -> ManagerRecord | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ValueError) as error:
-        raise _unreadable(file, error) from error
+        raise state.unreadable(file, error) from error
     try:
         if content.pop("schema") != SCHEMA_VERSION:
             raise ValueError("it was written by another version of labkit")
@@ -68,7 +71,7 @@ def read(name: str) -> ManagerRecord | None:
         if not all(type(number) is int for number in numbers):
             raise ValueError("a timing, a port or the number of stores is not a whole number")
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise _unreadable(file, error) from error
+        raise state.unreadable(file, error) from error
     return found
 
 
@@ -84,12 +87,12 @@ def forget(name: str) -> None:
     _file(name).unlink(missing_ok=True)
 
 
+def servers(name: str) -> state.ClusterState:
+    """What the embedded provider has recorded of a cluster that is there. Raises ClusterError if that is damaged."""
+    recorded = state.read(paths.clusters(), name)
+    assert recorded is not None
+    return recorded
+
+
 def _file(name: str) -> Path:
     return state.folder(paths.clusters(), name) / "manager.json"
-
-
-def _unreadable(file: Path, error: Exception) -> ClusterError:
-    return ClusterError(
-        f"{file} cannot be read ({type(error).__name__}: {error})",
-        remedy=Remedy("down", "removes what is left of this cluster", name=file.parent.name, purge=True),
-    )

@@ -1,5 +1,1 @@
 """labkit's own failover steps as a manager: one program watches all nodes of a cluster, and promotes by itself."""
-
-from labkit.lab.managers.own_steps.manager import OwnStepsManager
-
-__all__ = ["OwnStepsManager"]

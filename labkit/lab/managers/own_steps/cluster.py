@@ -6,16 +6,15 @@ import json
 import os
 import sys
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 from labkit import paths
-from labkit.errors import ClusterError, WaitTimeout
-from labkit.lab.cluster import sql
+from labkit.errors import ClusterError
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import FailoverSteps, Policy, note
 from labkit.lab.managers.links import Relays
-from labkit.lab.managers.managed_cluster import LOOK_S, ManagedCluster, Member, Said
+from labkit.lab.managers.managed_cluster import ManagedCluster, Member, Said, log_lines, streaming_from
 from labkit.lab.managers.own_steps import log
 from labkit.lab.managers.own_steps.watcher import WORD
 from labkit.lab.system import account
@@ -29,17 +28,11 @@ class OwnStepsCluster(ManagedCluster):
     manager = "labkit"
 
     def __init__(self, cluster: Cluster, folder: Path, links: Relays | None) -> None:
-        super().__init__(
-            cluster.name, cluster.provider, cluster.nodes, binaries=cluster.binaries, version=cluster.version
-        )
-        self.servers = cluster
-        """The same nodes, for the steps themselves: by hand they are refused."""
         # A folder of its own tells the relays that it is no node.
         self.watcher = Agent("watcher", folder / "watcher")
-        self.agents, self.stores, self.links = {}, [self.watcher], links
-        if links is not None:
-            for node in self.nodes:
-                node.peer = links.peer(node.name)
+        super().__init__(cluster, {}, [self.watcher], links)
+        self.servers = cluster
+        """The same nodes, for the steps themselves: by hand they are refused."""
 
     def check_owned(self, verb: str) -> None:
         """Never refused: these are the steps that its watcher takes, and one takes them at a time."""
@@ -71,34 +64,13 @@ class OwnStepsCluster(ManagedCluster):
             for node in self.nodes
         ]
 
-    def said(self, since_s: float) -> list[Said]:
-        """What the watcher's log says about failovers since a wall-clock time, in order of time."""
-        if not self.watcher.log.exists():
-            return []
-        with self.watcher.log.open(encoding="utf-8", errors="replace") as lines:
-            return [said for said in log.read(lines) if said.at_s >= since_s]
+    def _logged(self) -> Iterable[Said]:
+        return log.read(log_lines(self.watcher.log))
 
-    def wait_whole(self, deadline_s: float = 120.0) -> None:
-        """Until one node is primary, all others stream from it, and the watcher says the same.
-
-        Raises WaitTimeout saying what is still missing.
-        """
-        lacks = ""
-
-        def whole() -> bool:
-            nonlocal lacks
-            lacks = self._lacks()
-            return not lacks
-
-        try:
-            wait_until(whole, deadline_s, f"cluster {self.name} to be whole", interval_s=LOOK_S)
-        except WaitTimeout as error:
-            error.reason += f": {lacks}"
-            error.log_tail = self.watcher.log_tail()
-            raise
+    def _log_tail(self) -> str:
+        return self.watcher.log_tail()
 
     def _lacks(self) -> str:
-        """What keeps the cluster from being whole, the end of a sentence; empty if nothing does."""
         try:
             members = self.members()
             if absent := [member.node for member in members if member.state == "not streaming"]:
@@ -106,8 +78,7 @@ class OwnStepsCluster(ManagedCluster):
             primary = self.primary()
             if primary.name != self.leader():
                 return f"the watcher calls {self.leader()} primary, {primary.name} is the primary"
-            with primary.session() as connection:
-                streaming = {r["application_name"] for r in sql.replication(connection) if r["state"] == "streaming"}
+            streaming = streaming_from(primary)
             if absent := [n.name for n in self.nodes if n is not primary and n.application_name not in streaming]:
                 return f"{', '.join(absent)} does not stream from {primary.name}"
             if returning := [node.name for node in self.nodes if note.returning(self, node.name).begun]:

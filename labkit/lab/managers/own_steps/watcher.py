@@ -25,7 +25,7 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.failover import FailoverSteps, note, offline_state
 from labkit.lab.failover.watching import Watch
 from labkit.lab.managers.own_steps import log, returning
-from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.lab.providers.embedded.server import server_of
 
 WORD = "watcher.json"
 """What it says of the nodes, in its folder."""
@@ -149,7 +149,7 @@ class Watcher:
         primaries = [node for node in self.cluster.nodes if roles[node.name] == "primary"]
         if primaries:
             return max(primaries, key=_timeline)
-        by_data = [node for node in self.cluster.nodes if server(node).is_primary_by_data]
+        by_data = [node for node in self.cluster.nodes if server_of(node).is_primary_by_data]
         if len(by_data) != 1:
             words = ", ".join(node.name for node in by_data) or "no node"
             raise ClusterError(f"{words} would start as the primary: it is not known which one is current")
@@ -181,9 +181,3 @@ class Watcher:
 def _timeline(node: Node) -> int:
     with node.session() as connection:
         return sql.timeline(connection)
-
-
-def server(node: Node) -> EmbeddedServer:
-    """What starts and stops it."""
-    assert isinstance(node.control, EmbeddedServer)
-    return node.control

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any
 
@@ -16,11 +16,11 @@ from labkit.lab.cluster.node import role_or_none
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers import listeners
 from labkit.lab.managers.links import Relays
-from labkit.lab.managers.managed_cluster import LOOK_S, ManagedCluster, Member, Said
+from labkit.lab.managers.managed_cluster import ManagedCluster, Member, Said, log_lines
 from labkit.lab.managers.patroni import configuration, log, view
 from labkit.lab.managers.patroni.http import HttpRefusal, Silent, ask, basic
 from labkit.lab.managers.patroni.server import PatroniServer
-from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.system import account
 from labkit.lab.system.agents import Agent
 from labkit.lab.system.local_ports import HOST
@@ -38,18 +38,11 @@ class PatroniCluster(ManagedCluster):
     def __init__(
         self, cluster: Cluster, rest: Mapping[str, int], stores: Iterable[Agent], links: Relays | None, password: str
     ) -> None:
-        super().__init__(
-            cluster.name, cluster.provider, cluster.nodes, binaries=cluster.binaries, version=cluster.version
-        )
-        self.rest, self.stores, self.links = dict(rest), list(stores), links
-        self._who = basic(configuration.REST_USER, password)
-        self.agents = {}
+        agents = {node.name: Agent("patroni", server_of(node).state.folder) for node in cluster.nodes}
+        super().__init__(cluster, agents, list(stores), links)
+        self.rest, self._who = dict(rest), basic(configuration.REST_USER, password)
         for node in self.nodes:
-            assert isinstance(node.control, EmbeddedServer)
-            self.agents[node.name] = agent = Agent("patroni", node.control.state.folder)
-            node.control = PatroniServer(node.control, agent)
-            if links is not None:
-                node.peer = links.peer(node.name)
+            node.control = PatroniServer(server_of(node), agents[node.name])
 
     # --- asked ------------------------------------------------------------------------------------------------------
 
@@ -68,48 +61,23 @@ class PatroniCluster(ManagedCluster):
             if node.name in known
         ]
 
-    def said(self, since_s: float) -> list[Said]:
-        """What the logs of Patroni and of its servers say about failovers since a wall-clock time, in order of time."""
+    def _logged(self) -> list[Said]:
+        """From the logs of Patroni and of its servers."""
         found: list[Said] = []
         for name, agent in self.agents.items():
-            control = self.node(name).control
-            assert isinstance(control, EmbeddedServer)
-            for file, read in ((agent.log, log.of_agent), (control.state.log, log.of_server)):
-                if file.exists():
-                    with file.open(encoding="utf-8", errors="replace") as lines:
-                        found += [said for said in read(name, lines) if said.at_s >= since_s]
+            found += log.of_agent(name, log_lines(agent.log))
+            found += log.of_server(name, log_lines(server_of(self.node(name)).state.log))
         return sorted(found, key=lambda said: said.at_s)
 
-    def wait_whole(self, deadline_s: float = 120.0) -> None:
-        """Until one node is primary, all others stream from it, and Patroni says the same.
+    def _log_tail(self) -> str:
+        return "\n".join(f"{name}: {agent.log_tail(5)}" for name, agent in self.agents.items())
 
-        Raises WaitTimeout saying what is still missing, and ClusterError at once if a Patroni ends meanwhile.
-        """
-        lacks = ""
-        began = [name for name, agent in self.agents.items() if agent.running()]
-
-        def whole() -> bool:
-            nonlocal lacks
-            for name in began:
-                self.check_runs(name)
-            lacks = self._lacks()
-            return not lacks
-
-        try:
-            wait_until(whole, deadline_s, f"cluster {self.name} to be whole", interval_s=LOOK_S)
-        except WaitTimeout as error:
-            error.reason += f": {lacks}"
-            error.log_tail = "\n".join(f"{name}: {agent.log_tail(5)}" for name, agent in self.agents.items())
-            raise
-
-    def check_runs(self, node: str) -> None:
-        """Raises ClusterError with the end of its log if a node's Patroni does not run."""
-        agent = self.agents[node]
-        if not agent.running():
-            raise ClusterError("its Patroni has ended", node=node, log_tail=agent.log_tail())
+    def _check_agents(self, began: Sequence[str]) -> None:
+        for node in began:
+            if not self.agents[node].running():
+                raise ClusterError("its Patroni has ended", node=node, log_tail=self.agents[node].log_tail())
 
     def _lacks(self) -> str:
-        """What keeps the cluster from being whole, the end of a sentence; empty if nothing does."""
         try:
             members, config, primary = self._members(), self._first("/config"), self.primary()
             with primary.session() as connection:
@@ -153,9 +121,7 @@ class PatroniCluster(ManagedCluster):
 
         Raises ClusterError, WaitTimeout.
         """
-        server = self.node(node).control
-        assert isinstance(server, PatroniServer)
-        file = configuration.file(server.state.folder)
+        file = configuration.file(server_of(self.node(node)).state.folder)
         content = yaml.safe_load(file.read_text(encoding="utf-8"))
         file.write_text(yaml.safe_dump(content | {"tags": {"failover_priority": priority}}, sort_keys=False))
         self._tell("/reload", {}, node=node)
@@ -247,7 +213,7 @@ class PatroniCluster(ManagedCluster):
     ) -> None:
         """Tell a node's agent, the leader's if none is named. Raises ClusterError with its message."""
         told = node or self.leader() or next(iter(self.rest))
-        self.check_runs(told)  # the password goes with it
+        self._check_agents([told])  # the password goes with it
         if listeners.is_foreign((HOST, self.rest[told]), account.choose().uid):
             raise ClusterError(f"another user listens on port {self.rest[told]} of its Patroni", node=told)
         try:

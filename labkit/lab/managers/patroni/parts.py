@@ -10,14 +10,15 @@ from labkit.errors import ClusterError
 from labkit.lab.cluster import synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
-from labkit.lab.managers import giving_back, links
+from labkit.lab.managers import links, record
 from labkit.lab.managers.declared import FASTEST, PATRONI
-from labkit.lab.managers.giving_back import control_of
+from labkit.lab.managers.embedded_manager import keep_settings, restore
 from labkit.lab.managers.patroni import configuration, etcd, interpreter
 from labkit.lab.managers.patroni.cluster import PatroniCluster
 from labkit.lab.managers.patroni.etcd import Etcd
 from labkit.lab.managers.record import ManagerRecord
 from labkit.lab.providers.embedded import state
+from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.system import account, agents, local_ports, owned_files
 from labkit.remedies import Remedy
 
@@ -51,9 +52,7 @@ class Parts:
     """Everything of one cluster, running or not. `found` is the cluster as the embedded provider finds it."""
 
     def __init__(self, found: Cluster, known: ManagerRecord) -> None:
-        recorded = state.read(paths.clusters(), found.name)
-        assert recorded is not None
-        self.known, self.folder = known, recorded.servers
+        self.known, self.folder = known, record.servers(found.name).servers
         self._passwords = state.read_passwords(paths.clusters(), found.name)
         self._relays = links.find(self.folder) if known.links else None
         rest = {node.name: known.ports[f"{node.name}.rest"] for node in found.nodes}
@@ -88,10 +87,10 @@ class Parts:
             replication = synchronize.current(connection)
         parameters = self.cluster.primary().settings(configuration.PARAMETERS)
         for node in self.cluster.nodes:
-            giving_back.keep_settings(node, self.known.manager)
+            keep_settings(node, self.known.manager)
             # What is set by ALTER SYSTEM overrides Patroni.
             node.configure({"synchronous_standby_names": None, "synchronous_commit": None})
-        for node in sorted(self.cluster.nodes, key=lambda node: not control_of(node).is_primary_by_data):
+        for node in sorted(self.cluster.nodes, key=lambda node: not server_of(node).is_primary_by_data):
             node.control.stop()
         self.etcd.put(self._key("config"), json.dumps(configuration.of_all(_STARTING, parameters, replication)))
 
@@ -102,7 +101,7 @@ class Parts:
             node.control.stop()
         for agent in self.etcd.agents:
             owned_files.remove(agent.folder)
-        giving_back.finish(self.cluster.name, self.known.manager)
+        restore(self.cluster.name, self.known.manager)
 
     # --- started ----------------------------------------------------------------------------------------------------
 
@@ -114,7 +113,7 @@ class Parts:
         """
         self._check_identifier()
         idle = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
-        first = [node for node in idle if control_of(node).is_primary_by_data]
+        first = [node for node in idle if server_of(node).is_primary_by_data]
         if len(idle) == len(self.cluster.nodes) and len(first) == 1:
             config = json.loads(self.etcd.get(self._key("config")) or "{}")
             self.etcd.put(self._key("config"), json.dumps(config | _STARTING))
@@ -132,7 +131,7 @@ class Parts:
             self.cluster.wait_whole(_WHOLE_S)
 
     def _start(self, node: Node) -> None:
-        user, server = account.choose(), control_of(node)
+        user, server = account.choose(), server_of(node)
         python, known = interpreter.find(user), server.state
         if not server.running():
             server.write_settings()
@@ -179,7 +178,7 @@ class Parts:
         """Raises ClusterError if what etcd has under this name is another cluster's."""
         there = self.etcd.get(self._key("initialize"))
         node = self.cluster.nodes[0]
-        told = control_of(node).program("pg_controldata", "-D", control_of(node).data)
+        told = server_of(node).program("pg_controldata", "-D", server_of(node).data)
         found = re.search(r"system identifier:\s+(\d+)", told)
         if there and found and there != found[1]:
             raise ClusterError(

@@ -11,10 +11,10 @@ from labkit import names
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import role_or_none
+from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers.declared import PG_AUTO_FAILOVER
-from labkit.lab.managers.managed_cluster import LOOK_S, Links, ManagedCluster, Member, Said
+from labkit.lab.managers.managed_cluster import Links, ManagedCluster, Member, Said, log_lines, streaming_from
 from labkit.lab.managers.pg_auto_failover import log
 from labkit.lab.managers.pg_auto_failover.monitor import Monitor
 from labkit.lab.managers.pg_auto_failover.server import WatchedServer
@@ -34,17 +34,13 @@ class PgAutoFailoverCluster(ManagedCluster):
     manager: names.Manager = "pg_auto_failover"
 
     def __init__(self, cluster: Cluster, monitor: Monitor, links: Links | None) -> None:
-        super().__init__(
-            cluster.name, cluster.provider, cluster.nodes, binaries=cluster.binaries, version=cluster.version
-        )
-        self.monitor, self.links = monitor, links
-        self.agents = {node.name: self.server(node.name).keeper.agent for node in self.nodes}
-        self.stores = (monitor.agent,)
+        agents = {node.name: _watched(node).keeper.agent for node in cluster.nodes}
+        super().__init__(cluster, agents, [monitor.agent], links)
+        self.monitor = monitor
+        self._behind: list[str] = []
 
     def server(self, node: str) -> WatchedServer:
-        control = self.node(node).control
-        assert isinstance(control, WatchedServer)
-        return control
+        return _watched(self.node(node))
 
     def members(self) -> list[Member]:
         """The nodes as the monitor knows them. `state` is what a node reported last, and its goal if that differs."""
@@ -61,13 +57,8 @@ class PgAutoFailoverCluster(ManagedCluster):
             for row in known
         ]
 
-    def said(self, since_s: float) -> list[Said]:
-        """What the monitor's log says about failovers."""
-        try:
-            with self.monitor.agent.log.open(encoding="utf-8", errors="replace") as lines:
-                return [said for said in log.told(lines) if said.at_s >= since_s]
-        except FileNotFoundError:
-            return []
+    def _logged(self) -> list[Said]:
+        return log.told(log_lines(self.monitor.agent.log))
 
     def switchover(self, to: str = "", deadline_s: float = 60.0) -> str:
         """Have the monitor make another node primary, `to` or one that it chooses; returns which.
@@ -122,26 +113,15 @@ class PgAutoFailoverCluster(ManagedCluster):
         server = self.server(self.nodes[0].name)
         self.monitor.start(server.binaries, server.account)
 
-    def wait_whole(self, deadline_s: float = 120.0) -> None:
-        """Until one node is primary, all others stream from it, and the monitor says the same.
+    def _lacks(self) -> str:
+        """Raises ClusterError if the monitor does not answer."""
+        known = self.monitor.nodes()
+        self._behind = [row["name"] for row in known if row["reported"] != row["goal"]]
+        said = ", ".join(f"{row['name']} {row['reported']} (goal: {row['goal']})" for row in known)
+        return "" if self._is_whole(known) else f"the monitor says {said}"
 
-        Raises WaitTimeout with the monitor's message, ClusterError at once if that does not answer.
-        """
-        known: list[dict[str, Any]] = []
-
-        def whole() -> bool:
-            nonlocal known
-            known = self.monitor.nodes()
-            return self._is_whole(known)
-
-        try:
-            wait_until(whole, deadline_s, "one primary with all others streaming from it", interval_s=LOOK_S)
-        except WaitTimeout as error:
-            said = ", ".join(f"{row['name']} {row['reported']} (goal: {row['goal']})" for row in known)
-            error.reason += f"; the monitor says: {said}"
-            behind = [row["name"] for row in known if row["reported"] != row["goal"]]
-            error.log_tail = self.agents[behind[0]].log_tail() if behind else ""
-            raise
+    def _log_tail(self) -> str:
+        return self.agents[self._behind[0]].log_tail() if self._behind else ""
 
     def synchronous(
         self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 60.0
@@ -225,11 +205,14 @@ class PgAutoFailoverCluster(ManagedCluster):
         if len(primaries) != 1 or len(replicas) != len(self.nodes) - 1:
             return False
         with contextlib.suppress(ClusterError):
-            if self.primary().name != primaries[0]:
-                return False
-            streaming = {row["application_name"] for row in self.replication() if row["state"] == "streaming"}
-            return streaming.issuperset(replicas)
+            primary = self.primary()
+            return primary.name == primaries[0] and streaming_from(primary).issuperset(replicas)
         return False
+
+
+def _watched(node: Node) -> WatchedServer:
+    assert isinstance(node.control, WatchedServer)
+    return node.control
 
 
 def _is_primary(row: Mapping[str, Any]) -> bool:

@@ -11,107 +11,158 @@ from __future__ import annotations
 import contextlib
 import shutil
 import time
-from collections.abc import Mapping
 
 from labkit import paths
-from labkit.errors import BadInput, WaitTimeout
+from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.lab.cluster import sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import USERS
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.managers import record, requirements
+from labkit.lab.managers import links, record, requirements
 from labkit.lab.managers.declared import PG_AUTO_FAILOVER
+from labkit.lab.managers.embedded_manager import EmbeddedManager, keep_settings, restore
+from labkit.lab.managers.links import Relays
 from labkit.lab.managers.managed_cluster import ManagedSpec
-from labkit.lab.managers.pg_auto_failover import taking_over
 from labkit.lab.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
-from labkit.lab.managers.pg_auto_failover.monitor import EXTENSION, STARTING
-from labkit.lab.managers.pg_auto_failover.server import PROGRAM, SOCKET_BYTES
+from labkit.lab.managers.pg_auto_failover.monitor import EXTENSION, NODE_USER, STARTING, Monitor
+from labkit.lab.managers.pg_auto_failover.server import (
+    HEALTH_USER,
+    PROGRAM,
+    REPLICATION_USER,
+    SOCKET_BYTES,
+    Keeper,
+    WatchedServer,
+)
 from labkit.lab.managers.record import ManagerRecord
-from labkit.lab.providers import checks
 from labkit.lab.providers.embedded import state
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.system import account, binaries, local_ports
+from labkit.lab.providers.embedded.server import server_of
+from labkit.lab.system import account, agents, binaries, local_ports, owned_files
+from labkit.lab.system.local_ports import HOST
 from labkit.remedies import setting
 
+MONITOR = "monitor"
 _LEAST = (2, 0)
-_WHOLE_S, _SERVES_S = 120.0, 30.0
+_WHOLE_S, _FIRST_S, _SERVES_S = 120.0, 60.0, 30.0
 
 
-class PgAutoFailoverManager:
-    """Manager for clusters of embedded servers."""
+class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
+    """A cluster that it gives back is stopped."""
 
-    name = PG_AUTO_FAILOVER.name
+    declared = PG_AUTO_FAILOVER
+    extension = EXTENSION
 
     def check(self) -> str:
-        """Its installed programs, with versions. Raises ProviderUnavailable with all that is missing."""
         return requirements.everything([_program, _postgresql])
 
-    def find(self, name: str) -> PgAutoFailoverCluster | None:
-        """The cluster in its current state, running or not; None if there is none that pg_auto_failover has."""
-        found, known = EmbeddedProvider().find(name), record.read(name)
-        return taking_over.managed(found, known) if found and known and known.manager == self.name else None
-
-    def up(self, spec: ManagedSpec) -> PgAutoFailoverCluster:
-        """Bring the cluster up, or find it running; idempotent. One that labkit had made is taken over with its rows.
-
-        Raises BadInput, ProviderUnavailable, ClusterError, WaitTimeout. A cluster that it had made is then gone again,
-        one that it was to take over is given back, stopped; of one that was pg_auto_failover's whatever runs keeps
-        running.
-        """
-        timings = PG_AUTO_FAILOVER.timings(spec.preset, spec.timings)
+    def accepted(self, spec: ManagedSpec) -> ManagedSpec:
         if spec.stores != 1:
             reason = f"stores: pg_auto_failover has one monitor, not {spec.stores}"
             raise BadInput(reason, subject="cluster specification")
-        self.check()
+        spec = self.guarded(spec)
         _check_depth(spec)
-        spec, embedded = requirements.guarded(spec, EXTENSION), EmbeddedProvider(EXTENSION)
-        with checks.alone_on(paths.clusters(), f"{spec.name}.pg_auto_failover", embedded.lock_deadline_s):
-            there, known = embedded.find(spec.name), record.read(spec.name)
-            if there is not None and known is not None:
-                requirements.same(PG_AUTO_FAILOVER, spec, known, there)
-                with self._alone(spec.name):
-                    if known.ready:
-                        return self._resume(there, known.now(preset=spec.preset, timings=dict(spec.timings)), timings)
-                    taking_over.give_back(there, known)
-            made = embedded.up(ClusterSpec(spec.name, spec.replicas, settings=spec.settings))
-            try:
-                with self._alone(spec.name):
-                    return self._take_over(made, spec, timings)
-            except BaseException:
-                if there is None:
-                    embedded.down(spec.name, purge=True)
-                elif known := record.read(spec.name):
-                    with self._alone(spec.name):
-                        taking_over.give_back(made, known)
-                raise
+        return spec
 
-    def _alone(self, name: str) -> contextlib.AbstractContextManager[None]:
-        """`down` waits until this has ended, and then finds everything that was started."""
-        return checks.alone_on(paths.clusters(), name, EmbeddedProvider.lock_deadline_s)
+    def planned(self, made: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
+        return {"ports": {MONITOR: local_ports.free_ports(1, 0, [MONITOR], [node.port for node in made.nodes])[0]}}
 
-    def _take_over(self, made: Cluster, spec: ManagedSpec, timings: Mapping[str, int]) -> PgAutoFailoverCluster:
-        port = local_ports.free_ports(1, 0, ["monitor"], [node.port for node in made.nodes])[0]
-        known = ManagerRecord(
-            self.name, spec.preset, dict(spec.timings), links=spec.links, ports={taking_over.MONITOR: port}
-        )
-        record.write(spec.name, known)
-        found = taking_over.take_over(made, known, _WHOLE_S)
-        found.retime(timings)
-        record.write(spec.name, known.now(ready=True))
-        return found
+    def managed(self, found: Cluster, known: ManagerRecord) -> PgAutoFailoverCluster:
+        recorded = record.servers(found.name)
+        user, there = account.choose(), links.find(recorded.servers) if known.links else None
+        program = shutil.which(PROGRAM) or PROGRAM
+        for node in found.nodes:
+            keeper = Keeper(program, server_of(node).state, recorded.binaries, user)
+            node.control = WatchedServer(keeper, recorded.settings)
+            node.application_name = keeper.slot
+        password = state.read_passwords(paths.clusters(), found.name)[USERS["admin"]]
+        return PgAutoFailoverCluster(found, Monitor(recorded.servers, known.ports[MONITOR], password), there)
 
-    def _resume(self, there: Cluster, known: ManagerRecord, timings: Mapping[str, int]) -> PgAutoFailoverCluster:
-        """Start what does not run of a cluster that is pg_auto_failover's."""
+    def take_over(self, made: Cluster, known: ManagerRecord) -> PgAutoFailoverCluster:
+        """With a new monitor, and a pg_autoctl for each node; commits wait as they did.
+
+        Raises BadInput if pg_auto_failover does not support how they wait, ClusterError, WaitTimeout.
+        """
+        recorded, user = record.servers(made.name), account.choose()
+        primary = made.primary()
+        replicas = [node for node in made.nodes if node is not primary]
+        with primary.session() as connection:
+            replication = synchronize.current(connection)
+        if impossible := PG_AUTO_FAILOVER.waits(replication, len(replicas)):
+            raise BadInput(f"commits of cluster {made.name} wait for {replication}: {impossible}", subject="cluster")
+        there = _relays(made, known) if known.links else None
+        passwords = state.more_passwords(paths.clusters(), made.name, [NODE_USER, REPLICATION_USER])
+        with primary.session() as connection:
+            sql.put_login(connection, REPLICATION_USER, passwords[REPLICATION_USER], "SUPERUSER REPLICATION")
+            # pg_autoctl would make it, with a password that everybody knows. Nobody needs to log in as this one.
+            connection.execute(
+                f"DO $$ BEGIN CREATE ROLE {HEALTH_USER}; EXCEPTION WHEN duplicate_object THEN NULL; END $$"
+            )
+        made.wait_for_catchup()
+        for node in made.nodes:
+            keep_settings(node, known.manager)
+            # Set there, they would override what pg_autoctl sets.
+            node.configure({"synchronous_standby_names": None, "primary_conninfo": None, "primary_slot_name": None})
+        for node in [primary, *replicas]:
+            node.control.stop()
+        result = self.managed(made, known)
+        monitor = result.monitor
+        chosen = binaries.Binaries(recorded.binaries, recorded.version, "")
+        monitor.create(chosen, user, passwords[NODE_USER], STARTING)
+        logins = {name: passwords[name] for name in (USERS["admin"], REPLICATION_USER, NODE_USER)}
+        for node in [primary, *replicas]:
+            server = result.server(node.name)
+            server.adopt(logins)
+            store = there.store(node.name) if there else (HOST, monitor.port)
+            server.keeper.register(store, there.peer(node.name)[0] if there else HOST)
+            if node is primary:
+                server.wait_started()
+                what = f"{node.name} to be the monitor's first node"
+                wait_until(lambda: [row["reported"] for row in monitor.nodes()] == ["single"], _FIRST_S, what, node)
+        result.wait_whole(_WHOLE_S)
+        for row in monitor.nodes():
+            result.server(row["name"]).keeper.note_slot(row["slot"])
+            result.node(row["name"]).application_name = row["slot"]
+        with primary.session() as connection:
+            for node in replicas:
+                sql.drop_slot(connection, node.name)
+        if replication.mode != "off":
+            result.synchronous(replication.mode, replication.k, replication.level)
+        result.retime(known.all_timings)
+        return result
+
+    def resume(self, there: Cluster, known: ManagerRecord) -> PgAutoFailoverCluster | None:
+        if not known.ready:
+            self.give_back(there, known)
+            return None
         if known.links:
-            taking_over.relays(there, known)
-        found = taking_over.managed(there, known)
+            _relays(there, known)
+        found = self.managed(there, known)
         try:
             if not all(agent.running() for agent in [*found.stores, *found.agents.values()]):
                 _start(found)
             found.wait_whole(_WHOLE_S)
         finally:
-            found.retime(timings)
-        record.write(there.name, known)
+            found.retime(known.all_timings)
         return found
+
+    def give_back(self, made: Cluster, known: ManagerRecord) -> None:
+        """End all that is not the embedded provider's, and leave the servers stopped, as that can start them."""
+        agents.end_all(server_of(made.nodes[0]).state.folder.parent)
+        result = self.managed(made, known)
+        for node in made.nodes:
+            server = result.server(node.name)
+            server.stop()
+            server.release()
+        owned_files.remove(result.monitor.state.folder)
+        restore(made.name, known.manager)
+
+
+def _relays(found: Cluster, known: ManagerRecord) -> Relays:
+    """Start the relays, unless they run. Raises ClusterError if nodes cannot be reached by their own ports there."""
+    servers = {node.name: node.port for node in found.nodes}
+    made = links.up(server_of(found.nodes[0]).state.folder.parent, servers, [known.ports[MONITOR]])
+    if any(made.peer(name)[1] != port for name, port in servers.items()):
+        raise ClusterError("pg_auto_failover needs a loopback address for each node, and this system has only one")
+    return made
 
 
 def _start(found: PgAutoFailoverCluster) -> None:
@@ -120,7 +171,7 @@ def _start(found: PgAutoFailoverCluster) -> None:
     Raises ClusterError, with nothing started, if a port is taken.
     """
     if not found.monitor.agent.running():
-        local_ports.check_port(taking_over.MONITOR, found.monitor.port)
+        local_ports.check_port(MONITOR, found.monitor.port)
     for node in found.nodes:
         if not node.control.running():
             local_ports.check_port(node.name, node.port)

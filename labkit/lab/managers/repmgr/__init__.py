@@ -1,5 +1,1 @@
 """repmgr: a repmgrd at every node watches the primary, and has repmgr promote or follow. Its tables are replicated."""
-
-from labkit.lab.managers.repmgr.manager import RepmgrManager
-
-__all__ = ["RepmgrManager"]

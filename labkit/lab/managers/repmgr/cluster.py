@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 
 from labkit import names
@@ -13,11 +13,9 @@ from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster import history, sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import USERS, Node, role_or_none
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.managers.managed_cluster import LOOK_S, Links, ManagedCluster, Member, Said
+from labkit.lab.managers.managed_cluster import Links, ManagedCluster, Member, Said, log_lines, streaming_from
 from labkit.lab.managers.repmgr import log
 from labkit.lab.managers.repmgr.programs import DATABASE, SAYS_TROUBLE, Programs
-from labkit.lab.system.agents import Agent
 
 _WATCHER = "SELECT repmgr.get_repmgrd_pid(), repmgr.get_upstream_node_id(), repmgr.get_upstream_last_seen()"
 _REGISTERED = "SELECT node_name, type, active, upstream_node_id FROM repmgr.nodes"
@@ -34,12 +32,8 @@ class RepmgrCluster(ManagedCluster):
     def __init__(
         self, cluster: Cluster, programs: Mapping[str, Programs], links: Links | None, interval_s: int
     ) -> None:
-        super().__init__(
-            cluster.name, cluster.provider, cluster.nodes, binaries=cluster.binaries, version=cluster.version
-        )
-        self.programs, self.links, self._interval_s = programs, links, interval_s
-        self.agents = {name: at.agent for name, at in programs.items()}
-        self.stores: Sequence[Agent] = ()
+        super().__init__(cluster, {name: at.agent for name, at in programs.items()}, (), links)
+        self.programs, self._interval_s = programs, interval_s
 
     def members(self) -> list[Member]:
         """The nodes as `repmgr cluster show` has them on the node with the most WAL. An old primary has a role of that
@@ -47,11 +41,11 @@ class RepmgrCluster(ManagedCluster):
         """
         return shown(self.programs[self._best().name].tell("cluster", "show", accepted=(0, SAYS_TROUBLE)))
 
-    def said(self, since_s: float) -> list[Said]:
+    def _logged(self) -> list[Said]:
         """What repmgrd and the servers log, see log.py."""
-        watchers = [_lines(at.agent.log) for at in self.programs.values()]
-        servers = {name: _lines(at.server.state.log) for name, at in self.programs.items()}
-        return [said for said in log.told(watchers, servers) if said.at_s >= since_s]
+        watchers = [log_lines(at.agent.log) for at in self.programs.values()]
+        servers = {name: log_lines(at.server.state.log) for name, at in self.programs.items()}
+        return log.told(watchers, servers)
 
     def switchover(self, to: str = "", deadline_s: float = 60.0) -> str:
         """`repmgr standby switchover` at the node that is to be primary. repmgr does not choose it: the one with the
@@ -92,14 +86,6 @@ class RepmgrCluster(ManagedCluster):
                     if shared is not None and sql.wal_position(connection).furthest > shared:
                         found.append(node.name)
         return found
-
-    def wait_whole(self, deadline_s: float = 120.0) -> None:
-        """See the protocol. It reports an old primary that stays away: `rejoin` brings it back."""
-        try:
-            wait_until(lambda: not self._amiss(), deadline_s, "a whole cluster", interval_s=LOOK_S)
-        except WaitTimeout as error:
-            error.reason += f": {self._amiss()}"
-            raise
 
     def start_agent(self, node: str) -> None:
         """Start repmgrd again. It ends at once if the node's server does not run, and starts no server itself."""
@@ -173,8 +159,8 @@ class RepmgrCluster(ManagedCluster):
         # What repmgrd itself takes for recent is twice its interval.
         return node == primary.name or (upstream == primary.number and seen_s in range(2 * self._interval_s + 1))
 
-    def _amiss(self) -> str:
-        """What keeps the cluster from being whole; empty if nothing does."""
+    def _lacks(self) -> str:
+        """It reports an old primary that stays away: `rejoin` brings it back."""
         roles = {node.name: role_or_none(node) for node in self.nodes}
         primaries = [name for name, role in roles.items() if role == "primary"]
         if len(primaries) != 1 or None in roles.values():
@@ -183,13 +169,11 @@ class RepmgrCluster(ManagedCluster):
         try:
             if missing := [name for name in roles if not self._is_watched(name, primary)]:
                 return f"repmgrd does not watch {', '.join(missing)}"
-            with self.node(primary.name).session() as connection:
-                rows = sql.replication(connection)
+            streaming = streaming_from(self.node(primary.name))
             with self.node(primary.name).session(dbname=DATABASE) as connection:
                 known = {name: told for name, *told in connection.execute(_REGISTERED)}
         except ClusterError as error:
             return error.reason
-        streaming = {row["application_name"] for row in rows if row["state"] == "streaming"}
         if lacking := [name for name in roles if name != primary.name and name not in streaming]:
             return f"{', '.join(lacking)} does not stream from {primary.name}"
         expected = {name: ["standby", True, primary.number] for name in roles} | {primary.name: ["primary", True, None]}
@@ -214,8 +198,3 @@ def shown(table: str) -> list[Member]:
             role = "old primary"
         members.append(Member(name, role, status, int(timeline) if re.fullmatch(r"\d+", timeline) else None))
     return members
-
-
-def _lines(file: Path) -> Iterable[str]:
-    with contextlib.suppress(FileNotFoundError), file.open(encoding="utf-8", errors="replace") as opened:
-        yield from opened

@@ -11,85 +11,93 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 from psycopg.conninfo import conninfo_to_dict
 
-from labkit import names, paths
-from labkit.errors import BadInput, ClusterError
+from labkit import paths
+from labkit.errors import BadInput
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import USERS, Node
 from labkit.lab.managers import links, record, requirements
 from labkit.lab.managers.declared import REPMGR
+from labkit.lab.managers.embedded_manager import EmbeddedManager
 from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.record import ManagerRecord
 from labkit.lab.managers.repmgr.cluster import RepmgrCluster
 from labkit.lab.managers.repmgr.programs import DATABASE, SENDER_TIMEOUT, Programs, slot
 from labkit.lab.managers.repmgr.server import SharedServer
-from labkit.lab.providers import checks
 from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import READY_DEADLINE_S, EmbeddedProvider
-from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.system import account, agents, binaries
-from labkit.lab.system.local_ports import HOST
-from labkit.remedies import Remedy, advice
 
 EXTENSION = "repmgr"
 _LEAST = (5, 3)
 _WHOLE_S = 60.0
 
 
-class RepmgrManager:
-    """Manager for clusters of embedded servers."""
+class RepmgrManager(EmbeddedManager[RepmgrCluster]):
+    """A cluster that it gives back goes on running."""
 
-    name: names.Manager = "repmgr"
+    declared = REPMGR
+    extension = EXTENSION
 
     def check(self) -> str:
         chosen = account.reachable(binaries.find(EXTENSION), account.choose())
         found = requirements.version(chosen.program("repmgr"), "repmgr", _LEAST, f"postgresql-{chosen.major}-repmgr")
         return f"repmgr {found}, PostgreSQL {chosen.version} in {chosen.folder}"
 
-    def find(self, name: str) -> RepmgrCluster | None:
-        found, known = EmbeddedProvider().find(name), record.read(name)
-        return _managed(found, known) if found and known and known.manager == self.name else None
-
-    def up(self, spec: ManagedSpec) -> RepmgrCluster:
-        timings = REPMGR.timings(spec.preset, spec.timings)
+    def accepted(self, spec: ManagedSpec) -> ManagedSpec:
         if spec.stores != 1:
             raise BadInput("stores: repmgr keeps what it knows in the database itself", subject="cluster specification")
-        self.check()
-        spec, known = requirements.guarded(spec, EXTENSION), record.read(spec.name)
-        if known is not None and (known.manager != self.name or known.links != spec.links):
-            relays = f"it has {'' if known.links else 'no '}relays between its nodes"
-            why = relays if known.manager == self.name else f"it is run by {known.manager}, not by repmgr"
-            helps = [advice("take another name"), Remedy("recreate", "starts over without its rows", name=spec.name)]
-            raise ClusterError(f"cluster {spec.name} cannot become what is asked for: {why}", remedy=helps)
-        provider, was_ready = EmbeddedProvider(EXTENSION), known is not None and known.ready
-        with checks.alone_on(paths.clusters(), f"{spec.name}.repmgr", provider.lock_deadline_s):
-            there = provider.find(spec.name)
-            if there and known:
-                _start(_managed(there, known, begin=True))
-            made = provider.up(ClusterSpec(spec.name, spec.replicas, settings=_settings(spec, known)))
-            known = ManagerRecord(self.name, spec.preset, dict(spec.timings), links=spec.links, ready=was_ready)
-            record.write(spec.name, known)
-            try:
-                managed = _managed(made, known, begin=True)
-                _watch(managed, timings)
-                managed.wait_whole(_WHOLE_S)
-                record.write(spec.name, known.now(ready=True))
-            except BaseException:
-                if there is None:
-                    provider.down(spec.name, purge=True)
-                elif not was_ready:
-                    _give_back(spec.name)
-                raise
-            return managed
+        return replace(self.guarded(spec), settings=_settings(spec, record.read(spec.name)))
+
+    def managed(self, found: Cluster, known: ManagerRecord) -> RepmgrCluster:
+        recorded, user, programs = record.servers(found.name), account.choose(), {}
+        relays = links.find(recorded.servers) if known.links else None
+        for number, node in enumerate(found.nodes, 1):
+            node.control = SharedServer(server_of(node).state, recorded.binaries, user, recorded.settings)
+            programs[node.name] = Programs(number, node.control, relays.peer(node.name) if relays else node.peer)
+        return RepmgrCluster(found, programs, relays, known.all_timings["monitor_interval_secs"])
+
+    def take_over(self, made: Cluster, known: ManagerRecord) -> RepmgrCluster:
+        managed = self._linked(made, known)
+        _watch(managed, known.all_timings)
+        managed.wait_whole(_WHOLE_S)
+        return managed
+
+    def resume(self, there: Cluster, known: ManagerRecord) -> None:
+        """Only the servers: the rest is the same as taking over."""
+        _start(self._linked(there, known))
+
+    def give_back(self, made: Cluster, known: ManagerRecord) -> None:  # noqa: ARG002
+        """Have the cluster run as it did before repmgr was there."""
+        agents.end_all(record.servers(made.name).servers)
+        record.forget(made.name)
+        there = EmbeddedProvider().find(made.name)
+        assert there is not None
+        primary = there.primary()
+        for replica in there.replicas():
+            replica.repoint(primary)
+        with primary.session(dbname="postgres") as connection:
+            connection.execute(f"DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE)")
+            for number in range(1, len(there.nodes) + 1):
+                sql.drop_slot(connection, slot(number))
+
+    def _linked(self, found: Cluster, known: ManagerRecord) -> RepmgrCluster:
+        """`managed`, with the relays between its nodes started, if it has any."""
+        if known.links:
+            recorded = record.servers(found.name)
+            links.up(recorded.servers, {node.name: node.port for node in recorded.nodes})
+        return self.managed(found, known)
 
 
 def _settings(spec: ManagedSpec, known: ManagerRecord | None) -> dict[str, str]:
     """Those asked for, with what repmgr and its fence need, and without what an earlier fence had set."""
     settings = {**spec.settings, "shared_preload_libraries": ", ".join(_preloaded(spec.settings))}
-    before = REPMGR.timings(known.preset, known.timings).get(SENDER_TIMEOUT) if known else None
+    before = known.all_timings.get(SENDER_TIMEOUT) if known else None
     if before and settings.get(SENDER_TIMEOUT) == f"{before}ms":
         del settings[SENDER_TIMEOUT]
     if now := REPMGR.timings(spec.preset, spec.timings).get(SENDER_TIMEOUT):
@@ -100,23 +108,6 @@ def _settings(spec: ManagedSpec, known: ManagerRecord | None) -> dict[str, str]:
 def _preloaded(settings: Mapping[str, str]) -> list[str]:
     asked = [name.strip() for name in settings.get("shared_preload_libraries", "").split(",") if name.strip()]
     return [*asked, *({EXTENSION} - set(asked))]
-
-
-def _managed(found: Cluster, known: ManagerRecord, *, begin: bool = False) -> RepmgrCluster:
-    """The cluster with repmgr's programs at its nodes. `begin`: start the relays between them, if it has any."""
-    recorded = state.read(paths.clusters(), found.name)
-    assert recorded is not None
-    states = {node.name: node for node in recorded.nodes}
-    relays = links.find(recorded.servers) if known.links else None
-    if known.links and begin:
-        relays = links.up(recorded.servers, {name: node.port for name, node in states.items()})
-    user, programs = account.choose(), {}
-    for number, node in enumerate(found.nodes, 1):
-        node.control = SharedServer(states[node.name], recorded.binaries, user, recorded.settings)
-        node.peer = relays.peer(node.name) if relays else (HOST, node.port)
-        programs[node.name] = Programs(number, node.control, node.peer)
-    interval_s = REPMGR.timings(known.preset, known.timings)["monitor_interval_secs"]
-    return RepmgrCluster(found, programs, relays, interval_s)
 
 
 def _start(there: RepmgrCluster) -> None:
@@ -199,20 +190,3 @@ def _follow(managed: RepmgrCluster, replica: Node) -> None:
     source = conninfo_to_dict(told["primary_conninfo"])
     if (source.get("host"), source.get("port"), told["primary_slot_name"]) != (host, str(port), at.slot):
         at.tell("standby", "follow")
-
-
-def _give_back(name: str) -> None:
-    """Have the cluster run as it did before repmgr was there."""
-    recorded = state.read(paths.clusters(), name)
-    assert recorded is not None
-    agents.end_all(recorded.servers)
-    record.forget(name)
-    there = EmbeddedProvider().find(name)
-    assert there is not None
-    primary = there.primary()
-    for replica in there.replicas():
-        replica.repoint(primary)
-    with primary.session(dbname="postgres") as connection:
-        connection.execute(f"DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE)")
-        for number in range(1, len(there.nodes) + 1):
-            sql.drop_slot(connection, slot(number))

@@ -20,7 +20,7 @@ from labkit.lab.cluster.powers import StopMode
 from labkit.lab.providers import checks
 from labkit.lab.providers.declared import EMBEDDED
 from labkit.lab.providers.embedded import creation, state
-from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.lab.providers.embedded.server import EmbeddedServer, server_of
 from labkit.lab.providers.embedded.state import ClusterState, NodeState
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.system import account, agents, binaries, local_ports, owned_files, shared_memory
@@ -111,11 +111,11 @@ class EmbeddedProvider:
             primary = cluster.source_for(node)
             user = account.choose()
             chosen = account.reachable(binaries.find(recorded.extension), user)
-            known = _server(target).state
-            _server(target).stop("immediate")
+            known = server_of(target).state
+            server_of(target).stop("immediate")
             # It stays in the record: if this is cut off it may stream, and have the only copy of a commit.
-            _server(target).clear()
-            pair = self._cluster(recorded, [_server(primary).state, known])
+            server_of(target).clear()
+            pair = self._cluster(recorded, [server_of(primary).state, known])
             self._add_replicas(recorded, pair, [known], chosen, user)
             state.write(paths.clusters(), recorded)
 
@@ -134,7 +134,7 @@ class EmbeddedProvider:
             with primary.session() as connection:
                 for node in gone:
                     sql.drop_slot(connection, node.name)
-            recorded.nodes = [_server(primary).state]
+            recorded.nodes = [server_of(primary).state]
             state.write(paths.clusters(), recorded)
             return [node.name for node in gone]
 
@@ -232,7 +232,7 @@ class EmbeddedProvider:
         changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
         cluster = self._cluster(recorded, recorded.nodes)
         whole = [node for node in cluster.nodes if node.name not in without_data]
-        checks.check_one_primary(cluster, [node.name for node in whole if _server(node).is_primary_by_data])
+        checks.check_one_primary(cluster, [node.name for node in whole if server_of(node).is_primary_by_data])
         if changed and not without_data:
             self._apply_settings(recorded, spec)
         self._leave_taken_ports(recorded, spec)
@@ -241,7 +241,7 @@ class EmbeddedProvider:
         missing = [name for name in spec.node_names if name not in {node.name for node in recorded.nodes}]
         if missing:
             taken = [node.port for node in recorded.nodes]
-            size = max(_server(node).disk_usage()["data_directory_bytes"] for node in cluster.nodes)
+            size = max(server_of(node).disk_usage()["data_directory_bytes"] for node in cluster.nodes)
             checks.check_disk(
                 recorded.servers, len(missing) * (size + checks.NODE_BYTES), count(len(missing), "more replica")
             )
@@ -267,7 +267,7 @@ class EmbeddedProvider:
         """Give another port to each stopped node whose own is taken. Raises ClusterError if that one is asked for."""
         if (state.folder(paths.clusters(), recorded.name) / "manager.json").exists():
             return  # a manager has the ports in its own settings and its store
-        servers = [_server(node) for node in self._cluster(recorded, recorded.nodes).nodes]
+        servers = [server_of(node) for node in self._cluster(recorded, recorded.nodes).nodes]
         for node in [server.state for server in servers if not server.running()]:
             try:
                 local_ports.check_port(node.name, node.port)
@@ -297,11 +297,11 @@ class EmbeddedProvider:
         nodes = self._cluster(recorded, recorded.nodes).nodes
         try:
             for node in nodes:
-                _server(node).write_settings()
+                server_of(node).write_settings()
         except ClusterError:
             recorded.settings = before
             for node in self._cluster(recorded, recorded.nodes).nodes:
-                _server(node).write_settings()
+                server_of(node).write_settings()
             raise
         restart = False
         for node in nodes:
@@ -361,8 +361,3 @@ class EmbeddedProvider:
         if home.exists():
             owned_files.remove(account.server_folder(home / "servers", account.choose()))
             owned_files.remove(home)
-
-
-def _server(node: Node) -> EmbeddedServer:
-    assert isinstance(node.control, EmbeddedServer)
-    return node.control

@@ -14,6 +14,7 @@ import psutil
 
 from labkit import files, paths
 from labkit.errors import ClusterError
+from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import KillScope, Signalled, StopMode, Usage
 from labkit.lab.providers.embedded import usage
 from labkit.lab.providers.embedded.state import NodeState
@@ -313,3 +314,9 @@ class EmbeddedServer:
     def _own(self, path: Path) -> None:
         path.chmod(0o600)
         self.account.give(path)
+
+
+def server_of(node: Node) -> EmbeddedServer:
+    """What starts and stops a node of an embedded cluster."""
+    assert isinstance(node.control, EmbeddedServer)
+    return node.control

@@ -71,7 +71,7 @@ def read(clusters: Path, name: str) -> ClusterState | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:
-        raise _unreadable(file, error) from error
+        raise unreadable(file, error) from error
     try:
         if content.pop("schema") != SCHEMA_VERSION:
             raise ValueError("it was written by another version of labkit")
@@ -79,7 +79,7 @@ def read(clusters: Path, name: str) -> ClusterState | None:
         servers, binaries = Path(content.pop("servers")), Path(content.pop("binaries"))
         return ClusterState(**content, servers=servers, binaries=binaries, nodes=nodes)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise _unreadable(file, error) from error
+        raise unreadable(file, error) from error
 
 
 def write(clusters: Path, state: ClusterState) -> None:
@@ -96,7 +96,7 @@ def read_passwords(clusters: Path, name: str) -> dict[str, str]:
     try:
         return {str(role): str(password) for role, password in json.loads(file.read_text(encoding="utf-8")).items()}
     except (OSError, ValueError, AttributeError) as error:
-        raise _unreadable(file, error) from error
+        raise unreadable(file, error) from error
 
 
 def make_passwords(clusters: Path, name: str, roles: Iterator[str] | list[str]) -> dict[str, str]:
@@ -115,7 +115,8 @@ def more_passwords(clusters: Path, name: str, roles: list[str]) -> dict[str, str
     return known
 
 
-def _unreadable(file: Path, error: Exception) -> ClusterError:
+def unreadable(file: Path, error: Exception) -> ClusterError:
+    """The error for a damaged file in the folder of a cluster; returned, not raised."""
     return ClusterError(
         f"{file} cannot be read ({type(error).__name__}: {error})",
         remedy=Remedy("down", "removes what is left of this cluster", name=file.parent.name, purge=True),
