@@ -49,7 +49,7 @@ from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.routing.balancers.haproxy import HAProxy
+from labkit.lab.routing.balancers import balancer
 from labkit.lab.system import agents, processes
 from labkit.replication import Replication
 
@@ -170,7 +170,7 @@ def test_it_switches_to_whom_one_asks_for(managed: PatroniCluster, tmp_path: Pat
         managed.switchover("pg9")
     with pytest.raises(ClusterError, match="Patroni refuses: Switchover target and source are the same"):
         managed.switchover("pg1")
-    with HAProxy().start(managed, tmp_path, max_lag_bytes=1_000_000) as front:
+    with balancer("haproxy").start(managed, tmp_path, max_lag_bytes=1_000_000) as front:
         wait_until(lambda: front.leads_to() == {"read": ["pg2", "pg3"], "write": ["pg1"]}, 20, "HAProxy to know roles")
         assert managed.switchover("pg3") == managed.leader() == managed.primary().name == "pg3"
         managed.wait_whole()
