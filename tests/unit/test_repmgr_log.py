@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
 from labkit.lab.managers.managed_cluster import Member
 from labkit.lab.managers.repmgr import log
-from labkit.lab.managers.repmgr.cluster import shown
+from labkit.lab.managers.repmgr.cluster import shown, take_notes
 
 GIVES_UP = """\
 [2026-12-17 17:39:43] [WARNING] unable to connect to upstream node "pg1" (ID: 1)
@@ -57,3 +60,13 @@ def test_an_old_primary_is_no_leader() -> None:
         Member("pg2", "primary", "* running", timeline=4),
         Member("pg3", "replica", "running", timeline=1),
     ]
+
+
+def test_of_the_notes_in_a_shared_folder_only_the_user_s_own_files_are_read(tmp_path: Path) -> None:
+    own, folders = tmp_path / "node-rejoin.1.log", [Path("/servers/pg1")]
+    own.write_text("/servers/pg1 follows", encoding="utf-8")
+    os.mkfifo(tmp_path / "node-rejoin.pipe.log")
+    (tmp_path / "node-rejoin.link.log").symlink_to(own)
+    assert take_notes(tmp_path, os.geteuid() + 1, folders) == ""
+    assert take_notes(tmp_path, os.geteuid(), folders) == "/servers/pg1 follows"
+    assert not own.exists()

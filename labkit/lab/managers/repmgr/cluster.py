@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
+import stat
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from labkit import names
@@ -18,6 +20,7 @@ from labkit.lab.managers.repmgr import log
 from labkit.lab.managers.repmgr.programs import DATABASE, SAYS_TROUBLE, Programs
 
 _WATCHER = "SELECT repmgr.get_repmgrd_pid(), repmgr.get_upstream_node_id(), repmgr.get_upstream_last_seen()"
+_NOTE_BYTES = 1 << 20
 _REGISTERED = "SELECT node_name, type, active, upstream_node_id FROM repmgr.nodes"
 
 
@@ -128,14 +131,8 @@ class RepmgrCluster(ManagedCluster):
 
     def _rejoin_notes(self) -> str:
         """Take away what `node rejoin` wrote during a switchover, and return it: repmgr leaves it in /tmp."""
-        found = ""
-        for file in Path("/tmp").glob("node-rejoin.*.log"):
-            with contextlib.suppress(OSError):  # it is another user's
-                text = file.read_text(encoding="utf-8", errors="replace")
-                if any(str(at.folder) in text for at in self.programs.values()):
-                    file.unlink()
-                    found += text
-        return found
+        nodes = list(self.programs.values())
+        return take_notes(Path("/tmp"), nodes[0].server.account.uid, [at.folder for at in nodes])
 
     def _best(self) -> Node:
         """The node whose timeline is the newest, and there a primary before others. Raises ClusterError."""
@@ -180,6 +177,27 @@ class RepmgrCluster(ManagedCluster):
         if wrong := [f"{name} {known.get(name)}" for name in roles if known.get(name) != expected[name]]:
             return f"repmgr has other roles: {', '.join(wrong)}"
         return ""
+
+
+def take_notes(shared: Path, uid: int, folders: Sequence[Path]) -> str:
+    """Remove the logs of `node rejoin` that name one of these folders, and return them.
+
+    Any user can put a pipe, a link or a huge file into `shared`: only regular files of `uid` are read, up to a limit.
+    """
+    found = ""
+    for file in shared.glob("node-rejoin.*.log"):
+        with contextlib.suppress(OSError), open(file, "rb", opener=_without_waiting) as opened:
+            status = os.fstat(opened.fileno())
+            if stat.S_ISREG(status.st_mode) and status.st_uid == uid:
+                text = opened.read(_NOTE_BYTES).decode(errors="replace")
+                if any(str(folder) in text for folder in folders):
+                    file.unlink()
+                    found += text
+    return found
+
+
+def _without_waiting(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NONBLOCK | os.O_NOFOLLOW)
 
 
 def shown(table: str) -> list[Member]:
