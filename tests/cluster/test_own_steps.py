@@ -7,10 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from fix_cluster import write_wal
-from fix_managers import ManagedContract, folder_of, to_take_over
+from fix_cluster import taken_port, write_wal
+from fix_managers import ManagedContract, folder_of, rows, to_take_over
 
 from labkit.errors import BadInput, ClusterError
+from labkit.lab import clusters
 from labkit.lab.cluster.node import role_or_none
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover.faults import stop_receiving
@@ -221,3 +222,13 @@ def test_faults_do_to_agents_what_they_say(cluster: ManagedCluster, monkeypatch:
         wait_until(lambda: status() == "sleeping", 5.0, "the agent to go on")
     assert role_or_none(node) == "primary", "its server went on"
     agent.kill()
+
+
+def test_a_node_whose_port_is_taken_gets_another(cluster: ManagedCluster) -> None:
+    """The last test: `cluster` has the old port afterwards."""
+    before, primary = rows(cluster), cluster.primary()
+    clusters.down(NAME)
+    with taken_port(primary.port):
+        again = manager("labkit").up(SPEC)
+    assert again.node(primary.name).port != primary.port
+    assert (again.primary().name, rows(again)) == (primary.name, before)

@@ -32,7 +32,10 @@ def check_port(node: str, port: int) -> None:
             raise ClusterError(
                 f"port {port} is taken{_holder(port)} ({error.strerror})",
                 node=node,
-                remedy=[advice("end that process"), Remedy("recreate", "on other ports", name="NAME", base_port=0)],
+                remedy=[
+                    advice("end that process, or wait for its end, and try again: no row is lost"),
+                    Remedy("recreate", "on other ports", name="NAME", base_port=0),
+                ],
             ) from error
 
 

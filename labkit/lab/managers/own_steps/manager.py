@@ -11,7 +11,9 @@ from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.own_steps.cluster import OwnStepsCluster
 from labkit.lab.managers.record import ManagerRecord
 from labkit.lab.providers import checks
+from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.embedded.server import server_of
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.system import binaries
 
 
@@ -40,8 +42,13 @@ class OwnStepsManager(EmbeddedManager[OwnStepsCluster]):
         """Start what does not run yet: relays, servers, the watcher."""
         retimed = known != record.read(there.name)
         record.write(there.name, known)  # the watcher reads its timings there
+        recorded, embedded = record.servers(there.name), EmbeddedProvider()
+        embedded.leave_taken_ports(recorded, ClusterSpec(there.name))
+        ports = {node.name: node.port for node in recorded.nodes}
+        if moved := any(ports[node.name] != node.port for node in there.nodes):
+            there = embedded.find(there.name) or there
         if known.links:
-            links.up(record.servers(there.name).servers, {node.name: node.port for node in there.nodes})
+            links.up(recorded.servers, {node.name: node.port for node in there.nodes})
         cluster = self.managed(there, known)
         if not any(node.control.running() for node in cluster.nodes):
             checks.check_one_primary(cluster, [n.name for n in cluster.nodes if server_of(n).is_primary_by_data])
@@ -49,7 +56,7 @@ class OwnStepsManager(EmbeddedManager[OwnStepsCluster]):
                 node.control.start()
         elif not known.ready:
             _follow_through_peers(cluster)
-        if retimed:
+        if retimed or moved:
             cluster.watcher.stop()
         cluster.start_watcher()
         cluster.wait_whole()

@@ -10,6 +10,8 @@ from labkit.lab.providers.embedded.server import EmbeddedServer
 class SharedServer(EmbeddedServer):
     """An embedded server, and a script that starts it the same way."""
 
+    can_move = False
+
     def script(self) -> str:
         """For a shell: it starts the server with labkit's settings, on its port, with its log, and waits for it."""
         _, _, data, *options = self._command()

@@ -229,13 +229,15 @@ class EmbeddedProvider:
             owned_files.remove(node.folder)  # cut off while it was being added
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = chosen.folder, chosen.version
+        # Before the roles are checked: an old primary needs a port to rejoin. A manager has the ports in its store.
+        if not (state.folder(clusters, recorded.name) / "manager.json").exists():
+            self.leave_taken_ports(recorded, spec)
         changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
         cluster = self._cluster(recorded, recorded.nodes)
         whole = [node for node in cluster.nodes if node.name not in without_data]
         checks.check_one_primary(cluster, [node.name for node in whole if server_of(node).is_primary_by_data])
         if changed and not without_data:
             self._apply_settings(recorded, spec)
-        self._leave_taken_ports(recorded, spec)
         cluster = self._cluster(recorded, recorded.nodes)
         checks.start_all(cluster, READY_DEADLINE_S, without_data)
         missing = [name for name in spec.node_names if name not in {node.name for node in recorded.nodes}]
@@ -263,10 +265,8 @@ class EmbeddedProvider:
         state.write(clusters, recorded)
         return cluster
 
-    def _leave_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
+    def leave_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
         """Give another port to each stopped node whose own is taken. Raises ClusterError if that one is asked for."""
-        if (state.folder(paths.clusters(), recorded.name) / "manager.json").exists():
-            return  # a manager has the ports in its own settings and its store
         servers = [server_of(node) for node in self._cluster(recorded, recorded.nodes).nodes]
         for node in [server.state for server in servers if not server.running()]:
             try:

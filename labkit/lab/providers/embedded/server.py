@@ -22,7 +22,7 @@ from labkit.lab.system import conf_files, processes, shared_memory
 from labkit.lab.system.account import Account
 from labkit.lab.system.local_ports import HOST, check_port
 from labkit.lab.system.one_moment import signal_together
-from labkit.remedies import advice
+from labkit.remedies import Remedy, advice
 
 STOP_DEADLINE_S = 60.0
 _COPIED = "backup_label"
@@ -35,6 +35,8 @@ class EmbeddedServer:
     """NodeControl, Killable, Measurable, Repairable and Damageable for one server on this machine."""
 
     not_measured: Mapping[str, str] = usage.NOT_MEASURED
+    can_move = True
+    """Whether `up` can give it another port. It cannot where a manager has the port in its store."""
 
     def __init__(self, state: NodeState, binaries: Path, account: Account, settings: Mapping[str, str]) -> None:
         self.state, self.binaries, self.account, self.settings = state, binaries, account, settings
@@ -83,7 +85,12 @@ class EmbeddedServer:
         self._clear_remains()
         if (self.state.data / _COPIED).exists():
             self.put("standby.signal", "")
-        check_port(self.state.name, self.state.port)
+        try:
+            check_port(self.state.name, self.state.port)
+        except ClusterError as taken:
+            if self.can_move:
+                taken.remedies = (Remedy("up", "gives it another port, with its rows", name="NAME"), *taken.remedies)
+            raise
         self.write_settings()
         pid = processes.launch(self._command(), self.account, self.state.log, self.state.folder)
         # The pid file appears a moment after the process. Until then `running` would say no.
