@@ -15,12 +15,16 @@ from fix_neighbours import User
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit.errors import ClusterError
+from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import USERS
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.exercises import connections
 from labkit.lab.failover import faults
 from labkit.lab.providers import checks
+from labkit.lab.providers.embedded.provider import EmbeddedProvider
+from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.service.connecting import connect, dsn
+from labkit.lab.system import processes
 
 LISTENER = r"""
 import socket, sys
@@ -98,3 +102,17 @@ def test_whoever_takes_a_dead_server_s_port_gets_no_password(
         heard = listener.stdout.read()
     assert "a test of the listener" in heard
     assert not [password for password in passwords if password in heard]
+
+
+def test_up_says_to_restart_a_server_that_an_earlier_release_has_started(
+    own_cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    if int(own_cluster.version.split(".")[0]) < 16:
+        pytest.skip("its replicas are told the socket instead")
+    replica = own_cluster.replicas()[0]
+    replica.control.stop()
+    with monkeypatch.context() as patch:
+        patch.setattr(processes, "environment", lambda _=None: {"LC_ALL": "C"})
+        replica.control.start()
+    EmbeddedProvider().up(ClusterSpec(own_cluster.name, len(own_cluster.nodes) - 1))
+    assert capsys.readouterr().err.startswith(f"{replica.name}: started by an earlier labkit")

@@ -86,6 +86,14 @@ def environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
     return own | {"PGREQUIREAUTH": "scram-sha-256"} | dict(extra or {})
 
 
+def is_unguarded(data: Path) -> bool:
+    """Whether a server runs that was started without PGREQUIREAUTH, as far as the system tells."""
+    with contextlib.suppress(psutil.Error, OSError):
+        process = postmaster(data)
+        return process is not None and "PGREQUIREAUTH" not in process.environ()
+    return False
+
+
 def postmaster(data: Path) -> psutil.Process | None:
     """The live server of a data directory; None if there is none, whatever postmaster.pid says."""
     pid = recorded_pid(data)

@@ -23,7 +23,7 @@ from labkit.lab.providers.embedded import creation, state
 from labkit.lab.providers.embedded.server import EmbeddedServer, server_of
 from labkit.lab.providers.embedded.state import ClusterState, NodeState
 from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.system import account, agents, binaries, local_ports, owned_files, shared_memory
+from labkit.lab.system import account, agents, binaries, local_ports, owned_files, processes, shared_memory
 from labkit.progress import notice
 from labkit.remedies import Remedy, advice
 from labkit.units import count
@@ -240,6 +240,12 @@ class EmbeddedProvider:
             self._apply_settings(recorded, spec)
         cluster = self._cluster(recorded, recorded.nodes)
         checks.start_all(cluster, READY_DEADLINE_S, without_data)
+        if chosen.major >= 16 and (old := [node.name for node in recorded.nodes if processes.is_unguarded(node.data)]):
+            with contextlib.redirect_stdout(sys.stderr):
+                notice(
+                    f"{', '.join(old)}: started by an earlier labkit. As replicas they give their password to whoever "
+                    "takes the port of a dead primary; take the cluster down and bring it up again"
+                )
         missing = [name for name in spec.node_names if name not in {node.name for node in recorded.nodes}]
         if missing:
             taken = [node.port for node in recorded.nodes]
