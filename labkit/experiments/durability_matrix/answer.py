@@ -9,6 +9,7 @@ import pandas as pd
 from labkit.analysis.answers import digits
 from labkit.analysis.charts import Below, Beside, Chart, Grid, GridCell, Tone
 from labkit.analysis.charts.grid import Legend
+from labkit.analysis.frames.cells import waiting
 from labkit.analysis.frames.lost_primaries import trials
 from labkit.analysis.statistics.intervals import share_at_most
 from labkit.experiments.durability_matrix import findings
@@ -57,7 +58,7 @@ def answer(run: Run) -> Answer:
 
 def _cells(run: Run) -> pd.DataFrame:
     every = findings.cells(run)
-    return every.assign(waited=findings.waits(every))
+    return every.assign(waited=waiting(every))
 
 
 def _kinds(rows: pd.DataFrame) -> dict[bool, pd.DataFrame]:
@@ -134,7 +135,7 @@ def _how_sure(every: pd.DataFrame) -> Next:
 def _cost(run: Run) -> Next:
     quiet = findings.undisturbed(run).dropna(subset="commit_p50_ms")
     spans = []
-    for waited, group in _kinds(quiet.assign(waited=findings.waits(quiet))).items():
+    for waited, group in _kinds(quiet.assign(waited=waiting(quiet))).items():
         ms = group.groupby(["mode", "level"])["commit_p50_ms"].median()
         spans.append(f"{digits.span(ms.tolist(), digits.rough)} ms {'with' if waited else 'without'} waiting")
     said = f"A commit took {' and '.join(spans)}." if spans else "No undisturbed trial timed its commits."

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import numpy.typing as npt
 import pandas as pd
 
 from labkit import renamed
 from labkit.analysis import frames
+from labkit.analysis.frames.cells import as_headline, by_cell, problems, waiting
 from labkit.analysis.frames.lost_primaries import trials
 from labkit.analysis.frames.rows import each
-from labkit.analysis.statistics.intervals import share_at_most
 from labkit.analysis.words import UNKNOWN, Words, number, percent
-from labkit.names import APPEND_ROWS
 from labkit.percentiles import percentile
-from labkit.replication import Replication
 from labkit.run.store import Run
-from labkit.units import amount, count
+from labkit.units import amount
 
 if not TYPE_CHECKING:
     __getattr__ = renamed.names(__name__)
@@ -29,37 +26,19 @@ KINDS = {True: "waited for a replica", False: "waited for no replica"}
 
 
 def cells(run: Run) -> pd.DataFrame:
-    """One row per mode, level and fault: trials, judged (those with a verdict), losing (those of them that lost a row),
-    lost_p50, lost_min and lost_max (rows, over the losing trials), bound (95 % upper bound of the rate of losing
-    trials: exact, near 3/n where none lost), rto_p50_ms, rto_p99_ms (NaN with fewer than 30 trials), rto_max_ms,
-    commit_p50_ms, rate_per_s, acknowledged (rows of the judged)."""
-    rows = []
-    for (mode, level, fault), group in trials(run).groupby(["mode", "level", "fault"], sort=False):
-        judged = group[group["verdict"] != "unknown"]
-        losing = judged[judged["lost"] > 0]
-        rto = group["rto_ms"].dropna().astype(float)
-        rows.append(
-            {
-                "mode": mode,
-                "level": level,
-                "fault": fault,
-                "trials": len(group),
-                "judged": len(judged),
-                "losing": len(losing),
-                "lost_p50": float(losing["lost"].median()) if len(losing) else 0.0,
-                "lost_min": int(losing["lost"].min()) if len(losing) else 0,
-                "lost_max": int(losing["lost"].max()) if len(losing) else 0,
-                "bound": share_at_most(len(losing), len(judged)),
-                "unknown": len(group) - len(judged),
-                "rto_p50_ms": percentile(rto, 50),
-                "rto_p99_ms": percentile(rto, 99) if len(rto) >= _TAIL else np.nan,
-                "rto_max_ms": float(rto.max()) if len(rto) else np.nan,
-                "commit_p50_ms": float(group["commit_p50_ms"].median()),
-                "rate_per_s": float(group["rate_per_s"].median()),
-                "acknowledged": int((judged["kept"] + judged["lost"]).sum()),
-            }
-        )
-    return pd.DataFrame(rows)
+    """One row per mode, level and fault: the columns of `labkit.analysis.frames.cells.losses`, and rto_p50_ms,
+    rto_p99_ms (NaN with fewer than 30 trials), rto_max_ms, commit_p50_ms."""
+    return by_cell(trials(run), ["mode", "level", "fault"], _times)
+
+
+def _times(group: pd.DataFrame) -> dict[str, Any]:
+    rto = group["rto_ms"].dropna().astype(float)
+    return {
+        "rto_p50_ms": percentile(rto, 50),
+        "rto_p99_ms": percentile(rto, 99) if len(rto) >= _TAIL else np.nan,
+        "rto_max_ms": float(rto.max()),
+        "commit_p50_ms": float(group["commit_p50_ms"].median()),
+    }
 
 
 def table(run: Run) -> pd.DataFrame:
@@ -84,7 +63,7 @@ def outages(run: Run) -> pd.DataFrame:
     """How long writes stopped, by fault and by whether commits waited for a replica, in the undisturbed trials."""
     every, quiet = trials(run), set(undisturbed(run)["block"])
     rows = {}
-    for (fault, waited), group in every.assign(waited=waits(every)).groupby(["fault", "waited"], sort=False):
+    for (fault, waited), group in every.assign(waited=waiting(every)).groupby(["fault", "waited"], sort=False):
         timed = group[group["block"].isin(quiet)]
         rto = timed["rto_ms"].dropna().astype(float)
         rows[fault, KINDS[bool(waited)]] = {
@@ -101,15 +80,7 @@ def outages(run: Run) -> pd.DataFrame:
 def headline(run: Run) -> pd.DataFrame:
     """`cells` with the columns that every experiment's headline has: workload, arm, requests_per_s, p99_ms."""
     found = cells(run)
-    p99 = trials(run).groupby(["mode", "level", "fault"], sort=False)["commit_p99_ms"].median().to_numpy(dtype=float)
-    found.insert(0, "workload", APPEND_ROWS)
-    found.insert(1, "arm", found["mode"] + "/" + found["level"] + " " + found["fault"])
-    return found.assign(requests_per_s=found["rate_per_s"], p99_ms=p99)
-
-
-def waits(rows: pd.DataFrame) -> npt.NDArray[np.bool_]:
-    """For each row, whether its commits waited for a replica."""
-    return np.array([Replication.parse(row.mode, row.level).promises > 0 for row in each(rows)], dtype=bool)
+    return as_headline(found, found["mode"] + "/" + found["level"] + " " + found["fault"])
 
 
 def undisturbed(run: Run) -> pd.DataFrame:
@@ -120,10 +91,4 @@ def undisturbed(run: Run) -> pd.DataFrame:
 
 def validity(run: Run) -> list[str]:
     """What makes the matrix worthless: rows that were never written, or trials without a verdict."""
-    every = trials(run)
-    problems = []
-    if wrong := int(every["wrong"].sum()):
-        problems.append(f"{count(wrong, 'row is', 'rows are')} there that should not be")
-    if unknown := int((every["verdict"] == "unknown").sum()):
-        problems.append(count(unknown, "trial has no verdict", "trials have no verdict"))
-    return problems
+    return problems(trials(run))

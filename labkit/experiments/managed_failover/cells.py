@@ -5,15 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import pandas as pd
 
+from labkit.analysis.frames.cells import by_cell, losses, waiting
 from labkit.analysis.frames.managed import PHASES, overlap_ns, trials, watched
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import intervals
-from labkit.analysis.statistics.intervals import share_at_most
-from labkit.replication import Replication
 from labkit.run.schema import ManagedBlock, Watched
 from labkit.run.store import Run
 
@@ -33,20 +31,19 @@ FLOOR = "labkit"
 def cells(run: Run) -> pd.DataFrame:
     """One row per manager, preset, fault, mode and level, in the order of the plan.
 
-    fatal: bool, the fault left the old primary unable to serve. stopped: bool, that, or writes stopped all the same for
-    more than a second in the median. Numbers of trials: trials; disturbed; timed, the others
-    whose outage is known; endless, of these without a row afterwards; judged, with a verdict; losing, of these that
-    lost acknowledged rows; unknown, without a verdict; divided, in which two nodes acknowledged rows at the same time;
-    claimed_by_two, in which two were primary at the same time by their own word, and claims, of which that is known;
-    watched_over, of which it is known whether a failover was false; false_failovers, of these; awaited, of which it is
-    known whether the old primary came back by itself; returned, of these.
+    The columns of `labkit.analysis.frames.cells.losses`. fatal: bool, the fault left the old primary unable to serve.
+    stopped: bool, that, or writes stopped all the same for more than a second in the median. Numbers of trials:
+    disturbed; timed, the others whose outage is known; endless, of these without a row afterwards; divided, in which
+    two nodes acknowledged rows at the same time; claimed_by_two, in which two were primary at the same time by their
+    own word, and claims, of which that is known; watched_over, of which it is known whether a failover was false;
+    false_failovers, of these; awaited, of which it is known whether the old primary came back by itself; returned, of
+    these.
 
     Of the timed trials: rto_p50_ms, rto_low_ms and rto_high_ms (its 95 % interval, NaN with fewer than six),
     rto_min_ms, rto_max_ms; inf: no end was seen. Medians since the fault, NaN if not known: silent_ms (writes stopped),
     detected_ms, elected_ms, promoted_ms, written_ms (the first row afterwards), back_ms. promised_low_s and
-    promised_high_s, NaN without a promise; shorter and longer, the trials outside. bound: the 95 % upper bound of the
-    rate of losing trials. In rows: lost_max and acknowledged, of the judged trials; by_two and by_two_survived (NaN:
-    not read back), of the divided ones.
+    promised_high_s, NaN without a promise; shorter and longer, the trials outside. In rows: by_two and
+    by_two_survived (NaN: not read back), of the divided trials.
 
     able: bool, the old primary could go on acknowledging. failovers: judged trials in which another node became
     primary; failovers_losing, of these; failovers_bound: as bound, of these alone. writable_ms, client_ms: medians of
@@ -54,33 +51,18 @@ def cells(run: Run) -> pd.DataFrame:
     promises are compared with. Where only some trials were plain promotions, the medians since the fault are of those.
     """
     known = watched(run)
-    return pd.DataFrame(
-        [
-            dict(zip(_KEY, key, strict=True)) | _counts(group) | _times(group, known.get((str(key[0]), str(key[1]))))
-            for key, group in trials(run).sort_values("block").groupby(_KEY, sort=False)
-        ]
-    )
+    return by_cell(trials(run).sort_values("block"), _KEY, lambda group: _counts(group) | _times(group, known))
 
 
 def _counts(group: pd.DataFrame) -> dict[str, Any]:
-    judged = group[group["verdict"] != "unknown"]
-    losing = int((judged["lost"] > 0).sum())
-    moved = judged[judged["failed_over"]]
-    moved_losing = int((moved["lost"] > 0).sum())
+    moved = losses(group[group["failed_over"]])
     return {
         "fatal": bool(group["fatal"].iloc[0]),
         "able": bool(group["able"].iloc[0]),
-        "failovers": len(moved),
-        "failovers_losing": moved_losing,
-        "failovers_bound": share_at_most(moved_losing, len(moved)),
-        "trials": len(group),
+        "failovers": moved["judged"],
+        "failovers_losing": moved["losing"],
+        "failovers_bound": moved["bound"],
         "disturbed": int(group["disturbed"].sum()),
-        "judged": len(judged),
-        "unknown": len(group) - len(judged),
-        "losing": losing,
-        "bound": share_at_most(losing, len(judged)),
-        "lost_max": int(judged["lost"].max()) if len(judged) else 0,
-        "acknowledged": int((judged["kept"] + judged["lost"]).sum()),
         "divided": int(group["divided"].sum()),
         "claims": int(group["claimed_by_two"].notna().sum()),
         "claimed_by_two": int(group["claimed_by_two"].sum()),
@@ -90,12 +72,11 @@ def _counts(group: pd.DataFrame) -> dict[str, Any]:
         "false_failovers": int(group["false_failover"].sum()),
         "awaited": int(group["by_itself"].notna().sum()),
         "returned": int(group["by_itself"].sum()),
-        "rate_per_s": float(group["rate_per_s"].median()),
-        "commit_p99_ms": float(group["commit_p99_ms"].median()),
     }
 
 
-def _times(group: pd.DataFrame, known: Watched | None) -> dict[str, Any]:
+def _times(group: pd.DataFrame, managers: dict[tuple[str, str], Watched]) -> dict[str, Any]:
+    known = managers.get((group["manager"].iloc[0], group["preset"].iloc[0]))
     timed = group[~group["disturbed"] & group["rto_ms"].notna()]
     rto = timed["rto_ms"].to_numpy(dtype=float)
     least, most = (known.promises if known else {}).get(str(group["fault"].iloc[0]), (np.nan, np.nan))
@@ -198,11 +179,6 @@ def restarts(run: Run) -> pd.DataFrame:
         rto_min_ms=("rto_ms", "min"),
         rto_max_ms=("rto_ms", "max"),
     )
-
-
-def waiting(rows: pd.DataFrame) -> npt.NDArray[np.bool_]:
-    """For each row, whether its commits waited for a replica."""
-    return np.array([Replication.parse(row.mode, row.level).promises > 0 for row in each(rows)], dtype=bool)
 
 
 def most_divided(run: Run) -> ManagedBlock:
