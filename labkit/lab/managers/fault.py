@@ -9,6 +9,7 @@ from typing import Literal, get_args
 
 from labkit import names
 from labkit.errors import BadInput
+from labkit.lab.failover.fault import Injection
 
 Part = Literal["server", "agent", "store", "links"]
 """Servers that labkit may kill, a program for each node, what holds the manager's knowledge, relays between them."""
@@ -16,59 +17,67 @@ Part = Literal["server", "agent", "store", "links"]
 
 @dataclass(frozen=True)
 class Kind:
-    """What a fault is.
+    """What a fault is; faults.py does what its fields say, and undoes it.
 
     Attributes:
         does: what happens, a sentence.
-        needs: what must be there.
+        server, agent, store, links: what is done to each part; empty: nothing.
         to: the node that it is done to, or that is watched meanwhile.
-        serves: whether the old primary could go on serving clients: a failover then is a false one.
         unit: what its amount is counted in; empty if it has none.
         usual, most: the amount that it has if none is given, and the greatest.
     """
 
     does: str
-    needs: tuple[Part, ...]
+    server: Injection | Literal[""] = ""
+    agent: Literal["", "kill", "pause"] = ""
+    store: Literal["", "kill"] = ""
+    links: Literal["", "cut", "slow", "lossy"] = ""
     to: Literal["primary", "replica"] = "primary"
-    serves: bool = True
     unit: str = ""
     usual: float = 0
     most: float = 0
 
+    @property
+    def serves(self) -> bool:
+        """Whether the old primary could go on serving clients: a failover then is a false one."""
+        return not self.server
+
+    @property
+    def needs(self) -> list[Part]:
+        """What must be there. An agent that only shares its server's fate need not."""
+        return [part for part in get_args(Part) if getattr(self, part) and not (part == "agent" and self.server)]
+
 
 KINDS: Mapping[names.ManagedFault, Kind] = {
-    "postgres-killed": Kind("the primary's server processes are killed, its agent lives", ("server",), serves=False),
+    "postgres-killed": Kind("the primary's server processes are killed, its agent lives", server="kill"),
     "node-killed": Kind(
         "the primary's server and its agent are killed at the same moment, its host lives and refuses connections",
-        ("server",),
-        serves=False,
+        server="kill",
+        agent="kill",
     ),
     "host-silent": Kind(
         "the primary's host answers nobody any more, neither clients nor the others, and refuses nothing",
-        ("server", "links"),
-        serves=False,
+        server="pause",
+        agent="pause",
+        links="cut",
     ),
-    "agent-killed": Kind("the primary's agent is killed, its server goes on", ("agent",)),
+    "agent-killed": Kind("the primary's agent is killed, its server goes on", agent="kill"),
     "agent-paused": Kind(
-        "the primary's agent stands still for so long, its server goes on",
-        ("agent",),
-        unit="s",
-        usual=30,
-        most=3600,
+        "the primary's agent stands still for so long, its server goes on", agent="pause", unit="s", usual=30, most=3600
     ),
-    "store-gone": Kind("every member of the manager's store is killed", ("store",)),
-    "primary-cut-off": Kind("the primary is cut off from replicas and store, its clients reach it", ("links",)),
-    "replica-cut-off": Kind("a replica is cut off from the others and the store", ("links",), "replica"),
+    "store-gone": Kind("every member of the manager's store is killed", store="kill"),
+    "primary-cut-off": Kind("the primary is cut off from replicas and store, its clients reach it", links="cut"),
+    "replica-cut-off": Kind("a replica is cut off from the others and the store", links="cut", to="replica"),
     "slow-link": Kind(
         "what the primary sends to replicas and store, and they to it, arrives so much later",
-        ("links",),
+        links="slow",
         unit="ms",
         usual=200,
         most=60_000,
     ),
     "lossy-link": Kind(
         "so many of the connections between the primary, replicas and store break in every second",
-        ("links",),
+        links="lossy",
         unit="%",
         usual=20,
         most=100,

@@ -10,13 +10,13 @@ What a manager then does with its servers is what is to be seen: nothing here st
 from __future__ import annotations
 
 import time
-from typing import assert_never
 
 from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Killable, Signalled
+from labkit.lab.cluster.powers import Signalled
+from labkit.lab.failover import faults as of_servers
 from labkit.lab.managers.fault import ManagedFault
-from labkit.lab.managers.managed_cluster import Links, ManagedCluster
+from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.remedies import advice
 
 
@@ -44,40 +44,26 @@ def concerned(cluster: ManagedCluster, fault: ManagedFault) -> Node:
 def inject(cluster: ManagedCluster, fault: ManagedFault, node: Node) -> Signalled:
     """Inject the fault into the node; returns when that happened. Raises BadInput, ClusterError."""
     check(cluster, fault)
-    agent = cluster.agents.get(node.name)
+    kind, links = fault.kind, cluster.links
+    agent = cluster.agents.get(node.name) if kind.agent else None
     done = Signalled(time.monotonic_ns())
-    match fault.name:
-        case "postgres-killed":
-            done = _kill(node)
-        case "node-killed":
-            if agent is not None:
-                agent.pause()  # it must not see its server's end
-            done = _kill(node)
-            if agent is not None:
-                agent.kill()
-        case "host-silent":
-            if agent is not None:
-                agent.pause()
-            assert isinstance(node.control, Killable)
-            done = node.control.pause()
-            _links(cluster).cut_off(node.name)
-        case "agent-killed":
-            cluster.agents[node.name].kill()
-        case "agent-paused":
-            cluster.agents[node.name].pause()
-        case "store-gone":
-            for store in cluster.stores:
-                store.pause()
-            for store in cluster.stores:
-                store.kill()
-        case "primary-cut-off" | "replica-cut-off":
-            _links(cluster).cut_off(node.name)
-        case "slow-link":
-            _links(cluster).slow(node.name, fault.amount)
-        case "lossy-link":
-            _links(cluster).lossy(node.name, fault.amount / 100)
-        case _:
-            assert_never(fault.name)
+    if agent and (kind.server or kind.agent == "pause"):
+        agent.pause()  # first: it must not see what happens to its server
+    if kind.server:
+        done = of_servers.inject(node, kind.server)
+    if agent and kind.agent == "kill":
+        agent.kill()
+    if kind.store:
+        for store in cluster.stores:
+            store.pause()
+        for store in cluster.stores:
+            store.kill()
+    if links and kind.links == "cut":
+        links.cut_off(node.name)
+    elif links and kind.links == "slow":
+        links.slow(node.name, fault.amount)
+    elif links and kind.links == "lossy":
+        links.lossy(node.name, fault.amount / 100)
     return done
 
 
@@ -86,35 +72,18 @@ def heal(cluster: ManagedCluster, fault: ManagedFault, node: Node) -> None:
 
     Raises ClusterError.
     """
-    match fault.name:
-        case "postgres-killed":
-            pass
-        case "node-killed" | "agent-killed":
-            if node.name in cluster.agents:
-                cluster.start_agent(node.name)
-        case "host-silent":  # a host that comes back has none of its programs
-            if node.control.running():
-                _kill(node)
-            if node.name in cluster.agents:
-                cluster.agents[node.name].kill()
-            _links(cluster).mend()
-            if node.name in cluster.agents:
-                cluster.start_agent(node.name)
-        case "agent-paused":
-            cluster.agents[node.name].resume()
-        case "store-gone":
-            cluster.start_stores()
-        case "primary-cut-off" | "replica-cut-off" | "slow-link" | "lossy-link":
-            _links(cluster).mend()
-        case _:
-            assert_never(fault.name)
-
-
-def _kill(node: Node) -> Signalled:
-    assert isinstance(node.control, Killable)
-    return node.control.kill("tree")
-
-
-def _links(cluster: ManagedCluster) -> Links:
-    assert cluster.links is not None
-    return cluster.links
+    kind = fault.kind
+    agent = cluster.agents.get(node.name) if kind.agent else None
+    if kind.server == "pause":  # a host that comes back has none of its programs
+        if node.control.running():
+            of_servers.inject(node, "kill")
+        if agent:
+            agent.kill()
+    if cluster.links and kind.links:
+        cluster.links.mend()
+    if kind.store:
+        cluster.start_stores()
+    if agent and kind.agent == "pause" and not kind.server:
+        agent.resume()
+    elif agent:
+        cluster.start_agent(node.name)
