@@ -13,7 +13,6 @@ from labkit.experiments.run_setup import cut_off, fresh_clusters, recorded
 from labkit.lab.failover import Policy
 from labkit.lab.failover.fault import PrimaryFault
 from labkit.lab.load.shards import Generators
-from labkit.lab.workloads.append_rows import AppendRows
 from labkit.progress import Progress
 from labkit.replication import Replication
 from labkit.run.store import Run
@@ -53,17 +52,7 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
 
 def _trial(p: DurabilityMatrix, number: int, replication: Replication, fault: PrimaryFault) -> Trial:
     rng = random.Random(f"{p.seed}:{number}")
-    return Trial(
-        replication=replication,
-        fault=fault,
-        workload=AppendRows(p.rows_per_tx, p.payload_bytes),
-        # What is lost is what is measured here; a refusal would only hide it.
-        policy=Policy(accept_data_loss=True, hold_writes=p.hold_writes),
-        writers=p.writers,
-        before_s=p.before_s * (1 + rng.random() / 2),
-        behind_s=p.behind_s,
-        after_s=p.after_s,
-        timeout_s=p.timeout_s,
-        seed=rng.randrange(2**31),
-        block=number,
-    )
+    # What is lost is what is measured here; a refusal would only hide it.
+    policy = Policy(accept_data_loss=True, hold_writes=p.hold_writes)
+    before_s = p.before_s * (1 + rng.random() / 2)
+    return Trial(p, replication, fault, policy, before_s, rng.randrange(2**31), number)

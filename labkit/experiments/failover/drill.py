@@ -21,7 +21,6 @@ from labkit.experiments.run_setup import held, recorded, replication_restored
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.failover import Policy
 from labkit.lab.load.shards import Generators
-from labkit.lab.workloads.append_rows import AppendRows
 from labkit.progress import Progress
 from labkit.remedies import advice
 from labkit.run import steps
@@ -202,19 +201,8 @@ class FailoverDrill:
 
 
 def _trial(p: Failover) -> Trial:
-    return Trial(
-        replication=p.replication,
-        fault=p.fault,
-        workload=AppendRows(p.rows_per_tx, p.payload_bytes),
-        policy=Policy(p.max_lag_bytes, p.accept_data_loss, hold_writes=p.hold_writes),
-        writers=p.writers,
-        before_s=p.before_s,
-        behind_s=p.behind_s,
-        after_s=p.after_s,
-        timeout_s=p.timeout_s,
-        seed=p.seed,
-        rejoin=p.rejoin,
-    )
+    policy = Policy(p.max_lag_bytes, p.accept_data_loss, hold_writes=p.hold_writes)
+    return Trial(p, p.replication, p.fault, policy, p.before_s, p.seed, rejoin=p.rejoin)
 
 
 _left_open: dict[str, FailoverDrill] = {}

@@ -12,6 +12,7 @@ import psycopg
 
 from labkit.checkers import audit, outage
 from labkit.errors import ClusterError
+from labkit.experiments.failover.parameters import LosesPrimary
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Signalled
@@ -27,30 +28,25 @@ from labkit.lab.sampling.sampler import Sampler
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.replication import Replication
 from labkit.run import steps
-from labkit.run.event_types import event
-from labkit.run.layout import View
-from labkit.run.schema import RowCounts, TrialBlock
-from labkit.run.steps import Step, StepMoment
+from labkit.run.schema import TrialBlock
+from labkit.run.steps import Step
 from labkit.run.store import Run
+
+_DEADLINE_S = 60.0
 
 
 @dataclasses.dataclass(frozen=True)
 class Trial:
-    """What is done in one trial; times in seconds."""
+    """What is done in one trial: what the parameters say of all, and what is this one's own."""
 
+    p: LosesPrimary
     replication: Replication
     fault: PrimaryFault
-    workload: AppendRows
     policy: Policy
-    writers: int = 10
-    before_s: float = 1.0
-    behind_s: float = 0.2
-    after_s: float = 0.5
-    timeout_s: float = 20.0
-    seed: int = 0
+    before_s: float
+    seed: int
     block: int = 0
     rejoin: bool = False
-    deadline_s: float = 60.0
 
 
 def run_trial(trial: Trial, cluster: Cluster, run: Run, generators: Generators, sampler: Sampler) -> TrialBlock:
@@ -79,7 +75,7 @@ class TrialSteps:
         self._load: WriteLoad | None = None
         self._failover: FailoverSteps | None = None
         self._fault: Signalled | None = None
-        self._views: dict[View, tuple[str, readback.Keys, readback.Keys]] = {}
+        self._noted = readback.TrialRecord(run, trial.block)
 
     def take(self, step: Step, **how: Any) -> None:
         """Take a step, by the method of its name here, or else of the failover.
@@ -94,22 +90,22 @@ class TrialSteps:
         """Writers begin, and `before_s` pass."""
         trial = self.trial
         if self._load is None:
-            replication = trial.replication
-            states = self.cluster.synchronous(replication.mode, replication.k, replication.level, trial.deadline_s)
-            writing.prepare(self.cluster, trial.workload, trial.deadline_s)
-            self._log(steps.SYNCHRONOUS, mode=str(replication), level=replication.level, states=states)
+            replication, workload = trial.replication, AppendRows(trial.p.rows_per_tx, trial.p.payload_bytes)
+            states = self.cluster.synchronous(replication.mode, replication.k, replication.level, _DEADLINE_S)
+            writing.prepare(self.cluster, workload, _DEADLINE_S)
+            self._noted.note(steps.SYNCHRONOUS, mode=str(replication), level=replication.level, states=states)
             self._load = writing.begin(
                 self.cluster,
                 self.run,
                 self.generators,
-                trial.workload,
-                writers=trial.writers,
-                timeout_s=trial.timeout_s,
+                workload,
+                writers=trial.p.writers,
+                timeout_s=trial.p.timeout_s,
                 seed=trial.seed,
                 block=trial.block,
             )
-        self._load.wait_acknowledged(deadline_s=trial.deadline_s)
-        self._log(steps.WRITING, node=self.old.name, writers=trial.writers)
+        self._load.wait_acknowledged(deadline_s=_DEADLINE_S)
+        self._noted.note(steps.WRITING, node=self.old.name, writers=trial.p.writers)
         _pass(trial.before_s)
 
     def lose_primary(self) -> None:
@@ -122,13 +118,13 @@ class TrialSteps:
                 watch.probe()
                 self._fault = done = faults.inject(self.old, self.trial.fault.does)
                 times = {"at_ns": self._since(done.first_ns), "signalled_ms": done.took_ms}
-                self._log(steps.FAULT, fault=str(self.trial.fault), node=self.old.name, **times)
-                reason = watch.wait_for_failure(self.trial.deadline_s)
-                self._log(steps.DETECTED, node=self.old.name, reason=reason)
+                self._noted.note(steps.FAULT, fault=str(self.trial.fault), node=self.old.name, **times)
+                reason = watch.wait_for_failure(_DEADLINE_S)
+                self._noted.note(steps.DETECTED, node=self.old.name, reason=reason)
                 known = {"primary_lsn": watch.primary_lsn, "replication": watch.replication}
                 known["timeline"] = watch.timeline
                 known["sessions"] = watch.take_sessions()
-        self._failover = FailoverSteps(self.cluster, self.old, self.trial.policy, log=self._event, **known)
+        self._failover = FailoverSteps(self.cluster, self.old, self.trial.policy, log=self._noted.event, **known)
 
     def decide(self, *, accept_data_loss: bool = False) -> None:
         if accept_data_loss:
@@ -142,38 +138,28 @@ class TrialSteps:
         """The others follow, and the new primary acknowledges a row. What one of them had before is read."""
         others, snapshot = self._others(), None
         with contextlib.suppress(ClusterError, psycopg.Error):  # it has failed: the failover leaves it behind
-            snapshot = readback.Snapshot(*others[0], self.trial.deadline_s) if others else None
+            snapshot = readback.Snapshot(*others[0], _DEADLINE_S) if others else None
         self.failover.repoint()
-        self.load.wait_acknowledged(deadline_s=self.trial.deadline_s)
-        self._log(steps.WRITING_AGAIN, node=self.new.name)
+        self.load.wait_acknowledged(deadline_s=_DEADLINE_S)
+        self._noted.note(steps.WRITING_AGAIN, node=self.new.name)
         if snapshot is not None:
-            self._views["other"] = (snapshot.node.name, *snapshot.read())
+            self._noted.views["other"] = (snapshot.node.name, *snapshot.read())
         self.failover.close()
 
     def stop_writing(self) -> None:
         """`after_s` pass, and the writers end."""
         if self.load.result is None:
-            _pass(self.trial.after_s)
-        self.load.stop()
-        self._log(steps.WRITTEN, outcomes={str(k): int(v) for k, v in self._writes()["outcome"].value_counts().items()})
+            _pass(self.trial.p.after_s)
+        self._noted.end(self.load)
 
     def read_back(self) -> None:
         """Read the rows of the new primary, and judge every row of the ledger."""
-        read_ns = self.run.now_ns()
-        keys, xids = readback.promoted(self.new)
-        self._log(steps.ROWS_READ, node=self.new.name, rows=len(keys))
-        before = self._views
-        self._views = {"promoted": (self.new.name, keys, xids)}
-        self._views |= before
-        for view in self._views:
-            self._record(view)
-        writes = self._writes()
-        judged = audit.judge(writes, keys, read_ns)
-        self._log(steps.AUDIT, verdict=judged.verdict, reason=judged.reason, **judged.counts)
-        self.facts = self._told(judged, writes, read_ns)
-        if "other" in self._views:
-            here = writes[writes["node"].astype(str) == self.old.name]
-            self.facts = self.facts.changed(other_lost=len(audit.judge(here, self._views["other"][1]).lost))
+        noted, read_ns = self._noted, self.run.now_ns()
+        noted.read_primary(self.new)
+        self.facts = self._told(noted.facts(self.load, read_ns))
+        if "other" in noted.views:
+            here = noted.writes[noted.writes["node"].astype(str) == self.old.name]
+            self.facts = self.facts.changed(other_lost=len(audit.judge(here, noted.views["other"][1]).lost))
 
     def rejoin(self) -> None:
         """Ghost forensics, then the old primary as a replica; nothing if the trial does not ask for it."""
@@ -183,18 +169,17 @@ class TrialSteps:
         assert self.facts is not None
         assert decision is not None
         assert decision.chosen is not None
-        if "old" not in self._views:  # an attempt that was cut off later has read them already
-            own = ghosts.own_rows(self.old, self.trial.deadline_s)
-            found = ghosts.find(self.old, own, self._views["promoted"][1], decision.chosen.has)
+        if "old" not in self._noted.views:  # an attempt that was cut off later has read them already
+            own = ghosts.own_rows(self.old, _DEADLINE_S)
+            found = ghosts.find(self.old, own, self._noted.views["promoted"][1], decision.chosen.has)
             rows = len(found.keys)
-            self._log(steps.GHOSTS, node=self.old.name, rows=rows, transactions=len(set(found.xids.tolist())))
+            self._noted.note(steps.GHOSTS, node=self.old.name, rows=rows, transactions=len(set(found.xids.tolist())))
             ghosts.record(self.run, self.trial.block, found)
-            self._views["old"] = (self.old.name, own[0], own[1])
-            self._record("old")
-            self.facts = self.facts.changed(views=list(self._views), ghosts=rows)
-        replication, deadline_s = self.trial.replication, self.trial.deadline_s
-        how = rejoining.rejoin(self.cluster, self.old, self.new, replication, deadline_s, self._event)
-        self.cluster.wait_for_catchup(deadline_s)
+            self._noted.views["old"] = (self.old.name, own[0], own[1])
+            readback.record(self.run, self.trial.block, "old", *self._noted.views["old"])
+            self.facts = self.facts.changed(views=list(self._noted.views), ghosts=rows)
+        how = rejoining.rejoin(self.cluster, self.old, self.new, self.trial.replication, _DEADLINE_S, self._noted.event)
+        self.cluster.wait_for_catchup(_DEADLINE_S)
         self.facts = self.facts.changed(rejoined=how, back_ns=self.run.now_ns())
 
     def close(self) -> None:
@@ -230,12 +215,6 @@ class TrialSteps:
         assert self.failover.new is not None
         return self.failover.new
 
-    def _log(self, moment: StepMoment, **details: object) -> None:
-        self._event(moment.kind, **details)
-
-    def _event(self, kind: str, **details: object) -> None:
-        self.run.note(event(kind, block=self.trial.block, **details))
-
     def _since(self, monotonic_ns: int) -> int:
         return monotonic_ns - self.run.epoch_ns
 
@@ -247,9 +226,9 @@ class TrialSteps:
         everyone = self.trial.fault.behind == "all"
         held = replicas if everyone else [random.Random(self.trial.seed).choice(replicas)]
         for node in held:
-            faults.stop_receiving(node, self.trial.deadline_s)
-        self._log(steps.HELD_BACK, nodes=[node.name for node in held])
-        _pass(self.trial.behind_s)
+            faults.stop_receiving(node, _DEADLINE_S)
+        self._noted.note(steps.HELD_BACK, nodes=[node.name for node in held])
+        _pass(self.trial.p.behind_s)
 
     def _others(self) -> list[tuple[Node, int | None]]:
         """The survivors that were not promoted and replay at once, with what each has received."""
@@ -257,23 +236,14 @@ class TrialSteps:
         survivors = [s for s in self.failover.decision.survivors if not s.replay_paused and not s.delayed]
         return [(self.cluster.node(s.name), s.received) for s in survivors if s.answers and s.name != self.new.name]
 
-    def _record(self, view: View) -> None:
-        readback.record(self.run, self.trial.block, view, *self._views[view])
-
-    def _writes(self) -> Any:
-        # Its own part: a matrix has one for every trial before this one.
-        return self.run.table("writes", block=self.trial.block)
-
-    def _told(self, judged: audit.Audit, writes: Any, read_ns: int) -> TrialBlock:
+    def _told(self, facts: dict[str, Any]) -> TrialBlock:
         """What was done, when, and what came of it."""
-        decision, result, trial, done = self.failover.decision, self.load.result, self.trial, self._fault
+        decision, trial, done, writes = self.failover.decision, self.trial, self._fault, self._noted.writes
         assert decision is not None
-        assert result is not None
         assert done is not None
         times_ns = {steps.FAULT.kind: done.first_ns} | self.failover.times_ns
         times = {f"{step}_ns": self._since(t) for step, t in times_ns.items()}
         return TrialBlock(
-            block=trial.block,
             mode=str(trial.replication),
             level=trial.replication.level,
             fault=str(trial.fault),
@@ -286,18 +256,9 @@ class TrialSteps:
             times=times,
             fault_ns=times["fault_ns"],
             promoted_ns=times[f"{steps.PROMOTE}_ns"],
-            from_ns=result.from_ns,
-            to_ns=result.to_ns,
-            cut_off=self.load.cut_off,
-            sqlstates=result.sqlstates,
-            problems=result.problems,
-            read_ns=read_ns,
-            views=list(self._views),
-            verdict=judged.verdict,
-            reason=judged.reason,
-            counts=RowCounts.model_validate(judged.counts),
-            lost_late=None if done.last_ns is None else audit.late(writes, judged.lost, times["fault_ns"]),
+            lost_late=None if done.last_ns is None else audit.late(writes, self._noted.judged.lost, times["fault_ns"]),
             signalled_ms=done.took_ms,
+            **facts,
             **outage.figures(writes, times["fault_ns"]).as_json(),
         )
 

@@ -80,26 +80,21 @@ def _watch(
         )
         seen.go_on(p.watched_s, lambda waited_s: bar.update(number * p.watched_s + waited_s))
         notice("over: the writers end, and the rows are read back")
-        seen.end()
+        seen.end(seen.load)
         last, why_none = _last_primary(cluster)
         for node in [cluster.node(name) for name in seen.claims.now()]:
             if node is not last:
                 seen.read_second(node)
     return ManagedBlock(
-        block=number,
         manager=EXTERNAL,
         preset=DEFAULT,
         timings={},
-        postgresql=cluster.version,
         mode=str(replication),
         level=replication.level,
         fault=FAULT,
-        seed=seed,
         old=old.name,
-        new=last.name if last else None,
-        fault_ns=now_ns,
         phases=[],
-        **seen.facts(last, why_none, now_ns),
+        **seen.all_facts(last, why_none, now_ns),
     )
 
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Self
 
-from labkit.checkers import acknowledged, audit, outage, split_brain
+from labkit.checkers import acknowledged, outage, split_brain
 from labkit.errors import ClusterError, LoadError
 from labkit.experiments.managed_failover.parameters import ManagedFailover
 from labkit.lab.cluster.cluster import Cluster
@@ -20,17 +20,12 @@ from labkit.lab.load.writing import WriteLoad
 from labkit.lab.managers.claims import Claims
 from labkit.lab.managers.first_commits import FirstCommits
 from labkit.lab.workloads.append_rows import AppendRows
-from labkit.run import steps
-from labkit.run.event_types import event
-from labkit.run.layout import View
-from labkit.run.schema import RowCounts
-from labkit.run.steps import StepMoment
 from labkit.run.store import Run
 
 _BEGUN_S = 40.0
 
 
-class Observed:
+class Observed(readback.TrialRecord):
     """A context manager: the writers begin with it, and at its end none is left. The table is there already."""
 
     def __init__(
@@ -43,12 +38,12 @@ class Observed:
         block: int,
         seed: int,
     ) -> None:
-        self.cluster, self.run, self.block = cluster, run, block
+        super().__init__(run, block)
+        self.cluster = cluster
         self.claims = Claims(cluster.nodes, run.epoch_ns)
         self._commits = FirstCommits(cluster.nodes, self.claims, workload.table, run.epoch_ns)
         self._generators, self._workload, self._seed, self._p = generators, workload, seed, p
         self._load: WriteLoad | None = None
-        self._views: dict[View, tuple[str, readback.Keys, readback.Keys]] = {}
         self._open = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
@@ -80,9 +75,6 @@ class Observed:
         assert self._load is not None
         return self._load
 
-    def note(self, moment: StepMoment, **details: object) -> None:
-        self.run.note(event(moment.kind, block=self.block, **details))
-
     def go_on(self, duration_s: float, show: Callable[[float], None] = lambda _: None) -> None:
         """Let time go by under load; `show` is told how much has. Raises LoadError if the load ends meanwhile."""
         give_up = time.monotonic() + duration_s
@@ -93,54 +85,33 @@ class Observed:
                 raise LoadError("the write load ended before its time")
             time.sleep(min(left_s, 0.25))
 
-    def end(self) -> None:
-        """End the writers."""
-        self.load.stop()
-        outcomes = self.run.table("writes", ["outcome"], self.block)["outcome"].value_counts()
-        self.note(steps.WRITTEN, outcomes={str(outcome): int(count) for outcome, count in outcomes.items()})
-
     # --- the rows -----------------------------------------------------------------------------------------------------
 
     def read_second(self, node: Node) -> None:
         """Read what a node has that is not the last primary: before its manager takes that back. It may be gone."""
         with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
-            self._views["old"] = (node.name, *readback.rows(connection, self._workload.table))
+            self.views["old"] = (node.name, *readback.rows(connection, self._workload.table))
 
-    def facts(self, last: Node | None, why_none: str, fault_ns: int) -> dict[str, Any]:
+    def all_facts(self, last: Node | None, why_none: str, fault_ns: int) -> dict[str, Any]:
         """What a block says of the rows and of the times. `last`: the last primary; None: that is unknown.
 
         After `end`. Raises RunUnreadable.
         """
-        result = self.load.result
-        assert result is not None
         read_ns = self.run.now_ns()
         if last is not None:
             try:
-                self._views = {"promoted": (last.name, *readback.promoted(last, self._workload.table)), **self._views}
+                self.read_primary(last, self._workload.table)
             except ClusterError as error:
                 why_none = f"{last.name} could not be read: {error.reason}"
-        for view, (node, keys, xids) in self._views.items():
-            readback.record(self.run, self.block, view, node, keys, xids)
-        present = self._views["promoted"][1] if "promoted" in self._views else None
-        writes = self.run.table("writes", block=self.block)
-        judged = audit.judge(writes, present, read_ns) if present is not None else audit.unread(why_none)
-        if last is not None and present is not None:
-            self.note(steps.ROWS_READ, node=last.name, rows=len(present))
-        self.note(steps.AUDIT, verdict=judged.verdict, reason=judged.reason, **judged.counts)
-        found = outage.longest(writes, fault_ns, result.to_ns)
+        facts = self.facts(self.load, read_ns, why_none)
         return {
-            **found.as_json(),
-            "from_ns": result.from_ns,
-            "to_ns": result.to_ns,
+            **facts,
+            **outage.longest(self.writes, fault_ns, facts["to_ns"]).as_json(),
+            "postgresql": self.cluster.version,
+            "seed": self._seed,
+            "new": last.name if last else None,
+            "fault_ns": fault_ns,
             "claims": self._commits.found(),
-            "acknowledged": acknowledged.spans(writes, present),
-            "split_brain": split_brain.find(writes, present),
-            "cut_off": self.load.cut_off,
-            "sqlstates": result.sqlstates,
-            "problems": result.problems,
-            "read_ns": read_ns,
-            "views": list(self._views),
-            "verdict": judged.verdict,
-            "reason": judged.reason,
-            "counts": RowCounts.model_validate(judged.counts) if judged.was_read else None,
+            "acknowledged": acknowledged.spans(self.writes, self.present),
+            "split_brain": split_brain.find(self.writes, self.present),
         }

@@ -83,27 +83,22 @@ class ManagedTrial:
             back_ns, returned = self.run.now_ns(), not lacks or self._follows(old)
             self._write_again(seen, self._p.timeout_s + _SEARCH_S)
             self._read_second_primary(seen, old)
-            seen.end()
+            seen.end(seen.load)
         if lacks:
             self.run.note(events.Whole(block=trial.block, lacks=lacks))
             self._help(old)
         last, why_none = self._last_primary()
-        facts = seen.facts(last, why_none, fault_ns)
+        facts = seen.all_facts(last, why_none, fault_ns)
         moved = last is not None and last is not old
         others = [claim for claim in facts["claims"] if claim.node != old.name and claim.to_ns > fault_ns]
         return ManagedBlock(
-            block=trial.block,
             manager=trial.cell.manager,
             preset=trial.cell.preset,
             timings=DECLARED[trial.cell.manager].timings(trial.cell.preset),
-            postgresql=self.cluster.version,
             mode=str(replication),
             level=replication.level,
             fault=str(fault),
-            seed=trial.seed,
             old=old.name,
-            new=last.name if last else None,
-            fault_ns=fault_ns,
             signalled_ms=done.took_ms,
             healed_ns=healed_ns,
             phases=self._phases(began_s),

@@ -1,4 +1,4 @@
-"""Reading rows back: which keys a server has, and in which transactions they were written."""
+"""Reading rows back: which keys a server has, in which transactions they were written, and what a trial makes of it."""
 
 from __future__ import annotations
 
@@ -7,13 +7,19 @@ from typing import Any
 import numpy as np
 from psycopg.sql import SQL, Identifier
 
+from labkit.checkers import audit
 from labkit.errors import ClusterError
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.load.writing import WriteLoad
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.remedies import advice
+from labkit.run import steps
+from labkit.run.event_types import event
 from labkit.run.layout import View
+from labkit.run.schema import RowCounts
+from labkit.run.steps import StepMoment
 from labkit.run.store import Run
 
 Keys = np.ndarray[Any, np.dtype[np.int64]]
@@ -79,3 +85,63 @@ def record(run: Run, block: int, view: View, node: str, keys: Keys, xids: Keys) 
                 "xid": xids,
             }
         )
+
+
+class TrialRecord:
+    """What one trial notes in its run: events, the rows that nodes had, and the verdict on them.
+
+    `views`: node, keys and transaction ids of each that was read. `writes` and `judged` are there after `facts`.
+    """
+
+    def __init__(self, run: Run, block: int) -> None:
+        self.run, self.block = run, block
+        self.views: dict[View, tuple[str, Keys, Keys]] = {}
+
+    def event(self, kind: str, **details: object) -> None:
+        self.run.note(event(kind, block=self.block, **details))
+
+    def note(self, moment: StepMoment, **details: object) -> None:
+        self.event(moment.kind, **details)
+
+    def end(self, load: WriteLoad) -> None:
+        """End the writers. Raises LoadError."""
+        load.stop()
+        outcomes = self.run.table("writes", ["outcome"], self.block)["outcome"].value_counts()
+        self.note(steps.WRITTEN, outcomes={str(outcome): int(count) for outcome, count in outcomes.items()})
+
+    def read_primary(self, node: Node, table: str = AppendRows.table) -> None:
+        """Read the rows by which the ledger is judged. Raises ClusterError."""
+        keys, xids = promoted(node, table)
+        self.note(steps.ROWS_READ, node=node.name, rows=len(keys))
+        others = {view: read for view, read in self.views.items() if view != "promoted"}
+        self.views = {"promoted": (node.name, keys, xids), **others}
+
+    @property
+    def present(self) -> Keys | None:
+        """The keys of the last primary; None if it was not read."""
+        return self.views["promoted"][1] if "promoted" in self.views else None
+
+    def facts(self, load: WriteLoad, read_ns: int, why_unread: str = "") -> dict[str, Any]:
+        """After `end`: keep all views, and judge every row of the ledger. The fields that each trial's block has."""
+        result = load.result
+        assert result is not None
+        for view, read in self.views.items():
+            record(self.run, self.block, view, *read)
+        self.writes, present = self.run.table("writes", block=self.block), self.present
+        self.judged = judged = (
+            audit.unread(why_unread) if present is None else audit.judge(self.writes, present, read_ns)
+        )
+        self.note(steps.AUDIT, verdict=judged.verdict, reason=judged.reason, **judged.counts)
+        return {
+            "block": self.block,
+            "from_ns": result.from_ns,
+            "to_ns": result.to_ns,
+            "cut_off": load.cut_off,
+            "sqlstates": result.sqlstates,
+            "problems": result.problems,
+            "read_ns": read_ns,
+            "views": list(self.views),
+            "verdict": judged.verdict,
+            "reason": judged.reason,
+            "counts": RowCounts.model_validate(judged.counts) if judged.was_read else None,
+        }
