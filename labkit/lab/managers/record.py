@@ -55,23 +55,15 @@ def read(name: str) -> ManagerRecord | None:
     """The record of a cluster; None if no manager has it, or there is no such cluster. Raises ClusterError if the file
     is damaged."""
     file = _file(name)
-    try:
-        content = json.loads(file.read_text(encoding="utf-8"))
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-    except (OSError, ValueError) as error:
-        raise state.unreadable(file, error) from error
-    try:
-        if content.pop("schema") != SCHEMA_VERSION:
-            raise ValueError("it was written by another version of labkit")
-        found = ManagerRecord(**content)
-        if found.manager not in DECLARED:
-            raise ValueError(f"it names a manager that labkit does not know: {found.manager!r}")
-        numbers = [*found.timings.values(), *found.ports.values(), found.stores]
-        if not all(type(number) is int for number in numbers):
-            raise ValueError("a timing, a port or the number of stores is not a whole number")
-    except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise state.unreadable(file, error) from error
+    return state.read_record(file, SCHEMA_VERSION, _parsed) if file.parent.is_dir() else None
+
+
+def _parsed(content: dict[str, Any]) -> ManagerRecord:
+    found = ManagerRecord(**content)
+    if found.manager not in DECLARED:
+        raise ValueError(f"it names a manager that labkit does not know: {found.manager!r}")
+    if not all(type(number) is int for number in [*found.timings.values(), *found.ports.values(), found.stores]):
+        raise ValueError("a timing, a port or the number of stores is not a whole number")
     return found
 
 

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import json
 import secrets
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from labkit import files
 from labkit.errors import ClusterError
 from labkit.remedies import Remedy
 
+T = TypeVar("T")
 SCHEMA_VERSION = 1
 
 
@@ -65,21 +66,26 @@ def folder(clusters: Path, name: str) -> Path:
 
 def read(clusters: Path, name: str) -> ClusterState | None:
     """The recorded state; None if there is no such cluster. Raises ClusterError if the record cannot be read."""
-    file = folder(clusters, name) / "cluster.json"
-    try:
-        content = json.loads(file.read_text(encoding="utf-8"))
-    except FileNotFoundError:
-        return None
-    except (OSError, ValueError) as error:
-        raise unreadable(file, error) from error
-    try:
-        if content.pop("schema") != SCHEMA_VERSION:
-            raise ValueError("it was written by another version of labkit")
+
+    def parsed(content: dict[str, Any]) -> ClusterState:
         nodes = [NodeState(**(node | {"folder": Path(node["folder"])})) for node in content.pop("nodes")]
         servers, binaries = Path(content.pop("servers")), Path(content.pop("binaries"))
         return ClusterState(**content, servers=servers, binaries=binaries, nodes=nodes)
-    except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise unreadable(file, error) from error
+
+    return read_record(folder(clusters, name) / "cluster.json", SCHEMA_VERSION, parsed)
+
+
+def read_record(file: Path, schema: int, parsed: Callable[[dict[str, Any]], T]) -> T | None:
+    """What a file in a cluster's folder holds; None if it is not there. Raises ClusterError if it is damaged."""
+    try:
+        content = json.loads(file.read_text(encoding="utf-8"))
+        if content.pop("schema") != schema:
+            raise ValueError("it was written by another version of labkit")
+        return parsed(content)
+    except FileNotFoundError:
+        return None
+    except (OSError, KeyError, TypeError, ValueError, AttributeError) as error:
+        raise _unreadable(file, error) from error
 
 
 def write(clusters: Path, state: ClusterState) -> None:
@@ -96,7 +102,7 @@ def read_passwords(clusters: Path, name: str) -> dict[str, str]:
     try:
         return {str(role): str(password) for role, password in json.loads(file.read_text(encoding="utf-8")).items()}
     except (OSError, ValueError, AttributeError) as error:
-        raise unreadable(file, error) from error
+        raise _unreadable(file, error) from error
 
 
 def make_passwords(clusters: Path, name: str, roles: Iterator[str] | list[str]) -> dict[str, str]:
@@ -115,8 +121,7 @@ def more_passwords(clusters: Path, name: str, roles: list[str]) -> dict[str, str
     return known
 
 
-def unreadable(file: Path, error: Exception) -> ClusterError:
-    """The error for a damaged file in the folder of a cluster; returned, not raised."""
+def _unreadable(file: Path, error: Exception) -> ClusterError:
     return ClusterError(
         f"{file} cannot be read ({type(error).__name__}: {error})",
         remedy=Remedy("down", "removes what is left of this cluster", name=file.parent.name, purge=True),
