@@ -19,6 +19,7 @@ from labkit import paths
 from labkit.errors import BadInput, ClusterError
 from labkit.lab import clusters
 from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers import faults, record
 from labkit.lab.managers.fault import ManagedFault
@@ -106,6 +107,45 @@ def write(cluster: Cluster) -> None:
     """One row, as an application's user would that knows all hosts."""
     with psycopg.connect(cluster.primary().conninfo("app"), autocommit=True) as connection:
         connection.execute("INSERT INTO kept VALUES (0)")
+
+
+def put_table(node: Node) -> None:
+    with node.session() as connection:
+        connection.execute("CREATE TABLE seen (what text PRIMARY KEY)")
+        connection.execute("INSERT INTO seen VALUES ('before')")
+
+
+def put(node: Node, what: str) -> None:
+    with node.session() as connection:
+        connection.execute("SET synchronous_commit = on")
+        connection.execute("INSERT INTO seen VALUES (%s)", (what,))
+
+
+def seen(node: Node) -> set[str]:
+    with node.session() as connection:
+        return {row[0] for row in connection.execute("SELECT what FROM seen")}
+
+
+def new_primary(cluster: ManagedCluster, old: str, deadline_s: float = 30.0) -> str:
+    """Which other node is primary, once one is."""
+    others = [node for node in cluster.nodes if node.name != old]
+    promoted = wait_until(
+        lambda: [node.name for node in others if role_or_none(node) == "primary"], deadline_s, "another primary"
+    )
+    assert len(promoted) == 1
+    return promoted[0]
+
+
+def another_than(cluster: ManagedCluster, old: str) -> Node:
+    """The node that takes writes in place of `old`, by the manager's word and by its own."""
+
+    def other() -> str | None:
+        with contextlib.suppress(ClusterError):
+            leader = cluster.leader()
+            return leader if leader and leader != old and role_or_none(cluster.node(leader)) == "primary" else None
+        return None
+
+    return cluster.node(wait_until(other, SERVES_AGAIN_S, f"another primary than {old}", interval_s=0.1) or "")
 
 
 class ManagedContract:

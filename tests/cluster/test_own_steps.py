@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from fix_cluster import taken_port, write_wal
-from fix_managers import ManagedContract, folder_of, rows, to_take_over
+from fix_managers import ManagedContract, folder_of, new_primary, rows, to_take_over
 
 from labkit.errors import BadInput, ClusterError
 from labkit.lab import clusters
@@ -40,16 +40,6 @@ def cluster(running: ManagedCluster) -> ManagedCluster:
     """Whole, as each test leaves it."""
     running.wait_whole(WHOLE_S)
     return running
-
-
-def new_primary(cluster: ManagedCluster, old: str) -> str:
-    """Which other node is primary, once one is."""
-    others = [node for node in cluster.nodes if node.name != old]
-    promoted = wait_until(
-        lambda: [node.name for node in others if role_or_none(node) == "primary"], FAILED_OVER_S, "another primary"
-    )
-    assert len(promoted) == 1
-    return promoted[0]
 
 
 @pytest.mark.parametrize("name", ["node-killed", "host-silent"])

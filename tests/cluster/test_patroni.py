@@ -23,6 +23,7 @@ from fix_managers import (
     asking_for_passwords,
     folder_of,
     left_of,
+    new_primary,
     rows,
     to_take_over,
     working_in,
@@ -78,15 +79,6 @@ def managed(plain: Cluster) -> PatroniCluster:
 def cluster(managed: PatroniCluster) -> PatroniCluster:
     managed.wait_whole()
     return managed
-
-
-def _new_primary(managed: PatroniCluster, old: str, deadline_s: float) -> str:
-    def promoted() -> str | None:
-        return next((name for name, role in managed.roles().items() if role == "primary" and name != old), None)
-
-    found = wait_until(promoted, deadline_s, "a new primary", interval_s=0.05)
-    assert found is not None
-    return found
 
 
 CUT_OFF = """
@@ -204,7 +196,7 @@ def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(manag
         assert survivors[0].has < survivors[1].has
         since_s = time.time()
         faults.inject(managed, ManagedFault.parse("postgres-killed"), old)
-        assert _new_primary(managed, old.name, 20) == decide(survivors, Replication("off")).choices["Patroni"]
+        assert new_primary(managed, old.name, 20) == decide(survivors, Replication("off")).choices["Patroni"]
     finally:
         receiver.send_signal(signal.SIGCONT)
     managed.wait_whole()  # the old one came back by itself
@@ -248,7 +240,7 @@ def test_after_a_killed_node_every_acknowledged_row_is_there(managed: PatroniClu
     write(managed)
     began = time.monotonic()
     faults.inject(managed, fault, old)
-    new = _new_primary(managed, old.name, 45)
+    new = new_primary(managed, old.name, 45)
     assert time.monotonic() - began > 18
     assert managed.leader() == new
     assert rows(managed) == before + 1

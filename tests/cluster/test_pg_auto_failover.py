@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from fix_cluster import taken_port, write_wal
-from fix_managers import ManagedContract, to_take_over
+from fix_managers import ManagedContract, another_than, put, put_table, seen, to_take_over
 from fix_programs import needs
 
 from labkit import paths
@@ -35,20 +35,15 @@ from labkit.replication import Replication
 pytestmark = needs("pg_auto_failover")
 NAME = "watched"
 SPEC = ManagedSpec(NAME, preset=FASTEST)
+MANAGER = PgAutoFailoverManager()
 FAILOVER_S = 60.0
 """At these timings ten seconds on an idle machine."""
 
 
 @pytest.fixture(scope="module")
-def manager() -> PgAutoFailoverManager:
-    return PgAutoFailoverManager()
-
-
-@pytest.fixture(scope="module")
-def plain(manager: PgAutoFailoverManager, lab_data: Path) -> Iterator[Cluster]:
+def plain(lab_data: Path) -> Iterator[Cluster]:
     """A cluster that labkit made, with a row in it, and with commits that wait for one of two replicas."""
     assert paths.clusters().is_relative_to(lab_data)
-    assert manager
     with to_take_over(NAME, extension=EXTENSION) as made:
         put_table(made.primary())
         made.synchronous("ANY", 1, "on")
@@ -56,10 +51,10 @@ def plain(manager: PgAutoFailoverManager, lab_data: Path) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def taken_over(manager: PgAutoFailoverManager, plain: Cluster) -> PgAutoFailoverCluster:
+def taken_over(plain: Cluster) -> PgAutoFailoverCluster:
     """The same, which pg_auto_failover took over."""
     assert plain.name == NAME
-    return manager.up(SPEC)
+    return MANAGER.up(SPEC)
 
 
 @pytest.fixture
@@ -69,36 +64,7 @@ def cluster(taken_over: PgAutoFailoverCluster) -> PgAutoFailoverCluster:
     return taken_over
 
 
-def put_table(node: Node) -> None:
-    with node.session() as connection:
-        connection.execute("CREATE TABLE seen (what text PRIMARY KEY)")
-        connection.execute("INSERT INTO seen VALUES ('before')")
-
-
-def put(node: Node, what: str) -> None:
-    with node.session() as connection:
-        connection.execute("SET synchronous_commit = on")
-        connection.execute("INSERT INTO seen VALUES (%s)", (what,))
-
-
-def seen(node: Node) -> set[str]:
-    with node.session() as connection:
-        return {row[0] for row in connection.execute("SELECT what FROM seen")}
-
-
-def another_than(cluster: PgAutoFailoverCluster, old: str) -> Node:
-    """The node that takes writes in place of `old`, by the monitor's word and by its own."""
-
-    def other() -> str | None:
-        leader = cluster.leader()
-        return leader if leader != old else None
-
-    return cluster.node(wait_until(other, FAILOVER_S, f"another primary than {old}", interval_s=0.1) or "")
-
-
-def test_a_cluster_that_it_cannot_run_is_given_back(
-    manager: PgAutoFailoverManager, plain: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_cluster_that_it_cannot_run_is_given_back(plain: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     def never(cluster: PgAutoFailoverCluster, _deadline_s: float) -> None:
         with cluster.node("pg1").session() as connection:
             sql.drop_slot(connection, "pg2")  # as the last steps of taking over do
@@ -106,8 +72,8 @@ def test_a_cluster_that_it_cannot_run_is_given_back(
 
     monkeypatch.setattr(PgAutoFailoverCluster, "wait_whole", never)
     with pytest.raises(WaitTimeout, match="not whole"):
-        manager.up(SPEC)
-    assert manager.find(plain.name) is None
+        MANAGER.up(SPEC)
+    assert MANAGER.find(plain.name) is None
     again = EmbeddedProvider().up(ClusterSpec(plain.name))
     assert seen(again.primary()) == {"before"}
     assert [(lag.state, lag.sync_state) for lag in again.lag()] == [("streaming", "quorum")] * 2
@@ -135,13 +101,11 @@ def test_its_passwords_are_the_servers_user_s_alone(cluster: PgAutoFailoverClust
     assert all(file.stat().st_mode & 0o077 == 0 for file in holding)
 
 
-def test_it_is_found_again_and_up_changes_nothing(
-    manager: PgAutoFailoverManager, cluster: PgAutoFailoverCluster
-) -> None:
+def test_it_is_found_again_and_up_changes_nothing(cluster: PgAutoFailoverCluster) -> None:
     pids = {node.name: node.control.describe()["pid"] for node in cluster.nodes}
-    again = manager.up(SPEC)
+    again = MANAGER.up(SPEC)
     assert {node.name: node.control.describe()["pid"] for node in again.nodes} == pids
-    found = manager.find(NAME)
+    found = MANAGER.find(NAME)
     assert found is not None
     assert found.members() == cluster.members()
     with pytest.raises(ClusterError, match="it is the primary already"):
@@ -238,18 +202,16 @@ def test_one_of_priority_0_gives_its_rows_to_another(cluster: PgAutoFailoverClus
     assert "fetched" in seen(behind)
 
 
-def test_a_taken_port_is_named_before_anything_starts(
-    manager: PgAutoFailoverManager, taken_over: PgAutoFailoverCluster
-) -> None:
+def test_a_taken_port_is_named_before_anything_starts(taken_over: PgAutoFailoverCluster) -> None:
     EmbeddedProvider().down(NAME)
     with taken_port(taken_over.nodes[1].port) as port, pytest.raises(ClusterError, match=f"pg2: port {port} is taken"):
-        manager.up(SPEC)
+        MANAGER.up(SPEC)
     assert not any(agent.running() for agent in [*taken_over.agents.values(), *taken_over.stores])
 
 
-def test_a_cluster_of_another_version_is_refused(manager: PgAutoFailoverManager, own_cluster: Cluster) -> None:
+def test_a_cluster_of_another_version_is_refused(own_cluster: Cluster) -> None:
     if binaries.has_extension(Path(own_cluster.binaries), EXTENSION):
         pytest.skip("every PostgreSQL that labkit would take here has the extension")
     with pytest.raises(ClusterError, match=r"the binaries with the extension pgautofailover .* are 15"):
-        manager.up(ManagedSpec(own_cluster.name))
+        MANAGER.up(ManagedSpec(own_cluster.name))
     assert own_cluster.primary().name == "pg1"

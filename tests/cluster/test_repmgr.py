@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from fix_managers import ManagedContract, to_take_over
+from fix_managers import ManagedContract, another_than, put, put_table, seen, to_take_over
 from fix_programs import needs
 
 from labkit import paths
@@ -20,6 +19,7 @@ from labkit.lab.cluster.powers import Repairable
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import survivors
 from labkit.lab.failover.candidates import SurveyedReplica, decide
+from labkit.lab.failover.faults import stop_receiving
 from labkit.lab.managers import faults
 from labkit.lab.managers.declared import FASTEST
 from labkit.lab.managers.fault import ManagedFault
@@ -47,9 +47,7 @@ def taken_over(manager: RepmgrManager, lab_data: Path) -> Iterator[RepmgrManager
     """The manager of a cluster that labkit had made, with a row in it."""
     assert paths.clusters().is_relative_to(lab_data)
     with to_take_over(NAME, SPEC.replicas, extension=EXTENSION) as plain:
-        with plain.primary().session() as connection:
-            connection.execute("CREATE TABLE seen (what text PRIMARY KEY)")
-            connection.execute("INSERT INTO seen VALUES ('before')")
+        put_table(plain.primary())
         yield manager
 
 
@@ -59,31 +57,8 @@ def cluster(taken_over: RepmgrManager) -> RepmgrCluster:
     return taken_over.up(SPEC)
 
 
-def put(node: Node, what: str) -> None:
-    with node.session() as connection:
-        connection.execute("SET synchronous_commit = on")
-        connection.execute("INSERT INTO seen VALUES (%s)", (what,))
-
-
-def seen(node: Node) -> set[str]:
-    with node.session() as connection:
-        return {row[0] for row in connection.execute("SELECT what FROM seen")}
-
-
 def primaries(cluster: RepmgrCluster) -> list[str]:
     return [name for name, role in cluster.roles().items() if role == "primary"]
-
-
-def another_than(cluster: RepmgrCluster, old: str) -> Node:
-    """The node that takes writes in place of `old`, by repmgr's word and by its own."""
-
-    def other() -> str | None:
-        with contextlib.suppress(ClusterError):
-            leader = cluster.leader()
-            return leader if leader != old and leader in primaries(cluster) else None
-        return None
-
-    return cluster.node(wait_until(other, FAILOVER_S, f"another primary than {old}", interval_s=0.1) or "")
 
 
 def test_a_killed_server_is_replaced_and_stays_away_until_it_is_rejoined(cluster: RepmgrCluster) -> None:
@@ -145,7 +120,7 @@ def test_it_promotes_whom_the_rule_names(cluster: RepmgrCluster, manager: Repmgr
     old = cluster.primary()
     behind, paused, never = cluster.replicas()
     prefer(cluster, never, 0)
-    hold_back(behind)
+    stop_receiving(behind)
     assert cluster.switchover(old.name) == old.name, "it is primary already"
     with pytest.raises(ClusterError, match=r"repmgr standby switchover failed: .*not attached"):
         cluster.switchover(behind.name)
@@ -193,13 +168,6 @@ def prefer(cluster: RepmgrCluster, node: Node, priority: int) -> None:
     cluster.agents[node.name].kill()  # it reads its priority when it starts
     cluster.start_agent(node.name)
     cluster.wait_whole(FAILOVER_S)
-
-
-def hold_back(node: Node) -> None:
-    """Have a replica receive nothing more."""
-    with node.session() as connection:
-        sql.configure(connection, {"primary_conninfo": ""})
-        wait_until(lambda: not sql.receives(connection), 10, "its WAL receiver to end")
 
 
 def look(cluster: RepmgrCluster, old: Node, priorities: dict[str, int]) -> list[SurveyedReplica]:
