@@ -113,8 +113,8 @@ class TrialRecord:
         """Read the rows by which the ledger is judged. Raises ClusterError."""
         keys, xids = promoted(node, table)
         self.note(steps.ROWS_READ, node=node.name, rows=len(keys))
-        others = {view: read for view, read in self.views.items() if view != "promoted"}
-        self.views = {"promoted": (node.name, keys, xids), **others}
+        self.views.pop("promoted", None)  # of an attempt that was cut off
+        self.views = {"promoted": (node.name, keys, xids), **self.views}
 
     @property
     def present(self) -> Keys | None:
