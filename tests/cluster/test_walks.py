@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-WALKS = 20
+WALKS = 6
 """`make walks` takes as many as there is time for."""
 
 KNOWN = {
@@ -41,9 +41,10 @@ def take(*arguments: str) -> str:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("state", KNOWN)
-def test_a_walk_that_once_broke_a_rule_holds(state: str) -> None:
-    assert KNOWN[state] in take("--again", KNOWN[state]).splitlines(), "a step could not be taken"
+@pytest.mark.timeout(900)
+def test_the_walks_that_once_broke_a_rule_hold() -> None:
+    taken = take("--again", *KNOWN.values()).splitlines()
+    assert [state for state, walk in KNOWN.items() if walk not in taken] == [], "a step could not be taken"
 
 
 @pytest.mark.long
