@@ -26,12 +26,13 @@ hypothesis.settings.load_profile("labkit")
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """With several workers (--dist loadgroup), the tests of a file share one, and with it the clusters that they share.
 
-    Those on Docker are one group: they look at all that the engine has. The longest groups begin first.
+    Those on Docker are one group: they look at the engine's clusters. Those of the compose file alone do not,
+    and wait for health checks most of their time. The longest groups begin first.
     """
     if "PYTEST_XDIST_WORKER" not in os.environ:
         return
     for item in items:
-        on_docker = _on_docker(item)
+        on_docker = _on_docker(item) and item.path.stem != "test_compose_file"
         item.add_marker(pytest.mark.xdist_group("docker" if on_docker else item.path.stem))
     folders = ("notebooks", "cluster", "unit")
     items.sort(key=lambda item: (not _on_docker(item), folders.index(item.path.parent.name)))
