@@ -21,6 +21,7 @@ from labkit.lab.exercises.exercise import hanging
 from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
+from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.system import local_ports
 from labkit.lab.system.local_ports import HOST
@@ -203,6 +204,12 @@ def rows(node: Node, table: str = "kept") -> int:
     with node.session() as connection:
         (found,) = connection.execute(f"SELECT count(*) FROM {table}").fetchone() or (-1,)
     return int(found)
+
+
+def server(cluster: Cluster, name: str = "pg1") -> EmbeddedServer:
+    control = cluster.node(name).control
+    assert isinstance(control, EmbeddedServer)
+    return control
 
 
 def restart(node: Node) -> None:

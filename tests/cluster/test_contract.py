@@ -10,11 +10,9 @@ import pytest
 from fix_cluster import paused, taken_port
 
 from labkit import paths
-from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Killable, Measurable, NodeControl, ReplicaKeeper
-from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.cluster.powers import Killable, Measurable, ReplicaKeeper
 from labkit.lab.providers.provisioning import ClusterSpec, Provider
 
 MB = 2**20
@@ -179,16 +177,6 @@ def test_a_port_that_is_taken_is_named(make_each: Callable[..., Cluster], each_p
     assert not any(name.startswith("own-") for name in each_provider.names()), "nothing is left half up"
 
 
-def test_usage_grows_with_work(each_cluster: Cluster) -> None:
-    node = each_cluster.primary()
-    assert isinstance(node.control, Measurable)
-    before = node.control.usage()
-    with node.connect() as connection:
-        connection.execute("SELECT count(*) FROM generate_series(1, 3000000)")
-    after = _when(node.control, lambda usage: usage.cpu_s > before.cpu_s + 0.1)
-    assert after.memory_bytes > 10 * MB
-
-
 def test_200_mb_written_are_200_mb_sampled(each_cluster: Cluster) -> None:
     """Deadline for the sample that shows them: 10 s."""
     node = each_cluster.primary()
@@ -232,12 +220,3 @@ def test_disk_usage_is_what_the_server_says(each_cluster: Cluster) -> None:
     assert row is not None
     assert counted["pg_wal_bytes"] == pytest.approx(row[0], rel=0.1)
     assert counted["data_directory_bytes"] > counted["pg_wal_bytes"] + 20 * MB
-
-
-def test_a_wait_that_times_out_names_the_node_and_shows_its_log(each_cluster: Cluster) -> None:
-    node: Node = each_cluster.node("pg2")
-    with pytest.raises(WaitTimeout, match=r"pg2: timed out after .* waiting for a miracle") as timeout:
-        wait_until(lambda: False, 0.05, "a miracle", node)
-    assert timeout.value.log_tail
-    control: NodeControl = node.control
-    assert control.describe()

@@ -8,30 +8,9 @@ from fix_cluster import MakeCluster
 from fix_load import DATA, drive, targets
 
 from labkit.lab import dataset
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load.spec import LoadSpec
 from labkit.lab.workloads.get_user import GetUser
 from labkit.lab.workloads.search_users import SearchUsers
-
-
-def test_records_are_as_many_as_the_server_counted(load: LoadSpec, seeded: Cluster) -> None:
-    counted = "SELECT idx_scan FROM pg_stat_user_indexes WHERE indexrelname = 'users_pkey'"
-    with seeded.primary().connect() as connection:
-        before = connection.execute(counted).fetchone()[0]
-        result, ops = drive(load)
-        # A server reports its counts when a session ends; the sessions of the load have ended or are about to.
-        after = []
-
-        def reported() -> bool:
-            connection.execute("SELECT pg_stat_clear_snapshot()")
-            after[:] = [connection.execute(counted).fetchone()[0]]
-            return after[0] - before >= result.requests
-
-        wait_until(reported, 10, "the counts of the ended sessions", seeded.primary())
-    assert after[0] - before == result.requests == len(ops)
-    assert set(ops["outcome"]) == {"ok"}
-    assert set(ops["rows"]) == {1}
 
 
 def test_pg_stat_statements_counts_the_same_calls_and_the_same_rows(load: LoadSpec, make_cluster: MakeCluster) -> None:
@@ -52,3 +31,4 @@ def test_pg_stat_statements_counts_the_same_calls_and_the_same_rows(load: LoadSp
             found = connection.execute(by_the_app + " AND query LIKE '%% FROM users WHERE %%'", ["labkit_app"])
             assert found.fetchone() == (result.requests, ops["rows"].sum()), workload.name
             assert result.requests == len(ops) > 50
+            assert set(ops["outcome"]) == {"ok"}

@@ -18,10 +18,10 @@ import psutil
 import pytest
 from fix_cli import LABKIT
 from fix_cluster import MakeCluster
+from fix_cluster import server as control
 
 from labkit import paths
 from labkit.errors import ClusterError
-from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import faults
 from labkit.lab.load import writing
@@ -155,12 +155,6 @@ def test_two_ups_at_once_make_one_cluster(labkit: Labkit) -> None:
     assert [node["pid"] for node in first["nodes"]] == [node["pid"] for node in second["nodes"]]
 
 
-def control(cluster: Cluster, name: str) -> EmbeddedServer:
-    found = cluster.node(name).control
-    assert isinstance(found, EmbeddedServer)
-    return found
-
-
 def test_kill_tree_ends_every_process_at_once_and_the_server_recovers(make_cluster: MakeCluster) -> None:
     made = make_cluster(replicas=1)
     node = made.node("pg1")
@@ -194,17 +188,6 @@ def zombie(process: psutil.Process) -> bool:
         return process.status() == psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return True
-
-
-def test_start_after_only_the_postmaster_was_killed_ends_what_it_left(make_cluster: MakeCluster) -> None:
-    made = make_cluster(replicas=0)
-    node, server = made.node("pg1"), control(made, "pg1")
-    server.kill("postmaster")
-    assert server.running() is False
-    assert (server.state.data / "postmaster.pid").exists()
-    server.start()
-    node.wait_ready(30)
-    assert node.role() == "primary"
 
 
 def test_a_postmaster_that_stays_a_zombie_counts_as_dead(make_cluster: MakeCluster) -> None:

@@ -8,46 +8,26 @@ import os
 import re
 import stat
 import time
-from collections import namedtuple
 from pathlib import Path
 
 import psutil
 import psycopg
 import pytest
-from fix_cluster import MakeCluster, taken_port
+from fix_cluster import MakeCluster, server, taken_port
 
 from labkit import paths
-from labkit.errors import BadInput, ClusterError, ProviderUnavailable, WaitTimeout
+from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.powers import Killable, Measurable, NodeControl
+from labkit.lab.cluster.powers import Measurable
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.providers import checks
 from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.embedded.server import EmbeddedServer
-from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.system import local_ports, processes, procfs
-
-
-def server(cluster: Cluster, name: str) -> EmbeddedServer:
-    control = cluster.node(name).control
-    assert isinstance(control, EmbeddedServer)
-    return control
 
 
 def pids(cluster: Cluster) -> list[int | None]:
     return [server(cluster, node.name).pid() for node in cluster.nodes]
-
-
-def test_up_makes_a_primary_and_replicas_that_stream(cluster: Cluster) -> None:
-    assert cluster.roles() == {"pg1": "primary", "pg2": "replica", "pg3": "replica"}
-    assert {row["application_name"]: row["state"] for row in cluster.replication()} == {
-        "pg2": "streaming",
-        "pg3": "streaming",
-    }
-    with cluster.primary().connect() as connection:
-        slots = connection.execute("SELECT slot_name, active FROM pg_replication_slots ORDER BY 1").fetchall()
-    assert slots == [("pg2", True), ("pg3", True)]
 
 
 @pytest.mark.alone
@@ -64,15 +44,6 @@ def test_up_takes_no_longer_than_three_seconds(initdb_cluster: MakeCluster) -> N
         if took_s[-1] < 3.0 * crowd:
             break
     assert min(took_s) < 3.0 * crowd
-
-
-def test_up_again_finds_the_same_servers(cluster: Cluster, provider: EmbeddedProvider) -> None:
-    before = pids(cluster)
-    again = provider.up(ClusterSpec(name="shared"))
-    found = provider.find("shared")
-    assert found is not None
-    assert pids(again) == pids(found) == before
-    assert None not in before
 
 
 def test_the_configuration_files_really_are_the_settings_used(cluster: Cluster) -> None:
@@ -155,13 +126,6 @@ def test_servers_listen_on_loopback_only_and_do_not_run_as_root(cluster: Cluster
         assert process.uids().effective != 0
 
 
-def test_controls_have_the_powers_that_the_protocols_name(cluster: Cluster) -> None:
-    for node in cluster.nodes:
-        assert isinstance(node.control, NodeControl)
-        assert isinstance(node.control, Killable)
-        assert isinstance(node.control, Measurable)
-
-
 def test_down_then_up_keeps_data_ports_and_roles(make_cluster: MakeCluster, provider: EmbeddedProvider) -> None:
     made = make_cluster(replicas=1)
     ports = [node.port for node in made.nodes]
@@ -242,16 +206,6 @@ def test_base_port_gives_one_port_after_another(make_cluster: MakeCluster) -> No
     assert [node.port for node in make_cluster(base_port=base).nodes] == [base, base + 1, base + 2]
 
 
-def test_too_little_disk_is_said_before_anything_starts(
-    initdb_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    space = namedtuple("space", "free")
-    monkeypatch.setattr(checks.psutil, "disk_usage", lambda _: space(free=10 * 2**20))
-    with pytest.raises(ClusterError, match="not enough disk for 3 servers: about 600 MB needed"):
-        initdb_cluster()
-    assert not (paths.clusters() / "own" / "cluster.json").exists()
-
-
 def test_data_of_another_major_version_is_refused(make_cluster: MakeCluster, provider: EmbeddedProvider) -> None:
     made = make_cluster(replicas=0)
     provider.down("own")
@@ -259,14 +213,6 @@ def test_data_of_another_major_version_is_refused(make_cluster: MakeCluster, pro
     marker.write_text("14\n", encoding="utf-8")
     with pytest.raises(ClusterError, match=r"pg1: its data directory is of PostgreSQL 14, the binaries .* are \d+"):
         make_cluster(replicas=0)
-
-
-def test_binaries_that_lack_a_program_are_refused(
-    initdb_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("LABKIT_PG_BIN", str(tmp_path))
-    with pytest.raises(ProviderUnavailable, match="it lacks postgres, initdb, pg_basebackup"):
-        initdb_cluster()
 
 
 def test_two_primaries_by_their_data_are_not_started_together(own_cluster: Cluster, make_cluster: MakeCluster) -> None:

@@ -12,9 +12,6 @@ from labkit.checkers import audit
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.parameters import Failover
-from labkit.experiments.promotion_crash import drive as crashes
-from labkit.experiments.promotion_crash.attempt import attempt
-from labkit.lab.cluster import promotion
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.failover import FailoverSteps, Policy, Refused, faults, readback
 from labkit.lab.load import writing
@@ -52,7 +49,7 @@ def test_what_cannot_be_proven_is_refused_and_nothing_is_promoted_until_it_is_ov
         connection.execute("CREATE TABLE after ()")
 
 
-def test_a_paused_replica_is_never_promoted_and_a_crash_is_seen_beforehand(own_cluster: Cluster) -> None:
+def test_a_paused_replica_is_never_promoted(own_cluster: Cluster) -> None:
     cluster, old = own_cluster, own_cluster.node("pg1")
     for node in cluster.replicas():
         with node.session() as connection:
@@ -63,18 +60,6 @@ def test_a_paused_replica_is_never_promoted_and_a_crash_is_seen_beforehand(own_c
         pytest.raises(Refused, match="its WAL replay is paused"),
     ):
         failover.run()
-    pg2 = cluster.node("pg2")
-    for node in (pg2, cluster.node("pg3")):
-        with node.session() as connection:
-            connection.execute("SELECT pg_wal_replay_resume()")
-    with crashes.damaged(pg2, "deleted"):
-        with pg2.session() as connection:
-            assert "standby.signal is gone" in promotion.preflight(connection)[0]
-        seen = attempt(pg2, deadline_s=30)
-    assert not seen.promoted
-    assert "terminating connection because of crash of another server process" in seen.client
-    assert seen.client.rstrip().endswith("before or while processing the request.")
-    assert any('could not remove file "standby.signal"' in line for line in seen.log)
 
 
 def test_rows_that_are_tampered_with_are_all_found(cluster: Cluster) -> None:

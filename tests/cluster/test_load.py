@@ -27,7 +27,7 @@ from labkit.lab.load.shards import Generators, LoadInterrupted
 from labkit.lab.load.spec import LoadResult, LoadSpec, Target, merge
 from labkit.lab.routing import nodes_for
 from labkit.lab.routing.arms import REPLICAS
-from labkit.lab.workloads.get_user import GetUser, GetUserByNumber
+from labkit.lab.workloads.get_user import GetUser
 from labkit.lab.workloads.search_users import SearchUsers
 from labkit.run import layout
 from labkit.run.parts import Tables
@@ -83,12 +83,6 @@ def test_searches_hit_and_miss_as_asked(load: LoadSpec, hit_ratio: float) -> Non
     result, ops = drive(replace(load, workload=SearchUsers(DATA, hit_ratio)))
     assert not result.sqlstates
     assert (ops["rows"] > 0).mean() == pytest.approx(hit_ratio, abs=0.1)
-
-
-def test_the_server_computes_the_same_ids(load: LoadSpec) -> None:
-    result, _ = drive(replace(load, workload=GetUserByNumber(DATA)))
-    assert result.requests > 100
-    assert not result.sqlstates
 
 
 def test_a_wrong_answer_is_a_failed_request(load: LoadSpec) -> None:

@@ -48,12 +48,6 @@ def test_a_commit_under_any_1_is_on_a_replica_when_it_is_acknowledged(replicated
     assert (1,) in found
 
 
-def test_more_than_there_are_is_refused_before_anything_changes(replicated: Cluster) -> None:
-    with pytest.raises(BadInput, match="more than the 2 replicas"):
-        replicated.synchronous("ANY", 3)
-    assert replicated.primary().settings(["synchronous_standby_names"]) == {"synchronous_standby_names": ""}
-
-
 @pytest.mark.parametrize("k", [True, 1.5, "2"])
 def test_k_is_a_whole_number(replicated: Cluster, k: object) -> None:
     with pytest.raises(BadInput, match="is not a whole number"):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-import sys
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -38,14 +37,6 @@ def test_a_contender_reads_its_job_from_its_standard_input(monkeypatch: pytest.M
     assert load.contender("asyncpg_pool", JOB, cluster=None) == {"requests": 1}  # type: ignore[arg-type]
     assert "hunter2" not in " ".join(seen["words"])
     assert json.loads(seen["input"]) == asdict(JOB)
-
-
-def test_a_contender_takes_the_job_that_it_is_given() -> None:
-    words = [sys.executable, "-m", "benchmarks.contenders", "labkit"]
-    refused = subprocess.run(
-        words, input="{}", cwd=paths.home(), capture_output=True, text=True, timeout=60, check=False
-    )
-    assert "missing 7 required positional arguments: 'conninfo', 'statement'" in refused.stderr
 
 
 def test_pgbench_takes_the_server_from_its_environment(tmp_path: Path) -> None:

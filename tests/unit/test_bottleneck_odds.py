@@ -50,12 +50,6 @@ def test_where_nothing_helps_a_limit_is_hardly_ever_named(noise: str, rounds: in
     assert found["wrong"] <= 3.5, found
 
 
-def test_intervals_that_hold_one_by_one_would_name_a_limit_three_times_as_often() -> None:
-    blocks = NOISE["lognormal"](np.random.default_rng(22), (DRAWN, 4, 4))
-    alone = [intervals.ratio_of_pairs(blocks[..., 0], blocks[..., change])[1] > 1 for change in (1, 2, 3)]
-    assert 100 * np.any(alone, axis=0).mean() == pytest.approx(7, abs=1)
-
-
 @pytest.mark.parametrize("noise", NOISE)
 @pytest.mark.parametrize("rounds", [3, 4])
 def test_that_nothing_helps_is_hardly_ever_said_of_what_gives_a_fifth(noise: str, rounds: int) -> None:

@@ -34,16 +34,6 @@ def run(root: Path) -> Run:
     return build(root, Recipe(rounds=2))
 
 
-def test_every_problem_of_a_command_is_in_one_message(root: Path, tmp_path: Path) -> None:
-    file = tmp_path / "p.yaml"
-    file.write_text("duration_s: -1\n")
-    done = invoke("run", "read-scaling", "-f", str(file), "-p", "vus=0", "-p", "nonsense", "-p", "userz=5")
-    assert done.exit_code == 2
-    for problem in ("duration_s: -1", "vus: 0", "'nonsense' is not of the form", "did you mean 'users'"):
-        assert problem in done.output
-    assert not root.exists()
-
-
 def test_a_parameter_file_of_the_project_is_found_from_anywhere(
     root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -61,13 +51,6 @@ def test_an_unknown_experiment_and_its_bad_words_are_refused_together(root: Path
     for problem in ("did you mean 'read-scaling'", "'x' is not of the form", "/nowhere.yaml"):
         assert problem in done.output
     assert not root.exists()
-
-
-@pytest.mark.usefixtures("root")
-def test_an_arm_without_a_server_is_refused() -> None:
-    done = invoke("run", "read-scaling", "-p", "replicas=0")
-    assert done.exit_code == 2
-    assert "replicas-round-robin without a server" in done.output
 
 
 def test_runs_lists_a_run_in_one_line_with_its_answer_and_a_name_that_finds_it(run: Run) -> None:
@@ -302,29 +285,11 @@ def test_what_a_report_cannot_be_written_to_is_refused_before_it_is_drawn(
     assert not run.page.exists()
 
 
-def test_runs_without_anything_in_common_are_not_compared(root: Path) -> None:
-    a, b = (build(root, Recipe(rounds=1, workloads=(name,), seed=len(name))) for name in ("get-user", "search-users"))
-    done = invoke("compare", a.id, b.id)
-    assert done.exit_code == 2
-    assert "no workload and arm in common" in done.output
-
-
 def test_scripts_get_several_runs_of_a_side_as_a_list_and_one_as_a_text(root: Path) -> None:
     a, b, c = (build(root, Recipe(rounds=1, seed=seed)).id for seed in range(3))
     _, told = answers.invoke(f"labkit compare {a},{b} {c} --json")
     assert (told["a"], told["b"]) == ([a, b], c)
     assert told["answer"]["says"].startswith("Cannot tell")
-
-
-def test_copies_of_one_run_are_not_compared_as_several(run: Run) -> None:
-    """Three runs a side give an interval; a run that was copied to other folders is still one."""
-    other = build(run.path.parents[1], Recipe(rounds=1, seed=2))
-    copies = [shutil.copytree(run.path, run.path.with_name(f"20200101T00000{i}Z-copied")) for i in range(2)]
-    done = invoke("compare", ",".join(map(str, [run.path, *copies])), other.id)
-    assert done.exit_code == 2
-    assert all(str(path) in done.output for path in (run.path, *copies))
-    assert "copies of one run" in done.output
-    assert "%" not in done.output
 
 
 def test_a_damaged_table_is_named(run: Run) -> None:

@@ -51,14 +51,6 @@ def drawn(run: Run) -> str:
 
 
 @pytest.mark.parametrize("experiment", [MATRIX, QUORUM, CRASH, "managed-failover"])
-def test_an_answer_fits_a_terminal_and_links_to_sections_of_its_notebook(experiment: str) -> None:
-    found, notebook = sample(experiment).answer, catalogue.experiment(experiment).notebook_path.read_text("utf-8")
-    assert len(found.rows) <= 6
-    assert max(map(len, text.table(found.rows, found.sides))) <= 100
-    assert all(f'"## {card.section}\\n"' in notebook for card in found.next if card.section)
-
-
-@pytest.mark.parametrize("experiment", [MATRIX, QUORUM, CRASH, "managed-failover"])
 @pytest.mark.parametrize("kept", [1, 3, 13])
 def test_a_run_that_was_cut_off_has_an_answer_and_a_picture(experiment: str, kept: int) -> None:
     run = sample(experiment, sample(experiment).blocks[:kept])

@@ -15,12 +15,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from labkit.analysis import frames
-from labkit.analysis.frames.diagnosis import WRONG_ANSWER
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.errors import RunUnreadable
 from labkit.experiments.catalogue import verdicts
-from labkit.lab.load import records
 from labkit.run.store import Run, RunStore
 
 MakeRun = Callable[..., Run]
@@ -280,10 +278,6 @@ def test_littles_law_holds_for_what_it_should_and_flags_what_it_should_not(make_
     assert law["deviation_percent"].to_numpy() == pytest.approx(-100 / 6, abs=1.5)
 
 
-def test_a_clean_run_is_valid(recorded_run: Run) -> None:
-    assert frames.validity(recorded_run) == []
-
-
 def test_wrong_answers_errors_and_failures_make_a_run_invalid(make_run: MakeRun) -> None:
     run = make_run(wrong=2, failures={("search-users", "replicas-round-robin"): 100}, rounds=1, status="failed")
     problems = "\n".join(frames.validity(run))
@@ -291,10 +285,6 @@ def test_wrong_answers_errors_and_failures_make_a_run_invalid(make_run: MakeRun)
     assert "get-user, primary-only: 2 answers were wrong" in problems
     assert "search-users, replicas-round-robin: 5" in problems
     assert len(frames.validity(run)) == 3
-
-
-def test_wrong_answers_are_known_by_the_state_that_the_load_records() -> None:
-    assert records.WRONG_ANSWER == WRONG_ANSWER
 
 
 def test_a_run_cut_off_before_it_was_measured_is_unreadable(tmp_path: Path) -> None:

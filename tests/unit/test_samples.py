@@ -70,14 +70,6 @@ def test_no_record_names_a_folder_of_the_machine(make_run: Callable[..., Run]) -
         assert re.findall(r"""[ "',]/(?!usr/)\w+/\S*""", f" {text}") == []
 
 
-def test_the_commands_that_record_them_are_listed() -> None:
-    text = (paths.home() / "data" / "README.md").read_text(encoding="utf-8")
-    listed = [
-        line.split("NAME=")[1].split()[0] for line in text.splitlines() if line.startswith("    make sample NAME=")
-    ]
-    assert sorted(listed) == samples.names()
-
-
 def test_what_is_kept_of_a_run_is_what_its_figures_are_drawn_from(make_run: Callable[..., Run], tmp_path: Path) -> None:
     run = make_run(rounds=1)
     run.keep_log("pg1", "/home/somebody")

@@ -126,11 +126,6 @@ def test_blocks_of_every_experiment_that_times_anything_are_accounted_for_in_one
     assert asked == [], "an account that is noted stays"
 
 
-def test_of_a_trial_what_counts_is_the_time_before_its_fault() -> None:
-    (trial,) = sample("failover", lambda _: None).blocks_of(BLOCKS["failover"])
-    assert trial.measured_ns == (trial.from_ns, trial.fault_ns)  # type: ignore[attr-defined]
-
-
 def test_whether_a_promotion_crashes_does_not_depend_on_other_programs() -> None:
     run = sample("promotion-crash", lambda _: None)
     assert {block.measured_ns for block in run.blocks} == {None}

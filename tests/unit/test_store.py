@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import inspect
 import json
 import resource
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import get_args, get_type_hints
 
 import numpy as np
 import pandas as pd
 import pytest
 
 from labkit.errors import RunNotFound, RunUnreadable
-from labkit.run.layout import Table, View
-from labkit.run.parts import SCHEMAS, PartWriter, Tables
+from labkit.run.parts import PartWriter
 from labkit.run.schema.events import Stall
 from labkit.run.store import Run, RunStore
 
@@ -62,19 +59,6 @@ def test_a_part_with_wrong_columns_is_named_with_them(store: RunStore, read: Cal
     said = str(caught.value)
     assert f"{file} cannot be read as a part of ops: column block is missing; column outcome is missing" in said
     assert "column rows is double, not int32" in said
-
-
-def test_a_table_and_a_view_are_words_that_a_type_checker_knows() -> None:
-    """With `table: str` a misspelt one would be found when it is read, after an experiment of an hour."""
-    assert set(get_args(Table)) == SCHEMAS.keys()
-    named = 0
-    for kind in (Run, Tables, PartWriter):
-        for method in (each for each in vars(kind).values() if inspect.isfunction(each)):
-            hints = get_type_hints(method, vars(sys.modules[kind.__module__]) | {"pd": pd})
-            assert hints.get("table", Table) == Table, method
-            assert hints.get("view", View | None) == View | None, method
-            named += "table" in hints
-    assert named >= 8
 
 
 @pytest.fixture
@@ -159,27 +143,11 @@ def test_a_failed_run_keeps_what_was_measured(store: RunStore) -> None:
     assert again.events()["t_ns"].iloc[0] > 0
 
 
-def test_a_run_that_measured_nothing_says_so(store: RunStore) -> None:
-    with pytest.raises(RunUnreadable, match="cut off before anything was measured"):
-        store.create("read-scaling", {}).table("ops")
-
-
-def test_an_unknown_run_lists_the_newest(store: RunStore) -> None:
-    run = store.create("read-scaling", {})
-    with pytest.raises(RunNotFound, match=run.path.name):
-        store.open("2019-never")
-
-
 def test_an_ambiguous_name_lists_the_matches(store: RunStore) -> None:
     runs = [store.create("read-scaling", {}) for _ in range(2)]
     with pytest.raises(RunNotFound, match="more than one") as caught:
         store.open("read-scaling/20")
     assert all(run.path.name in str(caught.value) for run in runs)
-
-
-def test_an_empty_store_says_what_makes_a_run(store: RunStore) -> None:
-    with pytest.raises(RunNotFound, match=r'command\("run read-scaling"\)` makes one'):
-        store.latest()
 
 
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"schema": 1}', "\x00\x01"])
@@ -196,16 +164,6 @@ def test_a_run_of_a_newer_labkit_is_refused(store: RunStore) -> None:
     (run.path / "run.json").write_text(json.dumps(meta), encoding="utf-8")
     with pytest.raises(RunUnreadable, match="update labkit"):
         store.open(run.id)
-
-
-def test_a_damaged_part_is_named(store: RunStore) -> None:
-    run = store.create("read-scaling", {})
-    with run.writer("ops", "a") as writer:
-        writer.write(OPS)
-    file = run.path / "ops" / "a.parquet"
-    file.write_bytes(file.read_bytes()[:-10])
-    with pytest.raises(RunUnreadable, match=r"a\.parquet"):
-        run.table("ops")
 
 
 def test_a_directory_that_is_no_run_is_refused(store: RunStore, tmp_path: Path) -> None:

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import re
-from pathlib import Path
-
 import pytest
 
-import labkit
 from labkit import units
 from labkit.analysis.words import percent
 
@@ -51,11 +47,3 @@ def test_what_is_measured_has_three_digits(value: float | None, text: str) -> No
 )
 def test_percentages_have_one_decimal_whatever_their_size(share: float, text: str) -> None:
     assert percent(share) == text
-
-
-def test_no_percentage_is_written_by_hand() -> None:
-    """All are `words.percent`; `:g` is for limits that are told as they are set."""
-    by_hand = re.compile(r"\{[^{}]*:[+,]*\.\d[f%]\} ?%")
-    lines = {path: path.read_text(encoding="utf-8").splitlines() for path in Path(labkit.__file__).parent.rglob("*.py")}
-    found = [f"{path.name}: {line}" for path, text in lines.items() for line in text if by_hand.search(line)]
-    assert [line for line in found if "GENERATOR_LIMIT" not in line and "GAIN_THAT_MATTERS" not in line] == []

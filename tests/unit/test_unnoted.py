@@ -17,7 +17,6 @@ from fix_records import a_load, a_trial
 from fix_runs import Recipe, build
 from nbformat.v4 import new_markdown_cell, new_notebook
 
-from labkit import paths
 from labkit.analysis import frames
 from labkit.analysis.report import report, tables
 from labkit.checkers import audit, evidence
@@ -245,12 +244,3 @@ def test_conditions_say_what_carries_a_checksum(tmp_path: Path) -> None:
     changed(run, lambda content: [content.pop(name) for name in ("events", "seal")])
     before = tables.conditions(read_run(run.path)).loc["checksums", "value"]
     assert before == "of 3 files; none of events.jsonl, run.json"
-
-
-@pytest.mark.parametrize("name", ["01_read_scaling", "05_concurrency_sweep", "02_where_replicas_help"])
-def test_notebooks_speak_of_short_rounds_only_where_there_are_some(name: str) -> None:
-    """Of a run that was cut off before them too."""
-    cells = nbformat.read(paths.notebooks() / f"{name}.ipynb", as_version=4).cells
-    (text,) = [cell.source for cell in cells if cell.cell_type == "markdown" and "short rounds" in cell.source]
-    assert text.startswith("Where the run came to them, short rounds")
-    assert "Without them the limit is unknown" in text

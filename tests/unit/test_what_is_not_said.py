@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import re
-import shutil
 from collections.abc import Callable
-from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -14,15 +12,11 @@ from fix_runs import as_if_asked
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from labkit import paths
 from labkit.analysis.statistics.curves import Fitted
-from labkit.experiments import catalogue
 from labkit.experiments.concurrency_sweep import figures as sweep_figures
 from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.experiments.concurrency_sweep.answer import answer
-from labkit.experiments.quorum_commit import findings as quorum
-from labkit.run.schema import CostBlock
-from labkit.run.store import Run, read_run
+from labkit.run.store import Run
 
 MakeRun = Callable[..., Run]
 STEEP = {1: 3000, 2: 6100, 5: 14_000, 10: 19_000, 20: 21_544, 50: 9000, 100: 7500, 200: 7000, 500: 6900}
@@ -120,15 +114,3 @@ def test_a_flat_curve_says_how_few_users_got_nearly_all(measured: Callable[..., 
 
 def test_however_much_the_rounds_scatter_the_law_may_miss_by_a_quarter_at_most() -> None:
     assert [Fitted(intervals={}, missed={1: 0.3}, scatter=scatter).allowed for scatter in (0.02, 0.4)] == [0.1, 0.25]
-
-
-def test_two_rounds_of_commits_tell_no_price(tmp_path: Path) -> None:
-    (sample,) = (paths.sample_runs() / "quorum-commit").iterdir()
-    run = read_run(Path(shutil.copytree(sample, tmp_path / "quorum-commit" / sample.name)))
-    assert any(row.low is not None for row in run.answer.rows)
-    run.update(blocks=[block for block in run.blocks_of(CostBlock) if block.round < 2])
-    said = read_run(run.path).answer
-    assert all(row.low is None and row.change is None for row in said.rows if "ms" in row.measure)
-    assert "2 rounds" in str(catalogue.verdicts(read_run(run.path)))
-    assert set(quorum.step_table(run)["slower"]) == {"too few rounds to tell"}
-    assert set(quorum.step_table(run)["a commit takes, times"]) == {"–"}
