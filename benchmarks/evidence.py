@@ -106,7 +106,6 @@ STEPS = (
     Step("load-generators", 5, module="benchmarks.load", options="--rounds 5 --seconds 3"),
     Step("http-load-generators", 8, module="benchmarks.http_load", options="--rounds 5 --seconds 3"),
     Step("scripts-beside-pgbench", 3, module="benchmarks.scripts", options="--rounds 5 --seconds 1.5 --scale 10"),
-    Step("frameworks", 5, module="benchmarks.frameworks", options="--rounds 5 --seconds 3 --users 200 --rows 100000"),
 )
 
 
