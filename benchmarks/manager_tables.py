@@ -8,7 +8,7 @@ import pandas as pd
 
 from labkit import paths
 from labkit.analysis.statistics.intervals import share_at_most
-from labkit.experiments.managed_failover.cells import outcomes
+from labkit.experiments.managed_failover.findings import outcomes
 
 _FASTEST = {
     ("patroni", "fastest"): "Patroni",

@@ -31,6 +31,7 @@ MODULES = {
     "experiments.load": (
         "experiments.max_throughput.drive experiments.concurrency_sweep.drive experiments.measuring_honestly.drive"
     ),
+    "experiments.managed_failover.cells": "experiments.managed_failover.findings analysis.frames.managed",
     "experiments.quorum": "experiments.quorum_commit.drive",
     "experiments.running": (
         "experiments.run_setup experiments.run_sampling experiments.read_load experiments.room lab.reservation"

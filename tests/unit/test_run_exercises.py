@@ -21,7 +21,7 @@ from labkit.analysis.statistics import compare
 from labkit.errors import BadInput, RunError
 from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.experiments.failover import findings as failover
-from labkit.experiments.managed_failover import cells as managed
+from labkit.experiments.managed_failover import findings as managed
 from labkit.experiments.read_consistency.promises import ANOMALIES, DEFAULT_POLICIES
 from labkit.experiments.read_consistency.rates import anomalies
 from labkit.experiments.run_exercises import RUN_EXERCISES, failovers, users

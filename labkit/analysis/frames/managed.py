@@ -18,6 +18,8 @@ from labkit.run.schema import Claim, ManagedBlock, Watched
 from labkit.run.store import Run
 
 PHASES: tuple[names.Phase, ...] = get_args(names.Phase)
+FLOOR = "labkit"
+"""One watcher that agrees with nobody and kills through the operating system: it is no rival of the managers."""
 
 
 @once_a_run

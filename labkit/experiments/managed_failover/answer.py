@@ -16,11 +16,11 @@ import pandas as pd
 from labkit.analysis.answers import digits
 from labkit.analysis.charts import Bar, Bars, Beside, Chart, Part
 from labkit.analysis.frames.cells import waiting
-from labkit.analysis.frames.managed import trials, watched
+from labkit.analysis.frames.managed import FLOOR, trials, watched
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics.intervals import share_at_most
-from labkit.experiments.managed_failover.cells import FLOOR, arms, cells
 from labkit.experiments.managed_failover.choice import SOONEST, UNDECIDED, choices
+from labkit.experiments.managed_failover.findings import arms, cells
 from labkit.run.schema.answer import Answer, Doubt, Next, Row
 from labkit.run.store import Run
 from labkit.units import count

@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit.analysis.frames.managed import FLOOR
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics.intervals import share_at_most
 from labkit.analysis.words import number, percent
-from labkit.experiments.managed_failover.cells import FLOOR
 from labkit.units import count
 
 _NOT_OFFERED = (FLOOR, "external")

@@ -10,7 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
-from labkit.analysis.frames.managed import PHASES, overlap_ns
+from labkit.analysis.frames.managed import FLOOR, PHASES, overlap_ns
 from labkit.analysis.frames.rows import each
 from labkit.analysis.plots.style import (
     BLACK,
@@ -28,8 +28,8 @@ from labkit.analysis.plots.style import (
     wrapped,
 )
 from labkit.analysis.words import SMALL_PT, UNKNOWN, number, whole
-from labkit.experiments.managed_failover.cells import FLOOR, outcomes
 from labkit.experiments.managed_failover.choice import in_words
+from labkit.experiments.managed_failover.findings import outcomes
 from labkit.replication import ASYNC
 from labkit.run.schema import Acknowledged, Claim, ManagedBlock, SplitBrain
 from labkit.units import count

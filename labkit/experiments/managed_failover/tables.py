@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -12,35 +11,20 @@ from labkit.analysis.frames.managed import PHASES, trials, watched
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics.intervals import share_at_most
 from labkit.analysis.words import UNKNOWN, Words, number, percent, whole
-from labkit.experiments.managed_failover.cells import arms, cells
-from labkit.experiments.managed_failover.cells import restarts as restarted
 from labkit.experiments.managed_failover.choice import choices, seconds
+from labkit.experiments.managed_failover.findings import arms, in_words, median_outage, so_many
+from labkit.experiments.managed_failover.findings import restarts as restarted
 from labkit.run.store import Run
-
-
-def table(run: Run) -> pd.DataFrame:
-    """The outage, and in how many trials acknowledged rows were lost."""
-    return _by_cell(
-        run,
-        lambda row: {
-            "trials": f"{row.trials}",
-            "outage median, s": _outage(row),
-            "writers add, s": seconds(row.client_ms),
-            "longest, s": seconds(row.rto_max_ms),
-            "that lost rows": _of(row.losing, row.judged),
-            "two primaries": _of(row.divided, row.trials),
-        },
-    )
 
 
 def outages(run: Run) -> pd.DataFrame:
     """How long writes stopped, beside what is promised."""
-    return _by_cell(
+    return in_words(
         run,
         lambda row: {
             "trials": f"{row.trials}",
             "timed": f"{row.timed}",
-            "outage median, s": _outage(row),
+            "outage median, s": median_outage(row),
             "95 % interval": _between(seconds(row.rto_low_ms), seconds(row.rto_high_ms)),
             "longest, s": seconds(row.rto_max_ms),
             "without an end": f"{row.endless}" if row.timed else UNKNOWN,
@@ -53,11 +37,11 @@ def outages(run: Run) -> pd.DataFrame:
 
 def losses(run: Run) -> pd.DataFrame:
     """In how many trials acknowledged rows were lost, how many, and what that says of the rate among failovers."""
-    return _by_cell(
+    return in_words(
         run,
         lambda row: {
-            "that lost rows": _of(row.losing, row.judged),
-            "failovers that did": _of(row.failovers_losing, row.failovers),
+            "that lost rows": so_many(row.losing, row.judged),
+            "failovers that did": so_many(row.failovers_losing, row.failovers),
             "rate at most": _at_most(row.failovers_losing, row.failovers),
             "most lost": whole(row.lost_max) if row.judged else UNKNOWN,
             "of rows": whole(row.acknowledged) if row.judged else UNKNOWN,
@@ -71,7 +55,7 @@ def restarts(run: Run) -> pd.DataFrame:
         (row.arm, row.fault, row.outcome): {
             "trials": f"{row.trials}",
             "outage, s": _between(seconds(row.rto_min_ms), seconds(row.rto_max_ms)),
-            "that lost rows": _of(row.losing, row.judged),
+            "that lost rows": so_many(row.losing, row.judged),
             "most lost": whole(row.lost_max) if row.judged else UNKNOWN,
         }
         for row in each(restarted(run))
@@ -101,16 +85,16 @@ def phases(run: Run) -> pd.DataFrame:
             "first write": seconds(row.written_ms),
         }
 
-    return _by_cell(run, of_cell)
+    return in_words(run, of_cell)
 
 
 def primaries(run: Run) -> pd.DataFrame:
     """In how many trials there were two primaries, by their own word and by the rows that they acknowledged."""
-    return _by_cell(
+    return in_words(
         run,
         lambda row: {
-            "two said so": _of(row.claimed_by_two, row.claims),
-            "two acknowledged rows": _of(row.divided, row.trials),
+            "two said so": so_many(row.claimed_by_two, row.claims),
+            "two acknowledged rows": so_many(row.divided, row.trials),
             "rows then": whole(row.by_two) if row.divided else "",
             "of them survived": whole(row.by_two_survived) if row.divided else "",
         },
@@ -119,12 +103,12 @@ def primaries(run: Run) -> pd.DataFrame:
 
 def returns(run: Run) -> pd.DataFrame:
     """Needless failovers, and whether the old primary came back by itself."""
-    return _by_cell(
+    return in_words(
         run,
         lambda row: {
-            "needless failover": _of(row.false_failovers, row.watched_over) if row.able else UNKNOWN,
+            "needless failover": so_many(row.false_failovers, row.watched_over) if row.able else UNKNOWN,
             "rate at most": _at_most(row.false_failovers, row.watched_over if row.able else 0),
-            "old primary back by itself": _of(row.returned, row.awaited),
+            "old primary back by itself": so_many(row.returned, row.awaited),
             "after, s": seconds(row.back_ms),
         },
     )
@@ -159,11 +143,6 @@ def faults(run: Run) -> pd.DataFrame:
     return Words(pd.DataFrame.from_dict(done | out, orient="index"))
 
 
-def _by_cell(run: Run, words: Callable[[Any], dict[str, str]]) -> pd.DataFrame:
-    rows = {(row.arm, row.fault, f"{row.mode}/{row.level}"): words(row) for row in each(cells(run))}
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
-
-
 def _is_promised(row: Any) -> bool:
     """Whether somebody says how long the outages of a cell are, and there is one to compare."""
     return not np.isnan(row.promised_high_s) and row.timed > 0
@@ -172,15 +151,6 @@ def _is_promised(row: Any) -> bool:
 def _outside(row: Any) -> str:
     """How many outages of a cell were not as long as promised; empty if all were."""
     return " and ".join(f"{many} {how}" for many, how in ((row.shorter, "shorter"), (row.longer, "longer")) if many)
-
-
-def _outage(row: Any) -> str:
-    """The median, or `disturbed` if other programs disturbed all trials."""
-    return "disturbed" if row.disturbed == row.trials else seconds(row.rto_p50_ms)
-
-
-def _of(found: int, tried: int) -> str:
-    return f"{found} of {tried}" if tried else UNKNOWN
 
 
 def _at_most(found: int, tried: int) -> str:

@@ -11,7 +11,7 @@ from labkit.analysis.statistics.intervals import share_at_most
 from labkit.checkers.points import Point
 from labkit.experiments.durability_matrix.findings import cells
 from labkit.experiments.failover import findings as failover
-from labkit.experiments.managed_failover import cells as managed
+from labkit.experiments.managed_failover import findings as managed
 from labkit.experiments.quorum_commit import findings as quorum_commit
 from labkit.experiments.run_exercises.judging import (
     RunExercise,
