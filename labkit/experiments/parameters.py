@@ -101,8 +101,11 @@ class Parameters(BaseModel):
         return self.model_dump()
 
     def replace(self, **changes: Any) -> Self:
-        """A validated copy."""
-        return self.build(self.as_dict() | {"fail_if": self.fail_if} | changes)
+        """A validated copy. A recorded run that it names already is compared with the changes alone."""
+        values = self.as_dict() | {"fail_if": self.fail_if} | changes
+        if any(getattr(self, name, "") and name not in changes for name in _NAMES_A_RUN):
+            return self.model_validate(values, context=frozenset(changes))
+        return self.build(values)
 
     @classmethod
     def choices(cls) -> dict[str, tuple[str, ...]]:

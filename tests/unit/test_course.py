@@ -33,6 +33,13 @@ def test_every_exercise_belongs_to_a_lesson_and_tells_no_answer() -> None:
         assert "pg_" not in each.task
 
 
+def test_the_first_lesson_draws_a_recorded_run_that_had_other_parameters_than_its_cell(tmp_path: Path) -> None:
+    sample = min((paths.sample_runs() / "failover").iterdir())
+    drawn = report.execute(course.notebooks()[0], {"run_id": str(sample)}, output=tmp_path / "drawn.ipynb")
+    assert drawn.run is not None
+    assert drawn.run.parameters["writers"] == 10
+
+
 def test_a_notebook_is_found_by_the_name_that_it_had_before_lessons_had_numbers() -> None:
     """As `papermill notebooks/read_scaling.ipynb`. Who compares runs gives them as before, too."""
     for path in paths.notebooks().glob("[!0-9]*.ipynb"):
