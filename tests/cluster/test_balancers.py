@@ -207,7 +207,7 @@ def test_a_killed_replica_is_left_out_until_it_is_back(fronted: Cluster, fronts:
     with asking_for_passwords(goes.port) as heard:
         for name, running in fronts.items():
             careful = make_conninfo(running.read(), require_auth="scram-sha-256")
-            wait_leads_to(fronted, careful, stays.name, *([""] if name == "pgbouncer" else []))
+            wait_leads_to(fronted, careful, stays.name, *([] if name in KNOW_ROLES else [""]))
     assert heard, "the health checks call"
     for user in ("app", "admin"):
         assert str(conninfo_to_dict(goes.conninfo(user))["password"]).encode() not in b"".join(heard)
