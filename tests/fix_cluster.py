@@ -7,7 +7,7 @@ import os
 import shutil
 import socket
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 import pytest
@@ -103,12 +103,37 @@ def cluster(lab_data: Path) -> Iterator[Cluster]:
         yield made
 
 
+def prepare(name: str, replicas: int, settings: Mapping[str, str] | None = None) -> Prepared:
+    """A cluster whose copies cost little.
+
+    Its passwords have one iteration, not the 4,096 that a client works out at every login. It lacks the WAL from before
+    its last checkpoint, which is half of its bytes.
+    """
+    made = EmbeddedProvider().up(ClusterSpec(name, replicas, settings=settings or {}))
+    with made.primary().session() as connection:
+        connection.execute("SELECT set_config(name, '1', false) FROM pg_settings WHERE name = 'scram_iterations'")
+        for role, password in state.read_passwords(paths.clusters(), name).items():
+            sql.put_login(connection, role, password)
+        (needed,) = connection.execute("SELECT pg_walfile_name(pg_current_wal_lsn())").fetchone() or ("",)
+    for node in made.nodes:
+        with node.session() as connection:
+            connection.execute("CHECKPOINT")
+        made.wait_for_catchup(20)
+    stopped = Prepared(name, replicas, settings)
+    for node in made.nodes:
+        assert isinstance(node.control, Repairable)
+        for segment in Path(node.control.data).glob("pg_wal/0*"):
+            if segment.name < needed:
+                segment.unlink()
+    return stopped
+
+
 @pytest.fixture(scope="session")
 def prepared() -> Iterator[Prepared]:
     """A cluster that is copied where this process is asked for a new one like it, which takes a third of the time."""
     with folder_for_servers(in_memory()) as folder, pytest.MonkeyPatch.context() as patch:
         with data_in(folder):
-            made = Prepared("prepared", REPLICAS)
+            made = prepare("prepared", REPLICAS)
 
         def copied(provider: EmbeddedProvider, spec: ClusterSpec) -> Cluster:
             is_plain = not (provider.extension or spec.base_port or spec.settings)

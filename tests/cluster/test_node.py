@@ -179,8 +179,8 @@ def test_an_unknown_node_is_an_error_that_names_those_there_are(cluster: Cluster
         cluster.node("pg9")
 
 
-def test_passwords_have_the_iterations_that_java_s_driver_demands(cluster: Cluster) -> None:
-    with cluster.primary().session() as connection:
+def test_passwords_have_the_iterations_that_java_s_driver_demands(initdb_cluster: MakeCluster) -> None:
+    with initdb_cluster(replicas=0).primary().session() as connection:
         kept = connection.execute("SELECT split_part(rolpassword, ':', 1) FROM pg_authid WHERE rolcanlogin").fetchall()
     assert set(kept) == {("SCRAM-SHA-256$4096",)}
 

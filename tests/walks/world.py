@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator
 
 import psutil
 import psycopg
-from fix_cluster import restart
+from fix_cluster import prepare, restart
 
 from labkit import paths
 from labkit.errors import ClusterError, LabkitError, WaitTimeout
@@ -19,7 +19,6 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.sql import Role
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import faults, note
-from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.lab.providers.provisioning import ClusterSpec
@@ -240,7 +239,7 @@ class Worlds:
 
     def __init__(self, name: str) -> None:
         self.name, self._commands = name, Commands()
-        self._prepared = Prepared(f"{name}-spare", 3, SETTINGS)
+        self._prepared = prepare(f"{name}-spare", 3, SETTINGS)
 
     @contextlib.contextmanager
     def new(self, nodes: int) -> Iterator[World]:
