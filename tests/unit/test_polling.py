@@ -10,6 +10,7 @@ import pytest
 from labkit.lab.load.polling import Poll, poller
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("make", [poller, Poll])
 @pytest.mark.parametrize("wait_s", [0.0003, 0.0042, 0.0101])
 def test_a_moment_is_met_within_a_fraction_of_a_millisecond_and_without_spinning(make, wait_s: float) -> None:
