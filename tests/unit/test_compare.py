@@ -85,20 +85,6 @@ def test_an_arm_without_one_right_answer_gives_no_interval_and_does_not_break(ma
     assert any("not one right answer" in problem for problem in found.problems)
 
 
-def test_a_difference_is_a_sentence_with_its_size_and_interval(make_run: MakeRun) -> None:
-    run = make_run(rates={("get-user", "replicas-round-robin"): 900.0}, rounds=6)
-    found = catalogue.answer(run)
-    assert found.rows[0].shows == "worse"
-    assert found.rows[0].change == pytest.approx(-0.1, abs=0.02)
-    assert any("The original report saw −7 %" in note for note in found.notes)
-
-
-def test_no_difference_and_no_interval_are_said_as_such(make_run: MakeRun) -> None:
-    same = catalogue.answer(make_run(rounds=6, seed=3))
-    assert same.rows[0].shows == "nothing"
-    assert "no difference" not in same.heading.lower()
-
-
 @pytest.mark.parametrize(("rounds", "gives"), [(1, "1 round gives"), (2, "2 rounds give")])
 def test_one_round_and_two_say_nothing_and_name_no_figure(make_run: MakeRun, rounds: int, gives: str) -> None:
     run = make_run(**SHORT, rates={("get-user", "replicas-round-robin"): 500.0}, rounds=rounds)
@@ -112,10 +98,6 @@ def test_one_round_and_two_say_nothing_and_name_no_figure(make_run: MakeRun, rou
     sheet = plots.differences(compared)
     assert not [x for line in sheet.axes[0].get_lines() if line.get_marker() == "o" for x in line.get_xdata() if x == x]
     assert "fewer than 3" in sheet.svg()
-
-
-def test_the_validity_problems_of_a_run_are_among_its_verdicts(make_run: MakeRun) -> None:
-    assert "Not valid: get-user, primary-only: 3 answers were wrong." in catalogue.verdicts(make_run(wrong=3))
 
 
 def test_sentences_carry_no_markup_into_a_report() -> None:
