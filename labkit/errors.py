@@ -3,6 +3,7 @@
     LabkitError
     ├── BadInput          parameters or arguments: every problem at once, before anything starts
     ├── ClusterError      a server or the machinery around it
+    │   ├── Declined      tables that could not be made; the servers are as whole as before
     │   ├── WaitTimeout   a condition that did not come true before its deadline
     │   └── ProviderUnavailable   no PostgreSQL binaries, no engine: what to install
     ├── LoadError         the load could not be started or had to be abandoned
@@ -129,6 +130,10 @@ class BadInput(LabkitError):
 
 class ClusterError(LabkitError):
     """A server could not do what was asked."""
+
+
+class Declined(ClusterError):
+    """Tables could not be made as asked. Nothing is wrong with the servers, so they need not be recreated."""
 
 
 class WaitTimeout(ClusterError):

@@ -13,9 +13,11 @@ from labkit.experiments.load_parameters import ReadingUsers
 from labkit.experiments.room import check_connections
 from labkit.experiments.run_sampling import AlsoSampled, sampled
 from labkit.lab import dataset, routing
+from labkit.lab.cluster import in_use
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.blocks import Blocks
 from labkit.lab.load.shards import Generators
+from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing import Serving
 from labkit.lab.routing.arms import Arm
 from labkit.lab.sampling.sampler import Sampler
@@ -71,7 +73,11 @@ def reading(
     check_connections(p.connections, serving, processes, p.provider)
     data = dataset.DatasetSpec(p.users, p.locale, p.seed)
     own, serving = own_queries.prepared(p, run, cluster, serving)
-    with made() if made else Generators(processes, executor) as generators:
+    shared_on = [] if own or DECLARED[p.provider].owns else [cluster.primary()]
+    with (
+        in_use.using(shared_on, "users", data.fingerprint),
+        made() if made else Generators(processes, executor) as generators,
+    ):
         if own is None:
             run.update(dataset=dataset.seed(cluster, data))
             cluster.wait_for_catchup(CATCHUP_S)

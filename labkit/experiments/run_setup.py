@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from labkit import interrupts, paths
-from labkit.errors import BadInput, LabkitError, RunError
+from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
 from labkit.experiments.refusals import check_unmanaged
 from labkit.experiments.room import check_allowance
 from labkit.experiments.server_parameters import OnACluster, OnServers
@@ -84,7 +84,7 @@ def _driving(p: OnServers, resumed: Run | None = None) -> Iterator[Run]:
         try:
             yield run
         except BaseException as error:
-            refused = isinstance(error, LabkitError if run.record.postgresql is None else BadInput)
+            refused = isinstance(error, LabkitError if run.record.postgresql is None else BadInput | Declined)
             if refused and not resumed and not run.blocks:
                 _discard(run)
                 raise
@@ -136,6 +136,10 @@ def held(p: OnACluster, *, by_hand: bool = False) -> Iterator[tuple[Run, Cluster
         try:
             _note_cluster(run, p, cluster)
             yield run, cluster
+        except LabkitError as error:
+            if isinstance(error, LoadError) or not providers.provider(p.provider).declared.owns:
+                _note_gone(error, run, cluster)
+            raise
         finally:
             with interrupts.shielded():
                 keep_logs(run, cluster)
@@ -216,6 +220,15 @@ def _note_cluster(run: Run, p: OnServers, cluster: Cluster) -> None:
         postgresql=Postgresql(version=cluster.version, binaries=environment.place(cluster.binaries)),
         nodes=[Server(name=node.name, role=node.role(), settings=node.settings(_SETTINGS)) for node in cluster.nodes],
     )
+
+
+def _note_gone(error: LabkitError, run: Run, cluster: Cluster) -> None:
+    """A refused connection alone reads like a wrong address."""
+    with contextlib.suppress(LabkitError):
+        for node in cluster.nodes if run.record.nodes else ():
+            if not node.control.running():
+                where = f"{node.name} ({node.host}:{node.port})"
+                error.add_note(f"{where} answered at the start of the run, and has since stopped or been cut off.")
 
 
 def keep_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000) -> None:

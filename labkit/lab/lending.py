@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator
 
 from labkit import interrupts
-from labkit.errors import BadInput, ClusterError, LabkitError
+from labkit.errors import BadInput, ClusterError, Declined, LabkitError
 from labkit.lab import clusters, providers
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.failover.note import unfinished
@@ -54,7 +54,7 @@ def lent(provider: ProviderName, spec: ClusterSpec, run: str, *, stays: bool, by
         note(provider, name, "unfinished", run)
         try:
             yield cluster
-        except BadInput:  # it is found before the servers are changed
+        except (BadInput, Declined):  # they leave the servers whole
             forget(provider, name, "unfinished")
             raise
     forget(provider, name, "unfinished")

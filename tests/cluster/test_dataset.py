@@ -3,10 +3,13 @@
 import psycopg
 import pytest
 
-from labkit.errors import ClusterError
+from labkit.errors import ClusterError, Declined
 from labkit.lab import dataset
+from labkit.lab.cluster import in_use
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.dataset import seeding
+from labkit.lab.load import writing
+from labkit.lab.workloads.append_rows import AppendRows
 from labkit.progress import Progress
 
 SPEC = dataset.DatasetSpec(users=20_000, locale="ru_RU", seed=11)
@@ -181,3 +184,28 @@ def test_a_disk_that_is_too_small_is_found_before_anything_starts(seeded):
     with pytest.raises(ClusterError, match=r"1,000,000,000,000 users on pg1, .* need .* GiB, .* has .* GiB free"):
         dataset.seed(seeded, dataset.DatasetSpec(10**12))
     assert dataset.seed(seeded, SPEC).already_there
+
+
+def test_tables_that_were_made_by_hand_are_not_replaced_and_unmarked_ones_of_labkit_are(seeded):
+    with seeded.primary().session() as connection:
+        connection.execute("ALTER TABLE users RENAME TO aside; DROP TABLE IF EXISTS appended")
+        connection.execute("CREATE TABLE users (email text); CREATE TABLE appended (email text)")
+        with pytest.raises(Declined, match="`users` was not made by labkit"):
+            dataset.seed(seeded, SPEC)
+        with pytest.raises(Declined, match="`appended` was not made by labkit"):
+            writing.prepare(seeded, AppendRows())
+        connection.execute("DROP TABLE users, appended; ALTER TABLE aside RENAME TO users")
+        connection.execute("COMMENT ON TABLE users IS NULL; COMMENT ON TABLE labkit_dataset IS NULL")
+        connection.execute(";".join(AppendRows().schema))
+    assert not dataset.seed(seeded, dataset.DatasetSpec(users=10)).already_there
+    writing.prepare(seeded, AppendRows())
+
+
+def test_users_that_a_job_reads_are_shared_but_not_replaced(seeded):
+    with in_use.using([seeded.primary()], "users", SPEC.fingerprint):
+        with in_use.using([seeded.primary()], "users", SPEC.fingerprint):
+            assert dataset.seed(seeded, SPEC).already_there
+        with pytest.raises(Declined, match="another job of labkit uses the table users"):
+            dataset.seed(seeded, dataset.DatasetSpec(users=10))
+        with pytest.raises(Declined, match="another job of labkit uses the table users"):
+            dataset.remove(seeded)

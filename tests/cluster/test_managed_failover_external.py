@@ -10,9 +10,9 @@ import pytest
 
 import labkit
 from labkit import paths
-from labkit.errors import BadInput, LabkitError
+from labkit.errors import BadInput, Declined, LabkitError
 from labkit.experiments.managed_failover import findings
-from labkit.lab.cluster import marks
+from labkit.lab.cluster import in_use, marks
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.powers import Killable
 from labkit.lab.cluster.waiting import wait_until
@@ -132,6 +132,19 @@ def test_a_table_of_somebody_else_is_left_alone(theirs: Cluster) -> None:
             watch()
         assert connection.execute(f"SELECT * FROM {TABLE}").fetchall() == [(42,)]
     assert RunStore(paths.runs()).ids() == before, "a refusal leaves no run"
+
+
+def test_a_second_job_is_refused_also_after_a_failover(theirs: Cluster) -> None:
+    old, new, _ = theirs.nodes
+    with in_use.using(theirs.nodes, TABLE):
+        with pytest.raises(Declined, match=f"another job of labkit uses the table {TABLE}"):
+            watch()
+        old.control.stop("immediate")
+        new.promote()
+        with pytest.raises(Declined), in_use.using([new], TABLE):
+            pass
+    with in_use.using([new], TABLE):
+        pass
 
 
 def test_one_address_cannot_tell_two_primaries_apart(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

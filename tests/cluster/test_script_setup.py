@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from labkit.errors import BadInput, ClusterError
+from labkit.errors import BadInput, ClusterError, Declined
 from labkit.experiments import own_queries
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
@@ -42,7 +42,7 @@ def test_a_file_makes_tables_that_a_load_may_use_at_once(cluster: Cluster, tmp_p
         own_queries.set_up(str(file), others)
     assert "DROP … IF EXISTS" in str(refused.value)
     file.write_text("BEGIN;\nDROP SCHEMA shop CASCADE;\nSELECT 1,\n  total FROM shop.orders;", encoding="utf-8")
-    with pytest.raises(ClusterError, match=r'setup: shop\.sql:4:14: relation "shop.orders" does not exist'):
+    with pytest.raises(Declined, match=r'setup: shop\.sql:4:14: relation "shop.orders" does not exist'):
         own_queries.set_up(str(file), cluster)
     file.write_text("BEGIN;\nDROP SCHEMA shop CASCADE;", encoding="utf-8")
     with pytest.raises(BadInput, match=r"shop\.sql ends within a transaction"):
@@ -117,3 +117,21 @@ def test_commits_that_would_wait_for_nobody_are_refused_at_once(cluster: Cluster
     finally:
         primary.configure(before)
         wait_until(lambda: primary.settings(waiting) == before, 20, "the old settings")
+
+
+def test_what_was_made_by_hand_does_not_go_with_what_a_setup_replaces(cluster: Cluster, tmp_path: Path) -> None:
+    (file := tmp_path / "shop.sql").write_text(SHOP + "CREATE TYPE mood AS ENUM ('a');", encoding="utf-8")
+    own_queries.set_up(str(file), cluster)
+    with cluster.primary().session() as connection:
+        connection.execute("""
+            CREATE TABLE shop.mine AS SELECT 1 AS n; CREATE TABLE diary AS SELECT 1 AS id, 'a'::mood AS m;
+            ALTER TABLE shop.orders ADD note text; CREATE INDEX by_total ON shop.orders (total)""")
+        with pytest.raises(Declined, match="would drop what no setup made: ") as refused:
+            own_queries.set_up(str(file), cluster)
+        named = "column note of table shop.orders, table shop.mine, column m of table diary, index shop.by_total"
+        assert refused.value.reason.endswith(named)
+        file.write_text("DROP TABLE shop.mine; CREATE TYPE mood AS ENUM ('b');", encoding="utf-8")
+        with pytest.raises(Declined, match="no setup made: column m of table diary"):
+            own_queries.set_up(str(file), cluster)
+        assert connection.execute("SELECT m, note FROM diary, shop.orders").rowcount == 100
+        connection.execute("DROP SCHEMA shop CASCADE; DROP TABLE diary; DROP TYPE mood")

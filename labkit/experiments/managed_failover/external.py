@@ -9,13 +9,13 @@ from labkit.experiments.managed_failover.observing import Observed
 from labkit.experiments.managed_failover.parameters import EXTERNAL, ManagedFailover
 from labkit.experiments.run_sampling import accounted
 from labkit.experiments.run_setup import on_others
-from labkit.lab.cluster import stalls, synchronize
+from labkit.lab.cluster import in_use, stalls, synchronize
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import limits
 from labkit.lab.load.shards import Generators
 from labkit.lab.managers.declared import DECLARED, DEFAULT
-from labkit.lab.managers.external import ExternalCluster, ExternalManager, check_room, own_table
+from labkit.lab.managers.external import TABLE, ExternalCluster, ExternalManager, check_room, own_table
 from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.progress import Progress, notice
@@ -41,6 +41,7 @@ def watch_external(p: ManagedFailover) -> Run:
     with cluster.primary().session() as connection:
         replication = synchronize.current(connection)
     with (
+        in_use.using(cluster.nodes, TABLE),
         on_others(p, cluster) as run,
         Generators() as generators,
         Progress("watching", p.trials * p.watched_s, "s") as bar,

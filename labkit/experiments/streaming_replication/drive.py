@@ -16,7 +16,7 @@ from labkit.experiments.run_sampling import accounted
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
 from labkit.lab import providers
-from labkit.lab.cluster import sql
+from labkit.lab.cluster import marks, sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import ReplicaKeeper
@@ -59,6 +59,7 @@ def streaming_replication(parameters: StreamingReplication) -> Run:
     with on_cluster(p) as (run, cluster):
         run.update(planned=dict.fromkeys(p.levels, 1))
         with cluster.primary().session() as connection:
+            marks.check_replaceable(connection, "replication_lesson")
             connection.execute("DROP TABLE IF EXISTS replication_lesson")
             connection.execute("CREATE TABLE replication_lesson (id bigint PRIMARY KEY, filling text NOT NULL)")
         cluster.wait_for_catchup(DEADLINE_S)

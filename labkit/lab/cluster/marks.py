@@ -1,10 +1,12 @@
-"""Tables that labkit made carry a comment that says so: on servers that are not labkit's, no other is ever dropped."""
+"""Tables that labkit made carry a comment that says so: no other is ever dropped."""
 
 from __future__ import annotations
 
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
+from labkit.errors import Declined
 from labkit.lab.cluster.sql import Connection
+from labkit.remedies import advice
 
 _MARK = "made by labkit"
 _UNMARKED = {
@@ -12,11 +14,13 @@ _UNMARKED = {
         "id uuid, first_name text, second_name text, birthdate date, biography text, city text, password_hash text"
     ),
     "labkit_dataset": "spec text, seeded_at timestamp with time zone",
+    "appended": "key bigint, payload text",
+    "replication_lesson": "id bigint, filling text",
 }
-"""The columns of what labkit 0.1 made, without a comment. Next to a `labkit_dataset`, such a table is labkit's."""
+"""The columns of what labkit made without a comment. Such a `users` is labkit's only next to a `labkit_dataset`."""
 _MADE = SQL("""(
 SELECT starts_with(coalesce(obj_description(found, 'pg_class'), ''), {mark})
-       OR to_regclass('labkit_dataset') IS NOT NULL AND coalesce({unmarked} = (
+       OR ({table} <> 'users' OR to_regclass('labkit_dataset') IS NOT NULL) AND coalesce({unmarked} = (
            SELECT string_agg(concat(attname, ' ', format_type(atttypid, atttypmod)), ', ' ORDER BY attnum)
            FROM pg_attribute WHERE attrelid = found AND attnum > 0 AND NOT attisdropped), false)
 FROM to_regclass({table}) AS found WHERE found IS NOT NULL)""")
@@ -39,3 +43,10 @@ def is_marked(connection: Connection, table: str) -> bool | None:
     assert row is not None
     found: bool | None = row[0]
     return found
+
+
+def check_replaceable(connection: Connection, table: str) -> None:
+    """Raises Declined if there is such a table, and labkit did not make it."""
+    if is_marked(connection, table) is False:
+        helps = [advice("rename it"), advice("use another cluster, or a database for labkit alone")]
+        raise Declined(f"the table `{table}` was not made by labkit, and is not replaced", remedy=helps)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from psycopg import errors
 
-from labkit.errors import BadInput, ClusterError
+from labkit.errors import BadInput, Declined
 from labkit.lab.cluster.marks import mark
 from labkit.lab.cluster.node import Node
 from labkit.remedies import advice
@@ -45,7 +45,7 @@ def make(node: Node, wanted: int) -> None:
     if (found := scale(node)) is not None:
         if found != wanted:
             there = f"its tables of pgbench have scale {found}, not {wanted}"
-            raise ClusterError(there, node=node.name, remedy=advice("ask for that scale, or drop them"))
+            raise Declined(there, node=node.name, remedy=advice("ask for that scale, or drop them"))
         return
     with node.session() as connection:
         with connection.transaction():

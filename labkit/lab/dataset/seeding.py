@@ -13,11 +13,10 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 import psycopg
 from psycopg.sql import SQL, Identifier
 
-from labkit.errors import ClusterError
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.marks import is_marked, mark
+from labkit.errors import ClusterError, Declined
+from labkit.lab.cluster import in_use, sql
+from labkit.lab.cluster.marks import check_replaceable, is_marked, mark
 from labkit.lab.dataset.rows import BLOCK_ROWS, DatasetSpec, copy_text
-from labkit.lab.providers.declared import DECLARED
 from labkit.progress import Progress
 from labkit.remedies import advice, setting
 from labkit.run import schema
@@ -88,14 +87,14 @@ def _seeded(
     connection.execute("SET synchronous_commit = local")
     connection.execute(SQL("SET lock_timeout = {}").format(_LOCK_TIMEOUT))
     connection.execute("SELECT pg_advisory_lock(hashtext('labkit_dataset'))")
+    check_replaceable(connection, "users")
     if _recorded(connection) == spec.fingerprint:
         if not _level(cluster, connection):
             cluster.wait_for_catchup(CATCHUP_DEADLINE_S)
         return Seeding(spec=noted, already_there=True, **_sizes(connection))
     check_space(cluster, spec)
     clock = _Clock()
-    if not DECLARED[cluster.provider].owns and is_marked(connection, "users") is False:
-        raise _another_s_table()
+    in_use.check_free(connection, "users", spec.fingerprint)
     with connection.transaction():
         connection.execute(_RECORD)
         connection.execute("DELETE FROM labkit_dataset")
@@ -171,6 +170,7 @@ def remove(cluster: Cluster) -> dict[str, bool]:
             connection.execute("SET synchronous_commit = local")  # a replica that is missing would hold it for ever
             connection.execute(SQL("SET lock_timeout = {}").format(_LOCK_TIMEOUT))
             connection.execute("SELECT pg_advisory_lock(hashtext('labkit_dataset'))")
+            in_use.check_free(connection, "users")
             with connection.transaction():
                 for table in _TABLES:
                     made = is_marked(connection, table)
@@ -182,13 +182,6 @@ def remove(cluster: Cluster) -> dict[str, bool]:
             reason = f"the dataset could not be removed: {' '.join(str(error).split()).rstrip('.')}"
             raise ClusterError(reason, node=primary.name, remedy=advice("end what uses it, then try again")) from error
     return found
-
-
-def _another_s_table() -> ClusterError:
-    return ClusterError(
-        "its table `users` was not made by labkit, and is not replaced",
-        remedy=advice("name a database for labkit alone"),
-    )
 
 
 def _copy(
@@ -239,7 +232,7 @@ def check_space(cluster: Cluster, spec: DatasetSpec) -> None:
         need_bytes = len(placed) * (spec.users * _BYTES_PER_USER + wal_bytes)
         free_bytes = shutil.disk_usage(placed[0][1]).free
         if need_bytes > free_bytes:
-            raise ClusterError(
+            raise Declined(
                 f"{count(spec.users, 'user')} on {', '.join(name for name, _ in placed)} need about "
                 f"{gib(need_bytes)}, and the file system of {placed[0][1]} has "
                 f"{gib(free_bytes)} free",

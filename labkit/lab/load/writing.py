@@ -10,6 +10,7 @@ import contextlib
 from dataclasses import replace
 
 from labkit.errors import ClusterError, LoadError
+from labkit.lab.cluster import marks
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.load import route
@@ -71,9 +72,11 @@ class WriteLoad(Background[LoadResult]):
 
 def prepare(cluster: Cluster, workload: AppendRows, deadline_s: float = 30.0) -> None:
     """Make the empty table, and wait until every replica has it. Raises ClusterError, WaitTimeout."""
-    with cluster.primary().session() as connection:
+    with cluster.primary().session() as connection, connection.transaction():
+        marks.check_replaceable(connection, workload.table)
         for statement in workload.schema:
             connection.execute(statement)
+        marks.mark(connection, workload.table, "rows of a write load")
     cluster.wait_for_catchup(deadline_s)
 
 

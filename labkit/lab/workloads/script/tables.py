@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Set
 from typing import Final
 
 import psycopg
 
 from labkit.checkers.expectations import NAME
-from labkit.errors import BadInput, ClusterError
+from labkit.errors import BadInput, ClusterError, Declined
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node
 from labkit.lab.workloads.script.commands import Script, Statement
@@ -40,12 +41,28 @@ UNION ALL SELECT tableoid, oid, proname, pronamespace FROM pg_catalog.pg_proc
 UNION ALL SELECT tableoid, oid, nspname, NULL FROM pg_catalog.pg_namespace
 UNION ALL SELECT tableoid, oid, extname, NULL FROM pg_catalog.pg_extension"""
 _MADE_BEFORE: Final = f"""
-SELECT upper(called.type), called.identity
+SELECT called.type, called.identity
 FROM ({_OBJECTS}) AS objects (classid, objid, name, space) JOIN labkit_setup.made USING (classid, objid)
      LEFT JOIN pg_namespace ON pg_namespace.oid = space,
      parse_ident(%s) AS parts, pg_identify_object(classid, objid, 0) AS called
-WHERE classid = %s::regclass AND objects.name = parts[cardinality(parts)]::name
+WHERE classid = %s::regclass AND objsubid = 0 AND objects.name = parts[cardinality(parts)]::name
   AND (space IS NULL OR nspname = coalesce(parts[cardinality(parts) - 1], current_schema()))"""
+_PARTS: Final = """
+SELECT classid, objid, 0 FROM pg_catalog.pg_depend WHERE objid >= 16384 AND classid <> 'pg_default_acl'::regclass
+  AND objid NOT IN (SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = 'pg_toast'::regnamespace)
+GROUP BY classid, objid HAVING NOT bool_or(deptype IN ('i', 'e') AND objsubid = 0 AND refobjid <> objid)
+UNION SELECT tableoid, oid, 0 FROM pg_catalog.pg_namespace
+UNION SELECT tableoid, oid, 0 FROM pg_catalog.pg_extension
+UNION SELECT pg_class.tableoid, oid, attnum FROM pg_catalog.pg_class JOIN pg_catalog.pg_attribute ON attrelid = oid
+      WHERE oid >= 16384 AND relkind IN ('r', 'p', 'f', 'c') AND attnum > 0 AND NOT attisdropped"""
+"""All that a DROP can take along, columns too, but not what is internal to another. Lower OIDs are initdb's."""
+_BY_HAND: Final = f"""
+SELECT classid, objid, objsubid, pg_describe_object(classid, objid, objsubid)
+FROM (({_PARTS}) EXCEPT TABLE labkit_setup.made) AS parts (classid, objid, objsubid) ORDER BY objid, objsubid"""
+_UNFORESEEN: Final = re.compile(r"\bdrop\b|\bset\s+search_path\b", re.IGNORECASE)
+"""After such a statement it cannot be told beforehand what a file replaces."""
+_MOST_NAMED: Final = 8
+_Part = tuple[int, int, int]
 _EXISTS: Final = ("42P06", "42P07", "42710", "42723")
 """SQLSTATEs: a schema, a table, another object, a function is there already."""
 
@@ -69,25 +86,32 @@ def make_tables(script: Script, primary: Node, *, owned: bool) -> None:
 def _noted(connection: sql.Connection) -> Iterator[None]:
     """Note what is made meanwhile, also by a file that fails half way. What people made by hand is never dropped."""
     connection.execute("CREATE SCHEMA IF NOT EXISTS labkit_setup")
-    connection.execute("CREATE TABLE IF NOT EXISTS labkit_setup.made (classid oid, objid oid)")
+    connection.execute("CREATE TABLE IF NOT EXISTS labkit_setup.made (classid oid, objid oid, objsubid int)")
     connection.execute("GRANT USAGE ON SCHEMA labkit_setup TO PUBLIC")  # a file may SET ROLE
     connection.execute("GRANT SELECT ON labkit_setup.made TO PUBLIC")
-    objects = f"SELECT tableoid, oid FROM ({_OBJECTS}) AS objects"
-    connection.execute(f"CREATE TEMPORARY TABLE before (classid, objid) AS {objects}")
+    connection.execute(f"CREATE TEMPORARY TABLE before (classid, objid, objsubid) AS {_PARTS}")
     try:
         yield
     finally:
         with contextlib.suppress(psycopg.Error):  # it would hide why the file failed
-            connection.execute(f"INSERT INTO labkit_setup.made {objects} EXCEPT TABLE before")
+            connection.execute(f"INSERT INTO labkit_setup.made ({_PARTS}) EXCEPT TABLE before")
 
 
 def _run(script: Script, primary: Node, *, replaces: bool) -> None:
     """Each statement by itself, in a session of their own: a dump changes its settings."""
     with primary.session(client_encoding="UTF8") as connection:
+        by_hand = _by_hand(connection).keys() if replaces else set()
+        if replaces:  # a refusal half way would leave the first tables empty
+            foreseen = itertools.takewhile(lambda step: not _UNFORESEEN.search(step.sql), script.statements)
+            with contextlib.suppress(psycopg.Error), connection.transaction(force_rollback=True):
+                _make_room(foreseen, connection, by_hand)
         for step in script.statements:
             try:
-                if replaces:
-                    _make_room(step, connection)
+                if replaces and _replaced(step, connection):
+                    with connection.transaction():
+                        dropped = _make_room([step], connection, by_hand)
+                    for what in dropped:
+                        notice(f"setup replaces {what}, which an earlier setup made")
                 if step.rows is None:
                     connection.execute(step.sql.encode())
                 else:
@@ -96,18 +120,43 @@ def _run(script: Script, primary: Node, *, replaces: bool) -> None:
             except psycopg.Error as error:
                 said = " ".join(str(error.diag.message_primary or error).split())
                 place = f"{script.name}:{step.place(error.diag.statement_position)}"
-                raise ClusterError(f"setup: {place}: {said}", node=primary.name, remedy=_helps(step, error)) from error
+                kind = ClusterError if connection.broken else Declined
+                raise kind(f"setup: {place}: {said}", node=primary.name, remedy=_helps(step, error)) from error
         if connection.info.transaction_status != psycopg.pq.TransactionStatus.IDLE:
             raise BadInput(f"setup: {script.name} ends within a transaction, which is undone; end it with COMMIT")
 
 
-def _make_room(step: Statement, connection: sql.Connection) -> None:
-    """Drop what the statement creates, if an earlier setup made it."""
-    if creates := _CREATES.match(step.sql, step.first):
-        found = connection.execute(_MADE_BEFORE, [creates["name"], _CATALOGS[creates["kind"].lower()]])
-        for kind, name in found.fetchall():
-            notice(f"setup replaces {kind.lower()} {name}, which an earlier setup made, and drops what depends on it")
-            connection.execute(f"DROP {kind} {name} CASCADE".encode())
+def _replaced(step: Statement, connection: sql.Connection) -> list[str]:
+    """What the statement creates and an earlier setup made, as DROP names it."""
+    if not (creates := _CREATES.match(step.sql, step.first)):
+        return []
+    found = connection.execute(_MADE_BEFORE, [creates["name"], _CATALOGS[creates["kind"].lower()]])
+    return [f"{kind} {name}" for kind, name in found]
+
+
+def _by_hand(connection: sql.Connection) -> dict[_Part, str]:
+    """What no setup that has ended made, each in words."""
+    return {(classid, objid, column): words for classid, objid, column, words in connection.execute(_BY_HAND)}
+
+
+def _make_room(steps: Iterable[Statement], connection: sql.Connection, by_hand: Set[_Part]) -> list[str]:
+    """Drop what the statements replace, and return it. Raises Declined if any of `by_hand` went with it: the caller's
+    transaction then brings all back."""
+    before, dropped = _by_hand(connection), []
+    for step in steps:
+        for what in _replaced(step, connection):
+            connection.execute(f"DROP {what} CASCADE".encode())
+            dropped.append(what)
+    gone = (before.keys() & by_hand) - _by_hand(connection).keys()
+    # The columns of a table that is named are not.
+    if lost := [words for part, words in before.items() if part in gone and not (part[2] and (*part[:2], 0) in gone)]:
+        more = f" and {len(lost) - _MOST_NAMED} more" if len(lost) > _MOST_NAMED else ""
+        raise Declined(
+            f"setup: replacing what an earlier setup made would drop what no setup made: "
+            f"{', '.join(lost[:_MOST_NAMED])}{more}",
+            remedy=[advice("use what is there: give `setup` the value none"), advice("drop these yourself")],
+        )
+    return dropped
 
 
 def _helps(step: Statement, error: psycopg.Error) -> list[Remedy]:
