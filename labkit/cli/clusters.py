@@ -152,7 +152,7 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
     "age",
     metavar="AGE",
     callback=ages.age,
-    help="Of these, only the stopped ones that were last started or stopped more than AGE ago: 90m, 12h, 30d, 8w.",
+    help="Of these, only the stopped ones that were last used more than AGE ago: 90m, 12h, 30d, 8w.",
 )
 @click.option("--purge", is_flag=True, help="Delete the servers' data too.")
 @provider_option
@@ -204,10 +204,8 @@ def _is_meant(name: str, declared: DeclaredProvider, of_runs: bool, age: dt.time
         return True
     if not declared.owns or (of_runs and not noted(declared.name, name, "own")):
         return False
-    with contextlib.suppress(FileNotFoundError, ClusterError):  # of what cannot be read no age is known
-        # Every start and stop writes to this lock.
-        last_used = (declared.root() / f".{name}.lock").stat().st_mtime
-        is_old = age is None or time.time() - last_used > age.total_seconds()
+    with contextlib.suppress(OSError, ClusterError):  # of what cannot be read no age is known
+        is_old = age is None or time.time() - clusters.last_used(name, declared.name) > age.total_seconds()
         return is_old and not clusters.started_by_hand(name, declared.name)
     return False
 

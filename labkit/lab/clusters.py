@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import Protocol, runtime_checkable
 
 from labkit import names, paths
 from labkit.errors import BadInput, ClusterError
@@ -133,3 +134,23 @@ def started_by_hand(name: str, provider: ProviderName) -> bool:
     """Whether servers of a cluster run that no run has undertaken to stop. For who has reserved the cluster."""
     there = None if noted(provider, name, "run") else providers.provider(provider).find(name)
     return there is not None and any(node.control.running() for node in there.nodes)
+
+
+@runtime_checkable
+class _KnowsItsEnd(Protocol):
+    def ended_at(self) -> float: ...
+
+
+def last_used(name: str, provider: ProviderName) -> float:
+    """When a stopped cluster was last used, as `time.time` counts. Raises OSError, ClusterError.
+
+    Every start and stop by labkit writes to its lock; of servers that a reboot ended only their own files tell.
+    """
+    source = providers.provider(provider)
+    written = [source.declared.root() / f".{name}.lock"]
+    if provider == EMBEDDED.name and (servers := state.read(paths.clusters(), name)):
+        for node in (node for node in servers.nodes if node.has_data):
+            written += [node.data / "global" / "pg_control", *(node.data / "pg_wal").iterdir()]
+    there = source.find(name)
+    ends = [node.control.ended_at() for node in there.nodes if isinstance(node.control, _KnowsItsEnd)] if there else []
+    return max([*ends, *(file.stat().st_mtime for file in written)])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import json
 import re
 import shutil
 from pathlib import Path
@@ -16,7 +17,7 @@ _NAME = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{6}")
 def older(age: dt.timedelta) -> list[Path]:
     """One's own runs that began longer ago, oldest first.
 
-    None of them is running, is a sample, lies behind a link, or was given another name.
+    None of them is running, is a sample, lies behind a link, was given another name, or was moved to another folder.
     """
     before = f"{dt.datetime.now(dt.UTC) - age:%Y%m%dT%H%M%SZ}"
     found = [
@@ -27,8 +28,17 @@ def older(age: dt.timedelta) -> list[Path]:
         and path.resolve() == path
         and not path.is_relative_to(paths.sample_runs().resolve())
         and not files.is_locked(path / layout.DRIVEN)
+        and _experiment(path) == path.parent.name
     ]
     return sorted(found, key=lambda path: path.name)
+
+
+def _experiment(run: Path) -> object:
+    """What its record says; None if that cannot be read."""
+    try:
+        return json.loads((run / layout.RECORD).read_bytes())["experiment"]
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
 
 
 def size_bytes(run: Path) -> int:

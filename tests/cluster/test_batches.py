@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from fix_cluster import insert, rows
 
 import labkit
 from labkit import paths
-from labkit.errors import BadInput, ClusterError
+from labkit.errors import BadInput, ClusterError, Declined, LoadError
 from labkit.experiments import run_setup
 from labkit.lab import clusters, reservation
 from labkit.lab.cluster.waiting import wait_until
@@ -53,6 +54,12 @@ def test_the_servers_of_a_killed_job_end_and_the_next_job_runs(capsys: pytest.Ca
     with run_setup.on_cluster(JOB) as (_, cluster):
         assert cluster.roles() == {"pg1": "primary", "pg2": "replica"}
         insert(cluster.primary())
+    with pytest.raises(Declined), run_setup.on_cluster(JOB):
+        raise Declined("setup: a syntax error")
+    with pytest.raises(LoadError) as failed, run_setup.on_cluster(JOB) as (_, cluster):  # noqa: PT012
+        cluster.node("pg2").control.stop()
+        raise LoadError("Connection refused")
+    assert re.match(r"pg2 \(.*\) answered at the start of the run", failed.value.notes[0])
     assert capsys.readouterr().out.count("is recreated") == 1
     assert rows(labkit.up("night", 1).primary()) == 1, "after a run that ended well it is not"
 
@@ -90,12 +97,15 @@ def test_a_second_job_waits_if_asked_to_and_old_clusters_are_removed(monkeypatch
     first = reservation.alone_on("embedded", "night")
     first.__enter__()
     monkeypatch.setattr(reservation, "notice", lambda _: threading.Timer(0.5, first.__exit__, [None] * 3).start())
-    with run_setup.on_cluster(JOB):
-        pass
+    with run_setup.on_cluster(JOB) as (_, cluster):
+        stopped = Path(str(cluster.primary().control.describe()["data_directory"])).parents[1]
 
     old = ("down", "--of-runs", "--older-than", "7d", "--purge", "--json")
     assert json.loads(invoke(*old).stdout) == []
     os.utime(paths.clusters() / ".night.lock", (time.time() - 8 * 86400,) * 2)
+    assert json.loads(invoke(*old).stdout) == [], "its servers ran until a reboot today"
+    for file in stopped.rglob("*"):
+        os.utime(file, (time.time() - 8 * 86400,) * 2)
     assert json.loads(invoke(*old).stdout) == [{"name": "night", "state": "removed"}]
 
 

@@ -46,6 +46,8 @@ def test_old_runs_are_deleted_and_nothing_else(runs: Path, tmp_path: Path) -> No
 
     new, kept, running = made(""), made("2020-baseline"), made("20200101T000000Z-aaaaaa")
     old, elsewhere = made("20200101T000000Z-bbbbbb"), made("20200101T000000Z-cccccc", tmp_path / "other")
+    (runs / "keep").mkdir()
+    moved = made("").rename(runs / "keep" / "20200101T000000Z-dddddd")
     (runs / "linked").symlink_to(elsewhere.parent)
     (old / "derived").symlink_to(elsewhere)
     with read_run(running).driven():
@@ -54,4 +56,5 @@ def test_old_runs_are_deleted_and_nothing_else(runs: Path, tmp_path: Path) -> No
         assert invoke("clean", "--older-than", "30d").stdout == f"failover/{old.name}\nDeleted 1 run, 0.1 MB.\n"
     assert {*new.parent.iterdir()} == {new, kept, running}
     assert (elsewhere / "run.json").exists()
+    assert moved.exists()
     assert invoke("clean", "--older-than", "30").exit_code == 2

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -42,6 +43,10 @@ class ContainerServer:
     def container(self) -> Container:
         """The node's container as it is now. Raises ClusterError if it is gone."""
         return self._engine.container(self.cluster, self.name)
+
+    def ended_at(self) -> float:
+        """When the container last ended, as `time.time` counts. Raises ClusterError."""
+        return dt.datetime.fromisoformat(self.container().attrs["State"]["FinishedAt"]).timestamp()
 
     @property
     def network(self) -> str:
