@@ -18,7 +18,8 @@ _INJECTED = "# Parameters"
 
 @dataclass(frozen=True)
 class Given:
-    """`values` has the parameters, and the names that were meant to be some. The others say who set them."""
+    """`values` has the parameters, and the names that were meant to be some. The others say who set them; null
+    sets nothing."""
 
     values: dict[str, Any]
     in_cell: frozenset[str]
@@ -37,16 +38,7 @@ def read(namespace: Mapping[str, Any], known: Sequence[str]) -> Given:
     own = [source for source in sources if not source.startswith(_INJECTED)]
     source = next((each for names in (known[:1], known) for each in own if _assigned(each).keys() & names), "")
     cell = _assigned(source)
-    used = {node.id for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Name) and _is_read(node)}
-    others = [
-        name
-        for name in cell
-        if name not in {*known, *used} and isinstance(namespace.get(name), str | int | float) and name[0] != "_"
-    ]
-    misspelt = [name for name in others if difflib.get_close_matches(name, known)]
-    for name in others:
-        if name not in misspelt:
-            warn(f"`{name}` is not a parameter of this notebook: labkit does not use it.")
+    misspelt = _misspelt(source, namespace, known)
     if sources and not namespace.keys() & known:
         warn("No parameter is set, so all have labkit's defaults. Did you skip the parameter cell?")
     values = {name: namespace[name] for name in (*known, *misspelt, *injected) if name in namespace}
@@ -54,7 +46,25 @@ def read(namespace: Mapping[str, Any], known: Sequence[str]) -> Given:
         if values[name] is None:  # a notebook may have other defaults than its experiment
             with contextlib.suppress(ValueError):
                 values[name] = ast.literal_eval(cell[name])
-    return Given(values, frozenset(cell), frozenset(injected))
+    return Given(values, frozenset(cell), frozenset(name for name in injected if namespace.get(name) is not None))
+
+
+def _misspelt(source: str, namespace: Mapping[str, Any], known: Sequence[str]) -> list[str]:
+    """The names in a parameter cell that can only have been meant as parameters. Those that may be get a warning."""
+    tree = ast.parse(source)
+    feeding = {(name, own) for own, value in _assigned(source).items() for name in _names(value, ast.Load)}
+    used, misspelt = _names(tree, ast.Load), []
+    for name in _names(tree, ast.Store):
+        if name in known or name not in namespace or name[0] == "_":
+            continue
+        near = difflib.get_close_matches(name.lower(), known, n=1)
+        is_idle = name not in used and isinstance(namespace[name], str | int | float)
+        if is_idle and difflib.get_close_matches(name, known):
+            misspelt.append(name)
+        elif is_idle or (near and (name, near[0]) not in feeding):
+            hint = f" Did you mean `{near[0]}`?" if near else ""
+            warn(f"`{name}` is not a parameter of this notebook: labkit does not use it.{hint}")
+    return misspelt
 
 
 def given(namespace: Mapping[str, Any], *names: str) -> list[str]:
@@ -84,8 +94,10 @@ def warn(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def _is_read(name: ast.Name) -> bool:
-    return isinstance(name.ctx, ast.Load)
+def _names(tree: ast.AST, how: type[ast.expr_context]) -> list[str]:
+    """The names that are read, or those that are set."""
+    names = (node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, how))
+    return list(dict.fromkeys(names))
 
 
 def _assigned(source: str) -> dict[str, ast.expr]:

@@ -53,6 +53,11 @@ def test_a_misspelt_name_in_the_parameter_cell_is_refused_until_it_is_mended(jup
     assert "did you mean 'runs_b'" in jupyter("runs_a = runs_b = 'latest'", "# Parameters\nrun_b = 1", compared)
 
 
+@pytest.mark.parametrize("line", ["writrs = 8\nprint(writrs)", "writrs = [8]", "writrs, seed = 8, 2", "WRITERS = 8"])
+def test_a_near_miss_is_always_said(jupyter: Jupyter, line: str) -> None:
+    assert "did you mean 'writers'?" in jupyter(f"run_id = ''\n{line}", CHECK).lower().replace("`", "'")
+
+
 def test_null_is_the_default_of_the_notebook_or_else_of_the_experiment(jupyter: Jupyter) -> None:
     jupyter("run_id = ''\nwriters = 4", "# Parameters\nrun_id = None\nwriters = None\nmode = None", CHECK)
     assert jupyter("print(p == labkit.Failover.build({'writers': 4, 'seed': None}))") == "True\n"
@@ -69,6 +74,7 @@ def test_what_a_recorded_run_would_ignore_is_refused(jupyter: Jupyter) -> None:
     cell = f"run_id = {SAMPLE!r}\nwriters = 5"
     assert jupyter(cell, CHECK).startswith("writers: 5 would be ignored")  # a warning: the cell sets every parameter
     assert jupyter(f"# Parameters\nrun_id = {SAMPLE!r}", CHECK) == ""
+    assert jupyter(f"# Parameters\nrun_id = {SAMPLE!r}\nwriters = None", CHECK) == ""
     assert "BadInput: writers: 8 would be ignored" in jupyter(f"# Parameters\nrun_id = {SAMPLE!r}\nwriters = 8", CHECK)
     assert "would never fail" in jupyter("# Parameters\nfail_if = 'invalid'", CHECK)
 
