@@ -19,6 +19,7 @@ from labkit.errors import RunUnreadable
 from labkit.experiments.read_consistency import figures, findings, tables
 from labkit.experiments.read_consistency.answer import answer, picture
 from labkit.experiments.read_consistency.promises import ANOMALIES, POLICIES, ruled_out
+from labkit.lab.load.records import DEADLINE
 from labkit.names import ReadPolicy
 from labkit.run.schema import ConsistencyBlock, FirstReads, Found, Served
 from labkit.run.store import Run
@@ -69,6 +70,25 @@ def test_queries_of_ones_own_are_named_and_have_to_be_answered(consistency_run: 
     (problem,) = findings.validity(consistency_run([a_policy("token-wait", **own, **wrong)]))
     assert problem.startswith("with token-wait 10 of ")
     assert problem.endswith("in round 1, such as pg1: mine.sql:2: rows")
+
+
+@pytest.mark.parametrize(
+    ("facts", "said"),
+    [
+        ({"gone": ["pg3"]}, "pg3 answered at the start, but not throughout round 2 of round-robin"),
+        ({"nodes": ["pg1", "pg2"]}, "pg3 answered at the start"),
+        ({"commits": 0}, "no commit succeeded on pg1"),
+        ({"sqlstates": {DEADLINE: 2000}, "problems": {DEADLINE: "pg1: no answer"}}, "such as pg1: no answer"),
+    ],
+)
+def test_a_policy_whose_servers_failed_gets_no_verdict(consistency_run: MakeRun, facts: Any, said: str) -> None:
+    run = consistency_run([a_policy("primary-only"), a_policy(), a_policy(round=1, **facts)])
+    (problem,) = findings.validity(run)
+    assert said in problem
+    found = answer(run)
+    assert (found.says, found.doubts) == ("Cannot tell.", ())
+    assert [(row.label, row.value) for row in found.rows] == [("round-robin", None), ("primary-only", 0)]
+    assert "round-robin" not in found.next[0].answer
 
 
 def test_an_anomaly_of_the_control_makes_the_run_worthless(consistency_run: MakeRun) -> None:

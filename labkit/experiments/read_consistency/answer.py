@@ -105,7 +105,7 @@ def _row(row: Any) -> Row:
     value, low, high = (digits.known(100 * share) if known else None for share in (row.share, row.low, row.high))
     if not row.count:  # its bound takes reads as independent, and may be many times too low
         low = high = None
-    remark = f"{row.count:,} of {row.chances:,}, level {row.levels}"
+    remark = "not counted" if row.spoiled else f"{row.count:,} of {row.chances:,}, level {row.levels}"
     return Row(label=row.policy, measure="missed, %", value=value, low=low, high=high, better="less", remark=remark)
 
 
@@ -117,6 +117,8 @@ def _heading(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
         return "Unknown: only the primary was read.", "", "only the primary was read"
     scenario = "" if tried[0].scenario == "steady" else f"The scenario was {tried[0].scenario}."
     if not seen and not clean:
+        if any(row.spoiled for row in tried):
+            return "Cannot tell.", "The servers did not answer throughout.", "cannot tell: servers failed"
         return "Cannot tell.", "There were too few reads after a write.", "cannot tell: too few reads"
     if not seen:
         alike = [row for row in clean if row.levels == clean[0].levels]
@@ -181,6 +183,8 @@ def _order(forks: Sequence[Any]) -> Next:
         )
     elif all(row.verdict == "absent" for row in forks):
         said = f"None of {sum(row.chances for row in forks):,} snapshots contradicted another one in this run."
+    elif any(row.spoiled for row in forks):
+        said = "Unknown: the servers did not answer throughout."
     else:
         said = "Unknown: there were too few snapshots."
     section = "Two readers see two commits in opposite orders"
@@ -224,7 +228,7 @@ def _broken(every: pd.DataFrame) -> list[Doubt]:
 
 
 def _too_few(first: pd.DataFrame) -> list[Doubt]:
-    few = first[first["verdict"] == "unknown"]
+    few = first[first["more"] > 0]
     if few.empty:
         return []
     phrase = f"Some rates are unknown: each needs up to {int(few['more'].max()):,} more reads; raise `block_s`"

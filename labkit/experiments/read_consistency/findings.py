@@ -8,20 +8,20 @@ import numpy as np
 import pandas as pd
 
 from labkit import renamed
-from labkit.analysis.frames.diagnosis import ERROR_LIMIT
 from labkit.analysis.frames.rows import each
 from labkit.experiments.read_consistency.promises import ANOMALIES
 from labkit.experiments.read_consistency.rates import (
     anomalies,
     blocks,
     costs,
+    failure,
     first_scenario,
+    gone,
     pauses,
 )
 from labkit.experiments.read_consistency.tables import table as table
 from labkit.experiments.read_consistency.witnesses import witness as witness
-from labkit.names import PRIMARY_ONLY, REGISTERS
-from labkit.run.schema import WRONG_ANSWER
+from labkit.names import PRIMARY_ONLY
 from labkit.run.store import Run
 
 __all__ = ["anomalies", "blocks", "costs", "headline", "pauses", "table", "validity", "witness"]
@@ -38,8 +38,8 @@ def headline(run: Run) -> pd.DataFrame:
 
 
 def validity(run: Run) -> list[str]:
-    """Anomalies in the control: readers of a healthy primary alone see none, so the lab would be wrong. And scripts
-    that were answered wrongly, or too often not at all: then a policy's price is that of something else."""
+    """Anomalies in the control: readers of a healthy primary alone see none, so the lab would be wrong. And servers
+    that were gone, or operations that failed: then a policy's rates and price are those of something else."""
     every = anomalies(run)
     wrong = every[(every["policy"] == PRIMARY_ONLY) & (every["scenario"] != "failover") & (every["count"] > 0)]
     return [
@@ -50,20 +50,13 @@ def validity(run: Run) -> list[str]:
 
 
 def _failed(run: Run) -> list[str]:
-    """What went wrong with scripts of one's own, where nothing was disturbed."""
-    found = []
-    for block in blocks(run):
-        if block.workload == REGISTERS or block.disturbances:
-            continue
-        failed = sum(block.sqlstates.values())
-        asked = block.reads + block.commits + failed
-        if block.sqlstates.get(WRONG_ANSWER) or failed > ERROR_LIMIT * asked:
-            worst = max(block.sqlstates, key=lambda state: (state == WRONG_ANSWER, block.sqlstates[state]))
-            found.append(
-                f"with {block.policy} {failed:,} of {asked:,} operations failed in round {block.round + 1}, such as "
-                f"{block.problems[worst]}"
-            )
-    return found
+    """What went wrong where nothing was disturbed; of each server the first time."""
+    first = {name: block for block in reversed(blocks(run)) for name in gone(run, block)}
+    lost = [
+        f"{name} answered at the start, but not throughout round {block.round + 1} of {block.policy}"
+        for name, block in sorted(first.items())
+    ]
+    return [*lost, *filter(None, map(failure, blocks(run)))]
 
 
 if not TYPE_CHECKING:

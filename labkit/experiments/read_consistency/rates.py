@@ -9,12 +9,13 @@ from typing import Any, Literal
 import numpy as np
 import pandas as pd
 
+from labkit.analysis.frames.diagnosis import ERROR_LIMIT
 from labkit.analysis.statistics import intervals
 from labkit.checkers.consistency import PAUSE_NS
 from labkit.errors import RunUnreadable
 from labkit.experiments.read_consistency.promises import ANOMALIES, ruled_out
 from labkit.names import PRIMARY_ONLY, Anomaly
-from labkit.run.schema import ConsistencyBlock, Found
+from labkit.run.schema import WRONG_ANSWER, ConsistencyBlock, Found
 from labkit.run.store import Run
 
 RARE = 1e-3
@@ -39,6 +40,32 @@ def blocks(run: Run) -> list[ConsistencyBlock]:
     return whole
 
 
+def gone(run: Run, block: ConsistencyBlock) -> list[str]:
+    """The servers that answered when the run began, and not throughout this block; no scenario had a hand in it."""
+    return [node.name for node in run.record.nodes if node.name in block.gone or node.name not in block.nodes]
+
+
+def failure(block: ConsistencyBlock) -> str:
+    """That operations failed though nothing was disturbed, in words; empty if hardly any did. Timeouts count too."""
+    if block.disturbances:
+        return ""
+    failed = sum(block.sqlstates.values())
+    asked = block.reads + block.commits + failed
+    if block.sqlstates.get(WRONG_ANSWER) or failed > ERROR_LIMIT * asked:
+        worst = max(block.sqlstates, key=lambda state: (state == WRONG_ANSWER, block.sqlstates[state]))
+        return (
+            f"with {block.policy} {failed:,} of {asked:,} operations failed in round {block.round + 1}, such as "
+            f"{block.problems[worst]}"
+        )
+    none = f"with {block.policy} no commit succeeded on {block.primary} in round {block.round + 1}"
+    return "" if block.commits else none
+
+
+def _is_spoiled(run: Run, group: Iterable[ConsistencyBlock]) -> bool:
+    """Without its replicas a policy reads from the primary, and misses nothing. The control needs none."""
+    return any(failure(block) or (block.policy != PRIMARY_ONLY and gone(run, block)) for block in group)
+
+
 def anomalies(run: Run) -> pd.DataFrame:
     """One row per scenario, policy and anomaly, over all rounds.
 
@@ -47,12 +74,15 @@ def anomalies(run: Run) -> pd.DataFrame:
     share, low, high: float, with its 95 % interval over rounds. ruled_out: bool, whether the policy promises that
     there is none. verdict: str, `seen`, `absent` (shown to be rarer than `RARE`) or `unknown`; more: int, operations
     that it takes to know. worst_ms: float, the longest that something missed had been there; NaN if nothing was missed.
+    spoiled: bool, a server was gone or operations failed, so nothing is counted.
     """
     rows = []
     for (scenario, policy), group in _cells(run).items():
+        spoiled = _is_spoiled(run, group)
+        counted = [] if spoiled else group
         for anomaly in ANOMALIES:
-            found = pooled(group, anomaly)
-            rounds = _in_blocks(group, anomaly)
+            found = pooled(counted, anomaly)
+            rounds = _in_blocks(counted, anomaly)
             low, high = intervals.share_of_rounds([r.count for r in rounds], [r.chances for r in rounds])
             more = max(0, intervals.trials_for(RARE) - found.chances)
             verdict = "seen" if found.count else "unknown" if more else "absent"
@@ -61,7 +91,7 @@ def anomalies(run: Run) -> pd.DataFrame:
                 | {"chances": found.chances, "count": found.count}
                 | {"share": found.count / found.chances if found.chances else np.nan, "low": low, "high": high}
                 | {"ruled_out": all(anomaly in ruled_out(block) for block in group), "verdict": verdict}
-                | {"more": 0 if found.count else more}
+                | {"more": 0 if found.count or spoiled else more, "spoiled": spoiled}
                 | {"worst_ms": np.nan if found.worst_ms is None else found.worst_ms}
             )
     return pd.DataFrame(rows)
@@ -87,7 +117,7 @@ def first_reads(run: Run) -> pd.DataFrame:
     """
     rows = []
     for (scenario, policy), group in _cells(run).items():
-        every = [first for block in group for first in block.first_reads]
+        every = [first for block in group for first in block.first_reads if not _is_spoiled(run, group)]
         for level in dict.fromkeys(first.level for first in every):
             mine = [first for first in every if first.level == level]
             reads, missed = [first.reads for first in mine], [first.missed for first in mine]

@@ -104,6 +104,7 @@ class ConsistencyBlock(Block, Judged):
     warm_until_ns: int
     to_ns: int  # the load ended
     disturbances: list[Disturbance] = []
+    gone: list[str] = []  # servers that stopped answering or restarted in it, though its scenario does nothing to them
     sqlstates: dict[str, int] = {}  # operations that did not succeed, by SQLSTATE
     problems: dict[str, str] = {}  # the first message that came with each of these
     generator_cpu_percent: float | None = None  # of the one core that all sessions share; None: not measured
