@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Sequence
 
 MIB = 2**20
 GIB = 2**30
@@ -28,6 +29,17 @@ def count(value: float, one: str, many: str = "") -> str:
     """A count with its noun: `1 row`, `1,719 rows`, `6.5 rows`. `many` where it is not `one` with an s."""
     number = amount(value)
     return f"{number} {one if number == '1' else many or f'{one}s'}"
+
+
+def all_of(words: Iterable[str]) -> str:
+    """`a`, `a and b`, `a, b and c`."""
+    *others, last = words
+    return f"{', '.join(others)} and {last}" if others else last
+
+
+def named(some: Sequence[str], noun: str) -> str:
+    """One or two things by their names, more by their number: `a and b`, `3 routes`."""
+    return " and ".join(some) if len(some) < 3 else count(len(some), noun)
 
 
 def gib(size: float) -> str:

@@ -83,7 +83,8 @@ def compare_command(runs_a: str, runs_b: str, full: bool, as_json: bool) -> None
     compare.comparable(a, b)
     for each_run in (*a, *b):
         _measured(each_run)
-    page, answer = _report().compared(a, b), two_runs.answer(a, b)
+    answer = two_runs.answer(a, b)
+    page = _report().compared(a, b, answer)
     if as_json:
         ids = {name: [run.id for run in side] for name, side in (("a", a), ("b", b))}
         content: dict[str, Any] = {name: side if len(side) > 1 else side[0] for name, side in ids.items()}

@@ -134,7 +134,7 @@ def test_two_runs_side_by_side(runs: tuple[Run, Run], tmp_path: Path) -> None:
     notebook = paths.notebooks() / "16_compare_runs.ipynb"
     assert lessons.samples_for(notebook, runs[:1]) == {}
     assert lessons.samples_for(notebook, runs[::-1]) == {"runs_a": runs[0], "runs_b": runs[1]}
-    written = report.compared(runs[:1], runs[1:])
+    written = report.compared(runs[:1], runs[1:], two_runs.answer(*runs))
     text = written.read_text(encoding="utf-8")
     found = BeautifulSoup(text, "html.parser")
     assert found.find(class_="says").text.split() == two_runs.answer(*runs).heading.split()

@@ -131,7 +131,7 @@ def test_runs_are_one_value_each_however_many_rounds_they_have(runs_at: RunsAt) 
     assert found.next[0].answer.startswith("No parameter differs")
     assert sentences.two_runs(a, b)[0] == found.heading
     assert "% lower throughput" in two_runs.answer(b, a).says
-    assert "95 % range" in two_runs.picture(a, b).html()
+    assert "95 % range" in two_runs.picture(two_runs.answer(a, b)).html()
     for metric in compare.METRICS:
         assert sentences.two_runs(a, b, [metric])
 
@@ -165,7 +165,7 @@ def test_with_fewer_than_three_runs_a_side_nothing_is_claimed(make_run: MakeRun,
     (said, *_) = sentences.two_runs(a, b)
     assert said.startswith(f"Cannot tell from {words.count(several, 'run')} a side")
     assert {row.change for row in two_runs.answer(a, b).rows} == {None}
-    assert "%" not in two_runs.picture(a, b).html().striptags()
+    assert "%" not in two_runs.picture(two_runs.answer(a, b)).html().striptags()
     assert "%" not in str(sentences.two_runs(a, b))
     table = tables.two_runs(a, b)
     table = table.drop(index="requests", level=2)

@@ -17,7 +17,7 @@ from labkit.analysis.frames import searches
 from labkit.analysis.statistics import intervals
 from labkit.run.schema.answer import MOST_SHORT, Better, Row
 from labkit.run.store import Run
-from labkit.units import count
+from labkit.units import count, named
 
 TOO_WIDE = 0.3
 """A range that holds both no change and a gain of this share tells too little for "no gain shown"."""
@@ -155,4 +155,4 @@ def _by(rows: Sequence[Row], what: str) -> str:
 
 
 def _named(rows: Sequence[Row]) -> str:
-    return " and ".join(row.label.partition(",")[0] for row in rows) if len(rows) < 3 else count(len(rows), "load")
+    return named([row.label.partition(",")[0] for row in rows], "load")

@@ -41,7 +41,8 @@ def duration(ms: float | None, rounding: Rounding = round) -> str:
 
 def percent(share: float, rounding: Rounding = round) -> str:
     """How often, or how much of something: `67 %`, `3.3 %`, `0.12 %`. Only all of it is `100 %`."""
-    size = 100 * float(share)
+    if math.isnan(size := 100 * float(share)):
+        return UNKNOWN
     if 0 < size < _FINEST and rounding is not math.ceil:
         return f"below {_FINEST} %"
     if 99.5 <= size < 100 and rounding is round:

@@ -9,7 +9,7 @@ from labkit.analysis.answers import changes, digits
 from labkit.analysis.answers.lines import cut
 from labkit.analysis.frames import single_blocks
 from labkit.analysis.frames.diagnosis import ERROR_LIMIT, first_error
-from labkit.analysis.frames.host_cpu import shared, slowest
+from labkit.analysis.frames.host_cpu import STEADY, shared, slowest
 from labkit.analysis.frames.recorded import counted
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
@@ -52,9 +52,9 @@ def unaccounted(run: Run) -> list[Doubt]:
 
 def noise(run: Run) -> list[Doubt]:
     """That the machine was not equally fast in all rounds."""
-    if not frames.uneven_speed(run):
+    if (speed := slowest(run)) >= STEADY:
         return []
-    times = digits.figure(1 / slowest(run), 2)
+    times = digits.figure(1 / speed, 2)
     return [Doubt(phrase=f"The machine's speed changed by a factor of {times} between rounds", tag="noisy")]
 
 

@@ -95,10 +95,9 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
     )
 
 
-@compare.of_sides
-def picture(a: Side, b: Side) -> Chart | None:
+def picture(found: Answer) -> Chart | None:
     """Each change with its range; where there are no ranges, the figures of both sides as bars."""
-    rows = answer(a, b).rows
+    rows = found.rows
     if any(row.low is not None for row in rows):
         return Changes(rows, _SIDES, "run")
     bars: dict[str, list[Bar]] = {}

@@ -13,7 +13,7 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.transforms import Bbox, BboxBase
 
-from labkit.analysis.plots.style import GREY, WIDTH_IN, Sheet, arm_colour, drawing, in_order, ink, say, wrapped
+from labkit.analysis.plots.style import GREY, Sheet, arm_colour, in_order, ink, new_sheet, say, wrapped
 from labkit.analysis.words import SMALL_PT, arm_lines, arm_words
 
 Draw = Callable[[pd.DataFrame, Axes], Axes]
@@ -83,8 +83,7 @@ def beside(
     titles = [arm_lines(name, _TITLES // _columns(names)) for name in names]
     row_in = _lines(names) * (_ROW_IN + _LINE_IN * max(title.count("\n") for title in titles))
     heights = [row_in if len(panel.rows(frame)) else _EMPTY_ROW_IN for _, panel in rows]
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, sum(heights) + _TOP_IN), layout="constrained")
+    with new_sheet(sum(heights) + _TOP_IN) as sheet:
         bands = sheet.subfigures(len(rows), 1, squeeze=False, height_ratios=heights)[:, 0]
         for (group, panel), band in zip(rows, bands, strict=True):
             drawn = panel.rows(frame)

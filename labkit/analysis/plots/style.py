@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import re
 import textwrap
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, Literal
 
 import matplotlib as mpl
@@ -136,6 +137,13 @@ class Sheet(Figure):
         return data, {"image/svg+xml": {"alt": self.alt}}
 
 
+@contextlib.contextmanager
+def new_sheet(height_in: float) -> Iterator[Sheet]:
+    """An empty sheet of the usual width, to draw on inside the context."""
+    with drawing():
+        yield Sheet(figsize=(WIDTH_IN, height_in), layout="constrained")
+
+
 _VALUE = "value: "
 
 
@@ -152,6 +160,14 @@ def say(ax: Axes, text: str) -> None:
     """Text in the place of what an Axes would show."""
     ax.set_axis_off()
     ax.text(0.5, 0.5, wrapped(text, 68), ha="center", va="center", color=GREY, transform=ax.transAxes)
+
+
+def only_words(words: str) -> Sheet:
+    """A sheet that says why there is nothing to draw."""
+    with new_sheet(0.8) as sheet:
+        say(sheet.subplots(), words)
+    sheet.alt = words
+    return sheet
 
 
 PLAIN = FuncFormatter(lambda value, _: f"{value:g}".replace("-", "−"))

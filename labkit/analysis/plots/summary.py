@@ -10,19 +10,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from labkit.analysis.frames.rows import each, matching
-from labkit.analysis.plots.style import (
-    BLACK,
-    WIDTH_IN,
-    Sheet,
-    arm_colour,
-    counts,
-    drawing,
-    in_order,
-    ink,
-    say,
-    told,
-    wrapped,
-)
+from labkit.analysis.plots.style import BLACK, Sheet, arm_colour, counts, in_order, ink, new_sheet, say, told, wrapped
 from labkit.analysis.statistics import intervals
 from labkit.analysis.words import arm_lines, arm_words, interval, percent
 
@@ -60,8 +48,7 @@ def headline(rounds: pd.DataFrame, reference: pd.DataFrame) -> Sheet:
     workloads = list(dict.fromkeys(rounds["workload"]))
     sides = {"this run": rounds} | ({"original report": reference} if len(reference) else {})
     many = rounds["arm"].nunique() > 2  # too many for names below them
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, 2.4 * len(workloads)), layout="constrained")
+    with new_sheet(2.4 * len(workloads)) as sheet:
         widths = (3, 2)[: len(sides)] if many else None
         grid = sheet.subplots(len(workloads), len(sides), squeeze=False, width_ratios=widths)
         for row, workload in zip(grid, workloads, strict=True):
@@ -126,9 +113,7 @@ def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> Sh
     pairs = list(dict.fromkeys(zip(chosen["arm"], chosen["against"], strict=True))) or [("", "nothing")]
     parts = [matching(chosen, arm=arm, against=against) for arm, against in pairs]
     against = {arm_words(name) for _, name in pairs}
-    with drawing():
-        size = (WIDTH_IN, 0.5 * len(chosen) + 0.4 * len(pairs) + 0.9)
-        sheet = Sheet(figsize=size, layout="constrained")
+    with new_sheet(0.5 * len(chosen) + 0.4 * len(pairs) + 0.9) as sheet:
         panels = sheet.subplots(
             len(pairs), 1, sharex=True, squeeze=False, height_ratios=[len(part) + 0.2 for part in parts]
         )

@@ -16,6 +16,7 @@ from labkit.analysis.report.executed import read
 from labkit.analysis.report.in_process import execute as execute
 from labkit.analysis.report.page import Front
 from labkit.run.schema import Summary
+from labkit.run.schema.answer import Answer
 from labkit.run.store import Run
 from labkit.units import count
 
@@ -54,14 +55,14 @@ def export_run(
     return export(executed, html, front)
 
 
-def compared(a: Sequence[Run], b: Sequence[Run]) -> Path:
-    """Write the page that compares the runs b with the runs a, beside the last of b; returns its path."""
+def compared(a: Sequence[Run], b: Sequence[Run], answer: Answer) -> Path:
+    """Write the page with the answer of the runs b against the runs a, beside the last of b; returns its path."""
     notebook, html = b[-1].comparison(a)
     named = [",".join(run.id for run in side) for side in (a, b)]
     made = execute(paths.notebooks() / "16_compare_runs.ipynb", {"runs_a": [*a], "runs_b": [*b]}, output=notebook)
     front = Front(
-        answer=two_runs.answer(a, b),
-        picture=two_runs.picture(a, b),
+        answer=answer,
+        picture=two_runs.picture(answer),
         facts=[*_facts([*a, *b]), *(f"{name} is {_ends(side)}" for name, side in (("A", a), ("B", b)))],
         command=f"labkit compare {named[0]} {named[1]}",
         over_time=over_time(a, b, metrics=_FIRST) if all(map(has_time, (*a, *b))) else None,

@@ -23,7 +23,7 @@ rounds and uneven noise. What that costs: a change that gives 20 % is found in 9
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
@@ -41,6 +41,7 @@ from labkit.checkers import offered
 from labkit.checkers.comparisons import CONNECTIONS
 from labkit.run.schema import SHARE_THAT_MATTERS, HostCpu, Intervention, LoadBlock
 from labkit.run.store import Run
+from labkit.units import all_of
 
 UNKNOWN = "unknown"
 GAIN_THAT_MATTERS = SHARE_THAT_MATTERS
@@ -242,7 +243,7 @@ def _limit(
             return UNKNOWN, f"other programs used {cores(shared.taken)} of {count(shared.cores, 'core')} {when}"
     if raised := sorted((each for each in changes if shows(each.low, each.high) == "gain"), key=lambda each: -each.low):
         busy = "" if account is None else f", with {_busy(account)} busy"
-        return raised[0].limit, f"{_all(each.raised for each in raised)} raised throughput{busy}"
+        return raised[0].limit, f"{all_of(each.raised for each in raised)} raised throughput{busy}"
     if not tried:
         return UNKNOWN, _not_tried(run, "nothing but connections" if changes else "nothing")
     if not changes:
@@ -283,11 +284,6 @@ def _not_tried(run: Run, what: str) -> str:
     if run.state != "complete" and not short(run):
         return "the run did not reach the short rounds that would have shown it"
     return f"{what} was changed here to find out; raise `interventions_s`"
-
-
-def _all(words: Iterable[str]) -> str:
-    *some, last = words
-    return f"{', '.join(some)} and {last}" if some else last
 
 
 def _busy(account: HostCpu) -> str:

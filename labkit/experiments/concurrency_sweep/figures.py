@@ -6,18 +6,7 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from labkit.analysis.plots.style import (
-    BLACK,
-    BLUE,
-    GREY,
-    PLAIN,
-    WIDTH_IN,
-    Sheet,
-    arm_colour,
-    counts,
-    drawing,
-    logarithmic,
-)
+from labkit.analysis.plots.style import BLACK, BLUE, GREY, PLAIN, Sheet, arm_colour, counts, logarithmic, new_sheet
 from labkit.analysis.statistics import usl
 from labkit.analysis.words import arm_words
 from labkit.units import count
@@ -28,8 +17,7 @@ def sweep(levels: pd.DataFrame, laws: dict[str, usl.Fit] | None = None) -> Sheet
 
     `laws` are drawn as lines, dotted where they do not fit, with a star at a knee if one is shown.
     """
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, 5.6), layout="constrained")
+    with new_sheet(5.6) as sheet:
         above, below = sheet.subplots(2, 1, sharex=True)
         for (arm, mine), marker in zip(levels.groupby("arm", sort=False), "osD^v", strict=False):
             colour = arm_colour(str(arm))
@@ -67,8 +55,7 @@ def _law(ax: Axes, law: usl.Fit, most: float, colour: str) -> str:
 def nodes(found: usl.Nodes) -> Sheet:
     """What more nodes would give: what was measured as points, everything else dashed and called extrapolation."""
     few, many = found.measured
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, 3.2), layout="constrained")
+    with new_sheet(3.2) as sheet:
         ax = sheet.subplots()
         inside = found.nodes <= many
         beyond = found.nodes >= many

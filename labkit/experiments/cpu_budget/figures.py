@@ -9,7 +9,7 @@ from matplotlib.axes import Axes
 from labkit import names
 from labkit.analysis.frames.rows import each
 from labkit.analysis.frames.searches import labelled
-from labkit.analysis.plots.style import BLACK, BLUE, GREY, WIDTH_IN, Sheet, drawing, wrapped
+from labkit.analysis.plots.style import BLACK, BLUE, GREY, Sheet, new_sheet, wrapped
 from labkit.analysis.words import SMALL_PT, arm_lines, number
 from labkit.experiments.cpu_budget.findings import speedup
 from labkit.run.store import Run
@@ -44,8 +44,7 @@ def figure(run: Run) -> Sheet:
     frame = labelled(run, speedup(run))
     workloads = list(dict.fromkeys(frame["workload"]))
     most = float(np.nanmax([frame["ratio"].max(), frame["high"].max()]))
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, 3.0 * ((len(workloads) + 1) // 2)), layout="constrained")
+    with new_sheet(3.0 * ((len(workloads) + 1) // 2)) as sheet:
         axes = sheet.subplots((len(workloads) + 1) // 2, min(2, len(workloads)), squeeze=False, sharey=True).flat
         for ax, workload in zip(axes, workloads, strict=False):
             ratios(frame[frame["workload"] == workload], ax)

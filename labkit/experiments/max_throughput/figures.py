@@ -12,19 +12,17 @@ from labkit.analysis.plots.style import (
     GREY,
     PLAIN,
     VERMILLION,
-    WIDTH_IN,
     Sheet,
     counts,
-    drawing,
     logarithmic,
+    new_sheet,
 )
 from labkit.analysis.words import number
 
 
 def search(trials: pd.DataFrame, limit_ms: float, found_per_s: float | None) -> Sheet:
     """Every trial of a search: p99 latency against the rate that was asked for, and the order of the trials."""
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, 5.2), layout="constrained")
+    with new_sheet(5.2) as sheet:
         above, below = sheet.subplots(2, 1, height_ratios=[3, 2])
         for holds, colour, marker, label in ((True, GREEN, "o", "holds"), (False, VERMILLION, "x", "does not hold")):
             mine = trials[trials["holds"] == holds]

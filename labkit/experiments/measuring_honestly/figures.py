@@ -6,15 +6,14 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.frames.rows import each
-from labkit.analysis.plots.style import BLACK, BLUE, ORANGE, PLAIN, VERMILLION, WIDTH_IN, Sheet, drawing, logarithmic
+from labkit.analysis.plots.style import BLACK, BLUE, ORANGE, PLAIN, VERMILLION, Sheet, logarithmic, new_sheet
 from labkit.percentiles import percentile
 from labkit.units import count
 
 
 def moments(sides: dict[str, pd.DataFrame], stall: tuple[float, float] | None = None) -> Sheet:
     """Spans of time by when their requests were asked for: the slowest and the median of each, one panel per block."""
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, 1.9 * len(sides) + 0.5), layout="constrained")
+    with new_sheet(1.9 * len(sides) + 0.5) as sheet:
         panels = sheet.subplots(len(sides), 1, sharex=True, sharey=True, squeeze=False)[:, 0]
         for (arm, frame), ax in zip(sides.items(), panels, strict=True):
             ax.plot(frame["second"], frame["max_ms"], ".-", color=VERMILLION, markersize=3, label="slowest request")
@@ -32,8 +31,7 @@ def moments(sides: dict[str, pd.DataFrame], stall: tuple[float, float] | None = 
 
 def self_comparisons(frame: pd.DataFrame) -> Sheet:
     """Comparisons of a server with itself: each difference with its interval, those that leave zero out in red."""
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, 0.095 * len(frame) + 1.3), layout="constrained")
+    with new_sheet(0.095 * len(frame) + 1.3) as sheet:
         ax = sheet.subplots()
         for place, row in enumerate(each(frame)):
             colour = VERMILLION if row.differs else BLUE

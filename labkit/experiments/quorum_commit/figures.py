@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.frames.rows import each
-from labkit.analysis.plots.style import WIDTH_IN, Sheet, counts, drawing, mode_colour
+from labkit.analysis.plots.style import Sheet, counts, mode_colour, new_sheet
 
 
 def quorum(costs: pd.DataFrame) -> Sheet:
@@ -15,8 +15,7 @@ def quorum(costs: pd.DataFrame) -> Sheet:
     `costs`: of `findings.costs`.
     """
     columns = {"commit_p50_ms": "commit latency p50, ms", "rate_per_s": "acknowledged rows/s"}
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, 0.4 * len(costs) + 1.0), layout="constrained")
+    with new_sheet(0.4 * len(costs) + 1.0) as sheet:
         axes = sheet.subplots(1, 2, sharey=True)
         for ax, (column, words) in zip(axes, columns.items(), strict=True):
             for place, row in enumerate(each(costs)):

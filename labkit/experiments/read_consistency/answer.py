@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -30,7 +30,7 @@ from labkit.names import PRIMARY_ONLY, REGISTERS, Anomaly
 from labkit.replication import Replication
 from labkit.run.schema.answer import Answer, Doubt, Next, Row
 from labkit.run.store import Run
-from labkit.units import count
+from labkit.units import all_of, count
 
 _OWN: Anomaly = "stale-own-write"
 _FORK: Anomaly = "long-fork"
@@ -123,7 +123,7 @@ def _heading(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
     if not seen:
         alike = [row for row in clean if row.levels == clean[0].levels]
         # Without the policy it would read as if replicas never missed a write.
-        policies = _and(row.policy for row in alike) if len(alike) < 3 else f"these {len(alike)} policies"
+        policies = all_of(row.policy for row in alike) if len(alike) < 3 else f"these {len(alike)} policies"
         none = f"With {policies}, none of {sum(row.chances for row in alike):,} reads missed them"
         at = f"synchronous_commit = {clean[0].levels}"
         few = "" if clean == tried else f"Unknown for {count(len(tried) - len(clean), 'policy', 'policies')}."
@@ -155,7 +155,7 @@ def _cheapest(run: Run, own: Sequence[Any]) -> Next:
     if not clean:
         said = "No policy that reads from replicas is shown to."
     elif shared(run):
-        said = f"{_and(clean)} missed none. Other programs ran, so they are not ranked."
+        said = f"{all_of(clean)} missed none. Other programs ran, so they are not ranked."
     elif run.parameters.get("think_s"):  # then all answer about as many reads
         best = next(each(found.sort_values("read_p50_ms", kind="stable")))
         said = f"{best.policy} missed none, and had the lowest median latency: {digits.duration(best.read_p50_ms)}."
@@ -202,7 +202,7 @@ def _trouble(run: Run, every: pd.DataFrame) -> Next:
         missed = f"{digits.percent(most.share)} of reads missed an own write"
         said = f"{_WHILE.get(most.scenario, most.scenario)}, {missed} with {most.policy} (level `{most.levels}`)."
     elif few := [row.policy for row in own if row.verdict == "unknown"]:
-        said = f"Unknown: too few reads with {_and(dict.fromkeys(few))}."
+        said = f"Unknown: too few reads with {all_of(dict.fromkeys(few))}."
     else:
         said = "No session missed its write."
     stood = [
@@ -267,8 +267,3 @@ def _applied(run: Run) -> list[str]:
 def _unobserved(first: pd.DataFrame) -> list[str]:
     there = (first["policy"] == "sticky-replica").any()
     return ["With sticky-replica no snapshot is taken on the primary."] if there else []
-
-
-def _and(words: Iterable[str]) -> str:
-    *others, last = words
-    return f"{', '.join(others)} and {last}" if others else last

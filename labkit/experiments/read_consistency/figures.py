@@ -23,12 +23,11 @@ from labkit.analysis.plots.style import (
     PURPLE,
     SKY,
     VERMILLION,
-    WIDTH_IN,
     Sheet,
     counts,
-    drawing,
     logarithmic,
-    say,
+    new_sheet,
+    only_words,
     wrapped,
 )
 from labkit.analysis.words import SMALL_PT
@@ -64,8 +63,7 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
     costs = costs[costs["scenario"] == costs["scenario"].iloc[0]].sort_values("reads_per_s", ascending=False)
     anomalies = anomalies[anomalies["scenario"] == anomalies["scenario"].iloc[0]]
     policies, workload = list(costs["policy"]), costs["workload"].iloc[0]
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, 0.42 * len(policies) + 1.5), layout="constrained")
+    with new_sheet(0.42 * len(policies) + 1.5) as sheet:
         axes = sheet.subplots(1, 3, sharey=True, width_ratios=(2, 2, 5))
         for ax, column, words in zip(axes, ("reads_per_s", "commit_p50_ms"), ("reads/s", "commit, ms"), strict=False):
             for place, row in enumerate(each(costs)):
@@ -119,12 +117,11 @@ def _levels(anomalies: pd.DataFrame) -> str:
 def witness(found: Witness | None) -> Sheet:
     """One example of an anomaly: a lane per node, operations from left to right, and which of the commits each reader
     saw. Each has from when to when it lasted, since the first of them began; distances are not to scale."""
-    with drawing():
-        if found is None:
-            return _nothing("This anomaly was not seen.")
-        nodes = sorted(found.roles, key=lambda node: (found.roles[node] == "replica", node))
-        most = max(len(moment.versions) for moment in found.moments)
-        sheet = Sheet(figsize=(WIDTH_IN, (0.75 + 0.25 * most) * len(nodes) + 0.6), layout="constrained")
+    if found is None:
+        return only_words("This anomaly was not seen.")
+    nodes = sorted(found.roles, key=lambda node: (found.roles[node] == "replica", node))
+    most = max(len(moment.versions) for moment in found.moments)
+    with new_sheet((0.75 + 0.25 * most) * len(nodes) + 0.6) as sheet:
         ax = sheet.subplots()
         begins = min(moment.start_ns for moment in found.moments)
         for lane, node in enumerate(nodes):
@@ -186,11 +183,10 @@ def standstills(blocks: Sequence[ConsistencyBlock]) -> Sheet:
     for block in blocks:
         if block.disturbances:
             panels.setdefault(block.scenario, {}).setdefault(block.policy, block)
-    with drawing():
-        if not panels:
-            return _nothing("Nothing was disturbed in this run.")
-        lanes = [len(policies) for policies in panels.values()]
-        sheet = Sheet(figsize=(WIDTH_IN, 0.42 * sum(lanes) + 0.75 * len(lanes) + 0.5), layout="constrained")
+    if not panels:
+        return only_words("Nothing was disturbed in this run.")
+    lanes = [len(policies) for policies in panels.values()]
+    with new_sheet(0.42 * sum(lanes) + 0.75 * len(lanes) + 0.5) as sheet:
         axes = sheet.subplots(len(lanes), 1, squeeze=False, height_ratios=lanes)[:, 0]
         for ax, policies in zip(axes, panels.values(), strict=True):
             _stalled(ax, list(policies.values()))
@@ -230,10 +226,3 @@ def _stalled(ax: Axes, blocks: Sequence[ConsistencyBlock]) -> None:
     ax.set_xlim(0, max(block.to_ns - block.from_ns for block in blocks) / 1e9)
     ax.grid(visible=False, axis="y")
     ax.set_title(wrapped("; ".join(causes), 66), loc="left")
-
-
-def _nothing(words: str) -> Sheet:
-    sheet = Sheet(figsize=(WIDTH_IN, 0.8), layout="constrained")
-    say(sheet.subplots(), words)
-    sheet.alt = words
-    return sheet

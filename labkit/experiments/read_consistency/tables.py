@@ -32,7 +32,7 @@ def table(run: Run) -> pd.DataFrame:
                 "reads/s": number(row.reads_per_s),
                 "read p99, ms": number(row.read_p99_ms),
                 "commit p50, ms": number(row.commit_p50_ms),
-                "reads on the primary": _share(row.on_primary),
+                "reads on the primary": digits.percent(row.on_primary),
             }
             | {WORDS[anomaly]: _short(seen[anomaly]) for anomaly in ANOMALIES}
         ),
@@ -84,7 +84,7 @@ def behind(run: Run) -> pd.DataFrame:
     rows = {
         (row.scenario, row.policy): {
             _LEVEL: levels[row.scenario, row.policy],
-            "stale reads": _share(row.share) if row.share else NONE,
+            "stale reads": digits.percent(row.share) if row.share else NONE,
             "versions behind, median": whole(row.versions_p50),
             "versions behind, p99": whole(row.versions_p99),
             "ms behind, median": number(row.ms_p50),
@@ -241,7 +241,7 @@ def _by_policy(
 
 
 def _short(row: Any) -> str:
-    return _share(row.share) if row.verdict == "seen" else NONE if row.verdict == "absent" else UNKNOWN
+    return digits.percent(row.share) if row.verdict == "seen" else NONE if row.verdict == "absent" else UNKNOWN
 
 
 def _in_full(row: Any) -> str:
@@ -254,14 +254,10 @@ def _in_full(row: Any) -> str:
     return f"none in {row.chances:,} (below {digits.percent(row.high, math.ceil)})"
 
 
-def _share(share: float) -> str:
-    return UNKNOWN if math.isnan(share) else digits.percent(share)
-
-
 def _rate(row: Any, found: int, of: int) -> str:
     """`1.9 % (1.3 … 2.8 %)`; the count where the lower limit is next to nothing: `2 in 90,000 (below 0.02 %)`."""
     if math.isnan(row.low):
-        return _share(row.share)
+        return digits.percent(row.share)
     limits = digits.value_range(100 * row.low, 100 * row.high)
     if limits.startswith("below"):
         return f"{found:,} in {of:,} ({limits} %)"

@@ -13,7 +13,7 @@ from labkit.analysis.frames.rows import each
 from labkit.analysis.report.tables import original_differences
 from labkit.analysis.words import arm_words, capital
 from labkit.experiments.service import attribution, mutex, pool_size
-from labkit.experiments.service.findings import PRIMARY, REPLICAS, through
+from labkit.experiments.service.findings import PRIMARY, REPLICAS, its_processes, through
 from labkit.names import direct, several
 from labkit.run.schema.answer import Answer, Doubt, Next
 from labkit.run.store import Run
@@ -38,7 +38,7 @@ def answer(run: Run) -> Answer:
     rates = changes.of_arms(run, REPLICAS, PRIMARY, _RATE)
     gain = changes.gain(rates, "requests")
     behind_several = [
-        row.model_copy(update={"remark": _processes(run)})
+        row.model_copy(update={"remark": its_processes(run)})
         for row in changes.of_arms(run, several(REPLICAS), several(PRIMARY), _RATE)
     ]
     is_ranged = bool(rates) and all(row.low is not None for row in rates)
@@ -81,10 +81,6 @@ def _part(row: Any) -> Part:
     return Part(words, row.ms, f"{digits.duration(row.ms)}, {digits.percent(row.share)}", tone)
 
 
-def _processes(run: Run) -> str:
-    return f"{run.parameter('service_processes', int)} processes"
-
-
 def _time(run: Run) -> str:
     """The largest part, from its least to its largest share over loads and arms; empty where that is not known."""
     parts = attribution.shares(run)
@@ -117,11 +113,10 @@ def _limit(run: Run) -> Next:
     elif not wider:
         said = f"Unknown: several processes were not tried. {_directly(run)}"
     elif gain.shown in ("gain", "some gain"):
-        said = (
-            f"{'Yes' if gain.shown == 'gain' else 'In part'}: {_processes(run)} answer {gain.short}. {_directly(run)}"
-        )
+        word = "Yes" if gain.shown == "gain" else "In part"
+        said = f"{word}: {its_processes(run)} answer {gain.short}. {_directly(run)}"
     else:
-        said = f"Not shown. With {_processes(run)}: {gain.short}. {_directly(run)}"
+        said = f"Not shown. With {its_processes(run)}: {gain.short}. {_directly(run)}"
     return Next(question="Is one process the limit?", answer=said.strip(), section="Is one process the limit?")
 
 

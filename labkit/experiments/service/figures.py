@@ -8,20 +8,7 @@ from matplotlib.axes import Axes
 
 from labkit.analysis.frames.rows import each
 from labkit.analysis.frames.searches import labelled
-from labkit.analysis.plots.style import (
-    BLACK,
-    BLUE,
-    GREEN,
-    GREY,
-    ORANGE,
-    PURPLE,
-    SKY,
-    VERMILLION,
-    WIDTH_IN,
-    Sheet,
-    drawing,
-    say,
-)
+from labkit.analysis.plots.style import BLACK, BLUE, GREEN, GREY, ORANGE, PURPLE, SKY, VERMILLION, Sheet, new_sheet, say
 from labkit.analysis.words import SMALL_PT, arm_lines, number, percent
 from labkit.experiments.service import attribution
 from labkit.run.store import Run
@@ -62,10 +49,7 @@ def cpu(run: Run) -> Sheet:
 
 
 def _stacked(bars: Sequence[Bar], colours: Mapping[str, str], unit: str, title: str) -> Sheet:
-    with drawing():
-        sheet = Sheet(
-            figsize=(WIDTH_IN, 0.62 * max(2, len(bars)) + (1.4 if len(colours) > 3 else 1.1)), layout="constrained"
-        )
+    with new_sheet(0.62 * max(2, len(bars)) + (1.4 if len(colours) > 3 else 1.1)) as sheet:
         ax = sheet.subplots()
         if bars:
             _bars(ax, bars, colours)

@@ -52,7 +52,7 @@ def processes(run: Run) -> pd.DataFrame:
         for row in each(found):
             cells = rows.setdefault(searches.label(run, row.workload), {})
             if row.against == PRIMARY:
-                cells |= {"one process, requests/s": number(row.baseline), _several(run): number(row.other)}
+                cells |= {"one process, requests/s": number(row.baseline), its_processes(run): number(row.other)}
             cells[what] = change_of(row)
     if not rows:
         return Words({"": ["not tried"]}, index=["several processes"])
@@ -71,7 +71,8 @@ def _behind_several(run: Run) -> pd.DataFrame:
     return _rates(run, several(REPLICAS), several(PRIMARY))
 
 
-def _several(run: Run) -> str:
+def its_processes(run: Run) -> str:
+    """`4 processes`: those of the service in the arms that have several."""
     return f"{run.parameter('service_processes', int)} processes"
 
 

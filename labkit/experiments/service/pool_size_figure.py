@@ -10,12 +10,11 @@ from labkit.analysis.plots.style import (
     GREY,
     PLAIN,
     VERMILLION,
-    WIDTH_IN,
     Sheet,
     counts,
-    drawing,
     ink,
     logarithmic,
+    new_sheet,
     say,
 )
 from labkit.experiments.service.pool_size import WORTH, enough, levels, rates, theory
@@ -26,8 +25,7 @@ from labkit.units import count
 def pool_size(run: Run) -> Sheet:
     """Throughput and latency against connections per node, with the fewest that are enough, and queueing theory."""
     found = levels(run)
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, 5.6), layout="constrained")
+    with new_sheet(5.6) as sheet:
         if found.empty:
             say(sheet.subplots(), "no pool sizes were tried")
             sheet.alt = "No pool sizes were tried"

@@ -10,18 +10,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
-from labkit.analysis.plots.style import (
-    BLACK,
-    BLUE,
-    GREEN,
-    ORANGE,
-    PLAIN,
-    VERMILLION,
-    WIDTH_IN,
-    Sheet,
-    drawing,
-    level_style,
-)
+from labkit.analysis.plots.style import BLACK, BLUE, GREEN, ORANGE, PLAIN, VERMILLION, Sheet, level_style, new_sheet
 from labkit.experiments.streaming_replication.findings import missed_for_ms, noted
 from labkit.run.schema.events import Commits, Position, Visibility
 from labkit.run.store import Run
@@ -103,8 +92,7 @@ def visible(run: Run) -> Sheet:
 
 def _panels(groups: Sequence[tuple[str, T]], draw: Callable[[T, Axes], Axes], below: str, alt: str) -> Sheet:
     """One panel per group, one above the other, on the same axes; `below` says what the horizontal one is."""
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, 1.9 * len(groups) + 0.8), layout="constrained")
+    with new_sheet(1.9 * len(groups) + 0.8) as sheet:
         axes = sheet.subplots(len(groups), 1, squeeze=False, sharex=True, sharey=True)[:, 0]
         for ax, (name, mine) in zip(axes, groups, strict=True):
             draw(mine, ax)
