@@ -22,7 +22,6 @@ from labkit.lab.exercises.exercise import check_by_hand
 from labkit.lab.failover import FailoverSteps, Policy, note, rejoining
 from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.remedies import DEFAULT_PROVIDER, advice
-from labkit.run import steps
 from labkit.run.event_types import event
 from labkit.units import count
 
@@ -62,7 +61,7 @@ def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) 
             return
         took_ms[kind] = details["took_ms"]
         if not as_json:
-            lines = steps.said(event(kind, **details)).splitlines()
+            lines = event(kind, **details).says().splitlines()
             click.echo(f"{kind:<10} {float(str(details['took_ms'])):7.0f} ms   {lines[0]}")
             for line in lines[1:]:
                 click.echo(f"{'':<24}{line}")

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from labkit.run import steps
-from labkit.run.schema import Event, events
+from labkit.run.schema import Event, events, trial_events
 
 _NAMED = {
-    str(each.model_fields["kind"].default): each
+    each.named(): each
     for each in vars(events).values()
     if isinstance(each, type) and issubclass(each, Event) and not each.model_fields["kind"].is_required()
 }
@@ -17,8 +17,8 @@ _NAMED = {
 
 def known() -> dict[str, type[Event]]:
     """Kind -> the type of its events."""
-    noted: dict[str, type[Event]] = {step.failed: events.StepFailed for step in steps.TRIAL}
-    return _NAMED | noted | {moment.kind: moment.event for moment in steps.moments() if not moment.fact}
+    noted: dict[str, type[Event]] = {step.failed: trial_events.StepFailed for step in steps.TRIAL}
+    return _NAMED | noted | {moment.named(): moment for moment in steps.moments() if not moment.fact}
 
 
 def event_of(kind: str) -> type[Event]:
@@ -33,6 +33,6 @@ def event(kind: str, **details: Any) -> Event:
     """
     of = event_of(kind)
     made = of.model_validate({"kind": kind, **details})
-    if made.model_extra and of not in (Event, events.StepFailed):
+    if made.model_extra and of not in (Event, trial_events.StepFailed):
         raise TypeError(f"an event of kind {kind} has no {', '.join(made.model_extra)}; see {of.__name__}")
     return made

@@ -27,7 +27,6 @@ from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.system import processes
 from labkit.replication import Replication
-from labkit.run import steps
 from labkit.run.event_types import event
 
 STEPS = ("survey", "decide", "preflight", "fence", "promote_called", "promote", "repair", "route", "repoint")
@@ -108,7 +107,7 @@ def test_interrupted_between_any_two_steps_the_next_one_goes_on(own_cluster: Clu
     told: dict[str, str] = {}
 
     def tell(kind: str, **details: object) -> None:
-        told[kind] = steps.said(event(kind, **details))
+        told[kind] = event(kind, **details).says()
 
     with contextlib.closing(FailoverSteps(cluster, old, log=tell)) as failover:
         new = failover.run()

@@ -17,7 +17,7 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.powers import Killable
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers.external import TABLE
-from labkit.run.schema import ManagedBlock, events
+from labkit.run.schema import ManagedBlock, trial_events
 from labkit.run.store import Run, RunStore
 
 WATCHED = {
@@ -48,7 +48,7 @@ def operator() -> Iterator[Callable[[Callable[[], object]], None]]:
 
     def said_now() -> bool:
         new = set(RunStore(paths.runs()).ids("managed-failover")) - known
-        return any(RunStore(paths.runs()).open(name).events_of(events.Fault) for name in new)
+        return any(RunStore(paths.runs()).open(name).events_of(trial_events.Fault) for name in new)
 
     def begin(act: Callable[[], object]) -> None:
         def wait_and_act() -> None:

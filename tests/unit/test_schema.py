@@ -20,7 +20,7 @@ from labkit.errors import RunUnreadable
 from labkit.experiments import catalogue
 from labkit.experiments.quorum_commit import findings as quorum_commit
 from labkit.run import event_types, steps
-from labkit.run.schema import BLOCKS, AttemptBlock, Event, Facts, Record, RunRecord, TrialBlock, events
+from labkit.run.schema import BLOCKS, AttemptBlock, Event, Facts, Record, RunRecord, TrialBlock, events, trial_events
 from labkit.run.store import Run, RunStore, read_run
 
 README = paths.home() / "data" / "README.md"
@@ -72,7 +72,7 @@ def test_an_event_that_was_noted_is_read_as_it_was(
 ) -> None:
     run = RunStore(tmp_path_factory.mktemp("runs")).create("failover", {})
     noted = [
-        events.Detected(kind="detected", block=0, node=node, reason=reason),
+        trial_events.Detected(kind="detected", block=0, node=node, reason=reason),
         events.Position(second=0.0, node=node, wal_bytes=rows, loaded=True, replay_lag_s=lag),
         event_types.event("promote", took_ms=1.0, node=node, left_behind={node: reason}),
         event_types.event("fence_failed", problem=reason),
@@ -211,7 +211,7 @@ def test_a_damaged_event_is_named_by_its_line_and_field(run: Run, line: str, sai
     run.note(event_types.event("detected", node="pg1", reason="gone"))
     file = run.path / "events.jsonl"
     file.write_text(file.read_text(encoding="utf-8") + line + "\n", encoding="utf-8")
-    for read in (run.events, lambda: run.events_of(events.Fault)):
+    for read in (run.events, lambda: run.events_of(trial_events.Fault)):
         with pytest.raises(RunUnreadable, match=said) as caught:
             read()
         assert str(file) in str(caught.value)
@@ -273,7 +273,7 @@ def test_recorded_runs_open_and_are_written_as_they_were(path: Path) -> None:
 
 def test_a_survey_from_before_roles_were_noted_is_of_replicas() -> None:
     (run,) = (read_run(path) for path in OLDER if path.is_relative_to(lists.FOLDER / "b53947b"))
-    (survey,) = run.events_of(events.Survey)
+    (survey,) = run.events_of(trial_events.Survey)
     assert survey.primary_lsn is None
     assert {survivor.name: survivor.role for survivor in survey.survivors} == {"pg2": "replica", "pg3": "replica"}
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import dataclasses
 import inspect
 import shutil
@@ -23,66 +22,29 @@ from labkit.experiments.failover.trial import TrialSteps
 from labkit.lab.failover import FailoverSteps
 from labkit.run import steps
 from labkit.run.event_types import event
-from labkit.run.steps import Step, StepMoment
+from labkit.run.schema.trial_events import StepEvent
+from labkit.run.steps import Step
 from labkit.run.store import Run, RunStore
 
-PACKAGE = Path(labkit.__file__).parent
-TABLE = Path(steps.__file__)
-HOMONYMS = {
-    # what else has the name of a step
-    ("checkers", "write"): "an operation of a session",
-    ("lab/routing/balancers", "write"): "the endpoint that leads to the primary",
-    ("experiments/promotion_crash", "preflight"): "an entry of a block: what the preflight said",
-    ("experiments/streaming_replication", "write"): "a position in WAL",
-    ("lab/failover", "promote"): "the file with which pg_ctl asks for a promotion",
-    ("lab/providers/docker", "write"): "a direction of disk I/O",
-    ("lab/service", "route"): "a path of the HTTP service",
-    ("lab/load/sessions", "route"): "the file that says where a load goes",
-    ("lab/load/sessions", "write"): "an operation of a session",
-    **{
-        (folder, "route"): "a way to a replica: a column"
-        for folder in ("analysis/frames", "checkers", "experiments/routing", "experiments/run_exercises")
-    },
-    ("experiments/run_exercises", "promote"): "what may take a manager longest",
-    **{("lab/managers/repmgr", verb): "a verb of repmgr's" for verb in ("promote", "rejoin")},
-    **{
-        (folder, "rejoin"): "a remedy's verb" for folder in (".", "cli", "lab/cluster", "lab/failover", "lab/providers")
-    },
-}
-WORDS = {"audit", "detected", "fault", "ghosts", "rejoined", "synchronous", "written"}
-"""Kinds of events that are also entries of run.json, tables, parameters, commands or phases of a manager's failover."""
+
+class CaughtUp(StepEvent):
+    kind: str = "catch_up"
+    text, caption, mark = "{node} has caught up", "replica caught up", "caught up"
+
+
 CATCH_UP = Step(
     "catch_up",
     "Wait until the replicas have replayed everything.",
-    (StepMoment("catch_up", "{node} has caught up", "replica caught up", "caught up"),),
+    (CaughtUp,),
     needs=(steps.REPOINT,),
 )
-
-
-def spelled(file: Path) -> set[str]:
-    """The strings in a module, without its docstrings and comments."""
-    tree = ast.parse(file.read_text(encoding="utf-8"))
-    return {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and isinstance(node.value, str)}
-
-
-def test_no_step_and_nothing_that_it_notes_is_named_by_a_string_outside_the_table() -> None:
-    names = {name for step in steps.TRIAL for name in (step.name, step.failed)}
-    names |= {moment.kind for moment in steps.moments()} - WORDS
-    found = []
-    for file in PACKAGE.rglob("*.py"):
-        if file == TABLE:
-            continue
-        folder = file.parent.relative_to(PACKAGE).as_posix()
-        found += [(folder, file.name, name) for name in spelled(file) & names if (folder, name) not in HOMONYMS]
-    assert found == []
-    assert {step.name for step in steps.TRIAL} <= spelled(TABLE)
 
 
 def test_each_step_needs_only_steps_before_it_and_notes_that_it_ended() -> None:
     for place, step in enumerate(steps.FAILOVER):
         assert set(step.needs) <= set(steps.FAILOVER[:place])
-        assert step.name in [moment.kind for moment in step.moments]
-    kinds = [moment.kind for moment in steps.moments()]
+        assert step.name in [moment.named() for moment in step.moments]
+    kinds = [moment.named() for moment in steps.moments()]
     assert len(set(kinds)) == len(kinds)
 
 
@@ -167,7 +129,7 @@ def test_what_a_step_needs_is_said_by_name() -> None:
 def test_where_nothing_was_to_repair_it_says_what_the_server_is_set_to(found: dict[str, str], said: str) -> None:
     """A failover that goes on where another was cut off finds what that one has set."""
     repaired = event(steps.REPAIR.name, took_ms=1.0, settings={}, found=found)
-    assert steps.said(repaired) == (f"nothing to repair{said}" if found else said)
+    assert repaired.says() == (f"nothing to repair{said}" if found else said)
 
 
 @pytest.mark.parametrize(

@@ -12,14 +12,14 @@ from labkit.checkers import audit
 from labkit.experiments.failover import findings
 from labkit.run import ledger
 from labkit.run.schema import TrialBlock
-from labkit.run.schema import events as happened
+from labkit.run.schema import trial_events as happened
 from labkit.run.schema.answer import Answer, Doubt, Next, Row
-from labkit.run.steps import DETECTED, FENCE, PROMOTE
+from labkit.run.steps import FENCE, PROMOTE
 from labkit.run.store import Run
 from labkit.units import count
 
 QUESTION = "What is lost when the primary dies?"
-_PHASES = {DETECTED.kind: "noticed", FENCE.name: "successor chosen", PROMOTE.name: "promoted"}
+_PHASES = {happened.Detected.named(): "noticed", FENCE.name: "successor chosen", PROMOTE.name: "promoted"}
 """The moment that ends each phase of an outage. The last one ends with the first new row."""
 _LOST = "Is anything lost?"
 _COLUMNS = 70

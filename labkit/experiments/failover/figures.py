@@ -24,7 +24,7 @@ def outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
         top = float(rows["rows_per_s"].max()) if len(rows) else 1.0
         ax.set_ylim(0, top * 1.57)
         late = float(rows["at_ms"].max()) * 0.55 if len(rows) else np.inf
-        marks = {moment.kind: moment.mark for moment in moments() if moment.mark}
+        marks = {moment.named(): moment.mark for moment in moments() if moment.mark}
         marked = [row for row in each(steps) if row.step in marks]
         for place, row in enumerate(marked):
             ax.axvline(row.at_ms, color=GREY, linewidth=0.8)

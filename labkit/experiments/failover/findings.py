@@ -18,8 +18,8 @@ from labkit.names import APPEND_ROWS
 from labkit.run import ledger
 from labkit.run.layout import View
 from labkit.run.schema import CANNOT_CONNECT, VERDICT_WORDS, Event, Standing, TrialBlock
-from labkit.run.schema import events as happened
-from labkit.run.steps import DECIDE, LOSE_PRIMARY, READ_BACK, REJOIN, Step, StepMoment, at_ns, label, moments
+from labkit.run.schema import trial_events as happened
+from labkit.run.steps import DECIDE, LOSE_PRIMARY, READ_BACK, REJOIN, Step, at_ns, moments
 from labkit.run.store import Run
 
 if not TYPE_CHECKING:
@@ -70,18 +70,20 @@ def steps(run: Run) -> pd.DataFrame:
     rows = []
     for moment in moments():
         noted = _noted(moment, events, trial)
-        if noted is not None and (words := label(moment, noted)):
+        if noted is not None and (words := noted.label()):
             at_ms, took_ms = (at_ns(noted) - fault_ns) / 1e6, getattr(noted, "took_ms", np.nan)
-            rows.append({"step": moment.kind, "words": words, "at_ms": at_ms, "took_ms": took_ms})
+            rows.append({"step": moment.named(), "words": words, "at_ms": at_ms, "took_ms": took_ms})
     return pd.DataFrame(rows).sort_values("at_ms", ignore_index=True)
 
 
-def _noted(moment: StepMoment, noted: Sequence[Event], trial: TrialBlock | None) -> Event | None:
+def _noted(
+    moment: type[happened.StepEvent], noted: Sequence[Event], trial: TrialBlock | None
+) -> happened.StepEvent | None:
     """The last event of a moment, or one at the time that the facts have of it; None if it has not come."""
     if moment.fact:
         at = None if trial is None else getattr(trial, moment.fact)
-        return None if at is None else Event(kind=moment.kind, t_ns=at)
-    return next((event for event in reversed(noted) if event.kind == moment.kind), None)
+        return None if at is None else moment(kind=moment.named(), t_ns=at)
+    return next((event for event in reversed(noted) if isinstance(event, moment)), None)
 
 
 def _lost_ns(run: Run) -> int:
@@ -124,7 +126,7 @@ def decision(run: Run) -> pd.DataFrame:
 
 def _decided(run: Run) -> list[Standing]:
     """The table of a failover that is under way; a refused one rests on a table too."""
-    made = [event for event in run.events_of(happened.OfTrial) if event.kind in (DECIDE.name, DECIDE.failed)]
+    made = [event for event in run.events_of(happened.StepEvent) if event.kind in (DECIDE.name, DECIDE.failed)]
     tables = [event.table for event in made if isinstance(event, happened.Decide | happened.StepFailed) and event.table]
     if not tables:
         raise _too_early(run, DECIDE)

@@ -11,7 +11,7 @@ from labkit import renamed
 from labkit.analysis.words import number
 from labkit.run import steps
 from labkit.run.schema import Event
-from labkit.run.schema.events import Synchronous
+from labkit.run.schema.trial_events import Synchronous
 from labkit.run.steps import Step
 from labkit.run.store import Run
 
@@ -58,7 +58,7 @@ class StepSummary(renamed.Members):
 
 def step_summary(run: Run, step: Step) -> StepSummary:
     """What a step did in a run; of one that was taken more than once, every time it was."""
-    kinds = (*(moment.kind for moment in step.moments), step.failed)
+    kinds = (*(moment.named() for moment in step.moments), step.failed)
     lines = tuple(line for event in run.events_of(Event) if event.kind in kinds for line in _lines(_whole(event, run)))
     return StepSummary(step, lines, "This step was not taken, or the run holds no note of it.")
 
@@ -72,5 +72,5 @@ def _whole(event: Event, run: Run) -> Event:
 
 def _lines(event: Event) -> list[Line]:
     at_s, took_ms = steps.at_ns(event) / 1e9, getattr(event, "took_ms", None)
-    first, *more = steps.said(event).splitlines()
+    first, *more = event.says().splitlines()
     return [Line(at_s, first, took_ms), *(Line(at_s, text) for text in more)]

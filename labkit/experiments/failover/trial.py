@@ -29,6 +29,7 @@ from labkit.lab.workloads.append_rows import AppendRows
 from labkit.replication import Replication
 from labkit.run import steps
 from labkit.run.schema import TrialBlock
+from labkit.run.schema import trial_events as happened
 from labkit.run.steps import Step
 from labkit.run.store import Run
 
@@ -93,7 +94,7 @@ class TrialSteps:
             replication, workload = trial.replication, AppendRows(trial.p.rows_per_tx, trial.p.payload_bytes)
             states = self.cluster.synchronous(replication.mode, replication.k, replication.level, _DEADLINE_S)
             writing.prepare(self.cluster, workload, _DEADLINE_S)
-            self._noted.note(steps.SYNCHRONOUS, mode=str(replication), level=replication.level, states=states)
+            self._noted.note(happened.Synchronous, mode=str(replication), level=replication.level, states=states)
             self._load = writing.begin(
                 self.cluster,
                 self.run,
@@ -105,7 +106,7 @@ class TrialSteps:
                 block=trial.block,
             )
         self._load.wait_acknowledged(deadline_s=_DEADLINE_S)
-        self._noted.note(steps.WRITING, node=self.old.name, writers=trial.p.writers)
+        self._noted.note(happened.Writing, node=self.old.name, writers=trial.p.writers)
         _pass(trial.before_s)
 
     def lose_primary(self) -> None:
@@ -118,9 +119,9 @@ class TrialSteps:
                 watch.probe()
                 self._fault = done = faults.inject(self.old, self.trial.fault.does)
                 times = {"at_ns": self._since(done.first_ns), "signalled_ms": done.took_ms}
-                self._noted.note(steps.FAULT, fault=str(self.trial.fault), node=self.old.name, **times)
+                self._noted.note(happened.Fault, fault=str(self.trial.fault), node=self.old.name, **times)
                 reason = watch.wait_for_failure(_DEADLINE_S)
-                self._noted.note(steps.DETECTED, node=self.old.name, reason=reason)
+                self._noted.note(happened.Detected, node=self.old.name, reason=reason)
                 known = {"primary_lsn": watch.primary_lsn, "replication": watch.replication}
                 known["timeline"] = watch.timeline
                 known["sessions"] = watch.take_sessions()
@@ -141,7 +142,7 @@ class TrialSteps:
             snapshot = readback.Snapshot(*others[0], _DEADLINE_S) if others else None
         self.failover.repoint()
         self.load.wait_acknowledged(deadline_s=_DEADLINE_S)
-        self._noted.note(steps.WRITING_AGAIN, node=self.new.name)
+        self._noted.note(happened.WritingAgain, node=self.new.name)
         if snapshot is not None:
             self._noted.views["other"] = (snapshot.node.name, *snapshot.read())
         self.failover.close()
@@ -172,8 +173,8 @@ class TrialSteps:
         if "old" not in self._noted.views:  # an attempt that was cut off later has read them already
             own = ghosts.own_rows(self.old, _DEADLINE_S)
             found = ghosts.find(self.old, own, self._noted.views["promoted"][1], decision.chosen.has)
-            rows = len(found.keys)
-            self._noted.note(steps.GHOSTS, node=self.old.name, rows=rows, transactions=len(set(found.xids.tolist())))
+            rows, transactions = len(found.keys), len(set(found.xids.tolist()))
+            self._noted.note(happened.GhostsFound, node=self.old.name, rows=rows, transactions=transactions)
             ghosts.record(self.run, self.trial.block, found)
             self._noted.views["old"] = (self.old.name, own[0], own[1])
             readback.record(self.run, self.trial.block, "old", *self._noted.views["old"])
@@ -227,7 +228,7 @@ class TrialSteps:
         held = replicas if everyone else [random.Random(self.trial.seed).choice(replicas)]
         for node in held:
             faults.stop_receiving(node, _DEADLINE_S)
-        self._noted.note(steps.HELD_BACK, nodes=[node.name for node in held])
+        self._noted.note(happened.HeldBack, nodes=[node.name for node in held])
         _pass(self.trial.p.behind_s)
 
     def _others(self) -> list[tuple[Node, int | None]]:
@@ -241,7 +242,7 @@ class TrialSteps:
         decision, trial, done, writes = self.failover.decision, self.trial, self._fault, self._noted.writes
         assert decision is not None
         assert done is not None
-        times_ns = {steps.FAULT.kind: done.first_ns} | self.failover.times_ns
+        times_ns = {happened.Fault.named(): done.first_ns} | self.failover.times_ns
         times = {f"{step}_ns": self._since(t) for step, t in times_ns.items()}
         return TrialBlock(
             mode=str(trial.replication),

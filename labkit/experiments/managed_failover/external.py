@@ -20,8 +20,8 @@ from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.progress import Progress, notice
 from labkit.replication import Replication
-from labkit.run import steps
 from labkit.run.schema import FaultKind, ManagedBlock, Watched
+from labkit.run.schema import trial_events as happened
 from labkit.run.store import Run
 
 FAULT = "operator-action"
@@ -71,10 +71,10 @@ def _watch(
 ) -> ManagedBlock:
     seed, old = random.Random(f"{p.seed}:{number}").randrange(2**31), cluster.primary()
     with Observed(cluster, run, generators, p, workload, number, seed) as seen:
-        seen.note(steps.WRITING, node=old.name, writers=p.writers)
+        seen.note(happened.Writing, node=old.name, writers=p.writers)
         seen.go_on(p.before_s)
         now_ns = run.now_ns()
-        seen.note(steps.FAULT, fault=FAULT, node=old.name, at_ns=now_ns)
+        seen.note(happened.Fault, fault=FAULT, node=old.name, at_ns=now_ns)
         notice(
             f"now: do to these servers what you want to test. {old.name} ({old.host}:{old.port}) is primary; labkit "
             f"writes to {workload.table} and watches for {p.watched_s:g} s"

@@ -17,8 +17,8 @@ from labkit.lab.managers.declared import DECLARED
 from labkit.lab.managers.managed_cluster import ManagedCluster, streaming_from
 from labkit.lab.sampling.sampler import Sampler
 from labkit.lab.workloads.append_rows import AppendRows
-from labkit.run import steps
 from labkit.run.schema import ManagedBlock, PhaseReached, events
+from labkit.run.schema import trial_events as happened
 from labkit.run.store import Run
 
 _PREPARED_S = 60.0
@@ -66,8 +66,8 @@ class ManagedTrial:
         writing.prepare(self.cluster, workload, _PREPARED_S)
         old = self.cluster.primary()
         with Observed(self.cluster, self.run, self._generators, self._p, workload, trial.block, trial.seed) as seen:
-            seen.note(steps.SYNCHRONOUS, mode=str(replication), level=replication.level, states=states)
-            seen.note(steps.WRITING, node=old.name, writers=self._p.writers)
+            seen.note(happened.Synchronous, mode=str(replication), level=replication.level, states=states)
+            seen.note(happened.Writing, node=old.name, writers=self._p.writers)
             seen.go_on(trial.before_s)
             node = faults.concerned(self.cluster, fault)
             self._sampler.sample_now()  # what a killed server has used cannot be read afterwards
@@ -75,7 +75,7 @@ class ManagedTrial:
             done = faults.inject(self.cluster, fault, node)
             fault_ns = done.first_ns - self.run.epoch_ns
             self.faulted = True
-            seen.note(steps.FAULT, fault=str(fault), node=node.name, at_ns=fault_ns, signalled_ms=done.took_ms)
+            seen.note(happened.Fault, fault=str(fault), node=node.name, at_ns=fault_ns, signalled_ms=done.took_ms)
             self._let_it_last(seen)
             self._read_second_primary(seen, old)
             lacks, healed_ns = self._heal(node)

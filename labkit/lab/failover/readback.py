@@ -15,11 +15,10 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load.writing import WriteLoad
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.remedies import advice
-from labkit.run import steps
 from labkit.run.event_types import event
 from labkit.run.layout import View
 from labkit.run.schema import RowCounts
-from labkit.run.steps import StepMoment
+from labkit.run.schema import trial_events as happened
 from labkit.run.store import Run
 
 Keys = np.ndarray[Any, np.dtype[np.int64]]
@@ -100,19 +99,19 @@ class TrialRecord:
     def event(self, kind: str, **details: object) -> None:
         self.run.note(event(kind, block=self.block, **details))
 
-    def note(self, moment: StepMoment, **details: object) -> None:
-        self.event(moment.kind, **details)
+    def note(self, moment: type[happened.StepEvent], **details: object) -> None:
+        self.event(moment.named(), **details)
 
     def end(self, load: WriteLoad) -> None:
         """End the writers. Raises LoadError."""
         load.stop()
         outcomes = self.run.table("writes", ["outcome"], self.block)["outcome"].value_counts()
-        self.note(steps.WRITTEN, outcomes={str(outcome): int(count) for outcome, count in outcomes.items()})
+        self.note(happened.Written, outcomes={str(outcome): int(count) for outcome, count in outcomes.items()})
 
     def read_primary(self, node: Node, table: str = AppendRows.table) -> None:
         """Read the rows by which the ledger is judged. Raises ClusterError."""
         keys, xids = promoted(node, table)
-        self.note(steps.ROWS_READ, node=node.name, rows=len(keys))
+        self.note(happened.ReadBack, node=node.name, rows=len(keys))
         self.views.pop("promoted", None)  # of an attempt that was cut off
         self.views = {"promoted": (node.name, keys, xids), **self.views}
 
@@ -131,7 +130,7 @@ class TrialRecord:
         self.judged = judged = (
             audit.unread(why_unread) if present is None else audit.judge(self.writes, present, read_ns)
         )
-        self.note(steps.AUDIT, verdict=judged.verdict, reason=judged.reason, **judged.counts)
+        self.note(happened.Audited, verdict=judged.verdict, reason=judged.reason, **judged.counts)
         return {
             "block": self.block,
             "from_ns": result.from_ns,

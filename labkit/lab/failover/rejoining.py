@@ -23,7 +23,7 @@ from labkit.lab.failover import followers, note, offline_state, rules, strays
 from labkit.lab.failover.rules import SurveyedReplica
 from labkit.remedies import advice
 from labkit.replication import Replication
-from labkit.run import steps
+from labkit.run.schema import trial_events as happened
 
 Log = Callable[..., None]
 _CLEAN = re.compile(r"^Database cluster state:\s+shut down( in recovery)?$", re.MULTILINE)
@@ -79,7 +79,7 @@ def rejoin(
         _follow(old, new, control, deadline_s, usable)
     except ClusterError as error:
         if log is not None:
-            log(steps.REWIND_FAILED.kind, reason=str(error))
+            log(happened.RewindFailed.named(), reason=str(error))
         new.role()  # raises if it has failed meanwhile: nothing is deleted then
         how = "pg_basebackup"
         note.write_return(cluster, old.name, replace(begun, replacing=True))
@@ -92,7 +92,7 @@ def rejoin(
     if failed_over and failed_over.old == old.name and not cluster.detached_replicas():
         note.remove(cluster)  # it was cut off at its very end: there is nothing left to go on with
     if log is not None:
-        log(steps.REJOINED.kind, node=old.name, how=how)
+        log(happened.Rejoined.named(), node=old.name, how=how)
     return how
 
 

@@ -44,6 +44,7 @@ from labkit.lab.failover.rules import Rule
 from labkit.remedies import Remedy, advice
 from labkit.replication import Replication
 from labkit.run import steps
+from labkit.run.schema import trial_events as happened
 from labkit.run.steps import Step
 
 Log = Callable[..., None]
@@ -198,7 +199,7 @@ class FailoverSteps:
                 self._write_note(promoting=new.name)
                 strays.remember(self.cluster, self._known.strays_beside(new, self._survivors))
                 promotion.pass_over_timelines(self._session(new), self._known.newest_timeline(self._survivors))
-                self._note(steps.PROMOTE_CALLED.kind, node=new.name)
+                self._note(happened.PromoteCalled.named(), node=new.name)
                 promotion.promote(new, self._session(new), self.policy.deadline_s)
             self._followers.sort_out(self._survivors, new)
             details |= {"node": new.name, "left_behind": self._followers.reasons()}

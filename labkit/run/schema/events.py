@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from labkit.names import Policy
 from labkit.replication import Level
-from labkit.run.schema.base import Record, ReplicationMode, Verdict
-from labkit.run.schema.blocks import Standing, Survivor
+from labkit.run.schema.base import Record
 
 
 class Event(Record):
@@ -13,6 +14,16 @@ class Event(Record):
 
     kind: str
     t_ns: int = 0  # since the run's epoch: when it was noted
+    text: ClassVar[str] = ""  # a format of its fields
+
+    def says(self) -> str:
+        """What happened, a line for each of several things; empty unless a step of a failover notes it."""
+        return self.text.format_map(self.model_dump())
+
+    @classmethod
+    def named(cls) -> str:
+        """The kind of the events of this type."""
+        return str(cls.model_fields["kind"].default)
 
 
 # --- sampling -----------------------------------------------------------------------------------------------------
@@ -45,182 +56,13 @@ class SamplerFailed(Event):
 # --- a failover, and the trial around it --------------------------------------------------------------------------
 
 
-# labkit.run.steps names their kinds: it says which step notes what.
+# What its steps note is in trial_events.py.
 
 
 class OfTrial(Event):
     """An event of a failover. `block` is its trial, where it is one of a run."""
 
     block: int | None = None
-
-
-class Synchronous(OfTrial):
-    """Commits wait for replicas as the trial asks."""
-
-    mode: ReplicationMode | None = None  # where it is not noted, as the run's parameters have it
-    level: Level | None = None  # synchronous_commit
-    states: dict[str, str]  # replica -> sync_state
-
-
-class Writing(OfTrial):
-    """The writers have begun, and the first row is acknowledged."""
-
-    node: str
-    writers: int
-
-
-class HeldBack(OfTrial):
-    """Replicas receive nothing any more, before the fault."""
-
-    nodes: list[str]
-
-
-class Fault(OfTrial):
-    """The primary is lost."""
-
-    fault: str
-    node: str
-    at_ns: int  # since the run's epoch: just before
-    signalled_ms: float | None = None  # from the first process's signal to the last one's
-
-
-class Detected(OfTrial):
-    """The loss is noticed."""
-
-    node: str
-    reason: str  # how the open connection ended; and why a new one failed
-
-
-class StepTaken(OfTrial):
-    """A step of the failover has ended."""
-
-    took_ms: float
-
-
-class Survey(StepTaken):
-    """What every survivor has."""
-
-    primary_lsn: int | None = None  # the last that is known of the lost primary
-    survivors: list[Survivor]
-    replication: str  # what commits waited for: <mode>/<level>
-
-
-class Decide(StepTaken):
-    """`chosen` says so where a failover before had promoted it already; there is no table then."""
-
-    chosen: str
-    table: list[Standing] = []
-    choices: dict[str, str | None] = {}  # manager -> whom its rule would promote
-    refusals: list[str] = []  # that accept_data_loss overrode
-    loss: str = ""  # what only the old primary has, in words; empty where nothing is lost, or it is not known
-
-
-class Preflight(StepTaken):
-    """What would make the promotion crash or be refused."""
-
-    problems: list[str] = []
-    primary: str = ""  # the candidate, where it is a primary already: there is nothing to look for
-
-
-class Fence(StepTaken):
-    """The old primary cannot come back as a second one."""
-
-    unfenced: list[str] = []  # why a node is not, where that was overridden
-    replica: str = ""  # the old primary, where it runs as a replica already
-    loss: str = ""  # counted again, as the old primary ran until now
-
-
-class PromoteCalled(OfTrial):
-    """The candidate is asked to end its recovery."""
-
-    node: str
-
-
-class Promote(StepTaken):
-    """The candidate has become the primary."""
-
-    node: str
-    left_behind: dict[str, str] = {}  # survivor -> why it cannot follow
-
-
-class Repair(StepTaken):
-    """What the new primary had inherited is undone."""
-
-    settings: dict[str, str | None]  # those that were changed; None: reset
-    found: dict[str, str] = {}  # what the server was set to before; empty in older runs, which did not note it
-
-
-class Route(StepTaken):
-    """The writers are sent to the new primary."""
-
-
-class Repoint(StepTaken):
-    """The others follow the new primary."""
-
-    followers: list[str]
-    left_behind: dict[str, str] = {}
-
-
-class StepFailed(OfTrial):
-    """A step of a failover was refused or failed; with what was known by then, as the step's own event has it."""
-
-    problem: str
-    table: list[Standing] = []
-
-
-class WritingAgain(OfTrial):
-    """The new primary has acknowledged a row."""
-
-    node: str
-
-
-class Written(OfTrial):
-    """The writers have ended."""
-
-    outcomes: dict[str, int]  # outcome -> transactions
-
-
-class ReadBack(OfTrial):
-    """The rows of the new primary are read back."""
-
-    node: str
-    rows: int
-
-
-class Audited(OfTrial):
-    """The verdict, and the rows of every class; None where nothing was read back."""
-
-    verdict: Verdict
-    reason: str
-    kept: int | None
-    lost: int | None
-    recovered: int | None
-    gone: int | None
-    contradicted: int | None
-    refused: int | None
-    duplicated: int | None
-    unexpected: int | None
-
-
-class GhostsFound(OfTrial):
-    """What the old primary alone has."""
-
-    node: str
-    rows: int
-    transactions: int
-
-
-class RewindFailed(OfTrial):
-    """pg_rewind failed; a base backup is taken instead."""
-
-    reason: str
-
-
-class Rejoined(OfTrial):
-    """The old primary follows as a replica."""
-
-    node: str
-    how: str
 
 
 class ClosingFailed(Event):
