@@ -16,7 +16,7 @@ from labkit.experiments.routing.troubles import bad_seconds, of_writes, routes, 
 from labkit.experiments.service import mutex
 from labkit.run.schema.answer import Answer, Doubt, Next, Row
 from labkit.run.store import Run
-from labkit.units import count
+from labkit.units import count, named
 
 _MOST_ROWS = 6
 _NORMAL, _TROUBLE = "What does each route cost in normal operation?", "What does each route do in trouble?"
@@ -35,7 +35,7 @@ def answer(run: Run) -> Answer:
     who = asked[0].label if len(asked) == 1 else "balancers" if balancers else "other routes"
     reads = _reads(asked)
     # Where the routes differ, `reads` names them itself.
-    whose = "" if " with " in reads else f" with {_named([row.label for row in asked])}"
+    whose = "" if " with " in reads else f" with {named([row.label for row in asked], 'route')}"
     return Answer(
         question=f"Does {'a balancer' if balancers else 'another route'} do better than {IN_TURN} in the code?",
         says=f"{_WHEN[condition]}{load}: {reads}{whose}." if rows else "Nothing was compared.",
@@ -92,7 +92,7 @@ def _reads(rows: Sequence[Row]) -> str:
     moved = [some for shows in ("better", "worse") if (some := [row for row in rows if row.shows == shows])]
     if not moved or len(moved[0]) == len(rows):
         return changes.gain(rows).short
-    return ", ".join(f"{changes.gain(some).short} with {_named([row.label for row in some])}" for some in moved)
+    return ", ".join(f"{changes.gain(some).short} with {named([row.label for row in some], 'route')}" for some in moved)
 
 
 def _in_failures(run: Run, rows: Sequence[Row]) -> str:
@@ -160,11 +160,9 @@ def _old_data(run: Run) -> list[Next]:
 def _ends(figures: dict[str, tuple[float, str]]) -> str:
     """Of route -> (value, its words): the least and the most. Routes with the same words are named together."""
     ends = dict.fromkeys(pick(figures.values())[1] for pick in (min, max))
-    return ", ".join(f"{end} with {_named([r for r, (_, said) in figures.items() if said == end])}" for end in ends)
-
-
-def _named(some: Sequence[str]) -> str:
-    return " and ".join(some) if len(some) < 3 else count(len(some), "route")
+    return ", ".join(
+        f"{end} with {named([r for r, (_, said) in figures.items() if said == end], 'route')}" for end in ends
+    )
 
 
 def _not_tried(run: Run) -> list[str]:

@@ -7,7 +7,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from labkit.analysis.frames.rows import each
-from labkit.analysis.plots.style import BLACK, BLUE, GREEN, GREY, VERMILLION, WIDTH_IN, Sheet, drawing, say, wrapped
+from labkit.analysis.plots.style import BLACK, BLUE, GREEN, GREY, VERMILLION, Sheet, new_sheet, say, wrapped
 from labkit.analysis.words import SMALL_PT, number
 from labkit.checkers.comparisons import IN_TURN
 from labkit.experiments.routing.costs import costs
@@ -23,8 +23,7 @@ def peace(run: Run) -> Sheet:
     found = costs(run)
     found = found[found["route"] != IN_TURN].assign(load=found["workload"].str.partition(", ")[0])
     loads, routes = list(dict.fromkeys(found["load"])), list(dict.fromkeys(found["route"]))
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, _LANE_IN * 1.6 * len(routes) + 1.2), layout="constrained")
+    with new_sheet(_LANE_IN * 1.6 * len(routes) + 1.2) as sheet:
         axes = sheet.subplots(1, len(loads), sharey=True, squeeze=False)[0]
         for ax, load in zip(axes, loads, strict=True):
             _panel(ax, found[found["load"] == load], routes)
@@ -41,8 +40,7 @@ def peace(run: Run) -> Sheet:
 def price(run: Run) -> Sheet:
     """What each route costs in normal operation, and its seconds of trouble: the best are at the lower left."""
     found = routes(run).dropna().sort_values("bad_s", kind="stable", ignore_index=True)
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, 3.6), layout="constrained")
+    with new_sheet(3.6) as sheet:
         ax = sheet.subplots()
         if found.empty:
             say(ax, "No failure was tried, or it is not known what a request costs.")
@@ -87,8 +85,7 @@ def through(run: Run) -> Sheet:
         if rows["bad"].any()
     }
     heights = [0.2 * len(routes) + 0.45 for routes in lanes.values()] or [1.0]
-    with drawing():
-        sheet = Sheet(figsize=(WIDTH_IN, sum(heights) + 0.6), layout="constrained")
+    with new_sheet(sum(heights) + 0.6) as sheet:
         axes = sheet.subplots(len(heights), 1, sharex=True, squeeze=False, height_ratios=heights)[:, 0]
         if not lanes:
             say(axes[0], "No request failed or hung." if every else "No failure was tried.")

@@ -38,7 +38,7 @@ def table(run: Run) -> pd.DataFrame:
             "CPU of client, µs": number(row.client_us),
             "of balancer": number(row.balancer_us) if row.balancer_us else "",
             "of servers": number(row.servers_us),
-            "by the last replica": _share(row.unfit),
+            "by the last replica": digits.percent(row.unfit),
             "fairness": number(row.fairness),
             "connections": number(row.held),
         }
@@ -47,10 +47,6 @@ def table(run: Run) -> pd.DataFrame:
     found = pd.DataFrame.from_dict(rows, orient="index")
     found.index = pd.MultiIndex.from_tuples(found.index)
     return found
-
-
-def _share(share: float) -> str:
-    return UNKNOWN if math.isnan(share) else digits.percent(share)
 
 
 def trouble(run: Run) -> pd.DataFrame:
@@ -62,7 +58,7 @@ def trouble(run: Run) -> pd.DataFrame:
             "hanging requests": number(row.hanging),
             "seconds with either": number(row.bad_s),
             "longest, s": number(row.longest_s),
-            "at a wrong node": _share(row.misled),
+            "at a wrong node": digits.percent(row.misled),
             "even again after, s": _even_again(row),
         }
         for row in each(troubles(run))
