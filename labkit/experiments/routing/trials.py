@@ -5,12 +5,10 @@ Through a failover there are writes too, on the routes that lead to the primary.
 
 from __future__ import annotations
 
-import concurrent.futures
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 
@@ -29,6 +27,7 @@ from labkit.lab.failover import FailoverSteps
 from labkit.lab.failover.rejoining import rejoin
 from labkit.lab.load import blocks, writing
 from labkit.lab.load.arrivals import Open
+from labkit.lab.load.background import Background
 from labkit.lab.load.blocks import Sends, Serves
 from labkit.lab.load.side_by_side import SideBySide, run_side_by_side
 from labkit.lab.load.spec import LoadSpec
@@ -93,10 +92,12 @@ def _try(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, what: Troub
     if what in FAILOVERS:
         writing.prepare(ways.cluster, rows := AppendRows())
         asked += [(route, way, rows) for route in routes if (way := ways.to_primary(route, p.pool)) is not None]
-    specs = [_load(reads.run, way, load, first + i, stop_file, what, p) for i, (_, way, load) in enumerate(asked)]
+    specs = [_load(reads.run, way, load, first + i, what, p) for i, (_, way, load) in enumerate(asked)]
     loads = SideBySide(specs, stop_file.with_suffix(".begun"), stop_file)
     future = reads.generators.begin_other(run_side_by_side, loads)
-    try:
+    with contextlib.ExitStack() as ends:
+        ends.callback(loads.begun.unlink, missing_ok=True)
+        ends.enter_context(Background(future, stop_file, _ENDING_S))
         wait_until(lambda: loads.begun.exists() or future.done(), _BEGUN_S, "the loads to begin")
         if future.done() and isinstance(why := future.exception(), LoadError):
             for spec in specs:
@@ -108,13 +109,6 @@ def _try(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, what: Troub
         with _HAPPENS[what](ways.cluster, ways.replicas[-1], run, p) as happened:
             _sleep_until(began_s + p.trial_s(what))
             results = future.result(p.timeout_s + _BEGUN_S)
-    except BaseException:
-        stop_file.touch()
-        raise
-    finally:
-        concurrent.futures.wait([future], _ENDING_S)
-        stop_file.unlink(missing_ok=True)
-        loads.begun.unlink(missing_ok=True)
     facts = {"trouble": what, "node": happened.node, "trouble_ns": happened.from_ns, "back_ns": happened.back_ns}
     made = [
         blocks.told(run, spec, Cell(workload=load.name, arm=str(route), round=number), [result], **facts)
@@ -126,20 +120,9 @@ def _try(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, what: Troub
     reads.bar.update(reads.bar.done + p.trial_s(what))
 
 
-def _load(run: Run, way: Serves, load: Workload, block: int, stop_file: Path, what: Trouble, p: Routing) -> LoadSpec:
-    spec = LoadSpec(
-        workload=load,
-        targets=way.targets,
-        arrivals=Open(p.rate, "constant"),
-        duration_s=p.trial_s(what),
-        warmup_s=0.0,
-        timeout_s=p.timeout_s,
-        seed=p.seed + block,
-        part=run.tables.new("ops", block),
-        block=block,
-        epoch_ns=run.epoch_ns,
-        stop_file=stop_file,
-    )
+def _load(run: Run, way: Serves, load: Workload, block: int, what: Trouble, p: Routing) -> LoadSpec:
+    paced = Open(p.rate, "constant")
+    spec = blocks.block_spec(run, block, load, way.targets, paced, p.trial_s(what), p.timeout_s, p.seed + block)
     return way.sends(spec) if isinstance(way, Sends) else spec
 
 
