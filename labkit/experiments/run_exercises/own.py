@@ -13,6 +13,7 @@ from labkit.checkers.expectations import expected
 from labkit.checkers.points import Point
 from labkit.experiments.run_exercises.judging import RunExercise, as_number
 from labkit.names import BuiltInScript
+from labkit.run.schema import LoadBlock
 from labkit.run.scripts import script_text
 from labkit.run.store import Run
 
@@ -70,10 +71,10 @@ def _own_question(run: Run, _: Sequence[str]) -> list[Point]:
 
 def _files(run: Run) -> list[str]:
     """The names of the student's own scripts that were asked for."""
-    if run.record.dataset and not run.record.scripts:  # one of labkit's workloads, on the users table
-        return []
+    # The users table is seeded for labkit's workloads alone.
+    measured = [block.workload.partition(",")[0] for block in run.blocks_of(LoadBlock) if run.record.dataset]
     asked = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
-    return [Path(name).name for name in asked if name and name not in get_args(BuiltInScript)]
+    return [Path(name).name for name in asked if name and name not in (*get_args(BuiltInScript), *measured)]
 
 
 def _script(run: Run) -> str:
