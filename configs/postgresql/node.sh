@@ -89,6 +89,7 @@ make_replica() {
     sleep 0.2
   done
   say "copying $source"
+  PGCONNECT_TIMEOUT=30 # it has answered: a busy machine must not end this node
   # A slot left over from earlier data may hold WAL that is not needed, or have lost WAL that is.
   query --host="$source" <<-SQL
 	SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots WHERE slot_name = '$node' AND active;
