@@ -8,13 +8,14 @@ from pathlib import Path
 import pytest
 
 from labkit import paths
-from labkit.errors import BadInput
+from labkit.errors import BadInput, Declined
 from labkit.experiments import own_queries
 from labkit.experiments.read_consistency import findings
 from labkit.experiments.read_consistency.drive import read_consistency
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_consistency.promises import ruled_out
 from labkit.lab import clusters
+from labkit.lab.cluster import in_use
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.marks import is_marked, mark
 from labkit.lab.cluster.node import User
@@ -170,6 +171,8 @@ def test_servers_of_others_are_read_and_left_as_they_were(
     run = read_consistency(ReadConsistency.build(QUICK | theirs))
     assert f"writes one table on the attached servers, {registers.TABLE}" in capsys.readouterr().out
     assert [block.reads > 10 for block in run.blocks_of(ConsistencyBlock)] == [True, True]
+    with in_use.using([cluster.primary()], registers.TABLE), pytest.raises(Declined, match="another job"):
+        read_consistency(ReadConsistency.build(QUICK | theirs))
     with cluster.primary().session() as connection:
         assert is_marked(connection, registers.TABLE) is None
         connection.execute(f"CREATE TABLE {registers.TABLE} ()")

@@ -16,7 +16,7 @@ from labkit.experiments.room import check_sessions
 from labkit.experiments.run_sampling import accounted
 from labkit.experiments.run_setup import on_cluster, recorded, replication_restored
 from labkit.lab import clusters
-from labkit.lab.cluster import stalls, synchronize
+from labkit.lab.cluster import in_use, stalls, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.sessions import registers
 from labkit.lab.load.sessions.driving import sessions
@@ -92,10 +92,12 @@ def _drive(
         seed=p.seed + r,  # the policies of a round are asked the same
         scripts=scripts,
     )
+    started = _started(cluster) if scenario == "steady" else {}
     with sessions(cluster, run, generators, policy, asked, number, observed) as load:
         happens = Scenario(scenario, cluster, run.now_ns, load.follow)
         happens.play(p.warmup_s + p.block_s)
     happens.repair()
+    gone = sorted(name for name, _ in started.items() - _started(cluster).items()) if started else []
     result = load.result
     assert result is not None
     since = {primary: 0}
@@ -125,11 +127,21 @@ def _drive(
         warm_until_ns=result.warm_until_ns,
         to_ns=result.to_ns,
         disturbances=happens.disturbances,
+        gone=gone,
         sqlstates=result.sqlstates,
         problems=result.problems,
         generator_cpu_percent=result.cpu_percent,
         **judged.as_json(),
     )
+
+
+def _started(cluster: Cluster) -> dict[str, object]:
+    """When each server that answers was started."""
+    found: dict[str, object] = {}
+    for node in cluster.nodes:
+        with contextlib.suppress(ClusterError), node.session() as connection:
+            found[node.name] = connection.execute("SELECT pg_postmaster_start_time()").fetchone()
+    return found
 
 
 def _replicate(p: ReadConsistency, cluster: Cluster, policy: ReadPolicy) -> Replication:
@@ -156,13 +168,14 @@ def _table(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
             yield
             registers.drop(cluster)
         return
-    try:
-        yield
-    except BaseException:
-        with interrupts.shielded(), contextlib.suppress(ClusterError):  # what went wrong first is what is told
-            registers.drop(cluster)
-        raise
-    registers.drop(cluster)
+    with in_use.using([cluster.primary()], registers.TABLE):
+        try:
+            yield
+        except BaseException:
+            with interrupts.shielded(), contextlib.suppress(ClusterError):  # what went wrong first is what is told
+                registers.drop(cluster)
+            raise
+        registers.drop(cluster)
 
 
 def _check_servers(p: ReadConsistency) -> None:
