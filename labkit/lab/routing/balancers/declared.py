@@ -77,8 +77,8 @@ class Backend:
 
 
 @dataclass(frozen=True)
-class Endpoint:
-    """Where clients connect. `asks`: the path that the health check of a node answers with 200 if it is led to."""
+class Frontend:
+    """An endpoint for clients. `asks`: the path that the health check of a node answers with 200 if it is led to."""
 
     name: str
     port: int
@@ -115,7 +115,7 @@ class Plan:
     version: str
     mode: str
     host: str
-    endpoints: Sequence[Endpoint]
+    endpoints: Sequence[Frontend]
     nodes: Sequence[Upstream]
     health: Mapping[str, int]
     connections: int

@@ -22,7 +22,7 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers import requirements
 from labkit.lab.managers.patroni.cluster import PatroniCluster
 from labkit.lab.routing.balancers import workplace
-from labkit.lab.routing.balancers.declared import READ, WRITE, Backend, DeclaredBalancer, Endpoint, Plan, Upstream
+from labkit.lab.routing.balancers.declared import READ, WRITE, Backend, DeclaredBalancer, Frontend, Plan, Upstream
 from labkit.lab.routing.balancers.workplace import Workplace
 from labkit.lab.system import account, local_ports
 from labkit.lab.system.local_ports import HOST
@@ -99,7 +99,7 @@ class Balancer:
                 version=version,
                 mode=mode,
                 host=HOST,
-                endpoints=[Endpoint(READ, ports[0], f"/replica{lag}"), Endpoint(WRITE, ports[-1], "/primary")],
+                endpoints=[Frontend(READ, ports[0], f"/replica{lag}"), Frontend(WRITE, ports[-1], "/primary")],
                 nodes=nodes,
                 health=health,
                 connections=connections,

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
 
-from labkit.lab.routing.balancers.declared import ADMIN, Backend, DeclaredBalancer, Endpoint, Plan, Program
+from labkit.lab.routing.balancers.declared import ADMIN, Backend, DeclaredBalancer, Frontend, Plan, Program
 
 _FILE = "envoy.json"
 _POLICIES = {"roundrobin": "ROUND_ROBIN", "leastconn": "LEAST_REQUEST"}
@@ -65,7 +65,7 @@ def _address(host: str, port: int) -> dict[str, Any]:
     return {"socket_address": {"address": host, "port_value": port}}
 
 
-def _listener(endpoint: Endpoint, plan: Plan) -> dict[str, Any]:
+def _listener(endpoint: Frontend, plan: Plan) -> dict[str, Any]:
     # Idle connections of a pool are no fault.
     settings = {"stat_prefix": endpoint.name, "cluster": endpoint.name, "idle_timeout": "0s", "max_connect_attempts": 3}
     forwards = {"name": "envoy.filters.network.tcp_proxy", "typed_config": {"@type": _TCP_PROXY, **settings}}
@@ -76,7 +76,7 @@ def _listener(endpoint: Endpoint, plan: Plan) -> dict[str, Any]:
     }
 
 
-def _cluster(endpoint: Endpoint, plan: Plan) -> dict[str, Any]:
+def _cluster(endpoint: Frontend, plan: Plan) -> dict[str, Any]:
     """The nodes behind an endpoint. Its checks are those that HAProxy makes here: two in a row count. Connections to a
     node that is no longer what the endpoint leads to are closed."""
     nodes = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 from collections.abc import Iterator
 
-from labkit.lab.routing.balancers.declared import ADMIN, Backend, DeclaredBalancer, Endpoint, Plan, Program
+from labkit.lab.routing.balancers.declared import ADMIN, Backend, DeclaredBalancer, Frontend, Plan, Program
 
 _FILE = "haproxy.cfg"
 
@@ -42,7 +42,7 @@ BALANCER = DeclaredBalancer(
 )
 
 
-def _endpoint(endpoint: Endpoint, plan: Plan) -> str:
+def _endpoint(endpoint: Frontend, plan: Plan) -> str:
     servers = [
         f"    server {node.name} {node.host}:{node.port} check port {plan.health[node.name]}" for node in plan.nodes
     ]
