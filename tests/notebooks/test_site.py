@@ -244,7 +244,7 @@ def test_two_runs_of_a_class_are_laid_side_by_side_and_all_are_spread(site: Path
     said = browser.value("document.getElementById('compared').textContent")
     assert read_run(MEASURED).answer.short in said
     assert "commits per second" in said
-    assert HOSTILE in said, "text stays text"
+    assert HOSTILE.replace("\x85", r"\x85") in said, "text stays text, and a control character is written out"
     assert browser.value("runs.find((run) => run.machine === 'ann').parameters.note") == "NaN"
     browser.value("spread.elements.experiment.value = 'quorum-commit'")
     browser.value("spread.dispatchEvent(new Event('input'))")
