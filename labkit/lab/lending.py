@@ -15,7 +15,7 @@ from labkit.lab.providers.declared import ProviderName
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.reservation import alone_on, asked_wait_s, forget, note, noted, will_take_down
 from labkit.progress import notice
-from labkit.remedies import advice
+from labkit.remedies import Remedy, advice
 
 _ANOTHER = "name another with the parameter `cluster`"
 
@@ -73,15 +73,15 @@ def _whole(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
     there = clusters.find(name, provider=provider)
     if isinstance(there, ManagedCluster):
         return clusters.up(name, spec.replicas, provider=provider)
-    if there is None:
+    if is_new := name not in source.names():  # Docker keeps data where there is no container to find
         note(provider, name, "own", run)
         note(provider, name, "unfinished", run)
-    elif cut_off := unfinished(there):
+    elif there and (cut_off := unfinished(there)):
         raise ClusterError(f"cluster {name} is not whole: {cut_off.reason}", remedy=cut_off.remedies)
     try:
         return source.up(spec)
     except LabkitError:
-        if there is None:  # it was removed again
+        if is_new:  # it was removed again
             forget(provider, name, "own", "unfinished")
         raise
 
@@ -95,8 +95,8 @@ def disposable(provider: ProviderName, run: str, *names: str) -> Iterator[None]:
     source = providers.provider(provider)
     for name in names:
         is_own = noted(provider, name, "own") and not clusters.started_by_hand(name, provider)
-        if not is_own and (there := source.find(name)):
-            helps = [advice(_ANOTHER), there.remedy("down", "deletes it", purge=True)]
+        if not is_own and name in source.names():
+            helps = [advice(_ANOTHER), Remedy("down", "deletes it", purge=True, name=name, provider=provider)]
             raise ClusterError(f"cluster {name} may hold data of yours, and this experiment deletes it", remedy=helps)
     with will_take_down(provider, run, *names):
         try:

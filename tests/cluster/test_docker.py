@@ -18,6 +18,7 @@ from fix_programs import needs
 
 from labkit import paths
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
+from labkit.lab import lending, reservation
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.powers import Isolatable, Limitable
 from labkit.lab.failover import FailoverSteps, faults, rejoining
@@ -145,6 +146,20 @@ def test_a_removed_container_is_noticed_and_recreated_on_its_data(containers: Cl
     again = ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
     assert again.roles() == {"pg1": "primary", "pg2": "replica"}
     containers.nodes[:] = again.nodes
+
+
+def test_data_without_containers_is_not_taken_for_a_run_s_own() -> None:
+    """As after `docker compose down`."""
+    name = f"{NAME}-kept"
+    try:
+        ComposeProvider().up(ClusterSpec(name=name, replicas=0))
+        docker("rm", "--force", f"{name}-pg1")
+        with pytest.raises(ClusterError, match="may hold data of yours"), lending.disposable("docker", "run", name):
+            pass
+        with lending.lent("docker", ClusterSpec(name=name, replicas=0), "run", stays=False, by_hand=False):
+            assert not reservation.noted("docker", name, "own")
+    finally:
+        ComposeProvider().down(name, purge=True)
 
 
 def test_a_program_that_a_killed_lab_left_beside_a_node_is_removed_and_is_no_cluster(containers: Cluster) -> None:
