@@ -4,6 +4,7 @@ import psycopg
 import pytest
 
 from labkit.errors import ClusterError, Declined
+from labkit.experiments import own_queries
 from labkit.lab import dataset
 from labkit.lab.cluster import in_use
 from labkit.lab.cluster.waiting import wait_until
@@ -209,3 +210,10 @@ def test_users_that_a_job_reads_are_shared_but_not_replaced(seeded):
             dataset.seed(seeded, dataset.DatasetSpec(users=10))
         with pytest.raises(Declined, match="another job of labkit uses the table users"):
             dataset.remove(seeded)
+
+
+def test_a_users_table_of_an_earlier_setup_is_replaced(seeded, tmp_path):
+    (tmp_path / "own.sql").write_text("DROP TABLE users; CREATE TABLE users (email text);")
+    own_queries.set_up(str(tmp_path / "own.sql"), seeded)
+    assert not dataset.seed(seeded, SPEC).already_there
+    assert one(seeded.primary(), "SELECT count(*) FROM users") == (SPEC.users,)

@@ -46,7 +46,14 @@ def is_marked(connection: Connection, table: str) -> bool | None:
 
 
 def check_replaceable(connection: Connection, table: str) -> None:
-    """Raises Declined if there is such a table, and labkit did not make it."""
-    if is_marked(connection, table) is False:
+    """Raises Declined if there is such a table, and neither labkit nor a `setup` on labkit's servers made it."""
+    if is_marked(connection, table) is False and not _made_by_setup(connection, table):
         helps = [advice("rename it"), advice("use another cluster, or a database for labkit alone")]
         raise Declined(f"the table `{table}` was not made by labkit, and is not replaced", remedy=helps)
+
+
+def _made_by_setup(connection: Connection, table: str) -> bool:
+    if connection.execute("SELECT to_regclass('labkit_setup.made')").fetchone() == (None,):
+        return False
+    listed = "SELECT FROM labkit_setup.made WHERE classid = 'pg_class'::regclass AND objid = to_regclass(%s)"
+    return connection.execute(listed, [table]).rowcount > 0

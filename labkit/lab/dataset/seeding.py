@@ -198,8 +198,7 @@ def _copy(
 
 def _recorded(connection: psycopg.Connection[Any]) -> str | None:
     """The fingerprint of the complete dataset that is there, if one is."""
-    both = "SELECT to_regclass('users') IS NOT NULL AND to_regclass('labkit_dataset') IS NOT NULL"
-    if connection.execute(both).fetchone() != (True,):
+    if not all(is_marked(connection, table) for table in _TABLES):
         return None
     row = connection.execute("SELECT spec FROM labkit_dataset").fetchone()
     return row[0] if row else None
