@@ -9,7 +9,8 @@ import shutil
 from pathlib import Path
 
 from labkit import files, paths
-from labkit.run import layout
+from labkit.errors import RunUnreadable
+from labkit.run import foreign, layout
 
 _NAME = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{6}")
 
@@ -36,8 +37,9 @@ def older(age: dt.timedelta) -> list[Path]:
 def _experiment(run: Path) -> object:
     """What its record says; None if that cannot be read."""
     try:
+        foreign.check_entry(run / layout.RECORD)
         return json.loads((run / layout.RECORD).read_bytes())["experiment"]
-    except (OSError, ValueError, KeyError, TypeError):
+    except (OSError, ValueError, KeyError, TypeError, RunUnreadable):
         return None
 
 

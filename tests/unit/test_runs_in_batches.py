@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -48,13 +49,16 @@ def test_old_runs_are_deleted_and_nothing_else(runs: Path, tmp_path: Path) -> No
     old, elsewhere = made("20200101T000000Z-bbbbbb"), made("20200101T000000Z-cccccc", tmp_path / "other")
     (runs / "keep").mkdir()
     moved = made("").rename(runs / "keep" / "20200101T000000Z-dddddd")
+    piped = made("20200101T000000Z-eeeeee")
+    (piped / "run.json").unlink()
+    os.mkfifo(piped / "run.json")
     (runs / "linked").symlink_to(elsewhere.parent)
     (old / "derived").symlink_to(elsewhere)
     with read_run(running).driven():
         (planned,) = json.loads(invoke("clean", "--older-than", "30d", "--dry-run", "--json").stdout)
         assert (planned["id"], planned["deleted"], old.exists()) == (f"failover/{old.name}", False, True)
         assert invoke("clean", "--older-than", "30d").stdout == f"failover/{old.name}\nDeleted 1 run, 0.1 MB.\n"
-    assert {*new.parent.iterdir()} == {new, kept, running}
+    assert {*new.parent.iterdir()} == {new, kept, running, piped}
     assert (elsewhere / "run.json").exists()
     assert moved.exists()
     assert invoke("clean", "--older-than", "30").exit_code == 2
