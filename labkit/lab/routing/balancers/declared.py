@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import socket
-import sys
+import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -135,15 +134,12 @@ class Plan:
 
     def admin(self) -> socket.socket:
         """A connection to the balancer's own socket. Raises OSError."""
-        with ExitStack() as opened, ExitStack() as failed:
-            folder = os.open(self.folder, os.O_RDONLY)
-            opened.callback(os.close, folder)
+        # The path of a socket has at most 103 bytes, that of the folder may have more.
+        with tempfile.TemporaryDirectory(dir="/tmp") as short, ExitStack() as failed:
+            Path(short, ADMIN).symlink_to(self.folder / ADMIN)
             connection = failed.enter_context(socket.socket(socket.AF_UNIX))
             connection.settimeout(_SILENT_S)
-            # The path of a socket has at most 107 bytes, that of the folder may have more.
-            connection.connect(
-                f"/proc/self/fd/{folder}/{ADMIN}" if sys.platform == "linux" else f"{self.folder}/{ADMIN}"
-            )
+            connection.connect(f"{short}/{ADMIN}")
             failed.pop_all()
         return connection
 
