@@ -7,6 +7,7 @@ values.py has the types of those that are more than a number or a word.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Set
 from pathlib import Path
 from typing import Any, Literal, Self, get_args, get_origin
@@ -262,7 +263,9 @@ def _sentences(fields: Mapping[str, FieldInfo], error: ErrorDetails, values: Map
         return [f"{name}: {value} is out of range, it must be {bounds}"]
     if error["type"] == "too_short":
         return [f"{name}: {value!r} names nothing"]
-    return [f"{name}: {value!r} is not {_KINDS[field.annotation]}"]
+    as_in_spreadsheets = re.fullmatch(r"\d+([,'\s]\d+)+(\.\d+)?", str(value))
+    hint = "; write 0.5 with a point, and 1000 without a separator"
+    return [f"{name}: {value!r} is not {_KINDS[field.annotation]}{hint if as_in_spreadsheets else ''}"]
 
 
 def _item(field: FieldInfo) -> FieldInfo:

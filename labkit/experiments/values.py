@@ -84,8 +84,8 @@ class Values(tuple[T, ...]):
 
 
 def items(text: str) -> list[str]:
-    """The parts of a text with commas."""
-    return [item.strip() for item in text.split(",") if item.strip()]
+    """The parts of a text with commas, or with semicolons, as spreadsheets write them."""
+    return [item.strip() for item in text.replace(";", ",").split(",") if item.strip()]
 
 
 def joined(values: object) -> str:

@@ -178,3 +178,10 @@ def test_however_they_are_made_they_are_checked_and_do_not_change() -> None:
         ReadScaling().vus = 5
     with pytest.raises(TypeError):
         ReadScaling().arms[0] = REPLICAS
+
+
+def test_the_separators_of_a_spreadsheet_give_the_same_or_are_named():
+    assert ConcurrencySweep.build({"levels": "1;2;4;8"}) == ConcurrencySweep.build({"levels": "1,2,4,8"})
+    for name, value in (("users", "1,000"), ("users", "1 000"), ("timeout_s", "0,5")):
+        with pytest.raises(BadInput, match="with a point, and 1000 without a separator"):
+            ConcurrencySweep.build({name: value})
