@@ -135,6 +135,28 @@ def test_a_neighbour_reaches_only_their_endpoints(fronts: Mapping[str, Running],
         assert neighbour.run("test", "-w", admin).returncode == 1
 
 
+SILENT = """
+import socket, sys
+held = [socket.create_connection(("127.0.0.1", sys.argv[1])) for _ in range(8)]
+input("connected\\n")
+"""
+
+
+def test_silent_connections_of_a_neighbour_hold_up_no_health_check(
+    fronts: Mapping[str, Running], neighbour: User
+) -> None:
+    assert fronts
+    beside = [each for each in psutil.Process().children() if "labkit.lab.routing.balancers" in each.cmdline()]
+    port = min(port for each in beside for port in listening(each))
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-uc", SILENT, str(port)], **neighbour.options() | pipes) as silent:
+        assert silent.stdout.readline()
+        with socket.create_connection(("127.0.0.1", port), 5) as asks:  # one after another, they would take 8 s
+            asks.sendall(b"GET /nothing HTTP/1.0\r\n\r\n")
+            assert b" 503 " in asks.recv(100)
+        silent.communicate("\n")
+
+
 def test_slow_callers_hold_up_no_health_check_and_are_dropped(fronts: Mapping[str, Running]) -> None:
     beside = [each for each in psutil.Process().children() if "labkit.lab.routing.balancers" in each.cmdline()]
     port = min(port for each in beside for port in listening(each))

@@ -9,6 +9,8 @@ import os
 import re
 import signal
 import stat
+import subprocess
+import sys
 from pathlib import Path
 
 import psutil
@@ -51,6 +53,35 @@ def test_a_taken_port_is_left_and_nobody_holds_the_locks_of_root(neighbour: User
     assert rows(after.node("pg2")) == 3
 
 
+LISTEN = "import socket, sys; held = socket.create_server(('127.0.0.1', int(sys.argv[1]))); print(); input()"
+
+
+def test_a_student_s_killed_server_leaves_its_port_to_a_neighbour_and_no_memory(student: User, neighbour: User) -> None:
+    def up() -> int:
+        return json.loads(student.labkit("up", "--replicas", "0", "--json").stdout)[0]["nodes"][0]["port"]
+
+    def kill() -> set[str]:
+        pid = int(next(student.data.rglob("postmaster.pid")).read_text().split()[0])
+        mapped = Path(f"/proc/{pid}/maps").read_text(encoding="utf-8")
+        processes.signal_all(members := processes.tree(psutil.Process(pid)), signal.SIGKILL)
+        processes.wait_gone(members, 30, "the server")
+        return set(re.findall(r"/dev/shm/PostgreSQL\.\d+", mapped))
+
+    port = up()
+    assert student.labkit("psql", "pg1", "-c", "CREATE TABLE mine AS SELECT 4711").returncode == 0
+    files = kill()
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-uc", LISTEN, str(port)], **neighbour.options() | pipes) as listener:
+        assert listener.stdout.readline()
+        assert up() != port
+        listener.communicate("\n")
+    assert "4711" in student.labkit("psql", "pg1", "-c", "TABLE mine").stdout
+    files |= kill()
+    assert student.labkit("down", "--purge").returncode == 0
+    assert files
+    assert [file for file in files if Path(file).exists()] == []
+
+
 def test_no_shared_memory_is_left_of_a_killed_server(make_cluster: MakeCluster) -> None:
     primary = make_cluster(replicas=0).primary()
     pid = primary.control.describe()["pid"]
@@ -74,6 +105,7 @@ def test_a_user_id_without_a_name_has_servers_or_is_told_why_not(student: User) 
     nameless.home.mkdir()
     os.chown(nameless.home, nameless.uid, nameless.gid)
     try:
+        assert "wrapper" in nameless.labkit("doctor", DOCKER_HOST=f"unix://{nameless.home}/none").stdout
         done = nameless.labkit("up", "--replicas", "0", "--json")
         if any(Path("/usr/lib").glob("*/libnss_wrapper.so")):
             assert done.returncode == 0, done.stderr

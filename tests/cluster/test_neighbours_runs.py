@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import csv
 import shutil
 
 from fix_neighbours import User
 
 from labkit import paths
+from labkit.run.store import open_run
 
 OPEN_ALL = """
 import sys
@@ -29,8 +31,24 @@ def test_they_overwrite_nothing_reach_no_terminal_and_come_to_an_end(student: Us
     record = (sample / "run.json").read_text(encoding="utf-8")
     (named / "run.json").write_text(record.replace("get-user", r"\u001b[2J"), encoding="utf-8")
     (endless / "run.json").write_text(record.rstrip()[:-1] + ', "digests": {"/dev/zero": ""}}', encoding="utf-8")
+    aliases = ["a0: &a0 [x, x]", *(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]" for n in range(40))]
+    (neighbour.home / "aliases.yaml").write_text("\n".join(aliases), encoding="utf-8")
     commands = [f"export {linked} --format blocks", f"report {named}", f"audit {endless}", "run failover -f /dev/zero"]
+    commands += [f"run failover -f {neighbour.home}/aliases.yaml", "import k6 /dev/zero"]
+    reasons = ("is a link", "control character", "inside the run", "larger than 1 MiB", "aliases", "larger than 16 MiB")
     said = student.python(OPEN_ALL, *commands).stdout.splitlines()
-    for line, why in zip(said, ("is a link", "control character", "inside the run", "larger than 1 MiB"), strict=True):
+    for line, why in zip(said, reasons, strict=True):
         assert (line[:8], why in line, "\x1b" in line) == ("2 Error:", True, False), line
     assert (student.home / "thesis").read_text() == "mine\n"
+
+
+def test_their_names_are_no_formulas_in_a_spreadsheet(student: User, neighbour: User) -> None:
+    sample, theirs = min((paths.sample_runs() / "cpu-budget").iterdir()), neighbour.home / "formula"
+    shutil.copytree(sample, theirs, ignore=shutil.ignore_patterns("derived"))
+    run = open_run(theirs)
+    run.update(blocks=[block.changed(workload="=1+1") for block in run.blocks])
+    (theirs / "run.json").chmod(0o644)
+    done = student.labkit("export", str(theirs), "--format", "blocks", "-o", "blocks.csv")
+    assert done.returncode == 0, done.stderr
+    cells = [cell for row in csv.reader((student.home / "blocks.csv").read_text().splitlines()) for cell in row]
+    assert {cell[:2] for cell in cells if "=1+1" in cell} == {"'="}

@@ -119,6 +119,23 @@ def test_it_takes_a_cluster_over_as_it_is(managed: PatroniCluster) -> None:
     assert "ready to accept connections" in server_of(managed.nodes[0]).log_tail(200)
 
 
+ALARM = """
+import ssl, sys, urllib.request
+for scheme in ("http", "https"):
+    try:
+        url = f"{scheme}://127.0.0.1:{sys.argv[1]}/v3/maintenance/alarm"
+        body = b'{"action": "ACTIVATE", "alarm": "NOSPACE"}'
+        print(urllib.request.urlopen(url, body, 10, context=ssl._create_unverified_context()).status)
+    except OSError:
+        print("refused")
+"""
+
+
+def test_a_neighbour_raises_no_alarm_in_etcd(managed: PatroniCluster, neighbour) -> None:
+    port = record.read(managed.name).ports["etcd1.client"]
+    assert neighbour.python(ALARM, str(port)).stdout.split() == ["refused", "refused"]
+
+
 def test_other_users_of_the_machine_cannot_change_it(managed: PatroniCluster) -> None:
     known = record.read(SPEC.name)
     assert known is not None

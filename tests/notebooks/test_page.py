@@ -29,7 +29,9 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 @pytest.fixture(scope="module")
 def page(run: Run) -> Path:
-    return labkit.report(run)
+    page = labkit.report(run)
+    assert 'report.html">' in page._repr_html_(), "a notebook shows it as a link"
+    return page
 
 
 def shown(browser: Browser, selector: str) -> list[str]:

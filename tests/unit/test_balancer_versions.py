@@ -1,0 +1,29 @@
+"""Configurations for versions of balancers that tests cannot start."""
+
+import pytest
+
+from labkit.lab.routing.balancers.declared import READ, Frontend, Plan, Upstream
+from labkit.lab.routing.balancers.known import BALANCERS
+
+
+@pytest.mark.parametrize(("version", "setting"), [("4.3.5", "socket_dir"), ("4.6.1", "unix_socket_directories")])
+def test_pgpool_is_told_where_its_socket_goes_in_the_words_of_its_version(tmp_path, version, setting):
+    login = {"dbname": "labkit", "user": "somebody"}
+    node = Upstream(
+        name="pg1", host="h", port=1, private_host="h", application_name="pg1", is_replica=False, app=login, admin=login
+    )
+    plan = Plan(
+        version=version,
+        mode="session",
+        host="h",
+        endpoints=[Frontend(READ, 2, "/read")],
+        nodes=[node],
+        health={},
+        connections=1,
+        max_lag_bytes=None,
+        folder=tmp_path,
+        ask=list,
+    )
+    (program,) = BALANCERS["pgpool"].programs(plan)
+    named = {line.split(" = ")[0] for line in program.files["pgpool.conf"].splitlines()}
+    assert named & {"socket_dir", "unix_socket_directories"} == {setting}
