@@ -103,6 +103,22 @@ STEPS = (
     Step("managers-fence", 7, "managed-failover", "managers_fence", environment=_ONE_VERSION),
     Step("managers-other-faults", 12, "managed-failover", "managers_other_faults", environment=_ONE_VERSION),
     Step("routing", 120, "routing", "routing"),
+    Step(
+        "envoy",
+        30,
+        "routing",
+        "routing",
+        {"routes": "round-robin,haproxy-leastconn,envoy-leastconn", "conditions": "alike", "rounds": "1"},
+    ),
+    Step(
+        "own-steps-silent",
+        4,
+        "managed-failover",
+        "sample/managed-failover",
+        {"trials": "5", "at_once": "5", "manager": "labkit", "presets": "fastest"}
+        | {"faults": "host-silent,primary-cut-off"},
+        _ONE_VERSION,
+    ),
     Step("load-generators", 5, module="benchmarks.load", options="--rounds 5 --seconds 3"),
     Step("http-load-generators", 8, module="benchmarks.http_load", options="--rounds 5 --seconds 3"),
     Step("scripts-beside-pgbench", 3, module="benchmarks.scripts", options="--rounds 5 --seconds 1.5 --scale 10"),

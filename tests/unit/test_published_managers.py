@@ -31,7 +31,10 @@ def test_so_are_the_outages_of_a_killed_node_in_one_line() -> None:
 def test_so_is_what_stands_beside_them() -> None:
     every = manager_tables.trials()
     assert "unknown" not in set(every["verdict"])
-    fastest, default = every[every["run"] == every["run"][0]], every[every["preset"].str.startswith("default")]
+    fastest, default = (
+        every[every["preset"].str.startswith("fastest") & every["fault"].isin(manager_tables._FAULTS)],
+        every[every["preset"].str.startswith("default")],
+    )
     for rows in (fastest, default):
         assert f"in {rows['disturbed'].sum()} of {len(rows)} " in RESULTS
     waited = fastest[fastest["mode"] != "async"]

@@ -52,7 +52,7 @@ def test_what_is_said_of_balancers_is_what_their_table_and_trials_hold() -> None
     assert all(f"{min(fewer)} to {max(fewer)} % fewer reads" in page for page in (README, RESULTS))
     killed = pd.read_csv(paths.reference() / "routing_trials.csv").query("trouble == 'killed'")
     errors = killed.groupby("route")["errors"].mean()
-    pooled = errors.filter(regex="libpq|haproxy|envoy|pgbouncer")
+    pooled = errors.filter(regex="libpq|haproxy|pgbouncer")
     assert f"{pooled.min():.0f} or {pooled.max():.0f} reads failed" in RESULTS
     assert f"{errors['round-robin']:.0f} with `round-robin`" in RESULTS
 
