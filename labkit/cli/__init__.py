@@ -6,6 +6,7 @@ Exit codes: 0 done and valid, 1 a verdict failed, 2 bad usage or could not run, 
 from __future__ import annotations
 
 import errno
+from collections import UserDict
 from importlib import import_module
 from typing import Any
 
@@ -21,14 +22,18 @@ _MACHINE = {errno.ENOSPC, errno.EDQUOT, errno.EACCES, errno.EPERM, errno.EROFS}
 _MODULES = {name: module for group in helps.GROUPS.values() for name, (module, _) in group.items()}
 
 
+class _Commands(UserDict[str, click.Command]):
+    """Name -> command. Its module is imported when it is asked for; until then a command without options stands in."""
+
+    def __getitem__(self, name: str) -> click.Command:
+        if name in _MODULES and self.data[name].callback is None:
+            offered: list[click.Command] = import_module(f"labkit.cli.{_MODULES[name]}").commands
+            self.data[name] = next(command for command in offered if command.name == name)
+        return self.data[name]
+
+
 class _Lab(click.Group):
     """Turns the errors that labkit raises on purpose into one message on stderr and their exit code."""
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in _MODULES:
-            return super().get_command(ctx, cmd_name)
-        offered: list[click.Command] = import_module(f"labkit.cli.{_MODULES[cmd_name]}").commands
-        return next(command for command in offered if command.name == cmd_name)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         del ctx
@@ -58,7 +63,7 @@ class _Lab(click.Group):
 
 @click.group(
     cls=_Lab,
-    commands=[click.Command(name) for name in _MODULES],  # names only: click lists them, and suggests one after a typo
+    commands=_Commands({name: click.Command(name) for name in _MODULES}),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.version_option(package_name="labkit")

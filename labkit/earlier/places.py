@@ -112,6 +112,7 @@ that is listed and that is not itself listed has kept its name in the package of
 
 NAMES = {
     "analysis.frames.Block": "analysis.frames.recorded.MeasuredBlock",
+    "analysis.statistics.compare.Block": "analysis.frames.recorded.MeasuredBlock",
     "analysis.frames.bottleneck": "analysis.statistics.bottleneck.bottleneck",
     "analysis.frames.spoiled": "analysis.frames.validity_problems",
     "analysis.plots.durability": "experiments.durability_matrix.figures.durability",

@@ -230,10 +230,10 @@ def _may_stand_for(kind: Any, value: object) -> bool:
 
 
 def _number(text: str) -> int | float | str:
-    """1_000, 1e6 and 3.0 are whole numbers too; what is no number is for pydantic to refuse."""
+    """1_000, 1e6, 0x10 and 3.0 are whole numbers too; what is no number is for pydantic to refuse."""
     plain = text.replace("_", "")
     try:
-        return int(plain)
+        return int(plain, 16 if plain.strip().lower().startswith("0x") else 10)
     except ValueError:
         pass
     try:
