@@ -11,8 +11,8 @@ from typing import Any
 import yaml
 
 from labkit.errors import BadInput
+from labkit.units import MIB
 
-MIB = 1024 * 1024
 # UTF-32 comes first: its mark begins with that of UTF-16.
 _MARKS = {
     "UTF-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),

@@ -15,10 +15,11 @@ from labkit.lab.load import limits
 from labkit.lab.providers.declared import DECLARED, ProviderName
 from labkit.lab.routing import Serving
 from labkit.lab.routing.arms import Arm
+from labkit.units import MIB
 
 # The least that each takes, so that nothing is refused that could have run.
-_LAB_BYTES = 200 * 2**20
-_PROCESS_BYTES = 60 * 2**20
+_LAB_BYTES = 200 * MIB
+_PROCESS_BYTES = 60 * MIB
 _PROCESS_TASKS = 2
 _SERVER_TASKS = 5
 
@@ -35,7 +36,7 @@ def check_allowance(p: OnServers) -> None:
     ]
     whose = f"{' and '.join(started)}: {processes} need" if processes > 1 else "the run needs"
     if (memory := _LAB_BYTES + processes * _PROCESS_BYTES) > given.memory_bytes:
-        problems.append(f"{whose} {memory >> 20:,} MiB of memory at least; you have {given.memory_bytes >> 20:,} MiB")
+        problems.append(f"{whose} {memory // MIB:,} MiB of memory at least; you have {given.memory_bytes // MIB:,} MiB")
     tasks = processes * _PROCESS_TASKS
     if p.provider == "embedded":  # a connection is a process of the server's
         one = _SERVER_TASKS * (1 + asked.get("replicas", 0)) + asked.get("connections", asked.get("writers", 0))

@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING, Any
 from labkit.errors import RunUnreadable
 from labkit.remedies import advice
 from labkit.run import layout
+from labkit.units import GIB, MIB
 from labkit.wording import printable
 
 if TYPE_CHECKING:
     import pandas as pd
 
 _MOST_MIB = 64
-_SPARSE_FROM_BYTES, _SPARSE_TIMES = 2**30, 10  # a file system that compresses also stores less than a file's length
+_SPARSE_FROM_BYTES, _SPARSE_TIMES = GIB, 10  # a file system that compresses also stores less than a file's length
 _READ_WHOLE = (layout.RECORD, layout.EVENTS, layout.SUMMARY)
 _NAMES = frozenset({"experiment", "workload", "arm", "name", "node", "nodes", "old", "new", "cluster", "fault"})
 _MAY_HOLD_CONTROL = re.compile(rb"\\|\x7f|\xc2[\x80-\x9f]")
@@ -60,7 +61,7 @@ def check_entry(path: Path) -> None:
     if stat.S_IFMT(found.st_mode) not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFSOCK):
         what = "a link, which is not followed in a run" if stat.S_ISLNK(found.st_mode) else "a pipe or a device"
         raise RunUnreadable(f"{path} is {what}", remedy=advice("remove it, or put a copy of the file in its place"))
-    if found.st_size > _MOST_MIB * 1024 * 1024:
+    if found.st_size > _MOST_MIB * MIB:
         raise RunUnreadable(f"{path} is larger than {_MOST_MIB} MiB, the limit for such a file")
 
 
