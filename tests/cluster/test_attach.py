@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
 from pathlib import Path
-from urllib.parse import quote
 
-import psycopg
 import pytest
 import yaml
 from click.testing import Result
+from fix_attached import CATCHUP_S, DATABASE, PASSWORD, own_uri, refusal, uri
 from fix_cli import invoke, shell
 from fix_cluster import write_wal
 from psycopg.sql import SQL, Literal
@@ -26,78 +24,11 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.dataset import DatasetSpec
 from labkit.lab.failover.steps import FailoverSteps
 from labkit.lab.providers.attach.provider import AttachProvider
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.sampling.node import DISK_METRICS, USAGE_METRICS
 from labkit.run.store import Run
 
-CATCHUP_S = 30
-PASSWORD = "p@ss/word: of a guest"
-GUEST, DATABASE = "guest", "guests"
 HOSTS = ("127.0.0.1", "localhost")
-
-
-@pytest.fixture(scope="module")
-def owned(lab_data: Path) -> Iterator[Cluster]:
-    """A primary and two replicas of another owner, with a database and a user with the least rights labkit needs."""
-    assert lab_data
-    made = EmbeddedProvider().up(ClusterSpec(name="owned"))
-    with made.primary().connect() as connection:
-        connection.execute(SQL("CREATE ROLE guest LOGIN PASSWORD {}").format(Literal(PASSWORD)))
-        connection.execute("GRANT pg_monitor, pg_checkpoint TO guest")
-        connection.execute("CREATE DATABASE guests OWNER guest")
-    for node in made.nodes:
-        # The lab's own servers accept only labkit's users.
-        with (made_folder(made, node.name) / "pg_hba.conf").open("a", encoding="utf-8") as file:
-            file.write("host all all samehost scram-sha-256\n")
-        node.reload()
-    made.wait_for_catchup(CATCHUP_S)
-    yield made
-    EmbeddedProvider().down("owned", purge=True)
-
-
-@pytest.fixture(scope="module")
-def stranger(lab_data: Path) -> Iterator[Cluster]:
-    """A primary of its own, made by another initdb: with a setting of its own it is no copy."""
-    assert lab_data
-    yield EmbeddedProvider().up(ClusterSpec(name="stranger", replicas=0, settings={"work_mem": "5MB"}))
-    EmbeddedProvider().down("stranger", purge=True)
-
-
-def made_folder(cluster: Cluster, node: str) -> Path:
-    return Path(str(cluster.node(node).control.describe()["log"])).parent
-
-
-def uri(owned: Cluster, node: str, *, password: str = PASSWORD, database: str = DATABASE, user: str = GUEST) -> str:
-    found = owned.node(node)
-    return f"postgresql://{user}:{quote(password, safe='')}@{found.host}:{found.port}/{database}"
-
-
-def own_uri(cluster: Cluster, node: str) -> str:
-    """As the owner of the servers connects."""
-    return uri(
-        cluster,
-        node,
-        user="labkit_admin",
-        password=psycopg.conninfo.conninfo_to_dict(cluster.node(node).conninfo())["password"],  # type: ignore[arg-type]
-        database="labkit",
-    )
-
-
-@pytest.fixture
-def attached(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """The three servers, named by connection strings."""
-    monkeypatch.setenv("LABKIT_ATTACH", " ".join(uri(owned, node.name) for node in owned.nodes))
-    return AttachProvider().up(ClusterSpec())
-
-
-def refusal(monkeypatch: pytest.MonkeyPatch, *strings: str, **spec: object) -> BadInput:
-    """The message of `up` for these connection strings."""
-    monkeypatch.setenv("LABKIT_ATTACH", " ".join(strings))
-    asked = ClusterSpec(**({"replicas": len(strings) - 1} | spec))  # type: ignore[arg-type]
-    with pytest.raises(BadInput) as refused:
-        AttachProvider().up(asked)
-    return refused.value
 
 
 def processes(owned: Cluster) -> list[object]:

@@ -126,6 +126,11 @@ def listening(process: psutil.Process) -> set[int]:
     return {each.laddr.port for each in process.net_connections("tcp") if each.status == psutil.CONN_LISTEN}
 
 
+def health_port() -> int:
+    beside = [each for each in psutil.Process().children() if "labkit.lab.routing.balancers" in each.cmdline()]
+    return min(port for each in beside for port in listening(each))
+
+
 def test_a_neighbour_reaches_only_their_endpoints(fronts: Mapping[str, Running], neighbour: User) -> None:
     for name, running in fronts.items():
         assert len(listening(psutil.Process(running.pids[0]))) == (2 if name in ("haproxy", "envoy") else 1), name
@@ -146,8 +151,7 @@ def test_silent_connections_of_a_neighbour_hold_up_no_health_check(
     fronts: Mapping[str, Running], neighbour: User
 ) -> None:
     assert fronts
-    beside = [each for each in psutil.Process().children() if "labkit.lab.routing.balancers" in each.cmdline()]
-    port = min(port for each in beside for port in listening(each))
+    port = health_port()
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-uc", SILENT, str(port)], **neighbour.options() | pipes) as silent:
         assert silent.stdout.readline()
@@ -158,8 +162,7 @@ def test_silent_connections_of_a_neighbour_hold_up_no_health_check(
 
 
 def test_slow_callers_hold_up_no_health_check_and_are_dropped(fronts: Mapping[str, Running]) -> None:
-    beside = [each for each in psutil.Process().children() if "labkit.lab.routing.balancers" in each.cmdline()]
-    port = min(port for each in beside for port in listening(each))
+    port = health_port()
     with ExitStack() as held:
         oldest, *_, slow, asks = (
             held.enter_context(socket.create_connection(("127.0.0.1", port), 8)) for _ in range(100)

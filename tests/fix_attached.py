@@ -1,0 +1,84 @@
+"""Servers of another owner, and the connection strings by which labkit knows them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import quote
+
+import psycopg
+import pytest
+from psycopg.sql import SQL, Literal
+
+from labkit.errors import BadInput
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.providers.attach.provider import AttachProvider
+from labkit.lab.providers.embedded.provider import EmbeddedProvider
+from labkit.lab.providers.provisioning import ClusterSpec
+
+CATCHUP_S = 30
+PASSWORD = "p@ss/word: of a guest"
+GUEST, DATABASE = "guest", "guests"
+
+
+@pytest.fixture(scope="module")
+def owned(lab_data: Path) -> Iterator[Cluster]:
+    """A primary and two replicas of another owner, with a database and a user with the least rights labkit needs."""
+    assert lab_data
+    made = EmbeddedProvider().up(ClusterSpec(name="owned"))
+    with made.primary().connect() as connection:
+        connection.execute(SQL("CREATE ROLE guest LOGIN PASSWORD {}").format(Literal(PASSWORD)))
+        connection.execute("GRANT pg_monitor, pg_checkpoint TO guest")
+        connection.execute("CREATE DATABASE guests OWNER guest")
+    for node in made.nodes:
+        # The lab's own servers accept only labkit's users.
+        with (made_folder(made, node.name) / "pg_hba.conf").open("a", encoding="utf-8") as file:
+            file.write("host all all samehost scram-sha-256\n")
+        node.reload()
+    made.wait_for_catchup(CATCHUP_S)
+    yield made
+    EmbeddedProvider().down("owned", purge=True)
+
+
+@pytest.fixture(scope="module")
+def stranger(lab_data: Path) -> Iterator[Cluster]:
+    """A primary of its own, made by another initdb: with a setting of its own it is no copy."""
+    assert lab_data
+    yield EmbeddedProvider().up(ClusterSpec(name="stranger", replicas=0, settings={"work_mem": "5MB"}))
+    EmbeddedProvider().down("stranger", purge=True)
+
+
+def made_folder(cluster: Cluster, node: str) -> Path:
+    return Path(str(cluster.node(node).control.describe()["log"])).parent
+
+
+def uri(owned: Cluster, node: str, *, password: str = PASSWORD, database: str = DATABASE, user: str = GUEST) -> str:
+    found = owned.node(node)
+    return f"postgresql://{user}:{quote(password, safe='')}@{found.host}:{found.port}/{database}"
+
+
+def own_uri(cluster: Cluster, node: str) -> str:
+    """As the owner of the servers connects."""
+    return uri(
+        cluster,
+        node,
+        user="labkit_admin",
+        password=psycopg.conninfo.conninfo_to_dict(cluster.node(node).conninfo())["password"],  # type: ignore[arg-type]
+        database="labkit",
+    )
+
+
+@pytest.fixture
+def attached(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    """The three servers, named by connection strings."""
+    monkeypatch.setenv("LABKIT_ATTACH", " ".join(uri(owned, node.name) for node in owned.nodes))
+    return AttachProvider().up(ClusterSpec())
+
+
+def refusal(monkeypatch: pytest.MonkeyPatch, *strings: str, **spec: object) -> BadInput:
+    """The message of `up` for these connection strings."""
+    monkeypatch.setenv("LABKIT_ATTACH", " ".join(strings))
+    asked = ClusterSpec(**({"replicas": len(strings) - 1} | spec))  # type: ignore[arg-type]
+    with pytest.raises(BadInput) as refused:
+        AttachProvider().up(asked)
+    return refused.value
