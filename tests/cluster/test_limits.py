@@ -66,8 +66,8 @@ def test_a_stricter_statement_timeout_stays_and_an_arm_that_fails_by_it_gets_no_
     cluster: Cluster, alter: Alter, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     alter("ALTER ROLE labkit_app SET statement_timeout = '400ms'")
-    # Before the load it is tried as client 0.
-    script = "SELECT pg_sleep(CASE WHEN pg_is_in_recovery() AND :client_id > 0 THEN 1 ELSE 0 END);"
+    # Before the load it is tried as client 0, which is slow enough not to get every request of the load.
+    script = "SELECT pg_sleep(CASE WHEN NOT pg_is_in_recovery() THEN 0 WHEN :client_id > 0 THEN 1 ELSE 0.2 END);"
     run = attached(cluster, monkeypatch, tmp_path, script, rate=8)
     assert "statement_timeout is 0.4 s on pg1, pg2: it is shorter than timeout_s" in capsys.readouterr().out
     (problem,) = run.answer.problems
