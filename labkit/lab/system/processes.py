@@ -202,8 +202,13 @@ def wait_gone(processes: Sequence[psutil.Process], deadline_s: float, what: str)
 
 def _gone(process: psutil.Process) -> bool:
     collect()
-    with contextlib.suppress(psutil.NoSuchProcess):
-        return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
+    with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
+        if not process.is_running():
+            return True
+        if process.status() != psutil.STATUS_ZOMBIE:
+            return False
+        # Linux calls a process a zombie when its first thread has ended; the others hold its ports until they have too.
+        return process.num_threads() <= 1
     return True
 
 

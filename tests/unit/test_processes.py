@@ -1,0 +1,26 @@
+"""The end of a program that was killed."""
+
+import socket
+import subprocess
+import sys
+
+import psutil
+
+from labkit.lab.system import processes
+
+LISTENS = """
+import socket, threading, time
+listener, memory = socket.create_server(("127.0.0.1", 0)), b"x" * 100_000_000
+for _ in range(20):
+    threading.Thread(target=time.sleep, args=[60]).start()
+print(listener.getsockname()[1], flush=True)
+"""
+
+
+def test_a_program_with_threads_has_given_up_its_port_when_it_is_gone():
+    for _ in range(5):
+        with subprocess.Popen([sys.executable, "-c", LISTENS], stdout=subprocess.PIPE) as program:
+            port, process = int(program.stdout.readline()), psutil.Process(program.pid)
+            process.kill()
+            processes.wait_gone([process], 10, "the program")
+            socket.create_server(("127.0.0.1", port)).close()
