@@ -188,7 +188,10 @@ def test_200_mb_written_are_200_mb_sampled(each_cluster: Cluster) -> None:
         connection.execute("CHECKPOINT")
         row = connection.execute("SELECT current_setting('data_directory') || '/known_load'").fetchone()
         assert row is not None
-        before = control.usage().written_bytes
+        # Docker's readings are up to a second old, and the next may have been taken before it arrives.
+        for _ in range(2):
+            now_ns = time.monotonic_ns()
+            before = _when(control, lambda usage, since=now_ns: (usage.read_at_ns or since) >= since).written_bytes
         assert before is not None
         # A line of 999 characters and its end, 200,000 times; dd does not return before the disk has them.
         connection.execute(
