@@ -19,6 +19,7 @@ from .analysis.statistics import compare as compare
 from .analysis.statistics.bottleneck import bottleneck as bottleneck
 from .analysis.statistics.bottleneck import interventions as interventions
 from .cli.from_python import command as command
+from .distribution import __version__ as __version__
 from .errors import BadInput as BadInput
 from .errors import ClusterError as ClusterError
 from .errors import LabkitError as LabkitError

@@ -32,18 +32,23 @@ class _Last:
             return
         if sys.excepthook is sys.__excepthook__:
             sys.excepthook = _end
-        raise PackageMissing(f"labkit needs {name}, which is not installed: {_reason()}", name=name)
+        raise PackageMissing(f"labkit needs {name}, which is not installed: {_reason(name)}", name=name)
 
 
-def _reason() -> str:
+def _reason(package: str) -> str:
     import shlex
     from pathlib import Path
 
-    from labkit import paths
+    from labkit import distribution, paths
 
+    if package in sys.stdlib_module_names or (package == "uvloop" and sys.platform == "win32"):
+        return "servers and load need Linux or macOS; on this system labkit reads and analyses runs"
+    if (installed := distribution.installed()) and installed.name == distribution.SLIM:
+        whole = f"its extra `cluster` adds servers for tests, and {distribution.WHOLE} in its place runs experiments"
+        return f"{distribution.SLIM} only analyses runs; {whole}. See {paths.docs() / 'installing.md'}"
     home = paths.home()
     if not (home / "pyproject.toml").exists():
-        return "installing labkit again with pip brings all that it needs"
+        return "installing labkit's wheel again brings all that it needs"
     makes_it = home in Path(sys.prefix).parents
     helps = "make install" if makes_it else shlex.join([sys.executable, "-m", "pip", "install", "-e", str(home)])
     return f"its packages have changed, and `{helps}` brings the new ones"

@@ -13,7 +13,7 @@ from typing import Any
 import click
 import psutil
 
-from labkit import interrupts
+from labkit import distribution, interrupts
 from labkit.cli import helps, wording
 from labkit.errors import LabkitError
 
@@ -66,6 +66,6 @@ class _Lab(click.Group):
     commands=_Commands({name: click.Command(name) for name in _MODULES}),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
-@click.version_option(package_name="labkit")
+@click.version_option(distribution.__version__)
 def main() -> None:
     """What do PostgreSQL's streaming replicas buy you, and what do you lose when the primary dies?"""

@@ -16,7 +16,7 @@ from typing import Literal
 import psutil
 import psycopg
 
-from labkit import paths
+from labkit import distribution, paths
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.lab import allowance, managers
 from labkit.lab.managers.declared import DECLARED
@@ -110,8 +110,8 @@ def _python() -> Check:
 
 
 def _packages() -> Check:
-    missing = []
-    for requirement in importlib.metadata.requires("labkit") or []:
+    missing, installed = [], distribution.installed()
+    for requirement in (installed and installed.requires) or []:
         wanted, _, marker = requirement.partition(";")
         name = re.split(r"[\s\[<>=!~]", wanted.strip(), maxsplit=1)[0]
         if "extra ==" in marker:

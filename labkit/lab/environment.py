@@ -9,7 +9,7 @@ import subprocess
 import psutil
 import psycopg
 
-from labkit import paths
+from labkit import distribution, paths
 from labkit.lab import allowance
 from labkit.lab.system import programs
 from labkit.run.places import place as place
@@ -18,8 +18,8 @@ from labkit.run.schema import Facts, Git, Host
 
 def versions() -> dict[str, str]:
     """Versions of what takes part in measuring; libpq's as its number."""
-    packages = ("labkit", "psycopg", "numpy", "pandas", "pyarrow")
-    found = {name: importlib.metadata.version(name) for name in packages}
+    packages = ("psycopg", "numpy", "pandas", "pyarrow")
+    found = {"labkit": distribution.__version__} | {name: importlib.metadata.version(name) for name in packages}
     return found | {
         "python": platform.python_version(),
         "libpq": str(psycopg.pq.version()),

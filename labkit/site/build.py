@@ -59,7 +59,7 @@ def build(collected: Sequence[CollectedRun | Unreadable], output: Path, own: str
     try:
         from sphinx.application import Sphinx
     except ImportError as error:
-        install = Remedy("install", packages="labkit[site]")
+        install = Remedy("install", packages="furo myst-parser sphinx")
         raise LabkitError("Sphinx, which makes the site, is not installed", remedy=install) from error
     output = output.resolve()
     if output.exists() and (not output.is_dir() or (any(output.iterdir()) and not (output / _BUILT).exists())):

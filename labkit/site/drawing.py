@@ -6,13 +6,13 @@ import contextlib
 import hashlib
 import os
 from collections.abc import Iterable, Iterator, Mapping
-from concurrent.futures import ProcessPoolExecutor, as_completed
+from concurrent.futures import as_completed
 from functools import cache
-from multiprocessing import get_context
 from pathlib import Path
 
 from labkit import paths, progress
 from labkit.lab import folders
+from labkit.lab.system.workers import Workers
 from labkit.run.layout import RECORD
 from labkit.run.store import Run
 from labkit.site.collect import reason_of
@@ -43,7 +43,7 @@ def draw(wanted: Iterable[Drawing]) -> dict[Drawing, Path | str]:
         folders.private(paths.data() / "site")
         with (
             _safe_path(),
-            ProcessPoolExecutor(workers, mp_context=get_context("spawn")) as pool,
+            Workers(workers) as pool,
             progress.Progress("drawing runs", len(missing), "runs") as bar,
         ):
             waiting = {pool.submit(_execute, *each, place): each for each, place in missing.items()}

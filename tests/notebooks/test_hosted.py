@@ -89,7 +89,7 @@ def hosted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     with folder_for_servers(None) as folder:
         subprocess.run([str(PYTHON), "-m", "venv", "--without-pip", str(folder)], check=True, timeout=60)
         python = folder / "bin" / "python"
-        (wheel,) = built.glob("labkit-*.whl")
+        (wheel,) = built.glob("*.whl")
         asked = [
             *uv,
             "pip",

@@ -70,7 +70,7 @@ def _of_service(service: Mapping[str, Any]) -> Iterator[str]:
 
 
 def installation() -> Mapping[str, str]:
-    """What pip is asked for, and what it puts on the path."""
+    """The extras of a checkout or its wheel, and what pip puts on the path. No index has labkit by a name."""
     project = tomllib.loads((HOME / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    extras = [f"{project['name']}[{extra}]" for extra in project["optional-dependencies"]]
-    return dict.fromkeys([project["name"], *extras, *project["scripts"]], "")
+    extras = [f"labkit[{extra}]" for extra in project["optional-dependencies"]]
+    return dict.fromkeys([*extras, *project["scripts"]], "")

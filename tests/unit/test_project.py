@@ -102,11 +102,10 @@ def test_only_the_door_reads_and_writes_parquet() -> None:
 
 
 def test_the_version_is_the_newest_that_the_changelog_released() -> None:
-    settings = PYPROJECT["project"]
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
     newest = re.search(r"^## \[(\d\S*)\] - \d{4}-\d\d-\d\d$", changelog, re.MULTILINE)
     assert newest is not None
-    assert settings["version"] == newest[1]
+    assert labkit.__version__ == newest[1]
 
 
 def test_no_public_name_is_hidden_by_a_module_of_the_same_name() -> None:

@@ -2,8 +2,4 @@
 
 import lazy_loader
 
-from labkit.analysis.report import iri_grammar
-
-iri_grammar.build_on_demand()
-
 __getattr__, __dir__, __all__ = lazy_loader.attach(__name__, submodules=["report", "sentences", "tables"])

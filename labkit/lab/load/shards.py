@@ -33,6 +33,7 @@ from labkit.lab.load.clocks import Clock, exchange, host_id
 from labkit.lab.load.engine import run_load
 from labkit.lab.load.spec import LoadResult, LoadSpec
 from labkit.lab.load.targets import over_http
+from labkit.lab.system.workers import CONTEXT, Workers
 from labkit.lab.workloads.base import OverHttp, Workload
 from labkit.remedies import advice
 
@@ -95,11 +96,8 @@ class Generators:
         self._closing = False
         self._begun: list[tuple[Future[Any], Stoppable]] = []
         self._prepared: list[tuple[Workload, bool]] = []
-        context = multiprocessing.get_context("spawn")
-        self._together = context.Barrier(processes, _agree)
-        self._executor = executor or concurrent.futures.ProcessPoolExecutor(
-            processes, mp_context=context, initializer=_begin, initargs=(self._together, context.Value("q"))
-        )
+        self._together = CONTEXT.Barrier(processes, _agree)
+        self._executor = executor or Workers(processes, _begin, self._together, CONTEXT.Value("q"))
         if self.own:
             with _interrupts_waiting():
                 waiting = [self._executor.submit(_warm_up) for _ in range(processes)]
