@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
+from importlib.util import find_spec
 from pathlib import Path
 
 from labkit.errors import BadInput, LabkitError
 from labkit.remedies import setting
 
 _BETWEEN_TRIES_S = 0.05
+_HAS_LOCKS = find_spec("fcntl") is not None  # Windows has none: it reads runs, and drives none
 
 
 def replace(file: Path, content: str | bytes, *, mode: int = 0o666, durable: bool = True) -> None:
@@ -77,6 +78,8 @@ def locked(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float 
     still holds it at the deadline, and LabkitError if the folder cannot be written to. The file stays: deleting it
     could let two processes hold two files of one name.
     """
+    if not _HAS_LOCKS:
+        raise LabkitError("this needs Linux or macOS; on this system labkit reads and analyses runs")
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
@@ -98,21 +101,23 @@ def locked(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float 
 
 def is_locked(file: Path) -> bool:
     """Whether a process holds the lock; false if there is no such file, or a link in its place."""
-    if file.is_symlink():
+    if not _HAS_LOCKS or file.is_symlink():
         return False
     try:
         descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK)
     except FileNotFoundError:
         return False
     try:
-        return not _taken(descriptor, fcntl.LOCK_SH)
+        return not _taken(descriptor, shared=True)
     finally:
         os.close(descriptor)
 
 
-def _taken(descriptor: int, kind: int = fcntl.LOCK_EX) -> bool:
+def _taken(descriptor: int, *, shared: bool = False) -> bool:
+    import fcntl
+
     try:
-        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True

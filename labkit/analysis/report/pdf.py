@@ -31,7 +31,7 @@ def print_page(page: Path) -> Path:
     target.unlink(missing_ok=True)
     with tempfile.TemporaryDirectory(prefix="labkit-") as profile:
         options = ["--headless", "--no-pdf-header-footer", f"--user-data-dir={profile}", f"--print-to-pdf={target}"]
-        if os.geteuid() == 0:
+        if hasattr(os, "geteuid") and os.geteuid() == 0:
             options.append("--no-sandbox")  # it refuses to run as root otherwise; the page is our own
         try:
             done = subprocess.run(
