@@ -68,6 +68,8 @@ from .lab.dataset import seed as seed
 from .lab.failover import FailoverSteps as FailoverSteps
 from .lab.failover import Policy as Policy
 from .lab.failover import Refused as Refused
+from .lab.temporary.cluster import TemporaryCluster as TemporaryCluster
+from .lab.temporary.making import cluster as cluster
 from .run.schema.answer import Answer as Answer
 from .run.store import Run as Run
 from .run.store import RunStore as RunStore

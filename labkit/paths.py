@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+from collections.abc import Iterator
+from contextvars import ContextVar
 from pathlib import Path
 
 _PACKAGE = Path(__file__).resolve().parent
 OWN_NOTEBOOKS = "my_notebooks"
 """The folder, in the one that somebody works in, of their copies of the notebooks; git ignores it."""
 _WORKED_IN = (OWN_NOTEBOOKS, "data/clusters/.*.lock", "data/clusters/*/cluster.json", "data/runs/*/*/run.json")
+_fixed_data: ContextVar[Path | None] = ContextVar("data", default=None)
 
 
 def home() -> Path:
@@ -63,12 +67,22 @@ def sample_runs() -> Path:
 def data() -> Path:
     """Where runs/ and clusters/ are written: $LABKIT_DATA; else data/ in the checkout, in a folder that `labkit lab`
     has set up, or in one that has labkit's runs or clusters there already; else `users_data`."""
-    if chosen := os.environ.get("LABKIT_DATA"):
+    if chosen := _fixed_data.get() or os.environ.get("LABKIT_DATA"):
         return Path(chosen).expanduser().resolve()
     place = workplace()
     if place == home() or (os.access(place, os.X_OK) and any(next(place.glob(sign), None) for sign in _WORKED_IN)):
         return place / "data"
     return users_data() or place / "data"
+
+
+@contextlib.contextmanager
+def data_in(folder: Path) -> Iterator[None]:
+    """Have `data` be this folder for this thread, whatever the environment and the current folder have become."""
+    before = _fixed_data.set(folder)
+    try:
+        yield
+    finally:
+        _fixed_data.reset(before)
 
 
 def users_data() -> Path | None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import secrets
 from collections.abc import Iterator
 
-from labkit import interrupts
+from labkit import interrupts, paths
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError
-from labkit.lab import clusters, providers
+from labkit.lab import clusters, providers, reservation
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.failover.note import unfinished
 from labkit.lab.managers.managed_cluster import ManagedCluster
@@ -109,3 +111,23 @@ def disposable(provider: ProviderName, run: str, *names: str) -> Iterator[None]:
                 for name in names:
                     every.callback(forget, provider, name, "own", "unfinished")
                     every.callback(source.down, name, purge=True)
+
+
+def unique_name() -> str:
+    """A name for `temporary`, which says whose it is. Processes in two containers may have one id."""
+    return f"{reservation.TEMPORARY}{os.getpid()}-{secrets.token_hex(3)}"
+
+
+@contextlib.contextmanager
+def temporary(provider: ProviderName, name: str) -> Iterator[None]:
+    """A `unique_name`, reserved. Nothing is left of it afterwards: no cluster, no lock and no note."""
+    data, ending = paths.data(), contextlib.ExitStack()
+    reservation.take_down_abandoned(provider)
+    try:
+        ending.callback(reservation.erase, provider, name)
+        ending.enter_context(reserved(provider, name))
+        ending.enter_context(disposable(provider, name, name))
+        yield
+    finally:
+        with paths.data_in(data):  # the environment or the current folder may have changed meanwhile
+            ending.close()

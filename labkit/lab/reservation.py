@@ -7,6 +7,8 @@ Beside the clusters of a provider lie, for each NAME:
     .NAME.guard.lock        held by the guard while it does
     .NAME.unfinished        the last run on it, until that has ended well: the servers may be in any state
     .NAME.own               a run made it, and only runs have used it: labkit may recreate it
+
+A temporary cluster is named as its run is, and that name is used once: when the cluster is gone, so are these files.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from labkit.lab.providers.declared import DECLARED, ProviderName
 from labkit.progress import notice
 from labkit.remedies import advice
 
+TEMPORARY = "tmp-of-"
 _GLANCE_S = 0.2
 """Who only looks whether a lock is held takes it for a moment."""
 _GUARD_S = 300.0
@@ -141,6 +144,20 @@ def forget(provider: ProviderName, cluster: str, *notes: Note) -> None:
         _file(provider, cluster, what).unlink(missing_ok=True)
 
 
+def erase(provider: ProviderName, cluster: str) -> None:
+    """Remove the locks and notes of a temporary cluster that is gone."""
+    for file in DECLARED[provider].root().glob(f".{cluster}.*"):
+        file.unlink(missing_ok=True)
+
+
+def take_down_abandoned(provider: ProviderName) -> None:
+    """Delete the temporary clusters whose guards were killed with their runs, as at the end of a container."""
+    for file in DECLARED[provider].root().glob(f".{TEMPORARY}*.run"):
+        cluster = file.stem.removeprefix(".")
+        if left_by(provider, cluster) == cluster:
+            _guard(provider, cluster, "purge", cluster)
+
+
 def _file(provider: ProviderName, cluster: str, what: str) -> Path:
     if problems := names.problems(cluster):  # it would lie elsewhere
         raise BadInput(problems, subject="cluster's name")
@@ -165,6 +182,8 @@ def _guard(provider_name: str, run: str, how: str, *clusters: str) -> None:
                 forget(name, cluster, "run")
                 if how == "purge":
                     forget(name, cluster, "own", "unfinished")
+            if run == cluster and cluster not in provider.names():
+                erase(name, cluster)
 
 
 if __name__ == "__main__":

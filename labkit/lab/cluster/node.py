@@ -14,6 +14,7 @@ from labkit.lab.cluster import promotion, sql, standstill
 from labkit.lab.cluster.following import Following
 from labkit.lab.cluster.powers import NodeControl, Repairable
 from labkit.lab.cluster.sql import Connection, Role, WalPosition
+from labkit.lab.cluster.url import Url
 from labkit.lab.cluster.waiting import wait_until
 from labkit.remedies import advice
 
@@ -25,6 +26,7 @@ USERS: Mapping[User, str] = {"app": "labkit_app", "admin": "labkit_admin", "repl
 
 DATABASE = "labkit"
 SCRAM = "scram-sha-256"
+_OWN_OPTIONS = ("application_name", "connect_timeout")
 
 
 class Node:
@@ -69,6 +71,37 @@ class Node:
     def addresses(self) -> set[tuple[str, int]]:
         """Every host and port by which a replica may know it."""
         return {self.peer, self.upstream}
+
+    @property
+    def url(self) -> Url:
+        """The application's URL for this server, whichever role it has: for psycopg, asyncpg, SQLAlchemy, Django."""
+        return self.url_for("app")
+
+    def url_for(self, user: User) -> Url:
+        """The URL for `user`; `admin` is a superuser. It has none of the options that labkit chooses for itself."""
+        keywords = conninfo_to_dict(self.conninfo(user))
+        return Url.of({name: value for name, value in keywords.items() if name not in (*_OWN_OPTIONS, *self._options)})
+
+    def kill(self) -> None:
+        """End the server as a crash does: SIGKILL to all its processes. Raises ClusterError if it does not run."""
+        self.control.kill()
+
+    def stop(self) -> None:
+        """Shut the server down cleanly; its clients are disconnected. Raises WaitTimeout."""
+        self.control.stop("fast")
+
+    def start(self, deadline_s: float = 60.0) -> None:
+        """Start the server, in the role that its data has, and wait until it answers. Raises ClusterError."""
+        self.control.start()
+        self.wait_ready(deadline_s)
+
+    def freeze(self) -> None:
+        """Have the server hang: connections stay open, nothing answers. Raises ClusterError if it does not run."""
+        self.control.pause()
+
+    def resume(self) -> None:
+        """Let a frozen server go on. Raises ClusterError if it does not run."""
+        self.control.resume()
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
         """`conninfo` for labkit's own connections: whoever has taken the port of a dead server gets no password."""

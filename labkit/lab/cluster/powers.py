@@ -60,6 +60,16 @@ class NodeControl(Protocol):
 
     def stop(self, mode: StopMode = "fast") -> None: ...
 
+    def kill(self, scope: KillScope = "tree") -> Signalled:
+        """SIGKILL to all processes of the server at one moment, or to the postmaster alone."""
+        ...
+
+    def pause(self) -> Signalled:
+        """Freeze all processes of the server at one moment."""
+        ...
+
+    def resume(self) -> None: ...
+
     def running(self) -> bool:
         """Whether the server process exists: says nothing about accepting queries."""
         ...
@@ -72,20 +82,12 @@ class NodeControl(Protocol):
 
 
 @runtime_checkable
-class Killable(Protocol):
-    def kill(self, scope: KillScope = "tree") -> Signalled:
-        """SIGKILL to all processes of the server at one moment, or to the postmaster alone."""
-        ...
+class Killable(NodeControl, Protocol):
+    """A node whose processes labkit reaches: `kill` and `pause` are not refused, as those of an attached one are."""
 
     def end_orphans(self) -> bool:
         """SIGKILL to backends that have outlived their postmaster; whether there were any."""
         ...
-
-    def pause(self) -> Signalled:
-        """Freeze all processes of the server at one moment."""
-        ...
-
-    def resume(self) -> None: ...
 
 
 @runtime_checkable

@@ -83,9 +83,15 @@ class Relays:
         rules = self._rules()
         self._apply(replace(rules, lost={**rules.lost, node: share}))
 
-    def mend(self) -> None:
-        """Everything passes again, what was held back first."""
-        self._apply(Rules())
+    def mend(self, node: str = "") -> None:
+        """Everything passes again, what was held back first; with `node`, the rules of the other nodes stay."""
+        rules = self._rules() if node else Rules()
+        delay_ms, lost = ({name: by[name] for name in by if name != node} for by in (rules.delay_ms, rules.lost))
+        self._apply(Rules(cut=tuple(name for name in rules.cut if name != node), delay_ms=delay_ms, lost=lost))
+
+    def are_cut(self) -> set[str]:
+        """The nodes that are cut off."""
+        return set(self._rules().cut)
 
     def _address(self, kind: Kind, owner: str, number: int = 0) -> tuple[str, int]:
         found = [door.listen for door in self._doors if (door.kind, door.owner) == (kind, owner)]
@@ -122,20 +128,27 @@ class Relays:
 
 
 def up(
-    folder: Path, servers: Mapping[str, int], stores: Sequence[int] = (), rests: Mapping[str, int] | None = None
+    folder: Path,
+    servers: Mapping[str, int],
+    stores: Sequence[int] = (),
+    rests: Mapping[str, int] | None = None,
+    primary: int = 0,
 ) -> Relays:
     """Relays in front of these ports on 127.0.0.1, whether anything listens there yet or not; idempotent.
 
     `servers` and `rests`: node -> port of its server, and of its agent's HTTP API. `stores`: the members' ports. Where
     the system has more loopback addresses, as Linux does, a relay has the port of what stands behind it, on an address
     of the node's own. Relays that run are left alone, unless they stand elsewhere; what a run that was killed had cut
-    is mended. Raises ClusterError, WaitTimeout.
+    is mended. `primary`: a port on 127.0.0.1 for clients, which leads to whichever server is primary (leading.py).
+    Raises ClusterError, WaitTimeout.
     """
     places: list[tuple[str, Kind, str, int]] = [
         *((node, "server", _NODES.format(n), port) for n, (node, port) in enumerate(servers.items(), 1)),
         *((node, "rest", _NODES.format(1 + list(servers).index(node)), port) for node, port in (rests or {}).items()),
         *((STORE, "store", _STORES.format(n), port) for n, port in enumerate(stores, 1)),
     ]
+    if primary:
+        places.append((STORE, "primary", local_ports.HOST, 0))
     there = find(folder)
     targets = [(owner, kind, (local_ports.HOST, port)) for owner, kind, _, port in places]
     if there and there.agent.running() and [(d.owner, d.kind, d.target) for d in there._doors] == targets:
@@ -145,8 +158,10 @@ def up(
     if _has_more_addresses():
         listen = [(host, port) for _, _, host, port in places]
     else:
-        free = local_ports.free_ports(len(places), 0, [], [port for *_, port in places])
+        free = local_ports.free_ports(len(places), 0, [], [primary, *(port for *_, port in places)])
         listen = [(local_ports.HOST, port) for port in free]
+    if primary:
+        listen[-1] = local_ports.HOST, primary
     uid = account.choose().uid
     doors = [Door(owner, kind, at, to, uid) for (owner, kind, to), at in zip(targets, listen, strict=True)]
     files.replace(folder / DOORS, json.dumps([asdict(door) for door in doors]))

@@ -23,20 +23,20 @@ import struct
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
 import uvloop
 
 from labkit import files
-from labkit.lab.managers import callers, listeners, silent_sockets
+from labkit.lab.managers import callers, leading, listeners, silent_sockets
 
 DOORS, RULES, OBEYED = "links.doors.json", "links.rules.json", "links.obeyed"
 """What is to be reached where; what may pass; the number of the rules that are in force."""
 STORE = ""
 """The owner of a door that belongs to no node."""
-Kind = Literal["server", "rest", "store"]
+Kind = Literal["server", "rest", "store", "primary"]
 
 _CHUNK = bytearray(256 * 1024)  # read into at once and passed on at once, by whichever stream has its turn
 _READS_AT_ONCE = 8
@@ -47,7 +47,7 @@ _DROP_EVERY_S = 1.0
 
 @dataclass(frozen=True)
 class Door:
-    """An address that a relay listens on, and what it stands in front of."""
+    """An address that a relay listens on, and what it stands in front of: that of kind `primary`, of whoever leads."""
 
     owner: str
     kind: Kind
@@ -271,6 +271,7 @@ class Relay:
         self._dropping: asyncio.TimerHandle | None = None
         doors = read_doors(folder)
         self._nodes = {door.owner for door in doors}
+        self._servers = {door.owner: door.target for door in doors if door.kind == "server"}
         for door in doors:
             listener = socket.socket()
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -289,6 +290,8 @@ class Relay:
 
     def _accept(self, listener: socket.socket, door: Door) -> None:
         client = None
+        if door.kind == "primary" and (leader := leading.leader(self._folder, self._servers)):
+            door = replace(door, target=self._servers[leader])
         try:
             client, at = listener.accept()
             passage = Passage(door, client, at, self._passages.discard)

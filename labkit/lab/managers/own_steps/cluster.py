@@ -12,14 +12,14 @@ from pathlib import Path
 from labkit import paths
 from labkit.errors import ClusterError
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.failover import FailoverSteps, Policy, note
+from labkit.lab.failover import note
+from labkit.lab.failover.switchover import check_successor, switch_over
 from labkit.lab.managers.links import Relays
 from labkit.lab.managers.managed_cluster import ManagedCluster, Member, Said, log_lines, streaming_from
 from labkit.lab.managers.own_steps import log
 from labkit.lab.managers.own_steps.watcher import WORD
 from labkit.lab.system import account
 from labkit.lab.system.agents import Agent
-from labkit.remedies import advice
 
 
 class OwnStepsCluster(ManagedCluster):
@@ -98,20 +98,10 @@ class OwnStepsCluster(ManagedCluster):
         give_up = time.monotonic() + deadline_s
         self.wait_whole(deadline_s)
         old = self.primary()
-        if to and self.node(to) is old:
-            raise ClusterError("it is the primary already", node=to, remedy=advice("name another node"))
-        if to:
-            self.node(to).role()  # raises if it does not answer: the primary is not stopped for nothing
-        never = {node.name: 0 for node in self.nodes if to and node.name != to}
+        check_successor(self, old, to)
         self.watcher.stop()
         try:
-            old.control.stop("fast")
-            policy = Policy(priorities=never, deadline_s=max(1.0, give_up - time.monotonic()))
-            taken = FailoverSteps(self.servers, old, policy, log=self._log)
-            try:
-                return taken.run().name
-            finally:
-                taken.close()
+            return switch_over(self.servers, old, to, max(1.0, give_up - time.monotonic()), self._log).name
         finally:
             self.watcher.start_again()
 

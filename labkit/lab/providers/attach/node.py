@@ -12,7 +12,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from labkit.errors import ClusterError
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node, User
-from labkit.lab.cluster.powers import StopMode
+from labkit.lab.cluster.powers import KillScope, Signalled, StopMode
 from labkit.remedies import advice
 
 _KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3}
@@ -92,6 +92,15 @@ class _Foreign:
 
     def stop(self, mode: StopMode = "fast") -> None:
         refuse(self.name, f"stopped ({mode})")
+
+    def kill(self, scope: KillScope = "tree") -> Signalled:
+        refuse(self.name, f"killed ({scope})")
+
+    def pause(self) -> Signalled:
+        refuse(self.name, "paused")
+
+    def resume(self) -> None:
+        refuse(self.name, "resumed")
 
     def running(self) -> bool:
         # Also a server that refuses connections is running.

@@ -28,6 +28,7 @@ STOP_DEADLINE_S = 60.0
 _COPIED = "backup_label"
 """Only a copy of another server's data has it. Without standby.signal, as pg_rewind leaves it until a rejoin has gone
 on, it would start as a second primary on the same timeline."""
+_MORE_HBA = "more_hba.conf"
 _SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.SIGQUIT}
 
 
@@ -109,6 +110,9 @@ class EmbeddedServer:
         source = paths.configs() / "postgresql" / ("primary" if self.is_primary_by_data else "replica")
         for name in ("postgresql.conf", "pg_hba.conf"):
             self._own(shutil.copyfile(source / name, self.state.folder / name))
+        if (more := self.state.folder / _MORE_HBA).exists():
+            with (self.state.folder / "pg_hba.conf").open("a", encoding="utf-8") as hba:
+                hba.write(more.read_text(encoding="utf-8"))
         experiment = self.state.folder / "experiment.conf"
         experiment.write_text(conf_files.text(self.settings), encoding="utf-8")
         self._own(experiment)
@@ -116,6 +120,11 @@ class EmbeddedServer:
         checked = processes.run([*self._command(), "-C", "max_connections"], self.account, self.state.folder)
         if checked.returncode:
             raise ClusterError("the server refuses its settings", node=self.state.name, log_tail=checked.stderr)
+
+    def allow(self, lines: str) -> None:
+        """Add lines to its pg_hba.conf for good; they count from the next reload. Raises as `write_settings`."""
+        (self.state.folder / _MORE_HBA).write_text(lines, encoding="utf-8")
+        self.write_settings()
 
     def follow_to(self, old_port: int, new_port: int) -> None:
         """If it follows the server that had `old_port`, have it look at `new_port`, whether it runs or not."""

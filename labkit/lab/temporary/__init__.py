@@ -1,0 +1,1 @@
+"""A cluster for the tests of an application: made for one with-block, damaged at will, and gone afterwards."""

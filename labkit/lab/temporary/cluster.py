@@ -1,0 +1,247 @@
+"""TemporaryCluster: what a test can do to the cluster that `labkit.cluster()` gives it."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterator
+from pathlib import Path
+
+from psycopg.conninfo import conninfo_to_dict
+
+from labkit import paths
+from labkit.errors import BadInput, ClusterError
+from labkit.lab.cluster import sql
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import Node, User, role_or_none, why_detached
+from labkit.lab.cluster.url import Url
+from labkit.lab.failover import FailoverSteps, Policy, Refused, note, rejoining, switchover
+from labkit.lab.managers import links
+from labkit.lab.managers.own_steps.returning import bring_back
+from labkit.lab.temporary import servers
+from labkit.lab.temporary.node import TemporaryNode, is_frozen
+from labkit.lab.temporary.snapshot import Snapshot
+from labkit.remedies import Argument, Remedy, Verb, advice
+from labkit.run.event_types import event
+
+_logger = logging.getLogger(__name__)
+_CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
+"""A command -> what a test calls in its place."""
+
+
+class TemporaryCluster(Cluster):
+    """A primary and its replicas for tests, from `labkit.cluster()` or the fixture `postgres_cluster`.
+
+    Nothing happens by itself: the test kills, freezes or cuts off a node, and the test calls `failover` and `rejoin`.
+    Methods take a node or its name. They return when the change is in force, and raise ClusterError if it is not.
+    """
+
+    def __init__(self, made: Cluster, folder: Path, port: int) -> None:
+        self._folder, self._port, self._data = folder, port, paths.data()
+        self._ports = {node.name: node.port for node in made.nodes}
+        self._links = links.up(folder, self._ports, primary=port)
+        self._snapshot: Snapshot | None = None
+        nodes: list[Node] = [TemporaryNode(node, self._links.peer(node.name)) for node in made.nodes]
+        super().__init__(made.name, made.provider, nodes, binaries=made.binaries, version=made.version)
+
+    def __repr__(self) -> str:
+        return f"TemporaryCluster({self.name!r}, {self.nodes!r})"
+
+    @property
+    def url(self) -> Url:
+        """The application's URL for the whole cluster: each new connection goes to the node that is primary then."""
+        return self._url("app")
+
+    @property
+    def admin_url(self) -> Url:
+        """The same for a superuser."""
+        return self._url("admin")
+
+    # --- the network between the nodes ------------------------------------------------------------------------------
+
+    def cut(self, node: Node | str) -> None:
+        """Let nothing pass between this node and the others. The application still reaches it."""
+        with self._doing("cut", node) as found:
+            self._links.cut_off(found.name)
+
+    def delay(self, node: Node | str, delay_ms: float) -> None:
+        """Delay what passes between this node and the others, in each direction: a replica lags by so much."""
+        with self._doing("delay", node) as found:
+            self._links.slow(found.name, delay_ms)
+
+    def mend(self, node: Node | str) -> None:
+        """End the cut and the delay of this node. Those of other nodes stay."""
+        with self._doing("mend", node) as found:
+            self._links.mend(found.name)
+
+    def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
+        """Until the replicas have replayed all that is committed now; not those that are down, frozen or cut off.
+
+        Raises WaitTimeout; ClusterError at once if the primary is cut off, or a replica does not follow it.
+        """
+        primary, reached, cut = self.primary(), self.without(""), self._links.are_cut()
+        if primary.name in cut:
+            raise self._is_cut(primary, "no replica catches up")
+        reached.nodes = [node for node in self.nodes if node.name not in cut]
+        for node in reached.replicas():
+            if reason := why_detached(node, self.without(primary.name).nodes):
+                raise ClusterError(reason, node=node.name, remedy=self._rejoins(node))
+        reached.wait_for_catchup(deadline_s)
+
+    # --- who is primary ---------------------------------------------------------------------------------------------
+
+    def failover(
+        self, to: Node | str | None = None, *, accept_data_loss: bool = False, old: Node | str | None = None
+    ) -> Node:
+        """Replace a primary that is down, frozen or cut off; returns the new one, which the other replicas follow.
+
+        The replica with the most WAL is promoted, or `to`. The old primary is fenced first: it is killed, and would
+        start as a replica. A replica that is down, frozen or cut off is left behind until its `rejoin`. `old` names the
+        old primary where a replica was promoted by hand.
+
+        Raises Refused, with nothing changed, if commits would be lost, unless `accept_data_loss`.
+        """
+        successor, failed = self._name(to), self._name(old)
+        policy = Policy(accept_data_loss=accept_data_loss, priorities=switchover.only(self, successor))
+        with paths.data_in(self._data), self._cut_ones_silent():
+            if not failed and note.read(self) is None and "primary" in self.roles().values():
+                helps = [advice("kill it, freeze it or cut it off first"), advice("`cluster.switchover()` replaces it")]
+                serving = next(name for name, role in self.roles().items() if role == "primary")
+                raise ClusterError(
+                    "it is primary and answers: there is nothing to fail over", node=serving, remedy=helps
+                )
+            with contextlib.closing(FailoverSteps(self, failed or None, policy, log=_say)) as steps:
+                if steps.serves_again():
+                    steps.give_up()
+                    raise ClusterError("it answers as primary again: the failover is given up", node=steps.old.name)
+                new = steps.run()
+        if steps.decision and steps.decision.loss:
+            _logger.warning("the failover to %s has lost %s", new.name, steps.decision.loss)
+        for reason in steps.left_behind.values():
+            _logger.warning("%s", reason)
+        return new
+
+    def switchover(self, to: Node | str | None = None) -> Node:
+        """Make `to`, or any replica, the primary without losing a commit; returns it. The old primary follows it.
+
+        Connections to the old primary end. Raises ClusterError, with nothing changed, if a node is frozen or cut off.
+        """
+        successor, old = self._name(to), self.primary()
+        self._check_reached("there is no switchover")
+        switchover.check_successor(self, old, successor)
+        with paths.data_in(self._data):
+            try:
+                new = switchover.switch_over(self, old, successor, Policy.deadline_s, _say)
+            except Refused:
+                old.start()
+                raise
+        self.rejoin(old)
+        return new
+
+    def rejoin(self, node: Node | str) -> None:
+        """Make a node a replica of the primary again, whatever was done to it, and wait until it streams.
+
+        It is mended, resumed and started as needed. Commits that only it has are thrown away.
+        """
+        with self._doing("rejoin", node) as found, note.alone_on(self):
+            primary = rejoining.source(self, found)
+            if primary.name in self._links.are_cut():
+                raise self._is_cut(primary, f"{found.name} cannot follow it")
+            self._links.mend(found.name)
+            if found.control.running():
+                found.resume()
+                if role_or_none(found) is None:  # it refuses connections, and would be waited for
+                    found.kill()
+            _logger.info("%s: %s", found.name, bring_back(self, found, primary) or "it follows already")
+            with found.session() as connection:
+                found.wait_following(primary, connection)
+
+    # --- back to the beginning --------------------------------------------------------------------------------------
+
+    def snapshot(self) -> None:
+        """Keep the cluster as it is now, with its tables, roles and settings, for `reset`. The servers are restarted.
+
+        Raises ClusterError, with nothing changed, unless every node runs and follows the primary.
+        """
+        self._check_reached("there is no snapshot")
+        primary = self.primary()
+        with primary.session() as connection:
+            following = sql.followers(connection, 0)
+        for node in self.nodes:
+            if node is not primary and node.name not in following:
+                reason = f"it does not follow {primary.name}, so there is no snapshot"
+                raise ClusterError(reason, node=node.name, remedy=self._rejoins(node))
+        self._snapshot = None
+        try:
+            self._snapshot = servers.copied(self, self._folder)
+        finally:
+            servers.start(self)
+
+    def reset(self) -> None:
+        """Put the cluster back as it was at the last `snapshot`, whatever was done. URLs stay; connections end."""
+        if self._snapshot is None:
+            raise ClusterError("there is no snapshot to go back to", remedy=advice("`cluster.snapshot()` takes one"))
+        with paths.data_in(self._data):
+            servers.end(self, self._folder)
+            self._links = links.up(self._folder, self._ports, primary=self._port)
+            servers.restore(self, self._snapshot)
+            servers.start(self)
+
+    # --- parts ------------------------------------------------------------------------------------------------------
+
+    def remedy(self, verb: Verb, effect: str = "", **arguments: Argument) -> Remedy:
+        """Something that a test can do with this cluster. Commands would find it in use."""
+        call = _CALLS.get(verb, "cluster.reset()").format(node=repr(arguments.get("node")))
+        return advice(f"`{call}` {effect}".strip())
+
+    def _rejoins(self, node: Node) -> Remedy:
+        return self.remedy("rejoin", "brings it back", node=node.name)
+
+    def _url(self, user: User) -> Url:
+        return Url.of(conninfo_to_dict(self.nodes[0].url_for(user)) | {"port": self._port})
+
+    def _name(self, node: Node | str | None) -> str:
+        """Empty for None. Raises BadInput for a node of another cluster, ClusterError for an unknown name."""
+        if node is None or isinstance(node, str):
+            return "" if node is None else self.node(node).name
+        if node not in self.nodes:
+            raise BadInput(f"node: {node!r} is not a node of cluster {self.name}")
+        return node.name
+
+    @contextlib.contextmanager
+    def _doing(self, what: str, node: Node | str) -> Iterator[Node]:
+        found = self.node(self._name(node))
+        _logger.info("%s: %s", found.name, what)
+        with paths.data_in(self._data):  # the test may have changed its folder or its environment
+            yield found
+
+    def _is_cut(self, node: Node, so: str) -> ClusterError:
+        helps = advice(f"`cluster.mend({node.name!r})` ends that")
+        return ClusterError(f"it is cut off, so {so}", node=node.name, remedy=helps)
+
+    def _check_reached(self, so: str) -> None:
+        """Raises ClusterError if a node is cut off or frozen: a primary that stops would wait for it."""
+        for node in self.nodes:
+            if node.name in self._links.are_cut():
+                raise self._is_cut(node, so)
+            if is_frozen(node):
+                raise ClusterError(f"it is frozen, so {so}", node=node.name, remedy=advice("its `resume()` ends that"))
+
+    @contextlib.contextmanager
+    def _cut_ones_silent(self) -> Iterator[None]:
+        """Freeze the nodes that are cut off: the steps reach each directly, and must hear no more than its peers."""
+        cut = self._links.are_cut()
+        frozen = [node for node in self.nodes if node.name in cut and node.control.running() and not is_frozen(node)]
+        try:
+            for node in frozen:
+                node.control.pause()
+            yield
+        finally:
+            for node in frozen:
+                with contextlib.suppress(ClusterError):  # it is fenced
+                    node.control.resume()
+
+
+def _say(kind: str, **details: object) -> None:
+    if "took_ms" in details:
+        _logger.info("%s: %s", kind, event(kind, **details).says())

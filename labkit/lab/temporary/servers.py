@@ -1,0 +1,60 @@
+"""All servers of a temporary cluster at once: copied, and put back as they were."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+from labkit.errors import ClusterError
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.failover import note
+from labkit.lab.providers import checks
+from labkit.lab.providers.embedded.provider import READY_DEADLINE_S
+from labkit.lab.providers.embedded.server import server_of
+from labkit.lab.system import account, processes, shared_memory
+from labkit.lab.temporary.snapshot import Snapshot
+
+
+def copied(cluster: Cluster, folder: Path) -> Snapshot:
+    """Stop the servers, whose folders are in `folder`, and copy them. Raises ClusterError, WaitTimeout."""
+    servers = sorted(map(server_of, cluster.nodes), key=lambda server: not server.is_primary_by_data)
+    for server in servers:  # the primary first: it sends its last WAL before it ends
+        server.stop("fast")
+        server.state.log.unlink()
+    with _on_disk("copied"):
+        return Snapshot([server.state.folder for server in servers], folder / "snapshot", account.choose())
+
+
+def end(cluster: Cluster, folder: Path) -> None:
+    """End the servers and whatever of PostgreSQL works beside them, in any state. Raises WaitTimeout."""
+    servers = [server_of(node) for node in cluster.nodes]
+    for server in servers:
+        with contextlib.suppress(ClusterError):  # it does not run
+            server.kill()
+    processes.end_within(folder)
+    for server in servers:
+        shared_memory.release(server.state.data)
+
+
+def restore(cluster: Cluster, snapshot: Snapshot) -> None:
+    """Give servers that have ended the files of the snapshot, and forget their failovers. Raises ClusterError."""
+    with _on_disk("restored"):
+        snapshot.restore()
+    note.remove(cluster)
+    for node in cluster.nodes:
+        note.remove_return(cluster, node.name)
+
+
+def start(cluster: Cluster) -> None:
+    """Start all, and wait until the replicas stream. Raises ClusterError, WaitTimeout."""
+    checks.start_all(cluster, READY_DEADLINE_S)
+    cluster.wait_streaming(READY_DEADLINE_S)
+
+
+@contextlib.contextmanager
+def _on_disk(done: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise ClusterError(f"the servers' files cannot be {done}: {error}", remedy=checks.FREE_DISK) from error

@@ -1,0 +1,73 @@
+"""A copy of folders, and the way back to it: only what has changed since is copied again."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+from collections.abc import Sequence
+from pathlib import Path
+
+from labkit.lab.system.account import Account
+
+_LONG_AGO = (1, 1)
+"""The time that files are given. With it a write shows, however coarse the clock of the file system is."""
+
+
+class Snapshot:
+    """The `folders` as they are now, kept in `place`, which is replaced. Nothing may work in them while they are copied
+    or restored. Raises OSError."""
+
+    def __init__(self, folders: Sequence[Path], place: Path, owner: Account) -> None:
+        self._owner = owner
+        self._copies = {folder: place / folder.name for folder in folders}
+        self._unchanged: dict[str, tuple[int, ...]] = {}
+        """File -> its marks when it was last equal to its copy."""
+        if place.exists():
+            shutil.rmtree(place)
+        place.mkdir(mode=0o700)
+        for folder, copy in self._copies.items():
+            shutil.copytree(folder, copy, symlinks=True, copy_function=self._keep)
+
+    def restore(self) -> None:
+        """Make the folders what they were. Raises OSError."""
+        for folder, copy in self._copies.items():
+            self._restore(str(copy), str(folder))
+
+    def _keep(self, file: str, copy: str) -> None:
+        shutil.copy(file, copy)
+        self._note(file)
+
+    def _note(self, file: str) -> None:
+        os.utime(file, _LONG_AGO)
+        self._unchanged[file] = _marks(os.lstat(file))
+
+    # Text in the place of Path, which would double the time for the 4,000 files of three servers.
+    def _restore(self, copy: str, folder: str) -> None:
+        Path(folder).mkdir(exist_ok=True)
+        shutil.copymode(copy, folder)
+        self._owner.give(Path(folder))
+        with os.scandir(copy) as copies, os.scandir(folder) as entries:
+            kept, there = {each.name: each for each in copies}, list(entries)
+        for entry in there:
+            found, wanted = entry.stat(follow_symlinks=False), kept.get(entry.name)
+            if not stat.S_ISDIR(found.st_mode):
+                if self._unchanged.get(entry.path) == _marks(found):
+                    del kept[entry.name]
+                else:
+                    Path(entry).unlink()
+            elif wanted is None or not wanted.is_dir(follow_symlinks=False):
+                shutil.rmtree(entry)
+        for name, wanted in kept.items():
+            path = f"{folder}/{name}"
+            if wanted.is_dir(follow_symlinks=False):
+                self._restore(wanted.path, path)
+                continue
+            shutil.copy(wanted, path, follow_symlinks=False)
+            if not wanted.is_symlink():
+                self._owner.give(Path(path))
+                self._note(path)
+
+
+def _marks(found: os.stat_result) -> tuple[int, ...]:
+    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_mode
