@@ -20,7 +20,7 @@ from labkit.lab.managers import links
 from labkit.lab.managers.own_steps.returning import bring_back
 from labkit.lab.temporary import servers
 from labkit.lab.temporary.node import TemporaryNode, is_frozen
-from labkit.lab.temporary.snapshot import Snapshot
+from labkit.lab.temporary.snapshot import KeptFolders
 from labkit.remedies import Argument, Remedy, Verb, advice
 from labkit.run.event_types import event
 
@@ -40,7 +40,7 @@ class TemporaryCluster(Cluster):
         self._folder, self._port, self._data = folder, port, paths.data()
         self._ports = {node.name: node.port for node in made.nodes}
         self._links = links.up(folder, self._ports, primary=port)
-        self._snapshot: Snapshot | None = None
+        self._snapshot: KeptFolders | None = None
         nodes: list[Node] = [TemporaryNode(node, self._links.peer(node.name)) for node in made.nodes]
         super().__init__(made.name, made.provider, nodes, binaries=made.binaries, version=made.version)
 

@@ -13,17 +13,17 @@ from labkit.lab.providers import checks
 from labkit.lab.providers.embedded.provider import READY_DEADLINE_S
 from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.system import account, processes, shared_memory
-from labkit.lab.temporary.snapshot import Snapshot
+from labkit.lab.temporary.snapshot import KeptFolders
 
 
-def copied(cluster: Cluster, folder: Path) -> Snapshot:
+def copied(cluster: Cluster, folder: Path) -> KeptFolders:
     """Stop the servers, whose folders are in `folder`, and copy them. Raises ClusterError, WaitTimeout."""
     servers = sorted(map(server_of, cluster.nodes), key=lambda server: not server.is_primary_by_data)
     for server in servers:  # the primary first: it sends its last WAL before it ends
         server.stop("fast")
         server.state.log.unlink()
     with _on_disk("copied"):
-        return Snapshot([server.state.folder for server in servers], folder / "snapshot", account.choose())
+        return KeptFolders([server.state.folder for server in servers], folder / "snapshot", account.choose())
 
 
 def end(cluster: Cluster, folder: Path) -> None:
@@ -37,7 +37,7 @@ def end(cluster: Cluster, folder: Path) -> None:
         shared_memory.release(server.state.data)
 
 
-def restore(cluster: Cluster, snapshot: Snapshot) -> None:
+def restore(cluster: Cluster, snapshot: KeptFolders) -> None:
     """Give servers that have ended the files of the snapshot, and forget their failovers. Raises ClusterError."""
     with _on_disk("restored"):
         snapshot.restore()

@@ -14,7 +14,7 @@ _LONG_AGO = (1, 1)
 """The time that files are given. With it a write shows, however coarse the clock of the file system is."""
 
 
-class Snapshot:
+class KeptFolders:
     """The `folders` as they are now, kept in `place`, which is replaced. Nothing may work in them while they are copied
     or restored. Raises OSError."""
 
