@@ -43,8 +43,8 @@ class TakesScripts(OnACluster):
     """What else `workload` may name."""
 
     if TYPE_CHECKING:  # every experiment has its own of these
-        timeout_s: float
-        seed: int
+        timeout_s: float = 0.0
+        seed: int = 0
     workload: str
     define: str = param("", "variables of your own script, separated by commas, each as pgbench takes it after -D")
     setup: str = param(

@@ -55,11 +55,11 @@ class Parameters(BaseModel):
     However one is made, names, types, ranges and combinations are checked: BadInput says everything that is wrong.
     """
 
-    model_config = ConfigDict(frozen=True, extra="forbid", validate_default=True, allow_inf_nan=False, defer_build=True)
+    model_config = ConfigDict(frozen=True, extra="forbid", validate_default=True, allow_inf_nan=False)
 
     # What becomes of a run is no condition of it: `as_dict`, and so run.json, leave it out.
     fail_if: FailIf = Field(
-        "never", description="when the notebook ends with an error; disturbed includes invalid", exclude=True
+        default="never", description="when the notebook ends with an error; disturbed includes invalid", exclude=True
     )
 
     @classmethod

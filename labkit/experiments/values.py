@@ -3,6 +3,7 @@
 `level: Level` is one of the words of a Literal. `fault: Annotated[PrimaryFault, one_of(*FAULTS)]` is one of some
 values, each written as its `str`. `mode: Annotated[Replication, TextForm(Replication.parse)]` is whatever `parse`
 makes of the text. `levels: Several[Level]` is a tuple of any of these, written with commas.
+A single value that is no text stands in `Parsed[…]`, so that type checkers let a caller give its text.
 
 Programs written for labkit 0.1 have the text itself in their hands: each of these values can be used as its text too.
 """
@@ -10,9 +11,9 @@ Programs written for labkit 0.1 have the text itself in their hands: each of the
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
 
 from pydantic import AfterValidator, BeforeValidator, Field, GetCoreSchemaHandler, PlainSerializer
 from pydantic_core import core_schema
@@ -20,6 +21,18 @@ from pydantic_core import core_schema
 from labkit.errors import BadInput
 
 T = TypeVar("T")
+
+if TYPE_CHECKING:
+
+    class Parsed(Generic[T]):
+        """A parameter that is given as text and read as a T. Type checkers know that of a descriptor alone."""
+
+        def __get__(self, parameters: object, owner: type | None = None) -> T: ...
+
+        def __set__(self, parameters: object, given: T | str | Sequence[str | int]) -> None: ...
+
+else:
+    Parsed = Annotated[T, "given as text"]
 
 
 @dataclass(frozen=True)
@@ -100,7 +113,7 @@ def _distinct(values: tuple[T, ...]) -> Values[T]:
 
 
 AnyNumber = Annotated[
-    tuple[T, ...],
+    Parsed[tuple[T, ...]],
     BeforeValidator(lambda value: items(joined(value))),
     AfterValidator(_distinct),
     PlainSerializer(joined),
@@ -108,7 +121,7 @@ AnyNumber = Annotated[
 """Values, maybe none, and none twice."""
 
 Several = Annotated[
-    tuple[T, ...],
+    Parsed[tuple[T, ...]],
     BeforeValidator(lambda value: items(joined(value))),
     Field(min_length=1),
     AfterValidator(_distinct),

@@ -8,7 +8,7 @@ from typing import Annotated
 from labkit.experiments.declared import Experiment
 from labkit.experiments.parameters import like, param
 from labkit.experiments.server_parameters import AnyFault, OnACluster, OnServers, impossible_modes, powers_for
-from labkit.experiments.values import TextForm
+from labkit.experiments.values import Parsed, TextForm
 from labkit.lab.failover.policy import Policy
 from labkit.replication import Level, Replication
 from labkit.run.schema import TrialBlock
@@ -38,9 +38,9 @@ class Failover(LosesPrimary, OnACluster):
 
     experiment = "failover"
 
-    mode: AnyMode = param("ANY 1", "which replicas a commit waits for: async, FIRST k or ANY k")
+    mode: Parsed[AnyMode] = param("ANY 1", "which replicas a commit waits for: async, FIRST k or ANY k")
     level: Level = param("on", "synchronous_commit: how far the replica must have come")
-    fault: AnyFault = param("kill", "how the primary is lost; switchover is a clean stop")
+    fault: Parsed[AnyFault] = param("kill", "how the primary is lost; switchover is a clean stop")
     max_lag_bytes: int = param(Policy.max_lag_bytes, "a replica further behind is not promoted", low=0)
     accept_data_loss: bool = param(False, "promote even if committed rows may be lost")
     rejoin: bool = param(True, "read the old primary's own rows, then make it a replica")

@@ -13,6 +13,7 @@ from labkit.experiments.load_parameters import (
 )
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import Fit
+from labkit.experiments.values import Parsed
 from labkit.lab.load.arrivals import ArrivalKind
 from labkit.lab.routing.arms import PRIMARY_ONLY, Arm
 
@@ -22,7 +23,7 @@ class MaxThroughput(InProcesses, OneWorkload):
 
     experiment = "max-throughput"
 
-    arm: ReadArm = param(str(PRIMARY_ONLY), "where reads go")
+    arm: Parsed[ReadArm] = param(str(PRIMARY_ONLY), "where reads go")
     p99_limit_ms: float = param(20.0, "a rate holds if the p99 latency is at most this", low=0.1, high=60_000)
     rate_low: float = param(500.0, "requests per second to begin with", low=1, high=1e6)
     rate_high: float = param(200_000.0, "requests per second that are not exceeded", low=1, high=1e6)

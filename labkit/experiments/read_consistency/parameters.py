@@ -9,7 +9,7 @@ from labkit.experiments.load_parameters import OBSERVERS, SCRIPTS, TakesScripts
 from labkit.experiments.parameters import like, param
 from labkit.experiments.read_consistency.promises import DEFAULT_POLICIES
 from labkit.experiments.server_parameters import Fit, Mode, impossible_modes
-from labkit.experiments.values import AnyNumber, Several, joined
+from labkit.experiments.values import AnyNumber, Parsed, Several, joined
 from labkit.lab.cluster.powers import Killable, Repairable
 from labkit.lab.providers.declared import DECLARED, Owned
 from labkit.names import PRIMARY_ONLY, ReadPolicy, ReadScenario
@@ -39,7 +39,7 @@ class ReadConsistency(TakesScripts):
     )
     workload: str = param("", f"what every read also asks for, so that policies are priced with it: {SCRIPTS}")
     scenarios: Several[ReadScenario] = param("steady,replica-behind", "what happens while they read")
-    mode: Mode = param("ANY 1", "which replicas commits wait for; under remote-apply all of them")
+    mode: Parsed[Mode] = param("ANY 1", "which replicas commits wait for; under remote-apply all of them")
     levels: Several[Level] = param("on", "synchronous_commit of the writers, who take them in turn")
     sessions: int = param(16, "sessions, each waiting for its answer before it goes on", low=2, high=1000)
     think_s: float = param(0.0, "seconds that a session thinks before each read and write", low=0, high=600)

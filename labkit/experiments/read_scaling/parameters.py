@@ -19,7 +19,7 @@ from labkit.experiments.load_parameters import (
 from labkit.experiments.paired import Paired
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import Fit
-from labkit.experiments.values import Several, TextForm, Values, joined
+from labkit.experiments.values import Parsed, Several, TextForm, Values, joined
 from labkit.lab.load.arrivals import ArrivalKind, Stage, parse_stages
 from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
@@ -44,7 +44,7 @@ class ReadScaling(InProcesses, SeveralWorkloads, InRounds, Paired):
     max_in_flight: int = param(
         10_000, "requests of a rate under way at once; what would exceed it is counted as dropped", low=1, high=1e6
     )
-    stages: Annotated[tuple[Stage, ...], TextForm(lambda text: Values(parse_stages(text)), joined)] = param(
+    stages: Parsed[Annotated[tuple[Stage, ...], TextForm(lambda text: Values(parse_stages(text)), joined)]] = param(
         "", "change of users or rate in every block, as value:seconds,…: 100:10,500:30 ramps to 100 in 10 s; 0 s steps"
     )
     duration_s: float = param(
