@@ -122,5 +122,7 @@ $(VENV)/.installed-dev: PACKAGES = .[dev,bench,distributed,patroni,site]
 # What is installed for tests or for the site brings labkit itself too.
 $(VENV)/.installed $(VENV)/.installed-site $(VENV)/.installed-dev: pyproject.toml constraints.txt | $(BIN)/python $(UV)
 	@echo "Installing labkit and what it needs into $(VENV): about half a minute, longer on a slow network."
+	@# labkit 0.2 was installed under that name, and has the same files.
+	@VIRTUAL_ENV=$(VENV) $(UV) pip uninstall --quiet labkit
 	@VIRTUAL_ENV=$(VENV) $(UV) pip install --quiet -c constraints.txt -e '$(PACKAGES)'
 	@touch $(VENV)/.installed $@
