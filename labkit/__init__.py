@@ -2,11 +2,12 @@
 
     import labkit
 
-    p = labkit.ReadScaling.build({"vus": 200, "users": 20_000, "duration_s": 12})
-    run = labkit.read_scaling(p)          # drives real servers and returns the recorded run
-    labkit.headline(run)                  # a DataFrame; each function's docstring lists columns and units
+    run = labkit.run("failover", mode="ANY 1")    # drives real servers and returns the recorded run
+    assert run.passed, run.problem
+    run.requests()                                # a DataFrame; each docstring lists columns and units
 
-`open_run("latest")` reads a recorded run, with no server at all. `up` and `down` hold a cluster by hand.
+`open_run("latest")` reads a recorded run, with no server at all, and `compare` takes two. `cluster` gives servers to
+your own tests.
 Names are loaded on first use, so that a load generator's process does not import what only draws.
 """
 
@@ -15,6 +16,21 @@ from labkit import missing as missing  # first: it says what helps where one of 
 # isort: split
 import lazy_loader
 
+from labkit import compare as compare  # a module that is also a function, as `run` is
 from labkit import renamed as renamed  # finds what earlier releases had
+from labkit import run as run
 
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+__getattr__, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
+
+_SHOWN = (
+    *("run", "open_run", "runs", "compare", "Run", "Answer"),
+    *("cluster", "TemporaryCluster", "up", "down", "Cluster", "Node", "command"),
+    *("from_notebook", "sides_of", "FailoverDrill", "verdicts", "collect"),
+    *("over_time", "changes_chart", "throughput_chart", "frames", "tables", "plots"),
+    *("LabkitError", "BadInput"),
+)
+
+
+def __dir__() -> list[str]:
+    """The names to begin with. The others of `__all__` work as well."""
+    return sorted(_SHOWN)

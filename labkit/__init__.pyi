@@ -6,7 +6,6 @@ from .analysis.charts.arms import changes_chart as changes_chart
 from .analysis.charts.arms import throughput_chart as throughput_chart
 from .analysis.charts.over_time import over_time as over_time
 from .analysis.frames import ecdf as ecdf
-from .analysis.frames import headline as headline
 from .analysis.frames import littles_law as littles_law
 from .analysis.frames import per_second as per_second
 from .analysis.frames import reference as reference
@@ -15,7 +14,6 @@ from .analysis.frames import rounds as rounds
 from .analysis.frames import utilisation as utilisation
 from .analysis.report import sentences as sentences
 from .analysis.report import tables as tables
-from .analysis.statistics import compare as compare
 from .analysis.statistics.bottleneck import bottleneck as bottleneck
 from .analysis.statistics.bottleneck import interventions as interventions
 from .cli.from_python import command as command
@@ -25,9 +23,13 @@ from .errors import ClusterError as ClusterError
 from .errors import LabkitError as LabkitError
 from .errors import RunNotFound as RunNotFound
 from .errors import RunUnreadable as RunUnreadable
+from .experiments.asked import headline as headline
+from .experiments.by_name import from_notebook as from_notebook
+from .experiments.by_name import run as run
 from .experiments.catalogue import report as report
 from .experiments.catalogue import verdicts as verdicts
 from .experiments.collected import collect as collect
+from .experiments.compared import compare as compare
 from .experiments.concurrency_sweep.drive import concurrency_sweep as concurrency_sweep
 from .experiments.concurrency_sweep.parameters import ConcurrencySweep as ConcurrencySweep
 from .experiments.cpu_budget.drive import cpu_budget as cpu_budget
@@ -70,8 +72,8 @@ from .lab.failover import Policy as Policy
 from .lab.failover import Refused as Refused
 from .lab.temporary.cluster import TemporaryCluster as TemporaryCluster
 from .lab.temporary.making import cluster as cluster
+from .run.finding import open_run as open_run
 from .run.schema.answer import Answer as Answer
 from .run.store import Run as Run
 from .run.store import RunStore as RunStore
-from .run.store import open_run as open_run
 from .run.store import runs as runs

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import io
+import logging
 import os
 import sys
 import time
 from typing import Any, Self
+
+log = logging.getLogger("labkit")
+"""It says each step at the level INFO, which Python shows only to those who ask for it."""
 
 DELAY_S = 2.0
 _SECONDS = "{desc}: {percentage:3.0f}%|{bar}| {n:.0f} of {total:.0f} s"
@@ -39,6 +43,7 @@ class Progress:
 
     def __enter__(self) -> Self:
         if not _shown:
+            log.info("%s: %s %s to go", self.label, f"{self.total:,.0f}", self.unit)
             self._shows = (_Drawn if _watched() else _Written)(self.label, self.total, self.unit)
             _shown.append(self._shows)
         return self

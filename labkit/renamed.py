@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import importlib
 import sys
+import types
 from collections.abc import Callable
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
@@ -45,6 +46,34 @@ def names(module: str) -> Callable[[str], Any]:
         return _earlier().attribute(module, name, level=4)
 
     return __getattr__
+
+
+class _Function(types.ModuleType):
+    """A module that can be called. It stands for the function of its own name in the module `_home`."""
+
+    _home: str
+
+    @property
+    def __wrapped__(self) -> Any:  # where `inspect.signature` looks
+        return getattr(importlib.import_module(self._home), self.__name__.rpartition(".")[2])
+
+    def __call__(self, /, *args: Any, **named: Any) -> Any:
+        return self.__wrapped__(*args, **named)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return importlib.import_module, (self.__name__,)  # so that a pool of processes can call it
+
+    __doc__ = property(lambda self: self.__wrapped__.__doc__)
+
+
+def also_a_function(module: str, home: str) -> None:
+    """For a name that was only a module and is now a function too, which is defined in the module `home`.
+
+    Python binds a module to its name in the package when it is first imported, so a plain function would be replaced
+    or would hide the module's contents, depending on the order of imports. Type checkers see the function in the stub.
+    """
+    sys.modules[module].__class__ = _Function
+    vars(sys.modules[module])["_home"] = home
 
 
 class Members:

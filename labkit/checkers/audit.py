@@ -29,6 +29,7 @@ from labkit.replication import Replication
 from labkit.run import ledger
 from labkit.run.layout import View
 from labkit.run.schema import LAB_KILLED, ManagedBlock, TrialBlock, Verdict
+from labkit.run.schema.base import VerdictText
 from labkit.run.store import Run
 from labkit.units import count
 
@@ -52,6 +53,9 @@ class Audit:
     unexpected: Keys
     was_read: bool = True
     """Without the rows read back, the class of a row is unknown: all classes are empty."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "verdict", VerdictText(self.verdict))
 
     @property
     def counts(self) -> dict[str, int | None]:

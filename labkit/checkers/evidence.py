@@ -46,7 +46,7 @@ def why_no_end(run: Run) -> str:
     """Why a run is not complete, and not running."""
     if run.state == "cut off":
         return "the process that drove it was killed"
-    return run.problem or "no reason was recorded"
+    return run.record.problem or "no reason was recorded"
 
 
 def carries_none(run: Run) -> bool:

@@ -83,7 +83,7 @@ def _said(home: str, name: str, value: object) -> str:
         from labkit.earlier.functions import INSTEAD  # loads all that reads runs
 
         return INSTEAD.get(name, repr(value))
-    return f"labkit.{name}" if name in dir(labkit) and getattr(labkit, name) is value else ""
+    return f"labkit.{name}" if name in vars(labkit)["__all__"] and getattr(labkit, name) is value else ""
 
 
 def _listed(module: str) -> list[str]:

@@ -91,7 +91,7 @@ def verdicts(run: Run, fail_if: FailIf = "never") -> Sentences:
     """
     if fail_if not in get_args(FailIf):
         raise BadInput(f"fail_if: {fail_if!r} is not among {', '.join(get_args(FailIf))}")
-    found = answer(run)
+    found = run.answer
     reasons = [f"is not valid: {'; '.join(found.problems)}"] if found.problems and fail_if != "never" else []
     if fail_if == "disturbed" and in_short.disturbed(run):
         reasons.append("was disturbed: other programs took CPU while it was measured")

@@ -1,11 +1,15 @@
-"""How a run gives its answer, and shows it in a notebook."""
+"""What can be asked of every run. Its experiment answers."""
 
 from __future__ import annotations
 
 import importlib
-from typing import Any, cast
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
 
 from labkit.run.schema.answer import Answer
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 RUN_MIME = "application/vnd.labkit.run+json"
 """The type of what an executed notebook holds to say which run it made."""
@@ -16,13 +20,64 @@ class Answered:
 
     @property
     def answer(self) -> Answer:
-        """What it found. Raises RunUnreadable if nothing of it was finished."""
-        return cast(Answer, _catalogue().answer(self))
+        """What it found, or why that is unknown. Raises RunUnreadable if a file that it rests on is damaged."""
+        return cast(Answer, _experiments("asked").answer(self))
+
+    @property
+    def passed(self) -> bool:
+        """Whether it is complete and valid, and no acknowledged row was lost. If not, `problem` says why.
+
+        A loss counts even where the replication mode allows it. To ask only whether the measurement is valid, use
+        `answer.problems`.
+        """
+        return self.problem is None
+
+    @property
+    def problem(self) -> str | None:
+        """Why it did not pass; None if it did."""
+        return cast("str | None", _experiments("asked").problem(self))
+
+    def report(self) -> Path:
+        """Write its report as one HTML page, and return its path. Raises RunUnreadable if nothing was measured."""
+        return cast(Path, _experiments("catalogue").report(self))
+
+    def requests(self) -> pd.DataFrame:
+        """One row per measured request: the warm-up and rounds that were measured again are left out.
+
+        workload, arm, node: category. round, block: int. latency_ms: float, from the moment the user wanted to ask;
+        NaN if its end was not recorded. outcome: category, `ok`, `fail` or `unknown`; of a write also
+        `ok-with-warning`. second: float, when it was asked for, with the rounds of an arm joined end to end.
+        phase: category, what else distinguishes the blocks of an arm, such as a scenario; mostly empty.
+
+        The latencies of a report are those of the rows whose outcome is `ok`. Where writers are measured, a request is
+        a transaction. In a failover the phase is `before the fault` or `after the fault`, and the report's latencies
+        are those before it. For a run without single requests the frame is empty, and a warning says what the run
+        has. Raises RunUnreadable if a file is damaged.
+        """
+        return cast("pd.DataFrame", _experiments("asked").requests(self))
+
+    def per_second(self) -> pd.DataFrame:
+        """`requests()` second by second, one row per workload, arm and second. A long read load has longer spans.
+
+        workload, arm: str. round: int. second: float, the middle of the span. requests_per_s: float, right answers
+        that came in it. Of the requests that were due in it: errors_per_minute, p50_ms, p90_ms, p99_ms: float; NaN
+        where none was answered rightly. A read load has more columns, see `frames.per_second`.
+        """
+        return cast("pd.DataFrame", _experiments("asked").per_second(self))
+
+    def _figures(self) -> pd.DataFrame:
+        return cast("pd.DataFrame", _experiments("asked").table(self))
+
+    def __repr__(self: Any) -> str:
+        return f"<Run {self.id}: {self.state}>"
+
+    def __str__(self) -> str:
+        return cast(str, _experiments("asked").text(self))
 
     def _repr_mimebundle_(self: Any, **_: Any) -> dict[str, Any]:
-        return {**_catalogue().shown(self), RUN_MIME: {"id": self.id, "path": str(self.path)}}
+        return {**_experiments("catalogue").shown(self), RUN_MIME: {"id": self.id, "path": str(self.path)}}
 
 
-def _catalogue() -> Any:
+def _experiments(module: str) -> Any:
     # By its name: it knows every experiment, which a run's directory must not.
-    return importlib.import_module("labkit.experiments.catalogue")
+    return importlib.import_module(f"labkit.experiments.{module}")

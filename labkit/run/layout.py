@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Literal
+from typing import Literal, get_args
 
 Table = Literal["ops", "timings", "scripts", "writes", "survivors", "ghosts", "sessions", "snapshots", "samples"]
 """The tables of a run. Each is a folder of parts, and a word, so that a type checker catches an unknown one."""
@@ -58,6 +58,11 @@ def parts(folder: Path, table: Table, begins: str = "") -> list[Path]:
         names = os.listdir(folder / table)  # noqa: PTH208
         return [folder / table / name for name in sorted(names) if name.startswith(begins) and name.endswith(_PART)]
     return []
+
+
+def tables(folder: Path) -> list[Table]:
+    """The tables of which a run has a part."""
+    return [table for table in get_args(Table) if parts(folder, table)]
 
 
 def partial(path: Path) -> Path:

@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from labkit.errors import RunDamaged, RunUnreadable
-from labkit.run import digests, foreign, layout
+from labkit.run import digests, foreign, layout, unknown_run
 from labkit.run.layout import Table, View
 from labkit.run.schema import RunRecord
 
@@ -265,8 +265,7 @@ class Tables:
         if strange and not parts:
             raise digests.damaged(strange[0], "is not noted in run.json, its block did not end", "measure again")
         if not parts:
-            why = "they are not kept" if noted else "it was cut off before anything was measured"
-            raise RunUnreadable(f"{self._folder.parent.name}/{self._folder.name} holds no {table}: {why}")
+            raise unknown_run.no_table(self._folder, table, self._record, was_noted=bool(noted))
         return parts
 
     def _compare(self, name: str) -> None:

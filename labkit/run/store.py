@@ -20,8 +20,9 @@ import numpy as np
 
 from labkit import files, paths, renamed
 from labkit.errors import RunDamaged, RunError, RunNotFound, RunUnreadable
+from labkit.progress import log
 from labkit.remedies import Remedy, advice
-from labkit.run import foreign, layout, reading, unknown_run
+from labkit.run import foreign, layout, logged, reading, run_names, unknown_run
 from labkit.run.answered import RUN_MIME as RUN_MIME
 from labkit.run.answered import Answered
 from labkit.run.event_log import EventLog
@@ -55,7 +56,7 @@ E = TypeVar("E", bound=Event)
 
 
 class Run(Answered, renamed.Members):
-    """One run directory. Made by `RunStore.create`, found again by `RunStore.open`.
+    """One run of any experiment: ask it for `answer`, `passed`, `table()`, `requests()`, `per_second()` or `report()`.
 
     `record` holds what run.json does; `update`, `note_block` and `mark` change both. `tables` is what is bulky.
     """
@@ -80,11 +81,6 @@ class Run(Answered, renamed.Members):
     @property
     def status(self) -> Status:
         return self.record.status
-
-    @property
-    def problem(self) -> str | None:
-        """Why it failed."""
-        return self.record.problem
 
     @property
     def parameters(self) -> dict[str, Scalar]:
@@ -133,6 +129,7 @@ class Run(Answered, renamed.Members):
         for name, value in facts.items():
             setattr(self.record, name, value)  # checked by its type
         self._write()
+        logged.facts(self.record, facts)
 
     def note_block(self, *blocks: Block) -> None:
         """Note one more block in run.json, or several, each in the place of the one with its number.
@@ -146,6 +143,8 @@ class Run(Answered, renamed.Members):
                 raise TypeError(f"{type(block).__name__} has no {', '.join(block.model_extra)}")
             every = self.record.blocks
             at = next((i for i, known in enumerate(every) if known.block == block.block), len(every))
+            if at == len(every):
+                logged.block(self.record, block)
             every[at : at + 1] = [block]
         self._seal()
         self._write()
@@ -159,6 +158,7 @@ class Run(Answered, renamed.Members):
         self._seal()
         self.record.status, self.record.problem = status, problem and place(problem)
         self._write()
+        logged.status(self.record)
 
     def _seal(self) -> None:
         """Take the digests of what is whole by now: between two loads, as it reads that."""
@@ -193,6 +193,7 @@ class Run(Answered, renamed.Members):
     def note(self, event: Event) -> None:
         """Append an event to events.jsonl, stamped with the run's clock."""
         self._log.append(event, self.now_ns())
+        logged.event(self.record, event)
 
     # --- what happened --------------------------------------------------------------------------------------------
 
@@ -226,9 +227,19 @@ class Run(Answered, renamed.Members):
 
     @renamed.arguments(prefix="block")
     def table(
-        self, table: Table, columns: Sequence[str] | None = None, block: int | None = None, view: View | None = None
+        self,
+        table: Table | None = None,
+        columns: Sequence[str] | None = None,
+        block: int | None = None,
+        view: View | None = None,
     ) -> pd.DataFrame:
-        """A table, or one block's part of it, as one frame; text columns are categories. Raises RunUnreadable."""
+        """The figures of its report, a row per workload and arm: requests_per_s, p99_ms and the experiment's own.
+
+        With a name it is a raw table as data/README.md describes it, warm-up included, or one block's part of it; text
+        columns are categories. Raises RunUnreadable.
+        """
+        if table is None:
+            return self._figures()[list(columns)] if columns else self._figures()
         return self.tables.table(table, columns, block, view)
 
     @renamed.arguments(prefix="block")
@@ -313,6 +324,7 @@ class RunStore:
         )
         run = Run(path, record)
         run.update(**facts)
+        log.info("%s: started, and recorded in %s", experiment, path)
         link, fresh = folder / layout.LATEST, folder / f".latest-{path.name}"
         with contextlib.suppress(OSError):  # a file system without links has no `latest` and loses nothing else
             fresh.symlink_to(path.name)
@@ -334,7 +346,7 @@ class RunStore:
 
     def ids(self, experiment: str | None = None) -> list[str]:
         """The ids of all runs, or of one experiment's, oldest first."""
-        return [f"{p.parent.name}/{p.name}" for p in self.paths() if experiment in (None, p.parent.name)]
+        return run_names.ids(self.root, experiment)
 
     def open(self, name: str | Path, experiment: str | None = None) -> Run:
         """A run by id, by a unique part of its id, by directory, or `latest`; of an experiment, if one is named.
@@ -352,24 +364,7 @@ class RunStore:
 
         Raises RunNotFound if the name fits several, RunUnreadable if it is a directory of something else.
         """
-        text = str(name)
-        for path in filter(paths.is_in_reach, (Path(text).expanduser(), self.root / text)):
-            if (path / layout.RECORD).exists():
-                return path.resolve()
-            if path.is_dir() and text not in ("", "."):
-                raise RunUnreadable(f"{path} is a directory without run.json, so it is not a run")
-        if (from_project := paths.home() / text / layout.RECORD).exists():
-            return from_project.parent
-        if text == layout.LATEST or text.endswith(f"/{layout.LATEST}"):
-            ids = self.ids(experiment if text == layout.LATEST else text.removesuffix(f"/{layout.LATEST}"))
-            return self.root / ids[-1] if ids else None
-        near = [known for known in self.ids() if text and text in known]
-        of_it = [known for known in near if known.split("/")[0] == experiment]
-        if len(one := of_it or near) == 1:
-            return self.root / one[0]
-        if near:
-            raise RunNotFound(f"more than one run matches {text!r} in {self.root}; these do:{unknown_run.listed(near)}")
-        return None
+        return run_names.find(self.root, name, experiment)
 
 
 def read_run(path: Path) -> Run:

@@ -1,12 +1,17 @@
-"""The error for an unknown run name: the runs that could have been meant, or how to make one."""
+"""The errors for an unknown name of a run or of a table: what could have been meant, or how to make it."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING, Any, get_args
 
-from labkit.errors import RunNotFound
+from labkit.errors import RunNotFound, RunUnreadable
 from labkit.remedies import Remedy
+from labkit.run import layout
+
+if TYPE_CHECKING:
+    from labkit.run.schema import RunRecord
 
 FIRST = "read-scaling"
 """The experiment to begin with where none is named."""
@@ -35,6 +40,19 @@ def not_found(
         return RunNotFound(f"there is no run {name!r} in {root}, nor any other{of}", remedy=makes)
     said = f"there is no run {name!r}; among the samples{of}:{listed(samples)}"
     return RunNotFound(f"{said}\nand in {root} there is none{of}", remedy=makes)
+
+
+def no_table(folder: Path, table: str, record: RunRecord[Any] | None, *, was_noted: bool) -> RunUnreadable:
+    """The error, not raised, for a table that the run in a folder does not have. `was_noted`: it once had it."""
+    said, there = f"{folder.parent.name}/{folder.name} holds no {table}", layout.tables(folder)
+    if was_noted:
+        return RunUnreadable(f"{said}: they are not kept")
+    if table in get_args(layout.Table) and (record is None or not (record.blocks or record.status == "complete")):
+        return RunUnreadable(f"{said}: it was cut off before anything was measured")
+    if table in there:
+        return RunUnreadable(f"{said} of the block that was asked for")
+    has = f"its tables are {', '.join(there)}" if there else "it has no tables"
+    return RunUnreadable(f"{said}: {has}; run.table() has its figures, and run.requests() its measured requests")
 
 
 def listed(ids: Sequence[str]) -> str:

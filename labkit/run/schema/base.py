@@ -19,7 +19,15 @@ STATUSES: tuple[Status, ...] = ("started", "measured", "complete", "failed")
 State = Literal["running", "cut off", "complete", "failed"]
 """What has become of a run: its status says how far it came, this also whether a process still drives it."""
 
-Verdict = Literal["true", "false", "unknown"]
+
+class VerdictText(str):
+    """A verdict: it equals its word, and is true only if that is `true`, so that it can be asserted."""
+
+    def __bool__(self) -> bool:
+        return self == "true"
+
+
+Verdict = Annotated[Literal["true", "false", "unknown"], AfterValidator(VerdictText)]
 VERDICT_WORDS: Mapping[Verdict, str] = {
     "true": "passed",
     "false": "found lost or wrong rows",
@@ -68,6 +76,8 @@ class Record(BaseModel, Mapping[str, Any]):
         return self.__class__.model_validate(self.as_json() | changes)
 
     def __getitem__(self, name: str) -> Any:
+        if isinstance(verdict := vars(self).get(name), VerdictText):
+            return verdict
         fields = {info.alias: field for field, info in type(self).model_fields.items() if info.alias}
         return self.model_dump(mode="json", by_alias=True, include={fields.get(name, name)})[name]
 

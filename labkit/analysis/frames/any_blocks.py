@@ -1,0 +1,58 @@
+"""The measured blocks of a run of any experiment, in the same columns."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pandas as pd
+
+from labkit.analysis.frames import managed
+from labkit.analysis.frames.rows import each
+from labkit.names import APPEND_ROWS
+from labkit.run.schema import Block, ConsistencyBlock, CostBlock, LessonBlock, LoadBlock, ManagedBlock, TrialBlock
+from labkit.run.store import Run
+
+_COLUMNS = ["block", "workload", "arm", "round", "phase", "from_ns", "to_ns", "fault_ns"]
+FIGURES = ["requests_per_s", "p50_ms", "p99_ms", "rto_ms"]
+
+
+def blocks(run: Run) -> pd.DataFrame:
+    """One row per block that has figures and is timed, in the order they ran; the index is its number.
+
+    workload, arm: str, as the experiment's headline has them. round: int; of trials, which one of its arm. phase: str.
+    from_ns, to_ns: the time without the warm-up. begins_s: where that begins when the blocks of an arm are joined.
+    fault_ns: NaN without a fault. `FIGURES`: float, NaN where run.json does not hold them, as for a read load.
+    """
+    rows = [row | {"block": block.block} for block in run.blocks if block.has_figures and (row := _row(run, block))]
+    found = pd.DataFrame(rows, columns=[*_COLUMNS, *FIGURES]).set_index("block")
+    if rows and isinstance(run.blocks[0], ManagedBlock):
+        arms = {row.block: f"{row.arm} {row.fault} {row.mode}/{row.level}" for row in each(managed.trials(run))}
+        found["arm"] = found.index.map(arms)
+    seconds = (found["to_ns"] - found["from_ns"]).astype(float) / 1e9
+    of_arm = seconds.groupby([found["workload"], found["arm"]])
+    return found.astype(dict.fromkeys(["fault_ns", *FIGURES], float)).assign(
+        round=found["round"].astype(float).where(found["round"].notna(), of_arm.cumcount().astype(float)).astype(int),
+        phase=found["phase"].astype(object).where(found["phase"].notna(), ""),
+        begins_s=of_arm.cumsum() - seconds,
+    )
+
+
+def _row(run: Run, block: Block) -> dict[str, Any]:
+    """Empty for a block in which nothing is timed."""
+    if block.measured_ns is None:
+        return {}
+    row: dict[str, Any] = dict(zip(("from_ns", "to_ns"), block.measured_ns, strict=True))
+    if isinstance(block, LoadBlock | LessonBlock):
+        phase = block.phase if isinstance(block, LoadBlock) else ""
+        return row | {"workload": block.workload, "arm": block.arm, "round": block.round, "phase": phase}
+    if isinstance(block, ConsistencyBlock):
+        row |= {"workload": block.workload, "arm": block.policy, "round": block.round, "phase": block.scenario}
+        return row | {"requests_per_s": block.reads_per_s, "p50_ms": block.read_p50_ms, "p99_ms": block.read_p99_ms}
+    assert isinstance(block, CostBlock | TrialBlock | ManagedBlock)
+    row |= {"workload": APPEND_ROWS, "arm": block.cell, "requests_per_s": block.rate_per_s}
+    row |= {"p50_ms": block.commit_p50_ms, "p99_ms": block.commit_p99_ms}
+    if not isinstance(block, CostBlock):
+        return row | {"to_ns": block.to_ns, "fault_ns": block.fault_ns, "rto_ms": block.rto_ms}
+    if block.warm_until_ns is None:
+        row["from_ns"] += int(run.parameter("warmup_s", float) * 1e9)
+    return row | {"round": block.round}

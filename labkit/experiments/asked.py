@@ -1,0 +1,122 @@
+"""What can be asked of every run, whatever its experiment and however far it came. `Run` has these as its members."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+
+import pandas as pd
+
+from labkit.analysis import frames
+from labkit.analysis.frames import any_blocks, single_requests
+from labkit.checkers import evidence
+from labkit.errors import LabkitError, RunDamaged, RunUnreadable
+from labkit.experiments import catalogue
+from labkit.run import layout
+from labkit.run.schema import LoadBlock, ManagedBlock, TrialBlock
+from labkit.run.schema.answer import Answer
+from labkit.run.store import Run
+from labkit.units import count
+
+_HEADLINE = ["workload", "arm", "requests_per_s", "p99_ms"]
+
+
+def answer(run: Run) -> Answer:
+    """What a run found. Without a finished block, or without a table that the answer rests on: that, and why."""
+    try:
+        return catalogue.answer(run)
+    except RunDamaged:
+        raise
+    except RunUnreadable as error:
+        says = "Nothing was measured." if evidence.nothing_finished(run) else "What it found is unknown."
+        return Answer(
+            question=catalogue.experiment(run.experiment).question,
+            says="It is still running." if run.state == "running" else says,
+            short="no answer",
+            problems=tuple(evidence.problems(run)) or (error.reason,),
+        )
+
+
+def problem(run: Run) -> str | None:
+    """Why a run did not pass; None if it did."""
+    if run.record.problem:
+        return run.record.problem
+    try:
+        invalid = answer(run).problems
+    except LabkitError as error:
+        invalid = (error.reason,)
+    return "; ".join([*_losses(run), *invalid]) or None
+
+
+def _losses(run: Run) -> list[str]:
+    trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedBlock)]
+    lost = [trial.counts.lost for trial in trials if trial.counts is not None and trial.counts.lost]
+    if not lost:
+        return []
+    where = f"in {len(lost)} of {len(trials)} trials" if len(trials) > 1 else f"({trials[0].cell})"
+    return [f"{count(sum(lost), 'acknowledged row is', 'acknowledged rows are')} lost {where}"]
+
+
+def text(run: Run) -> str:
+    """What `print` shows of a run: its name and its answer, and why if it did not pass."""
+    try:
+        said = answer(run).heading
+    except LabkitError:  # `problem` says why
+        said = "It has no answer."
+    return f"{run.id}: {said}" + (f"\nNot passed: {why}" if (why := problem(run)) else "")
+
+
+def table(run: Run) -> pd.DataFrame:
+    """The figures of a run's report, one row per workload and arm."""
+    return _figures(run, lambda run: catalogue.experiment(run.experiment).findings.headline(run))
+
+
+def _figures(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
+    """Where a table is not kept that they rest on: a warning, and the medians of what run.json holds of its blocks."""
+    if evidence.nothing_finished(run):
+        return pd.DataFrame(columns=_HEADLINE)
+    try:
+        found = figures_of(run)
+    except RunDamaged:
+        raise
+    except RunUnreadable as error:
+        warnings.warn(f"{error.reason}; only the figures in its run.json are known", stacklevel=2)
+        found = (
+            any_blocks.blocks(run).groupby(["workload", "arm"], sort=False)[any_blocks.FIGURES].median().reset_index()
+        )
+    return pd.DataFrame(columns=_HEADLINE) if found.empty else found
+
+
+def headline(run: Run) -> pd.DataFrame:
+    """The main figures of a run of any experiment, one row per workload and arm; no row if nothing was measured.
+
+    workload, arm: str. requests_per_s, p99_ms: float. The other columns depend on the experiment; `frames.headline`
+    lists those of a read load. It is `run.table()`, except that of max-throughput it pools all rates that were tried.
+    """
+    return _figures(run, frames.headline) if any(isinstance(block, LoadBlock) for block in run.blocks) else table(run)
+
+
+def requests(run: Run) -> pd.DataFrame:
+    """Every measured request; warns if there is none."""
+    found = single_requests.requests(run)
+    _warn_if_empty(run, found)
+    return found
+
+
+def per_second(run: Run) -> pd.DataFrame:
+    """The measured requests second by second; warns if there is none."""
+    found = single_requests.per_second(run)
+    _warn_if_empty(run, found)
+    return found
+
+
+def _warn_if_empty(run: Run, found: pd.DataFrame) -> None:
+    """Whatever is asserted of all rows of an empty frame is true, so it must not go unnoticed."""
+    if not found.empty:
+        return
+    if nothing := evidence.nothing_finished(run):
+        warnings.warn(nothing.reason, stacklevel=4)
+        return
+    there = ["run.answer", "run.table()", "run.blocks", *(f'run.table("{name}")' for name in layout.tables(run.path))]
+    why = single_requests.why_none(run)
+    warnings.warn(f"{run.id} has no single requests: {why}. It has {', '.join(there)}", stacklevel=4)

@@ -1,0 +1,49 @@
+"""Any experiment by its name: its parameters from a notebook, and a run of it."""
+
+from __future__ import annotations
+
+import importlib
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from labkit.errors import BadInput
+from labkit.experiments import catalogue
+from labkit.experiments.parameters import Parameters
+from labkit.experiments.server_parameters import OnServers
+from labkit.run.store import Run
+
+
+def run(name: str | Parameters, **parameters: object) -> Run:
+    """Run an experiment on real servers, and return the recorded run.
+
+        run = labkit.run("failover", mode="ANY 1")
+        assert run.passed, run.problem
+
+    The experiments and their parameters are those of the command `labkit run`. In place of the name it takes what
+    `from_notebook` returns. With `run_id` nothing is driven: the recorded run is returned.
+
+    Raises BadInput with all that is wrong before anything starts, and another LabkitError if the run cannot be driven
+    to its end. A run that ends but does not pass is returned, unless `fail_if` is given here: see `verdicts`.
+    """
+    values = {key: os.fspath(value) if isinstance(value, os.PathLike) else value for key, value in parameters.items()}
+    if isinstance(name, OnServers):
+        checked = name.replace(**values) if values else name
+    elif isinstance(name, str):
+        checked = catalogue.experiment(name).parameters.build(values)
+    else:
+        raise BadInput(f"{name!r} is not the name of an experiment; there are: {', '.join(catalogue.EXPERIMENTS)}")
+    kind = catalogue.experiment(checked.experiment)
+    drive = getattr(importlib.import_module(f"{kind.package}.drive"), kind.drive or kind.package.rpartition(".")[2])
+    made: Run = drive(checked)
+    if "fail_if" in values:  # a notebook shows its figures first, and asks in its last cell
+        catalogue.verdicts(made, checked.fail_if)
+    return made
+
+
+def from_notebook(name: str, namespace: Mapping[str, Any]) -> Any:
+    """The parameters of an experiment as a notebook's cells have set them, each as an attribute; pass `globals()`.
+
+    Raises BadInput with all that is wrong, misspelt names too.
+    """
+    return catalogue.experiment(name).parameters.from_notebook(namespace)

@@ -1,0 +1,34 @@
+"""A run for a program that wants its results. The commands use `store.open_run`: they also audit and resume runs that
+were cut off, and must not report an older run in place of one that crashed."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from labkit import paths
+from labkit.errors import RunUnreadable
+from labkit.progress import log
+from labkit.run import layout, store
+from labkit.run.store import Run, RunStore, read_run
+
+
+def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
+    """A recorded run: by id, a unique part of it, its directory, `latest` or `<experiment>/latest`.
+
+    `latest` is the newest run that can be read and has measured something; the logger warns if a newer one is passed
+    over. If there is no such run, it is the newest. With an `experiment`, only its runs count.
+
+    Looks among your runs first, then among the samples that come with labkit. Raises RunNotFound, RunUnreadable.
+    """
+    of, _, last = str(name).rpartition("/")
+    own = RunStore(paths.runs())
+    newest_first = own.ids(of or experiment)[::-1] if last == layout.LATEST else []
+    for known in newest_first:
+        with contextlib.suppress(RunUnreadable):
+            run = read_run((own.root / known).resolve())
+            if any(block.has_figures for block in run.blocks):
+                if known != newest_first[0]:
+                    log.warning("%s has no results, so %s is %s", newest_first[0], name, run.id)
+                return run
+    return store.open_run(name, experiment)

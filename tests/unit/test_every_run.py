@@ -1,0 +1,141 @@
+"""What can be asked of a run can be asked of every run: of each experiment and release, and of one that crashed."""
+
+from __future__ import annotations
+
+import json
+import logging
+import pickle
+import shutil
+import warnings
+from collections.abc import Callable
+from pathlib import Path
+
+import pandas as pd
+import pytest
+from fix_runs import Recipe, build
+
+import labkit
+from labkit import paths
+from labkit.checkers import audit
+from labkit.errors import RunDamaged, RunUnreadable
+from labkit.run.schema import TrialBlock
+from labkit.run.store import Run, RunStore, read_run
+
+RELEASED = sorted(path.parent for path in (paths.home() / "tests" / "releases").glob("*/runs/*/*/run.json"))
+EVERY = [*RunStore(paths.sample_runs()).paths(), *RELEASED]
+KEPT_ALL, LOST_ROWS = "422c93", "3c6e03"
+WITHOUT_REQUESTS = ("durability-matrix", "managed-failover", "promotion-crash", "quorum-commit", "read-consistency")
+LEDGER_REMOVED = "ff2598"
+
+
+@pytest.fixture
+def own_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunStore:
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
+    return RunStore(paths.runs())
+
+
+@pytest.mark.parametrize("path", EVERY, ids=lambda path: f"{path.parent.name}/{path.name}")
+def test_every_run_answers_and_its_requests_give_the_figures_of_its_report(path: Path) -> None:
+    run = read_run(path)
+    with warnings.catch_warnings(record=True) as told:
+        warnings.simplefilter("always", UserWarning)
+        table, headline, requests, seconds = run.table(), labkit.headline(run), run.requests(), run.per_second()
+    assert run.answer.heading in labkit.verdicts(run)
+    assert str(run).startswith(f"{run.id}: {run.answer.heading}")
+    assert run.passed == (run.problem is None)
+    for figures in (table, headline):
+        assert len(figures[["workload", "arm", "requests_per_s", "p99_ms"]])
+    assert list(requests)[:6] == ["workload", "arm", "node", "round", "latency_ms", "outcome"]
+    assert {"workload", "arm", "round", "second", "requests_per_s", "p99_ms"} <= set(seconds)
+    if run.experiment in WITHOUT_REQUESTS or run.id.endswith(LEDGER_REMOVED):
+        assert requests.empty
+        assert seconds.empty
+        assert "has no single requests" in str(told[-1].message)
+        assert "run.table()" in str(told[-1].message)
+        assert told[-1].filename == __file__
+        return
+    assert not told
+    assert set(seconds["arm"]) == set(headline["arm"])
+    counted = requests[requests["phase"] != "after the fault"]
+    right = counted[counted["outcome"] == "ok"].groupby(["workload", "arm"], observed=True)["latency_ms"]
+    reported = headline.set_index(["workload", "arm"])
+    assert right.quantile(0.99).to_dict() == pytest.approx(reported["p99_ms"].to_dict(), rel=1e-6)
+    if "requests" in reported:
+        assert counted.groupby(["workload", "arm"], observed=True).size().to_dict() == reported["requests"].to_dict()
+
+
+def test_failed_requests_are_rows_and_the_run_does_not_pass(make_run: Callable[..., Run]) -> None:
+    run = make_run(workloads=("get-user",), failures={("get-user", "primary-only"): 200})
+    assert (run.requests()["outcome"] != "ok").sum() == run.table()["errors"].sum() > 0
+    assert not run.passed
+    assert run.problem == "; ".join(run.answer.problems)
+
+
+def test_the_seconds_of_a_failover_hold_every_acknowledged_transaction_also_after_the_fault() -> None:
+    run = labkit.open_run(KEPT_ALL)
+    (trial,) = run.blocks_of(TrialBlock)
+    requests, seconds = run.requests(), run.per_second()
+    assert requests["outcome"].value_counts().to_dict() == {name: n for name, n in trial.transactions.items() if n}
+    assert trial.new in set(requests.loc[requests["phase"] == "after the fault", "node"])
+    assert seconds["requests_per_s"].mean() * (trial.to_ns - trial.from_ns) / 1e9 == pytest.approx(
+        trial.transactions["ok"]
+    )
+
+
+def test_lost_rows_fail_every_assertion_and_the_verdict_is_still_its_word() -> None:
+    kept, lost = labkit.open_run(KEPT_ALL), labkit.open_run(LOST_ROWS)
+    assert kept.passed
+    assert (lost.passed, lost.problem) == (False, "7,448 acknowledged rows are lost (async/on kill-all-behind)")
+    assert not lost.answer.problems
+    for run, word in ((kept, "true"), (lost, "false")):
+        (trial,) = run.blocks_of(TrialBlock)
+        copied = pickle.loads(pickle.dumps(trial))
+        for verdict in (trial.verdict, trial["verdict"], copied.verdict, audit.of_run(run, 0).verdict):
+            assert (verdict, bool(verdict), json.dumps(verdict)) == (word, word == "true", f'"{word}"')
+        assert json.loads(trial.model_dump_json())["verdict"] == word
+    assert not audit.unread("nothing was read back").verdict
+
+
+@pytest.mark.parametrize("experiment", ["read-scaling", "failover"])
+def test_a_run_that_crashed_at_once_says_so(own_runs: RunStore, experiment: str) -> None:
+    run = own_runs.create(experiment, {})
+    run.mark("failed", "disk full")
+    assert (run.passed, run.problem, run.answer.says) == (False, "disk full", "Nothing was measured.")
+    assert "disk full" in labkit.verdicts(run)[0]
+    assert run.table().empty
+    assert labkit.headline(run)["p99_ms"].empty
+    for asked in (run.requests, run.per_second):
+        with pytest.warns(UserWarning, match="no finished block .disk full"):
+            assert asked()["arm"].empty
+
+
+def test_a_damaged_run_does_not_pass_and_gives_no_figures(own_runs: RunStore) -> None:
+    path = shutil.copytree(labkit.open_run(KEPT_ALL).path, own_runs.root / "failover" / "20300101T000000Z-000000")
+    next(Path(path).glob("writes/*")).write_bytes(b"other")
+    run = labkit.open_run(path)
+    assert "writes" in (run.problem or "")
+    assert "Not passed" in str(run)
+    for asked in (run.table, run.requests, run.per_second):
+        with pytest.raises(RunDamaged):
+            asked()
+
+
+@pytest.mark.parametrize("name", ["requests", "writes"])
+def test_a_table_that_is_not_there_names_those_that_are(recorded_run: Run, name: str) -> None:
+    with pytest.raises(RunUnreadable, match=rf"holds no {name}: its tables are ops, samples; .*run\.requests\(\)"):
+        recorded_run.table(name)  # type: ignore[arg-type]
+
+
+def test_latest_is_the_newest_run_with_results(own_runs: RunStore, caplog: pytest.LogCaptureFixture) -> None:
+    crashed = own_runs.create("read-scaling", {})
+    newer = crashed.path.rename(crashed.path.with_name("29990101T000000Z-000000"))
+    assert labkit.open_run().path == newer
+    good = build(own_runs.root, Recipe(rate=20))
+    broken = newer.with_name("29990102T000000Z-000000")
+    broken.mkdir()
+    (broken / "run.json").write_text("{")
+    for name in ("latest", "read-scaling/latest"):
+        pd.testing.assert_frame_equal(labkit.open_run(name).table(), good.table())
+    assert caplog.record_tuples[-1][:2] == ("labkit", logging.WARNING)
+    assert broken.name in caplog.text
+    assert labkit.open_run("failover/latest").path.is_relative_to(paths.sample_runs())
