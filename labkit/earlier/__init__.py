@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import importlib
 import importlib.util
+import inspect
 import types
 import warnings
 from collections.abc import Callable, Mapping
@@ -15,6 +16,7 @@ from typing import Any
 import labkit
 from labkit.earlier.members import MEMBERS
 from labkit.earlier.places import MODULES, NAMES, PUBLIC
+from labkit.renamed import also_a_function
 
 
 def spec(name: str) -> ModuleSpec | None:
@@ -34,6 +36,10 @@ class _Loader(Loader):
             __getattr__=functools.partial(attribute, module.__name__),
             __dir__=functools.partial(_listed, module.__name__),
         )
+        # Python is about to bind the module to its name, which today may be that of a function: `labkit.cluster`.
+        name = module.__name__.removeprefix("labkit.")
+        if name in vars(labkit)["__all__"] and inspect.isfunction(function := getattr(labkit, name)):
+            also_a_function(module.__name__, function.__module__)
 
 
 @functools.cache

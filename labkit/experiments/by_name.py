@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import os
 from collections.abc import Mapping
+from concurrent.futures import Executor
 from typing import Any
 
 from labkit.errors import BadInput
@@ -14,14 +16,15 @@ from labkit.experiments.server_parameters import OnServers
 from labkit.run.store import Run
 
 
-def run(name: str | Parameters, **parameters: object) -> Run:
+def run(name: str | Parameters, *, executor: Executor | None = None, **parameters: object) -> Run:
     """Run an experiment on real servers, and return the recorded run.
 
         run = labkit.run("failover", mode="ANY 1")
         assert run.passed, run.problem
 
     The experiments and their parameters are those of the command `labkit run`. In place of the name it takes what
-    `from_notebook` returns. With `run_id` nothing is driven: the recorded run is returned.
+    `from_notebook` returns. With `run_id` nothing is driven: the recorded run is returned. `executor` is where
+    the load generators run, for experiments that can spread them: docs/more_load.md.
 
     Raises BadInput with all that is wrong before anything starts, and another LabkitError if the run cannot be driven
     to its end. A run that ends but does not pass is returned, unless `fail_if` is given here: see `verdicts`.
@@ -35,7 +38,9 @@ def run(name: str | Parameters, **parameters: object) -> Run:
         raise BadInput(f"{name!r} is not the name of an experiment; there are: {', '.join(catalogue.EXPERIMENTS)}")
     kind = catalogue.experiment(checked.experiment)
     drive = getattr(importlib.import_module(f"{kind.package}.drive"), kind.drive or kind.package.rpartition(".")[2])
-    made: Run = drive(checked)
+    if executor is not None and "executor" not in inspect.signature(drive).parameters:
+        raise BadInput(f"executor: {kind.name} runs its load on this machine; leave it out")
+    made: Run = drive(checked) if executor is None else drive(checked, executor=executor)
     if "fail_if" in values:  # a notebook shows its figures first, and asks in its last cell
         catalogue.verdicts(made, checked.fail_if)
     return made

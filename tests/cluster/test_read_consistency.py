@@ -62,6 +62,16 @@ def test_who_reads_anywhere_sees_the_past(behind: Run) -> None:
     assert seen(behind, "sticky-replica") == {"stale-own-write"}
 
 
+def test_the_single_requests_give_the_figures_of_the_report(behind: Run) -> None:
+    right = behind.requests().query("outcome == 'ok'")
+    p99_ms = right.groupby(["workload", "arm"], observed=True)["latency_ms"].quantile(0.99)
+    for row in behind.table().itertuples():
+        assert (p99_ms[row.workload, row.arm], p99_ms["commit", row.arm]) == pytest.approx(
+            (row.p99_ms, row.commit_p99_ms)
+        )
+    assert set(behind.per_second()["arm"]) == set(behind.table()["arm"])
+
+
 @pytest.mark.parametrize("policy", CURED)
 def test_a_remedy_shows_nothing_that_it_rules_out(behind: Run, policy: ReadPolicy) -> None:
     (block,) = (block for block in behind.blocks_of(ConsistencyBlock) if block.policy == policy)

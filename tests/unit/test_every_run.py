@@ -10,15 +10,16 @@ import warnings
 from collections.abc import Callable
 from pathlib import Path
 
+import numpy as np
 import pandas as pd
 import pytest
-from fix_runs import Recipe, build
+from fix_runs import SECOND, Recipe, build
 
 import labkit
 from labkit import paths
 from labkit.checkers import audit
 from labkit.errors import RunDamaged, RunUnreadable
-from labkit.run.schema import TrialBlock
+from labkit.run.schema import CostBlock, TrialBlock
 from labkit.run.store import Run, RunStore, read_run
 
 RELEASED = sorted(path.parent for path in (paths.home() / "tests" / "releases").glob("*/runs/*/*/run.json"))
@@ -139,3 +140,20 @@ def test_latest_is_the_newest_run_with_results(own_runs: RunStore, caplog: pytes
     assert caplog.record_tuples[-1][:2] == ("labkit", logging.WARNING)
     assert broken.name in caplog.text
     assert labkit.open_run("failover/latest").path.is_relative_to(paths.sample_runs())
+
+
+@pytest.mark.parametrize("warm_until_ns", [SECOND, None], ids=["noted", "of an earlier release"])
+def test_commits_of_the_warm_up_are_no_requests(own_runs: RunStore, warm_until_ns: int | None) -> None:
+    run = own_runs.create("quorum-commit", {"warmup_s": 1.0})
+    sent = np.array([1, 3, 5]) * SECOND // 2
+    with run.writer("writes", 0) as writes:
+        same = {"block": [0] * 3, "rows": [1] * 3, "node": ["pg1"] * 3, "outcome": ["ok"] * 3, "sqlstate": [""] * 3}
+        writes.write(same | {"key": [0, 1, 2], "intent_ns": sent, "done_ns": sent + np.array([9, 1, 2]) * 10**6})
+    figures = {"transactions": {"ok": 2}, "rate_per_s": 1.0, "commit_p50_ms": 1.5, "commit_p99_ms": 1.99}
+    times = {"from_ns": 0, "warm_until_ns": warm_until_ns, "to_ns": 3 * SECOND}
+    run.note_block(CostBlock(block=0, round=0, mode="async", level="on", sync_states={}, **times, **figures))
+    assert run.requests()[["arm", "second", "latency_ms"]].to_numpy().tolist() == [
+        ["async/on", 0.5, 1],
+        ["async/on", 1.5, 2],
+    ]
+    assert run.per_second()[["requests_per_s", "p50_ms"]].to_numpy().tolist() == [[1, 1], [1, 2]]

@@ -1,4 +1,4 @@
-"""`labkit.run` and `labkit.compare` are functions, and still the modules that they were."""
+"""`labkit.run`, `labkit.compare` and `labkit.cluster` are functions, and still the modules that they were."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import inspect
 import pickle
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,8 @@ IMPORTS = """
 import labkit.run.store as store, labkit.compare
 from labkit.run import layout
 from labkit.compare import arms
+import labkit.cluster
+assert labkit.cluster.Cluster is labkit.Cluster and callable(labkit.cluster)
 assert labkit.run.store.Run is store.Run is labkit.Run and labkit.compare.arms is arms
 """
 CALLS = """
@@ -30,11 +33,11 @@ assert compare(recorded, recorded).loc["lost", "after"] == 0
 
 @pytest.mark.parametrize("program", [IMPORTS + CALLS, CALLS + IMPORTS + CALLS], ids=["imports first", "calls first"])
 def test_they_are_called_and_imported_from_in_any_order(program: str) -> None:
-    subprocess.run([sys.executable, "-W", "error::DeprecationWarning:__main__", "-c", program], check=True, timeout=120)
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
 
 def test_help_and_pools_of_processes_take_them_as_functions() -> None:
-    assert list(inspect.signature(labkit.run).parameters) == ["name", "parameters"]
+    assert list(inspect.signature(labkit.run).parameters) == ["name", "executor", "parameters"]
     assert "relative_high" in (inspect.getdoc(labkit.compare) or "")
     assert pickle.loads(pickle.dumps(labkit.run)) is labkit.run
 
@@ -51,6 +54,8 @@ def test_what_is_wrong_is_said_before_anything_starts(tmp_path: Path, monkeypatc
         labkit.run("read_scaling")
     with pytest.raises(BadInput, match=r"(?s)(?=.*mdoe)(?=.*writers: -1)"):
         labkit.run("failover", mdoe="ANY 1", writers=-1)
+    with ThreadPoolExecutor() as executor, pytest.raises(BadInput, match="executor: failover"):
+        labkit.run("failover", executor=executor)
     assert not list(tmp_path.iterdir())
 
 

@@ -69,7 +69,7 @@ class Record(BaseModel, Mapping[str, Any]):
     It is also what its part of a file is, a mapping: `block["arm"]`, `pandas.DataFrame(run.blocks)`.
     """
 
-    model_config = ConfigDict(frozen=True, extra="allow", ser_json_inf_nan="constants", defer_build=True)
+    model_config = ConfigDict(frozen=True, extra="allow", ser_json_inf_nan="constants")
 
     def changed(self, **changes: Any) -> Self:
         """A validated copy with other facts. Raises pydantic.ValidationError."""
