@@ -6,6 +6,8 @@ Exit codes: 0 done and valid, 1 a verdict failed, 2 bad usage or could not run, 
 from __future__ import annotations
 
 import errno
+import io
+import sys
 from collections import UserDict
 from importlib import import_module
 from typing import Any
@@ -40,6 +42,8 @@ class _Lab(click.Group):
         helps.commands(formatter)
 
     def invoke(self, ctx: click.Context) -> Any:
+        if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.startswith("cp"):
+            sys.stdout.reconfigure(encoding="utf-8")  # a pipe on Windows has a code page, which lacks the minus sign
         try:
             with interrupts.sigterm(then_end=False):
                 return super().invoke(ctx)

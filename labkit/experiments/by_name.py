@@ -12,6 +12,7 @@ from typing import Any
 from labkit.errors import BadInput
 from labkit.experiments import catalogue
 from labkit.experiments.parameters import Parameters
+from labkit.experiments.recorded import recorded
 from labkit.experiments.server_parameters import OnServers
 from labkit.run.store import Run
 
@@ -36,13 +37,18 @@ def run(name: str | Parameters, *, executor: Executor | None = None, **parameter
         checked = catalogue.experiment(name).parameters.build(values)
     else:
         raise BadInput(f"{name!r} is not the name of an experiment; there are: {', '.join(catalogue.EXPERIMENTS)}")
-    kind = catalogue.experiment(checked.experiment)
+    made = recorded(checked) if checked.run_id else _drive(checked, executor)
+    if "fail_if" in values:  # a notebook shows its figures first, and asks in its last cell
+        catalogue.verdicts(made, checked.fail_if)
+    return made
+
+
+def _drive(parameters: OnServers, executor: Executor | None) -> Run:
+    kind = catalogue.experiment(parameters.experiment)
     drive = getattr(importlib.import_module(f"{kind.package}.drive"), kind.drive or kind.package.rpartition(".")[2])
     if executor is not None and "executor" not in inspect.signature(drive).parameters:
         raise BadInput(f"executor: {kind.name} runs its load on this machine; leave it out")
-    made: Run = drive(checked) if executor is None else drive(checked, executor=executor)
-    if "fail_if" in values:  # a notebook shows its figures first, and asks in its last cell
-        catalogue.verdicts(made, checked.fail_if)
+    made: Run = drive(parameters) if executor is None else drive(parameters, executor=executor)
     return made
 
 

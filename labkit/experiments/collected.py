@@ -7,7 +7,7 @@ import json
 import math
 import os
 from collections.abc import Mapping
-from pathlib import Path, PosixPath
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -25,7 +25,7 @@ _TEXTS = ("label", "measure", "unit", "of", "against")
 _NUMBERS = ("value", "low", "high", "before", "change", "change_low", "change_high")
 
 
-class LinkedPath(PosixPath):
+class LinkedPath(type(Path())):  # type: ignore[misc]  # before Python 3.12, Path itself can have no subclass
     """The path of a page, which a notebook shows as a link."""
 
     def _repr_html_(self) -> str | None:

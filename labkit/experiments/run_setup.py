@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from labkit import interrupts, paths
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
+from labkit.experiments.recorded import recorded as recorded
 from labkit.experiments.refusals import check_unmanaged
 from labkit.experiments.room import check_allowance
 from labkit.experiments.server_parameters import OnACluster, OnServers
@@ -47,20 +48,6 @@ _SETTINGS = (
     "hot_standby_feedback",
     "jit",
 )
-
-
-def recorded(p: OnServers) -> Run:
-    """The recorded run that the parameters name.
-
-    Raises RunNotFound, RunUnreadable; BadInput if it is a run of another experiment.
-    """
-    run = open_run(p.run_id, p.experiment)
-    if run.experiment != p.experiment:
-        there_are = [name for root in (paths.sample_runs(), paths.runs()) for name in RunStore(root).ids(p.experiment)]
-        helps = advice(f"of that one there are: {', '.join(there_are[-5:])}")
-        wrong = f"run_id: {run.id} is a run of {run.experiment}, not of {p.experiment}"
-        raise BadInput(wrong, remedy=helps if there_are else ())
-    return run
 
 
 def _new(p: OnServers) -> Run:

@@ -27,6 +27,8 @@ def private(folder: Path) -> None:
         if is_new and data == paths.users_data():
             with contextlib.redirect_stdout(sys.stderr):
                 notice(f"labkit keeps your runs and clusters in {data}; LABKIT_DATA names another folder")
+        if not hasattr(os, "geteuid"):  # Windows, where labkit only reads runs, has no such modes
+            return
         there = list(data.iterdir())
         written = [path for path in there if path.name in _WRITTEN]
         for path in [*written, data] if written == there else written:

@@ -9,24 +9,24 @@ import inspect
 import threading
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from labkit import interrupts
 from labkit.errors import ClusterError, LabkitError, RunError
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.step_summary import StepSummary, step_summary
-from labkit.experiments.failover.trial import Trial, TrialSteps
-from labkit.experiments.run_sampling import sampled
-from labkit.experiments.run_setup import held, recorded, replication_restored
-from labkit.lab.cluster.cluster import Cluster
+from labkit.experiments.recorded import recorded
 from labkit.lab.failover import Policy
-from labkit.lab.load.shards import Generators
 from labkit.progress import Progress
 from labkit.remedies import advice
 from labkit.run import steps
 from labkit.run.schema.events import ClosingFailed
 from labkit.run.steps import Step
 from labkit.run.store import Run
+
+if TYPE_CHECKING:
+    from labkit.experiments.failover.trial import Trial, TrialSteps
+    from labkit.lab.cluster.cluster import Cluster
 
 
 def _with_verbs(drill: type[FailoverDrill]) -> type[FailoverDrill]:
@@ -78,6 +78,12 @@ class FailoverDrill:
         if parameters.run_id:
             self.run = recorded(parameters)
             return
+        # Not before: a recorded drill is also shown where there is no psycopg.
+        from labkit.experiments.failover.trial import TrialSteps
+        from labkit.experiments.run_sampling import sampled
+        from labkit.experiments.run_setup import held, replication_restored
+        from labkit.lab.load.shards import Generators
+
         if parameters.cluster in _left_open:
             _left_open[parameters.cluster].leave()
         with contextlib.ExitStack() as stack:
@@ -201,6 +207,8 @@ class FailoverDrill:
 
 
 def _trial(p: Failover) -> Trial:
+    from labkit.experiments.failover.trial import Trial
+
     policy = Policy(p.max_lag_bytes, p.accept_data_loss, hold_writes=p.hold_writes)
     return Trial(p, p.replication, p.fault, policy, p.before_s, p.seed, rejoin=p.rejoin)
 

@@ -1,6 +1,14 @@
 """The users table: rows that follow from (users, locale, seed) alone, and the way they get into a cluster."""
 
+from typing import TYPE_CHECKING
+
+import lazy_loader
+
 from labkit.lab.dataset.rows import DatasetSpec, Names, copy_text, ids, names
-from labkit.lab.dataset.seeding import read_once, remove, seed
+
+if TYPE_CHECKING:
+    from labkit.lab.dataset.seeding import read_once, remove, seed
+else:  # on first use: those who only read runs import the locales from here, and may have no psycopg
+    __getattr__, _, _ = lazy_loader.attach(__name__, submod_attrs={"seeding": ["read_once", "remove", "seed"]})
 
 __all__ = ["DatasetSpec", "Names", "copy_text", "ids", "names", "read_once", "remove", "seed"]

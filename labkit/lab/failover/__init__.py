@@ -1,6 +1,14 @@
 """Losing a primary and going on: the steps of a failover, and the trials that are made of it."""
 
+from typing import TYPE_CHECKING
+
+import lazy_loader
+
 from labkit.lab.failover.policy import Policy
-from labkit.lab.failover.steps import FailoverSteps, Refused
+
+if TYPE_CHECKING:
+    from labkit.lab.failover.steps import FailoverSteps, Refused
+else:  # on first use: those who only read runs import policies and faults from here, and may have no psycopg
+    __getattr__, _, _ = lazy_loader.attach(__name__, submod_attrs={"steps": ["FailoverSteps", "Refused"]})
 
 __all__ = ["FailoverSteps", "Policy", "Refused"]

@@ -3,24 +3,45 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import lazy_loader
 
 from labkit.errors import BadInput
-from labkit.lab.providers.attach.provider import AttachProvider
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.provisioning import Provider
+
+if TYPE_CHECKING:
+    from labkit.lab.providers.provisioning import Provider
+else:  # on first use: those who only read runs import the declarations from here, and may have no psycopg
+    _OFFERED = {
+        "attach.provider": ["AttachProvider"],
+        "embedded.provider": ["EmbeddedProvider"],
+        "provisioning": ["Provider"],
+    }
+    __getattr__, _, _ = lazy_loader.attach(__name__, submod_attrs=_OFFERED)
+
+
+def _embedded() -> Provider:
+    from labkit.lab.providers.embedded.provider import EmbeddedProvider
+
+    return EmbeddedProvider()
 
 
 def _docker() -> Provider:
-    # Slow to import, and only some need it.
     from labkit.lab.providers.docker.provider import ComposeProvider
 
     return ComposeProvider()
 
 
+def _attach() -> Provider:
+    from labkit.lab.providers.attach.provider import AttachProvider
+
+    return AttachProvider()
+
+
 PROVIDERS: dict[str, Callable[[], Provider]] = {
-    "embedded": EmbeddedProvider,
+    "embedded": _embedded,
     "docker": _docker,
-    "attach": AttachProvider,
+    "attach": _attach,
 }
 
 

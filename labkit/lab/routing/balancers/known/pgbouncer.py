@@ -80,7 +80,8 @@ BALANCER = DeclaredBalancer(
     routes=("session",),
     default_routes=("session",),
     health_checks="none",
-    ended_by=signal.SIGKILL,  # from 1.23 other signals make it wait for its clients; it has nothing to give back
+    # From 1.23 other signals make it wait for its clients; it has nothing to give back. Windows only reads this.
+    ended_by=getattr(signal, "SIGKILL", signal.SIGTERM),
     programs=_programs,
     look=_look,
     check=_check,

@@ -1,0 +1,66 @@
+"""`python as_on_windows.py SCRIPT`: executes it in a Python that lacks what Python's manual says Windows lacks.
+
+An imitation: paths, and what packages do on Windows, stay as they are here.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import os
+import runpy
+import signal
+import sys
+import time
+import warnings
+from collections.abc import Callable
+from importlib.machinery import BuiltinImporter, PathFinder
+from typing import Any
+
+MODULES = {"fcntl", "grp", "pwd", "resource", "termios", "uvloop"}
+NAMES = {
+    os: "O_ASYNC O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK O_PATH chown fchmod fchown fork getegid geteuid getgid"
+    " getloadavg getpgid getuid killpg pread pwrite sched_getaffinity setsid statvfs sysconf uname",
+    signal: "SIGALRM SIGCHLD SIGCONT SIGHUP SIGKILL SIGPIPE SIGQUIT SIGSTOP SIGUSR1 SIGUSR2 pthread_sigmask",
+    time: "CLOCK_MONOTONIC clock_gettime clock_gettime_ns tzset",
+}
+# As they are imported they take this system for what it is; on Windows they ask for other things.
+FIRST = ("asyncio", "psutil", "subprocess", "pandas", "matplotlib.font_manager")
+
+
+def _hiding(find: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda name, *where: None if name in MODULES else find(name, *where)
+
+
+def _without_dir_fd(function: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(function)
+    def called(*arguments: Any, **named: Any) -> Any:
+        if any("dir_fd" in name for name in named) and sys._getframe(1).f_globals["__name__"].startswith("labkit"):
+            raise NotImplementedError("dir_fd unavailable on this platform")
+        return function(*arguments, **named)
+
+    return called
+
+
+def imitate() -> None:
+    for name in FIRST:
+        importlib.import_module(name)
+    for name in MODULES:
+        sys.modules.pop(name, None)
+    for finder in (BuiltinImporter, PathFinder):
+        finder.find_spec = _hiding(finder.find_spec)
+    for function in os.supports_dir_fd:
+        setattr(os, function.__name__, _without_dir_fd(function))
+    for module, names in NAMES.items():
+        for name in names.split():
+            vars(module).pop(name, None)
+    # There, neither files nor pipes are UTF-8 unless they are told so. Python warns with -X warn_default_encoding.
+    warnings.filterwarnings("ignore", category=EncodingWarning)
+    warnings.filterwarnings("error", category=EncodingWarning, module="labkit")
+    sys.stdout.reconfigure(encoding="cp1252")
+
+
+if __name__ == "__main__":
+    imitate()
+    sys.argv = sys.argv[1:]
+    runpy.run_path(sys.argv[0], run_name="__main__")

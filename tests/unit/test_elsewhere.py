@@ -1,0 +1,60 @@
+"""Runs are read and analysed where nothing can be driven: on Windows, which is imitated, and with the slim packages."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import as_on_windows
+
+from labkit import distribution, paths
+
+PROGRAM = """
+import sys
+import labkit
+from labkit.cli import main
+
+def command(*words):
+    assert not main(list(words), standalone_mode=False), words
+
+command("runs", "-n", "2")
+command("audit", "422c93")
+command("export", "bda1f1", "--format", "hlog")
+assert labkit.open_run("bda1f1").requests().size and labkit.compare("bda1f1", "777bd0").size
+assert "confirmed rows" in labkit.open_run("3c6e03").report().read_text(encoding="utf-8")
+assert not {"psycopg", "docker", "faker", "IPython", "nbformat", "papermill"} & sys.modules.keys()
+labkit.run("failover")
+"""
+
+
+def test_windows_reads_and_analyses_and_says_that_it_drives_nothing(tmp_path: Path) -> None:
+    for name in ("failover", "read-scaling"):
+        shutil.copytree(paths.sample_runs() / name, tmp_path / "runs" / name)
+    (tmp_path / "program.py").write_text(PROGRAM, encoding="utf-8")
+    words = [sys.executable, "-X", "warn_default_encoding", as_on_windows.__file__, str(tmp_path / "program.py")]
+    environment = os.environ | {"LABKIT_DATA": str(tmp_path)}
+    done = subprocess.run(words, env=environment, capture_output=True, encoding="utf-8", timeout=200, check=False)
+    assert done.returncode == 2, done.stderr
+    assert "need Linux or macOS" in done.stderr.splitlines()[-1]
+    assert "\N{MINUS SIGN}" in done.stdout
+
+
+def test_the_slim_distribution_is_the_whole_with_fewer_packages() -> None:
+    whole, slim = _project(paths.home()), _project(paths.home() / "slim")
+    assert (whole["name"], slim["name"]) == (distribution.WHOLE, distribution.SLIM)
+    assert {*slim["dependencies"], *slim["optional-dependencies"]["cluster"]} < set(whole["dependencies"])
+    assert set(whole["files"]) <= {source.removeprefix("../") for source in slim["files"]}
+    for key in ("requires-python", "license", "scripts", "entry-points"):
+        assert slim[key] == whole[key]
+
+
+def _project(folder: Path) -> dict[str, Any]:
+    """What is said of a distribution, and the `files` of its wheel."""
+    read = tomllib.loads((folder / "pyproject.toml").read_text(encoding="utf-8"))
+    wheel = read["tool"]["hatch"]["build"]["targets"]["wheel"]
+    return read["project"] | {"files": [*wheel.get("packages", ()), *wheel["force-include"]]}
