@@ -67,9 +67,10 @@ def run(experiment: str, pairs: tuple[str, ...], file: Path | None, dry_run: boo
     click.echo(_how_long(kind, parameters), err=True)
     # Loaded late: wrong parameters are refused before.
     from labkit.analysis.report import report
-    from labkit.cli import showing
+    from labkit.cli import iri_grammar, showing
     from labkit.experiments import catalogue
 
+    iri_grammar.build_on_demand()
     try:
         executed = report.execute(kind.notebook_path, parameters.as_dict())
     except KeyboardInterrupt as error:

@@ -47,3 +47,20 @@ def test_reports_put_no_module_in_the_place_of_another() -> None:
     script = "import sys, labkit.analysis.report\n"
     script += "print([name for name, module in sys.modules.items() if getattr(module, '__spec__', 1) is None])"
     assert subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60) == "['__main__']\n"
+
+
+CHECKS = """
+import sys
+from labkit.cli import iri_grammar
+iri_grammar.build_on_demand()
+from jsonschema import FormatChecker
+assert "rfc3987_syntax" not in sys.modules
+print([FormatChecker().conforms(text, "iri") for text in ("a:b", "b")], sys.modules["rfc3987_syntax"].is_real)
+"""
+
+
+def test_a_command_builds_the_grammar_of_iris_when_one_is_checked(tmp_path: Path) -> None:
+    real = "is_real = True\ndef is_valid_syntax(term, value): return (term, value) == ('iri', 'a:b')"
+    (tmp_path / "rfc3987_syntax.py").write_text(real, encoding="utf-8")
+    said = subprocess.check_output([sys.executable, "-c", CHECKS], cwd=tmp_path, text=True, timeout=60)
+    assert said == "[True, False] True\n"
