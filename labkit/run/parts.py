@@ -296,7 +296,7 @@ def _opened(part: Path) -> Iterator[pq.ParquetFile]:
 def _numbers(values: npt.ArrayLike, kind: pa.DataType) -> pa.Array:
     """Numbers as a column of that type, not copied if they are of it already. Raises ValueError if one does not fit."""
     given = np.asarray(values)
-    numbers = np.ascontiguousarray(given, kind.to_pandas_dtype())
+    numbers = np.ascontiguousarray(given, str(kind))  # older versions of `to_pandas_dtype` load pandas too
     if numbers.dtype != given.dtype and not np.array_equal(numbers, given):
         raise ValueError(f"not all of these are {kind}: {given}")
     return pa.Array.from_buffers(kind, len(numbers), [None, pa.py_buffer(numbers)])
