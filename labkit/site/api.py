@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import inspect
+import textwrap
 from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
 
 import labkit
+from labkit import errors
+from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.experiments.parameters import Parameters
 
 _KINDS = {
     "Functions": "What a notebook or a script calls.",
     "Classes": "What they take and return.",
-    "Parameters of experiments": "Each experiment takes one of these: `labkit.ReadScaling.build({…})`.",
+    "Parameters of experiments": "What `labkit.run(name, …)` takes for each experiment.",
     "Modules": "Groups of functions: `labkit.frames.rounds(run)`.",
     "Errors": "All are a `LabkitError`.",
 }
@@ -22,9 +25,14 @@ _KINDS = {
 def pages() -> dict[str, str]:
     """File name -> a page in MyST's Markdown, one for each kind; Sphinx reads the docstrings as it builds."""
     parts: dict[str, list[str]] = {kind: [] for kind in _KINDS}
-    for name in sorted(dir(labkit), key=str.lower):
+    raised = [name for name, kind in vars(errors).items() if isinstance(kind, type) and hasattr(labkit, name)]
+    for name in sorted({*dir(labkit), *raised}, key=str.lower):
         kind, text = _entry(name, getattr(labkit, name))
         parts[kind].append(text)
+    for name, experiment in EXPERIMENTS.items():
+        parts["Parameters of experiments"].append(
+            f"## {name}\n\n{experiment.question}\n\n{_table(experiment.parameters)}"
+        )
     return {
         f"{kind.split()[0].lower()}.md": f"# {kind}\n\n{_KINDS[kind]}\n\n" + "\n\n".join(texts)
         for kind, texts in parts.items()
@@ -32,6 +40,11 @@ def pages() -> dict[str, str]:
 
 
 def _entry(name: str, value: Any) -> tuple[str, str]:
+    if isinstance(value, ModuleType) and callable(value):  # Sphinx would not find its signature
+        arguments = inspect.signature(value)
+        plain = [each.replace(annotation=each.empty) for each in arguments.parameters.values()]
+        head = f".. py:function:: labkit.{name}{inspect.Signature(plain)}"
+        return "Functions", f"```{{eval-rst}}\n{head}\n\n{textwrap.indent(inspect.getdoc(value) or '', '   ')}\n```\n"
     if isinstance(value, ModuleType):
         text = f"## labkit.{name}\n\n{_summary(value)}\n\n" + "\n".join(
             _documented("function", f"labkit.{name}.{member}") for member in _functions(value)
@@ -39,11 +52,10 @@ def _entry(name: str, value: Any) -> tuple[str, str]:
         return "Modules", text
     if not isinstance(value, type):
         return "Functions", _documented("function", f"labkit.{name}")
-    if issubclass(value, Parameters):
-        return "Parameters of experiments", f"## labkit.{name}\n\n{_summary(value)}\n\n{_table(value)}"
     if issubclass(value, Exception):
         return "Errors", _documented("exception", f"labkit.{name}")
-    return "Classes", _documented("class", f"labkit.{name}", ":members:")
+    inherited = [":inherited-members:"] * (value is labkit.Run)  # what can be asked of a run is in a base of it
+    return "Classes", _documented("class", f"labkit.{name}", ":members:", *inherited)
 
 
 def _documented(kind: str, name: str, *options: str) -> str:

@@ -43,8 +43,9 @@ def samples_for(notebook: Path, samples: Sequence[Run]) -> dict[str, Run]:
     asked = _parameters(notebook)
     if "run_id" not in asked:
         return dict(zip(("runs_a", "runs_b"), _most_alike(samples), strict=False))
-    found = re.search(r"labkit\.(\w+)\.from_notebook", notebook.read_text(encoding="utf-8"))
-    kinds = {kind.parameters.__name__: name for name, kind in catalogue.EXPERIMENTS.items()}
+    text = notebook.read_text(encoding="utf-8")
+    found = re.search(r"labkit\.from_notebook\(\W+([\w-]+)", text) or re.search(r"labkit\.(\w+)\.from_notebook", text)
+    kinds = {word: name for name, kind in catalogue.EXPERIMENTS.items() for word in (name, kind.parameters.__name__)}
     experiment = kinds.get(found[1]) if found else None
     if experiment is None:
         return {}

@@ -92,7 +92,7 @@ def test_it_says_how_long_it_takes_and_how_to_keep_it_as_a_page(notebook: nbform
     need = next(cell.source for cell in notebook.cells if cell.source.startswith("## What you need"))
     assert re.search(r"takes about [\w ]*(seconds|minutes?)\b", need)
     (by_hand,) = [cell for cell in notebook.cells if "by-hand" in cell.metadata.get("tags", [])]
-    assert re.search(r"`labkit(\.report\(run\)| compare RUN RUN)`", by_hand.source)
+    assert re.search(r"`(run\.report\(\)|labkit compare RUN RUN)`", by_hand.source)
 
 
 def test_git_holds_no_outputs_and_any_python_runs_it(notebook: nbformat.NotebookNode) -> None:
@@ -108,7 +108,7 @@ def test_an_experiment_s_notebook_has_its_parameters_with_their_defaults(experim
     cells = code(nbformat.read(experiment.notebook_path, as_version=4))
     written = [(each.targets[0].id, ast.literal_eval(each.value)) for each in ast.parse(cells[0].source).body]
     assert written == [(row["name"], row["default"]) for row in experiment.parameters.table()]
-    assert f"labkit.{experiment.parameters.__name__}.from_notebook(globals())" in cells[1].source
+    assert f'labkit.from_notebook("{experiment.name}", globals())' in cells[1].source
 
 
 @pytest.mark.parametrize("experiment", EXPERIMENTS.values(), ids=lambda experiment: experiment.name)
