@@ -71,7 +71,8 @@ def run(experiment: str, pairs: tuple[str, ...], file: Path | None, dry_run: boo
     from labkit.experiments import catalogue
 
     try:
-        executed = report.execute(kind.notebook_path, parameters.as_dict())
+        with parameters.in_notebooks():  # the scalars are for those who read the executed copy, or run it again
+            executed = report.execute(kind.notebook_path, parameters.as_dict())
     except KeyboardInterrupt as error:
         kept = "what was measured until then, if anything, is kept: `labkit runs` lists it"
         click.echo(f"{interrupts.reason(error)}; {kept}", err=True)

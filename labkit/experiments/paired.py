@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from labkit.experiments.load_parameters import Repeated
-from labkit.experiments.server_parameters import Fit
+from labkit.experiments.parameters import Fit
 from labkit.units import count
 
 LEAST_S = 0.5  # of a round

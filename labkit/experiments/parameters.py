@@ -7,8 +7,11 @@ values.py has the types of those that are more than a number or a word.
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import re
-from collections.abc import Mapping, Set
+from collections.abc import Iterator, Mapping, Set
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Literal, Self, get_args, get_origin
 
@@ -28,13 +31,17 @@ from pydantic_core import ErrorDetails, PydanticKnownError
 from labkit import documents
 from labkit.errors import BadInput, RunError
 from labkit.experiments import cells
-from labkit.experiments.values import TextForm
+from labkit.experiments.values import TextForm, joined
 
 _KINDS: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a text"}
 FailIf = Literal["never", "invalid", "disturbed"]
 _NAMES_A_RUN = ("run_id", "resume")
 _NO_CONDITION = ("cluster", "keep_cluster", "by_hand")
 """They change no figure: a batch may give them to every job."""
+Fit = tuple[str, object, str]
+"""A parameter, a value for it, and why: `as …`."""
+
+_CHECKED: ContextVar[Parameters | None] = ContextVar("checked", default=None)
 
 
 def param(default: Any, doc: str, *, low: float | None = None, high: float | None = None) -> Any:
@@ -82,6 +89,8 @@ class Parameters(BaseModel):
         A misspelt name is an error, in the parameter cell and in the cell that papermill injects. So is what papermill
         sets and a recorded run ignores; the parameter cell always sets everything, and gets a warning.
         """
+        if isinstance(checked := _CHECKED.get(), cls):
+            return checked
         given = cells.read(namespace, [row["name"] for row in cls.table()])
         values = given.values
         if values.get("fail_if") not in (None, "never") and "fail_if" in given.injected - given.in_cell:
@@ -93,16 +102,49 @@ class Parameters(BaseModel):
                 cells.warn(problem)
         return made
 
+    @contextlib.contextmanager
+    def in_notebooks(self) -> Iterator[None]:
+        """Meanwhile `from_notebook` gives these in this thread, and parses nothing. `fail_if` is left to the caller."""
+        token = _CHECKED.set(self.model_copy(update={"fail_if": "never"}))
+        try:
+            yield
+        finally:
+            _CHECKED.reset(token)
+
     def conflicts(self) -> list[str]:
         """Combinations that cannot work, one sentence each; called on values that are in range themselves."""
         return []
+
+    def adapted(self) -> list[str]:
+        """Where the run deviates from a default, because it does not go with what was given; one line each."""
+        return [
+            f"{name}: {_written(getattr(self, name))} in place of {_written(default)}, {why}"
+            for name, (default, why) in self._gave_way.items()
+        ]
+
+    def fitting(self) -> Iterator[Fit]:
+        """What would go with the other parameters where a parameter does not. It counts only in place of a default,
+        also one that a notebook spells out, and does so at once: what is yielded later sees it."""
+        return iter(())
+
+    def model_post_init(self, _context: object, /) -> None:
+        for name, value, why in () if getattr(self, "run_id", "") else self.fitting():
+            default = type(self).model_fields[name].default
+            if _written(getattr(self, name)) == _written(default) != _written(value):
+                vars(self)[name], self._gave_way[name] = value, (default, why)
+
+    @functools.cached_property
+    def _gave_way(self) -> dict[str, tuple[object, str]]:
+        return {}
 
     def as_dict(self) -> dict[str, Any]:
         """Plain scalars, in declaration order: what run.json keeps."""
         return self.model_dump()
 
     def replace(self, **changes: Any) -> Self:
-        """A validated copy. A recorded run that it names already is compared with the changes alone."""
+        """A validated copy, in which defaults adapt again. A recorded run that it names already is compared with the
+        changes alone."""
+        changes = {name: default for name, (default, _) in self._gave_way.items()} | changes
         values = self.as_dict() | {"fail_if": self.fail_if} | changes
         if any(getattr(self, name, "") and name not in changes for name in _NAMES_A_RUN):
             return self.model_validate(values, context=frozenset(changes))
@@ -222,6 +264,10 @@ def assignments(pairs: tuple[str, ...] | list[str]) -> dict[str, str]:
     if bad:
         raise BadInput(bad)
     return dict(pair.split("=", 1) for pair in pairs)
+
+
+def _written(value: object) -> str:
+    return joined(value) if isinstance(value, tuple) else f"{value:g}" if isinstance(value, int | float) else str(value)
 
 
 def _may_stand_for(kind: Any, value: object) -> bool:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Self
 
 from labkit.errors import BadInput
 from labkit.experiments.parameters import Parameters, param
-from labkit.experiments.values import joined, one_of
+from labkit.experiments.values import one_of
 from labkit.lab.failover.fault import FAULTS, NEEDS, PrimaryFault
 from labkit.lab.providers import names
 from labkit.lab.providers.declared import ATTACH, Owned, ProviderName, lacking
@@ -18,9 +17,6 @@ from labkit.replication import ASYNC, Replication
 AnyFault = Annotated[PrimaryFault, one_of(*FAULTS)]
 Mode = Annotated[Replication, one_of(*map(Replication.parse, (ASYNC, "FIRST 1", "ANY 1", "ANY 2")))]
 """Which replicas commits wait for; the level is a parameter of its own."""
-
-Fit = tuple[str, object, str]
-"""A parameter, a value for it, and why: `as …`."""
 
 
 class OnServers(Parameters):
@@ -35,32 +31,6 @@ class OnServers(Parameters):
 
     def needs(self) -> Mapping[type, str]:
         """The powers that are asked of the provider, each with a parameter and its value that ask for it."""
-        return {}
-
-    def adapted(self) -> list[str]:
-        """Where the run deviates from a default, because it does not go with what was given; one line each."""
-        return [
-            f"{name}: {_written(getattr(self, name))} in place of {_written(default)}, {why}"
-            for name, (default, why) in self._gave_way.items()
-        ]
-
-    def fitting(self) -> Iterator[Fit]:
-        """What would go with the other parameters where a parameter does not. It counts only in place of a default,
-        also one that a notebook spells out, and does so at once: what is yielded later sees it."""
-        return iter(())
-
-    def model_post_init(self, _context: object, /) -> None:
-        for name, value, why in () if self.run_id else self.fitting():
-            default = type(self).model_fields[name].default
-            if _written(getattr(self, name)) == _written(default) != _written(value):
-                vars(self)[name], self._gave_way[name] = value, (default, why)
-
-    def replace(self, **changes: Any) -> Self:
-        """A validated copy, in which defaults adapt again."""
-        return super().replace(**{name: default for name, (default, _) in self._gave_way.items()} | changes)
-
-    @functools.cached_property
-    def _gave_way(self) -> dict[str, tuple[object, str]]:
         return {}
 
     def conflicts(self) -> list[str]:
@@ -92,10 +62,6 @@ class OnACluster(OnServers):
     def seeds(self) -> bool:
         """Whether the users table is among what it writes."""
         return False
-
-
-def _written(value: object) -> str:
-    return joined(value) if isinstance(value, tuple) else f"{value:g}" if isinstance(value, int | float) else str(value)
 
 
 def impossible_modes(name: str, modes: Iterable[Replication], replicas: int) -> list[str]:

@@ -38,9 +38,10 @@ SMALL = (
 
 @pytest.mark.timeout(RUN_S)
 def test_a_run_is_driven_reported_and_leaves_no_server_behind(data: Path) -> None:
-    asked = with_parameters(*SMALL, "workloads=search-users", "duration_s=1", "rounds=2")
+    asked = with_parameters(*SMALL, "workloads=search-users", "duration_s=1")
     done = invoke("run", "read-scaling", "--json", *asked)
     assert done.exit_code == 0, done.stderr
+    assert "rounds: 2 in place of 12" in done.stderr, "the drive has the parameters as the command has read them"
     summary = json.loads(done.stdout)
     assert summary["valid"]
     assert [(row["workload"], row["arm"]) for row in summary["headline"]] == [

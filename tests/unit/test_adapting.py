@@ -38,6 +38,14 @@ def test_what_was_not_given_adapts_to_what_was(
     assert p.replace(**{name: defaults[name] for name in given}) == kind()
 
 
+def test_a_notebook_of_this_process_gets_the_parameters_that_were_checked() -> None:
+    p = ReadScaling.build({"rate": 5, "fail_if": "invalid"})
+    with p.in_notebooks():
+        handed = ReadScaling.from_notebook(p.as_dict())
+    assert (handed.adapted(), handed.fail_if) == (p.adapted(), "never")
+    assert ReadScaling.from_notebook({"vus": 7}).vus == 7
+
+
 def test_what_was_given_does_not_give_way() -> None:
     with pytest.raises(BadInput, match=r"20 rounds of 0\.2 s: too short to measure"):
         ReadScaling.build({"duration_s": 4, "rounds": 20})

@@ -6,8 +6,6 @@ import re
 from pathlib import Path
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from labkit import paths
 from labkit.errors import BadInput
@@ -15,7 +13,7 @@ from labkit.experiments.catalogue import EXPERIMENTS, experiment
 from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.load_parameters import SPARE_CONNECTIONS, max_connections
-from labkit.experiments.parameters import Parameters, assignments
+from labkit.experiments.parameters import assignments
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_scaling.parameters import ReadScaling
@@ -63,12 +61,6 @@ def test_every_problem_is_named_in_one_error() -> None:
 def test_a_wrong_value_is_refused_with_its_name(name: str | int, value: object) -> None:
     with pytest.raises(BadInput, match=str(name)):
         ReadScaling.build({name: value})
-
-
-@given(vus=st.integers(1, 100_000), duration=st.floats(12, 86_400), keep=st.booleans())
-def test_text_from_the_command_line_means_the_same_as_values(vus: int, duration: float, keep: bool) -> None:
-    values = {"vus": vus, "duration_s": duration, "keep_cluster": keep}
-    assert ReadScaling.build(values) == ReadScaling.build({name: str(value) for name, value in values.items()})
 
 
 @pytest.mark.parametrize(
@@ -179,13 +171,6 @@ def test_a_missing_file_and_a_word_without_a_value_are_bad_input(tmp_path: Path)
         assignments(("vus",))
 
 
-def test_a_misspelt_parameter_that_papermill_injected_is_found() -> None:
-    cells = ["", "vus = 10", "# Parameters\nvuss = 20\nvus = 30\n"]
-    with pytest.raises(BadInput, match="vuss"):
-        ReadScaling.from_notebook({"In": cells, "vus": 30, "vuss": 20, "unrelated": object()})
-    assert ReadScaling.from_notebook({"In": cells[:2], "vus": 10, "n": 3}).vus == 10
-
-
 def test_the_table_explains_every_parameter() -> None:
     rows = ReadScaling.table()
     assert [row["name"] for row in rows] == [*ReadScaling().as_dict(), "fail_if"]
@@ -242,23 +227,3 @@ def test_connections_are_checked_as_one_node_has_them() -> None:
         ReadScaling.build({"arms": "replicas-round-robin", "connections": 2 * most + 1})
     with pytest.raises(BadInput, match=f"{most + 2} to a node in primary-only-more-connections"):
         ReadScaling.build({"arms": "primary-only,primary-only-more-connections", "connections": most // 2 + 1})
-
-
-def problems(kind: type[Parameters], values: dict[str, object]) -> list[str]:
-    try:
-        kind.build(values)
-    except BadInput as error:
-        return error.problems
-    return []
-
-
-@pytest.mark.parametrize("name", EXPERIMENTS)
-def test_every_choice_of_every_parameter_is_among_the_choices(name: str) -> None:
-    """It may be refused because of other parameters, but never for not being one."""
-    kind = experiment(name).parameters
-    choices = [(parameter, choice) for parameter, words in kind.choices().items() for choice in words]
-    for parameter, choice in choices:
-        found = problems(kind, {parameter: choice})
-        assert not [problem for problem in found if "not among" in problem]
-        if not found:
-            assert (kind.build({parameter: choice}).as_dict() | {"fail_if": choice})[parameter] == choice

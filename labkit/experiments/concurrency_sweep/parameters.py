@@ -14,8 +14,7 @@ from labkit.experiments.load_parameters import (
     ReadArm,
     Users,
 )
-from labkit.experiments.parameters import param
-from labkit.experiments.server_parameters import Fit
+from labkit.experiments.parameters import Fit, param
 from labkit.experiments.values import Several, Values, joined
 from labkit.lab.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 from labkit.units import count

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 
 from labkit.experiments.declared import Experiment
 from labkit.experiments.failover.parameters import LosesPrimary
-from labkit.experiments.parameters import like, param
-from labkit.experiments.server_parameters import AnyFault, Fit, Mode, impossible_modes, powers_for
+from labkit.experiments.parameters import Fit, like, param
+from labkit.experiments.server_parameters import AnyFault, Mode, impossible_modes, powers_for
 from labkit.experiments.values import Several, Values, joined
 from labkit.lab.failover.fault import PrimaryFault
 from labkit.replication import LEVELS, Level, Replication

@@ -11,8 +11,7 @@ from labkit.experiments.load_parameters import (
     ReadArm,
     too_many_processes,
 )
-from labkit.experiments.parameters import param
-from labkit.experiments.server_parameters import Fit
+from labkit.experiments.parameters import Fit, param
 from labkit.lab.load.arrivals import ArrivalKind
 from labkit.lab.routing.arms import PRIMARY_ONLY, Arm
 

@@ -6,8 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import OneWorkload, Users
-from labkit.experiments.parameters import like, param
-from labkit.experiments.server_parameters import Fit
+from labkit.experiments.parameters import Fit, like, param
 from labkit.experiments.values import Several
 from labkit.lab.cluster.powers import Killable
 

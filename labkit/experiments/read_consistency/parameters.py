@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import OBSERVERS, SCRIPTS, TakesScripts
-from labkit.experiments.parameters import like, param
+from labkit.experiments.parameters import Fit, like, param
 from labkit.experiments.read_consistency.promises import DEFAULT_POLICIES
-from labkit.experiments.server_parameters import Fit, Mode, impossible_modes
+from labkit.experiments.server_parameters import Mode, impossible_modes
 from labkit.experiments.values import AnyNumber, Several, joined
 from labkit.lab.cluster.powers import Killable, Repairable
 from labkit.lab.providers.declared import DECLARED, Owned

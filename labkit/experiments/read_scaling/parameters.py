@@ -17,8 +17,7 @@ from labkit.experiments.load_parameters import (
     too_many_processes,
 )
 from labkit.experiments.paired import Paired
-from labkit.experiments.parameters import param
-from labkit.experiments.server_parameters import Fit
+from labkit.experiments.parameters import Fit, param
 from labkit.experiments.values import Several, TextForm, Values, joined
 from labkit.lab.load.arrivals import ArrivalKind, Stage, parse_stages
 from labkit.lab.providers.declared import DECLARED
