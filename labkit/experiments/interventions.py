@@ -13,13 +13,15 @@ from labkit.checkers import offered
 from labkit.checkers.host_cpu import pooled
 from labkit.errors import LoadError
 from labkit.experiments.load_parameters import InRounds
+from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.room import most_connections
-from labkit.experiments.rounds import Planned, drive
+from labkit.experiments.rounds import drive
 from labkit.experiments.run_sampling import note_host_cpu
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Limitable, Measurable
 from labkit.lab.load.arrivals import Arrivals, Closed
+from labkit.lab.load.blocks import Planned
 from labkit.lab.load.shards import Generators
 from labkit.lab.providers.declared import ProviderName
 from labkit.lab.routing import Serving
@@ -85,19 +87,18 @@ def _intervene(
 ) -> None:
     changes = _changes(reads, planned, more, p.provider)
     slot_s = seconds / (ROUNDS * len(changes))
-    terms = p.model_copy(update={"warmup_s": _WARMUP * slot_s})
     began = time.monotonic()
     for number in range(ROUNDS):
         if number >= LEAST_ROUNDS and (time.monotonic() - began) * (number + 1) / number > seconds:
             return
-        for name in list(changes) if number % 2 == 0 else list(changes)[::-1]:
+        for name in in_round(number, changes):
             cell = planned.cell.changed(round=number, phase="intervention", intervention=name)
             short = dataclasses.replace(changes[name], cell=cell, duration_s=_MEASURED * slot_s)
-            blocks = reads.blocks.on_terms(terms, more if name == "one load generator more" else None)
+            generators = more if more and name == "one load generator more" else reads.generators
             changed = _limits_doubled(short) if name == "CPU limit doubled" else contextlib.nullcontext(short)
             # A short round that fails is missing; that is no reason to lose what was measured.
             with contextlib.suppress(LoadError), changed as asked:
-                drive(dataclasses.replace(reads, blocks=blocks), asked)
+                drive(dataclasses.replace(reads, generators=generators, warmup_s=_WARMUP * slot_s), asked)
 
 
 def _changes(

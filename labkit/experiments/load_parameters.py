@@ -119,6 +119,11 @@ class ReadingUsers(OnACluster):
         return True
 
     @property
+    def asked(self) -> tuple[str, ...]:
+        """The workloads that are measured, as the run names them."""
+        return (GET_USER,)
+
+    @property
     def measured(self) -> tuple[Arm, ...]:
         """The arms that are measured."""
         return (PRIMARY_ONLY,)
@@ -230,7 +235,6 @@ class OwnQueries(TakesScripts, ReadingUsers):
 
     @property
     def asked(self) -> tuple[str, ...]:
-        """The workloads that are measured, as the run names them."""
         return (self.own.name if self.own else self.workload,)
 
     @property

@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.load_parameters import OwnQueries, ReadingUsers, TakesScripts
-from labkit.experiments.room import check_connections, check_sessions
-from labkit.lab import clusters, routing
+from labkit.experiments.room import check_connections, check_sessions, serving_arms
+from labkit.lab import clusters
 from labkit.lab.cluster import stalls
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
@@ -132,7 +132,7 @@ def asked(p: OwnQueries, cluster: Cluster, serving: Mapping[Arm, Serving]) -> tu
         raise BadInput(said, remedy=advice(f"leave out arms with replicas, which take no writes: {arms}"))
     if replicas and said:
         serving = {arm: _apart(who, primary) for arm, who in serving.items()}
-        check_connections(p.connections, serving, p.generators, p.provider)
+        check_connections(p, serving)
     return load, serving
 
 
@@ -213,10 +213,9 @@ def dry_run(p: TakesScripts) -> str:
     cluster = _there(p)
     serving: Mapping[Arm, Serving] = {}
     if isinstance(p, OwnQueries):
-        serving = {arm: routing.serving(arm, cluster, p.connections, p.picked_by) for arm in p.measured}
-        check_connections(p.connections, serving, p.generators, p.provider)
+        serving = serving_arms(p, cluster)
     else:
-        check_sessions(p.asking, p.to_each_node, cluster, p.provider)
+        check_sessions(p, cluster)
     if setup := _setup(p, cluster):
         lines = [f"Before the load setup {setup} makes tables on {cluster.primary().name}."]
         scripts = [*([] if setup.isdigit() else [read_setup(setup)]), *p.own.scripts]

@@ -1,10 +1,10 @@
-"""Parameters of loads whose time is shared out between paired rounds."""
+"""Paired rounds: their order, and the parameters of loads whose time is shared out between them."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, TypeVar
 
 from labkit.experiments.load_parameters import Repeated
 from labkit.experiments.parameters import Fit
@@ -12,6 +12,12 @@ from labkit.units import count
 
 LEAST_S = 0.5  # of a round
 _FEWEST = 3  # rounds that give a range
+T = TypeVar("T")
+
+
+def in_round(r: int, things: Iterable[T]) -> list[T]:
+    """Their order in a round: reversed in every other one, so that none always comes first."""
+    return list(things)[:: -1 if r % 2 else 1]
 
 
 class Paired(Repeated):

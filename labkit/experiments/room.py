@@ -6,14 +6,20 @@ import math
 from collections.abc import Mapping
 
 from labkit.errors import BadInput
-from labkit.experiments.load_parameters import OBSERVERS, SPARE_CONNECTIONS, too_few_connections
+from labkit.experiments.load_parameters import (
+    OBSERVERS,
+    SPARE_CONNECTIONS,
+    ReadingUsers,
+    TakesScripts,
+    too_few_connections,
+)
 from labkit.experiments.server_parameters import OnServers
 from labkit.lab import allowance
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.load import limits
 from labkit.lab.providers.declared import DECLARED, ProviderName
-from labkit.lab.routing import Serving
+from labkit.lab.routing import Serving, serving
 from labkit.lab.routing.arms import Arm
 from labkit.units import MIB
 
@@ -50,16 +56,24 @@ def check_allowance(p: OnServers) -> None:
         raise BadInput(problems)
 
 
-def check_connections(asked: int, arms: Mapping[Arm, Serving], generators: int, provider: ProviderName) -> None:
+def serving_arms(p: ReadingUsers, cluster: Cluster) -> Mapping[Arm, Serving]:
+    """Who serves in each arm that is measured. Raises BadInput, also if its connections do not fit."""
+    arms = {arm: serving(arm, cluster, p.connections, p.picked_by) for arm in p.measured}
+    check_connections(p, arms)
+    return arms
+
+
+def check_connections(p: ReadingUsers, arms: Mapping[Arm, Serving]) -> None:
     """Refuse before any load connections that are too few to share out, or more than a server allows.
 
-    Of a server of others at most half of what is free is taken. `asked`: the parameter. Raises BadInput.
+    Of a server of others at most half of what is free is taken. Raises BadInput.
     """
-    shared_out = {arm: (serving.connections, len(serving.nodes)) for arm, serving in arms.items()}
-    problems = too_few_connections(asked, shared_out, generators)
+    asked, provider = p.connections, p.provider
+    shared_out = {arm: (who.connections, len(who.nodes)) for arm, who in arms.items()}
+    problems = too_few_connections(asked, shared_out, p.generators)
     most: dict[str, tuple[int, Arm, Node]] = {}
-    for arm, serving in arms.items():
-        for node, count in serving.by_node:
+    for arm, who in arms.items():
+        for node, count in who.by_node:
             if count > most.get(node.name, (0,))[0]:
                 most[node.name] = count, arm, node
     for count, arm, node in most.values():
@@ -88,8 +102,9 @@ def most_connections(node: Node, provider: ProviderName) -> int:
     return limits.free_connections(node)[0] // 2
 
 
-def check_sessions(sessions: int, connections: int, cluster: Cluster, provider: ProviderName) -> None:
+def check_sessions(p: TakesScripts, cluster: Cluster) -> None:
     """Refuse sessions that need more connections to a node, all together, than it allows them. Raises BadInput."""
+    sessions, connections, provider = p.asking, p.to_each_node, p.provider
     found = {node.name: most_connections(node, provider) for node in cluster.nodes}
     name, most = min(found.items(), key=lambda room: room[1])
     if connections > most:

@@ -4,60 +4,31 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from typing import Generic, TypeVar
+from collections.abc import Iterable, Sequence
 
-from labkit.experiments.load_parameters import Repeated
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.run_sampling import note_host_cpu
 from labkit.lab.load.arrivals import Arrivals
-from labkit.lab.load.blocks import Serves
-from labkit.lab.workloads.base import Workload
-from labkit.run.schema import Cell, LoadBlock
+from labkit.lab.load.blocks import Planned, Serves
+from labkit.run.schema import LoadBlock
 
 
-def _nothing() -> None:
-    """Most blocks need nothing done before them."""
+def measure(reads: ReadLoad, plan: Sequence[Planned[Serves]], repeats: int) -> None:
+    """Drive the blocks of a plan, then at most `repeats` turns of it once more: those that were disturbed.
 
-
-S = TypeVar("S", bound=Serves, covariant=True)
-
-
-@dataclasses.dataclass(frozen=True)
-class Planned(Generic[S]):
-    """A block to be driven: what is asked and of whom, for how long, and its place in the plan.
-
-    `before` puts the servers into the state that the block needs.
-    """
-
-    cell: Cell
-    load: Workload
-    serving: S
-    when: Arrivals
-    duration_s: float
-    before: Callable[[], None] = _nothing
-    checked_share: float = 0.05  # of the answers of a service, see `Blocks.drive`
-
-    @property
-    def turn(self) -> tuple[str, int, Arrivals]:
-        """Blocks of one turn are asked the same, each on its arm, and compared with each other."""
-        return self.cell.workload, self.cell.round, self.when
-
-
-def measure(reads: ReadLoad, plan: Sequence[Planned[Serves]], p: Repeated) -> None:
-    """Drive the blocks of a plan, then at most `repeat_disturbed` turns of it once more: those that were disturbed.
-
-    A turn that was disturbed is driven again on all of its arms, as a round of its own, which replaces it if
-    undisturbed. Raises LoadError, LoadInterrupted.
+    The blocks of a turn are asked the same, each on its arm, and compared with each other. One that was disturbed is
+    driven again on all of its arms, as a round of its own, which replaces it if undisturbed.
+    Raises LoadError, LoadInterrupted.
     """
     known = reads.run.record.planned or {}
     reads.run.update(planned={**known, **Counter(planned.cell.name for planned in plan)})
     turns: dict[tuple[str, int, Arrivals], list[tuple[Planned[Serves], int]]] = {}
     for planned in plan:
-        turns.setdefault(planned.turn, []).append((planned, drive(reads, planned).block))
+        turn = planned.cell.workload, planned.cell.round, planned.when
+        turns.setdefault(turn, []).append((planned, drive(reads, planned).block))
     fresh = 1 + max(planned.cell.round for planned in plan)
     note_host_cpu(reads.run, reads.sampler)
-    for number in range(fresh, fresh + p.repeat_disturbed):
+    for number in range(fresh, fresh + repeats):
         disturbed = [turn for turn, blocks in turns.items() if _disturbed(reads, (number for _, number in blocks))]
         if not disturbed:
             return
@@ -65,7 +36,7 @@ def measure(reads: ReadLoad, plan: Sequence[Planned[Serves]], p: Repeated) -> No
         new = []
         for planned, _ in old:
             moved = dataclasses.replace(planned, cell=planned.cell.changed(round=number))
-            reads.bar.more(p.warmup_s + planned.duration_s)
+            reads.bar.more(reads.warmup_s + planned.duration_s)
             new.append((moved, drive(reads, moved).block))
         note_host_cpu(reads.run, reads.sampler)
         # One of both is left out: the new one if it was disturbed as well.
@@ -76,11 +47,8 @@ def measure(reads: ReadLoad, plan: Sequence[Planned[Serves]], p: Repeated) -> No
 
 
 def drive(reads: ReadLoad, planned: Planned[Serves]) -> LoadBlock:
-    """Drive one block. Raises LoadError, LoadInterrupted."""
-    planned.before()
-    block = reads.blocks.drive(
-        planned.load, planned.serving, planned.when, planned.duration_s, planned.cell, planned.checked_share
-    )
+    """Drive one block, whose samples are then not mixed with those of the next. Raises LoadError, LoadInterrupted."""
+    block = reads.drive(planned)
     reads.sampler.sample_between()
     return block
 

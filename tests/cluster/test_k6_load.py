@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from concurrent.futures import BrokenExecutor
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -19,7 +18,7 @@ from labkit.errors import BadInput, LoadError
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import k6
 from labkit.lab.load.arrivals import Closed, Open
-from labkit.lab.load.blocks import Blocks
+from labkit.lab.load.blocks import Blocks, Planned
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import LoadSpec
 from labkit.lab.load.targets import Target
@@ -32,7 +31,6 @@ from labkit.run.schema import Cell
 from labkit.run.store import RunStore
 
 pytestmark = needs("k6")
-TERMS = SimpleNamespace(warmup_s=0.3, timeout_s=5.0, seed=1)
 
 
 @pytest.fixture(scope="module")
@@ -45,9 +43,9 @@ def test_a_block_of_k6_stands_in_the_same_tables(service: Service, generators: G
     run = RunStore(tmp_path).create("read-scaling", {})
     through = ThroughService(service.url, 10, behind=("pg2", "pg3"))
     with Progress("measuring", 2, "s") as bar:
-        blocks = Blocks(run, generators, bar, TERMS)
+        blocks = Blocks(run, generators, bar, warmup_s=0.3, timeout_s=5.0, seed=1, live=None)
         for load in (GetUser(DATA), SearchUsers(DATA, hit_ratio=0.5)):
-            block = blocks.drive(load, through, Closed(10), 0.7, Cell(workload=load.name, arm="k6", round=0))
+            block = blocks.drive(Planned(Cell(workload=load.name, arm="k6", round=0), load, through, Closed(10), 0.7))
             assert block.sqlstates == {}
             assert block.generator_cpu_percent > 0
     run.mark("complete")

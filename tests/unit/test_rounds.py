@@ -15,11 +15,13 @@ from labkit.analysis.frames.requests import counted
 from labkit.errors import LoadError
 from labkit.experiments import interventions
 from labkit.experiments.interventions import intervene
+from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.rounds import Planned, measure
+from labkit.experiments.rounds import measure
 from labkit.lab.cluster.powers import Usage
 from labkit.lab.load.arrivals import Arrivals, Closed, Open
+from labkit.lab.load.blocks import Planned
 from labkit.lab.routing import Serving
 from labkit.run.schema import Cell, LoadBlock
 from labkit.run.store import RunStore
@@ -40,38 +42,32 @@ class Stage:
         self.asked: list[tuple[Cell, Serving, Arrivals]] = []
         self.by: list[int] = []
         self.seconds = 0.0
-        self.sampled_pids: list[int] = []
-        self.bar = SimpleNamespace(more=lambda _: None)
+        bar = SimpleNamespace(more=lambda _: None)
         self.generators = SimpleNamespace(shards=1, own=True, alone=False)
-        self.blocks = self._on_terms(SimpleNamespace(warmup_s=0.0), self.generators)
         nothing = lambda: None  # noqa: E731
-        self.sampler = SimpleNamespace(sample_now=nothing, sample_between=nothing, account=lambda: self)
+        sampler = SimpleNamespace(sample_now=nothing, sample_between=nothing, account=lambda: self)
+        self.reads = ReadLoad(self.run, self.generators, bar, 0.0, 1.0, 0, None, {}, None, {}, sampler, [])
 
     def of(self, from_ns: int, to_ns: int) -> Any:
         """The account, for the block of that time."""
         block = next(b for b in self.run.blocks_of(LoadBlock) if (b.warm_until_ns, b.to_ns) == (from_ns, to_ns))
         return BUSY if self.disturbed(block) else QUIET
 
-    def _on_terms(self, terms: Any, generators: Any) -> Any:
-        def drive(
-            _: Any, serving: Serving, when: Arrivals, duration_s: float, cell: Cell, checked_share: float
-        ) -> LoadBlock:
-            del checked_share  # of a service's answers
-            if self.refused(cell):
-                raise LoadError("a shard of the load began late")
-            self.asked.append((cell, serving, when))
-            self.by.append(generators.shards)
-            began = int(self.seconds * 1e9)
-            self.seconds += terms.warmup_s + duration_s
-            facts: dict[str, Any] = {"block": len(self.run.blocks), "measured": int(self.answered_per_s * duration_s)}
-            facts |= {"from_ns": began, "warm_until_ns": began + int(terms.warmup_s * 1e9)}
-            facts |= {"vus": when.users} if isinstance(when, Closed) else {"vus": None, "offered_per_s": when.rate}
-            block = a_load(**cell.as_json() | facts | {"to_ns": int(self.seconds * 1e9)})
-            self.run.note_block(block)
-            return block
-
-        on_terms = lambda terms, by=None: self._on_terms(terms, by or generators)  # noqa: E731
-        return SimpleNamespace(drive=drive, on_terms=on_terms)
+    def drive(self, reads: ReadLoad, planned: Planned[Serving]) -> LoadBlock:
+        cell, when = planned.cell, planned.when
+        planned.before()
+        if self.refused(cell):
+            raise LoadError("a shard of the load began late")
+        self.asked.append((cell, planned.serving, when))
+        self.by.append(reads.generators.shards)
+        began = int(self.seconds * 1e9)
+        self.seconds += reads.warmup_s + planned.duration_s
+        facts = {"block": len(self.run.blocks), "measured": int(self.answered_per_s * planned.duration_s)}
+        facts |= {"from_ns": began, "warm_until_ns": began + int(reads.warmup_s * 1e9)}
+        facts |= {"vus": when.users} if isinstance(when, Closed) else {"vus": None, "offered_per_s": when.rate}
+        block = a_load(**cell.as_json() | facts | {"to_ns": int(self.seconds * 1e9)})
+        self.run.note_block(block)
+        return block
 
 
 class Node:
@@ -110,7 +106,9 @@ def stage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Stage:
 
     monkeypatch.setattr(interventions, "Generators", started)
     monkeypatch.setattr(interventions.psutil, "cpu_count", lambda: 2)
-    return Stage(tmp_path)
+    made = Stage(tmp_path)
+    monkeypatch.setattr(ReadLoad, "drive", lambda reads, planned: made.drive(reads, planned))
+    return made
 
 
 def plan_of(
@@ -121,23 +119,13 @@ def plan_of(
         Planned(Cell(workload=workload, arm=arm, round=r), None, serving, when, 1.0)  # type: ignore[arg-type]
         for workload in workloads or ("get-user",)
         for r in range(rounds)
-        for arm in (ARMS if r % 2 == 0 else ARMS[::-1])
+        for arm in in_round(r, ARMS)
     ]
 
 
-def parameters(**changes: Any) -> ReadScaling:
-    return ReadScaling.build({"repeat_disturbed": 2, "interventions_s": 20, "vus": 100} | changes)
-
-
-def measured(stage: Stage, plan: list[Planned], **changes: Any) -> list[LoadBlock]:
-    measure(as_reads(stage), plan, parameters(**changes))
+def measured(stage: Stage, plan: list[Planned], repeats: int = 2) -> list[LoadBlock]:
+    measure(stage.reads, plan, repeats)
     return stage.run.blocks_of(LoadBlock)
-
-
-def as_reads(stage: Stage) -> Any:
-    parts: list[Any] = [stage.blocks, stage.generators, stage.sampler, stage.bar]
-    data: Any = None
-    return ReadLoad(stage.run, {}, data, *parts, stage.sampled_pids)
 
 
 def test_a_run_that_is_left_alone_is_what_was_planned(stage: Stage) -> None:
@@ -167,7 +155,7 @@ def test_a_disturbed_round_is_replaced_on_all_arms_and_stays_recorded(stage: Sta
 @pytest.mark.parametrize("again", [0, 1, 2])
 def test_there_is_an_end_to_repeating(stage: Stage, again: int) -> None:
     stage.disturbed = lambda _: True
-    blocks = measured(stage, plan_of(), repeat_disturbed=again)
+    blocks = measured(stage, plan_of(), again)
     assert len(blocks) == 6 + 2 * again
     assert [b.round for b in blocks if b.replaced] == [3, 3, 4, 4][: 2 * again], "what was measured first counts"
     assert len(counted(stage.run)) == 6
@@ -182,10 +170,10 @@ def test_levels_of_a_sweep_are_replaced_one_by_one(stage: Stage) -> None:
 
 
 def short(stage: Stage, plan: list[Planned], **changes: Any) -> list[LoadBlock]:
-    measure(as_reads(stage), plan, parameters())
+    measured(stage, plan)
     stage.asked.clear()
     stage.by.clear()
-    intervene(as_reads(stage), plan, parameters(**changes))
+    intervene(stage.reads, plan, ReadScaling.build(changes))
     return [block for block in stage.run.blocks_of(LoadBlock) if block.intervention]
 
 
@@ -202,7 +190,7 @@ def test_one_thing_is_changed_in_each_short_round(stage: Stage) -> None:
         assert asked == {(connections, Closed(users), 2 if name == "one load generator more" else 1)}
     order = [b.intervention for b in blocks[:8]]
     assert order[:4] == order[4:][::-1], "in alternating order"
-    assert stage.sampled_pids == [4711]
+    assert stage.reads.sampled_pids == [4711]
     assert {b.phase for b in blocks} == {"intervention"}
     assert not any(b.counts for b in blocks)
 

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 from collections.abc import Callable, Iterator
 
 from labkit.errors import ClusterError
-from labkit.experiments.cpu_budget.parameters import Budget, CpuBudget
+from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.experiments.interventions import intervene
+from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import reading
 from labkit.experiments.read_scaling.drive import arrivals_of
-from labkit.experiments.rounds import Planned, measure
+from labkit.experiments.rounds import measure
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.powers import Limitable
-from labkit.lab.routing.arms import Arm
+from labkit.lab.load.blocks import Planned
 from labkit.run.schema import Cell
 from labkit.run.store import Run
 
@@ -30,21 +32,17 @@ def cpu_budget(parameters: CpuBudget) -> Run:
     p = parameters
     if p.run_id:
         return recorded(p)
-    order = _order(p)
-    seconds = len(order) * (p.warmup_s + p.block_s) + p.interventions_s
-    with (
-        on_cluster(p) as (run, cluster),
-        _limited(cluster) as limit,
-        reading(p, run, cluster, p.measured, seconds, p.processes) as reads,
-    ):
-        loads = {name: reads.load(name, hit_ratio=p.hit_ratio) for name in p.asked}
+    blocks = len(p.asked) * p.rounds * len(p.budgets) * len(p.measured)
+    seconds = blocks * (p.warmup_s + p.block_s) + p.interventions_s
+    with on_cluster(p) as (run, cluster), _limited(cluster) as limit, reading(p, run, cluster, seconds) as reads:
         plan = []
-        for name, budget, arm, r in order:
-            cpus = p.node_cpus if budget == "limited" else None
-            cell = Cell(workload=labelled(name, cpus), arm=str(arm), round=r, budget=budget, node_cpus=cpus)
-            before = functools.partial(limit, cpus)
-            plan.append(Planned(cell, loads[name], reads.serving[arm], arrivals_of(p), p.block_s, before))
-        measure(reads, plan, p)
+        for name, r in itertools.product(p.asked, range(p.rounds)):
+            for budget, arm in itertools.product(in_round(r, p.budgets), in_round(r, p.measured)):
+                cpus = p.node_cpus if budget == "limited" else None
+                cell = Cell(workload=labelled(name, cpus), arm=str(arm), round=r, budget=budget, node_cpus=cpus)
+                before = functools.partial(limit, cpus)
+                plan.append(Planned(cell, reads.loads[name], reads.serving[arm], arrivals_of(p), p.block_s, before))
+        measure(reads, plan, p.repeat_disturbed)
         intervene(reads, plan, p)
     return run
 
@@ -52,17 +50,6 @@ def cpu_budget(parameters: CpuBudget) -> Run:
 def labelled(workload_name: str, cpus: float | None) -> str:
     """A workload under a budget, as frames and figures name it."""
     return f"{workload_name}, CPU shared" if cpus is None else f"{workload_name}, {cpus:g} CPU each"
-
-
-def _order(p: CpuBudget) -> list[tuple[str, Budget, Arm, int]]:
-    """Workload, budget, arm and round of every block: budgets and arms in alternating order."""
-    return [
-        (name, budget, arm, r)
-        for name in p.asked
-        for r in range(p.rounds)
-        for budget in (p.budgets if r % 2 == 0 else p.budgets[::-1])
-        for arm in (p.measured if r % 2 == 0 else p.measured[::-1])
-    ]
 
 
 @contextlib.contextmanager

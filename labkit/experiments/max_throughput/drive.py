@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from concurrent.futures import Executor
-from typing import Any
+from dataclasses import replace
 
 from labkit.checkers import offered
 from labkit.experiments.max_throughput.parameters import MaxThroughput
 from labkit.experiments.read_load import reading
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.load.arrivals import Open
-from labkit.lab.load.blocks import latencies_ms
+from labkit.lab.load.blocks import Planned, latencies_ms
 from labkit.percentiles import percentile
 from labkit.run.schema import DROPPED, Cell, LoadBlock
 from labkit.run.store import Run
@@ -31,25 +32,21 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
     halvings = math.log2(math.log(2) / math.log1p(p.precision))
     trials = math.log2(p.rate_high / p.rate_low) / 2 + halvings + p.confirm
     # The warm-up lasts until the first answers come. At a rate that holds, they come within the limit.
-    terms = p.replace(warmup_s=max(p.warmup_s, p.p99_limit_ms / 1e3))
-    seconds = trials * (terms.warmup_s + p.trial_s)
-    with (
-        on_cluster(p) as (run, cluster),
-        reading(p, run, cluster, [p.arm], seconds, p.processes, executor) as reads,
-    ):
-        (name,) = p.asked
-        load, blocks = reads.load(name), reads.blocks.on_terms(terms)
+    warmup_s = max(p.warmup_s, p.p99_limit_ms / 1e3)
+    seconds = trials * (warmup_s + p.trial_s)
+    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor) as reads:
+        ((name, load),) = reads.loads.items()
+        blocks = replace(reads, warmup_s=warmup_s)
 
         def holds(rate: float, phase: str) -> bool:
             cell = Cell(workload=name, arm=str(p.arm), round=len(run.blocks), phase=phase)
             asked = Open(rate, p.arrival, p.max_in_flight)
-            block = blocks.drive(load, reads.serving[p.arm], asked, p.trial_s, cell)
+            block = blocks.drive(Planned(cell, load, reads.serving[p.arm], asked, p.trial_s))
             reasons = _why_not(run, block, p.p99_limit_ms)
             run.note_block(block.changed(holds=not reasons, reasons=reasons))
             return not reasons
 
-        found = _search(holds, p)
-        run.update(found_per_s=found)
+        run.update(found_per_s=_search(holds, p))
     return run
 
 
@@ -72,7 +69,7 @@ def _why_not(run: Run, block: LoadBlock, limit_ms: float) -> list[str]:
     return reasons
 
 
-def _search(holds: Any, p: MaxThroughput) -> float | None:
+def _search(holds: Callable[[float, str], bool], p: MaxThroughput) -> float | None:
     """Doubling up to the first rate that fails, bisection (of the logarithm) down to `precision`, confirmation."""
     if not holds(p.rate_low, "doubling"):
         return None

@@ -6,15 +6,18 @@ import contextlib
 import threading
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 
 from labkit.checkers.comparisons import CLOSED, OPEN, SELF
 from labkit.errors import BadInput
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
+from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import reading
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Killable
-from labkit.lab.load.arrivals import Closed, Open
+from labkit.lab.load.arrivals import Arrivals, Closed, Open
+from labkit.lab.load.blocks import Planned
 from labkit.lab.routing.arms import PRIMARY_ONLY
 from labkit.run.schema import Cell
 from labkit.run.schema.events import Stall
@@ -34,35 +37,32 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
     if p.run_id:
         return recorded(p)
     seconds = (3 + len(p.little_levels) / 2) * p.block_s + p.comparisons * p.pairs * 2 * (p.pair_block_s + 0.1)
-    with on_cluster(p) as (run, cluster), reading(p, run, cluster, [PRIMARY_ONLY], seconds) as reads:
+    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds) as reads:
+        ((name, load),) = reads.loads.items()
+
+        def drive(arm: str, when: Arrivals, duration_s: float, r: int = 0, warmup_s: float = p.warmup_s) -> None:
+            cell, alone = Cell(workload=name, arm=arm, round=r), reads.serving[PRIMARY_ONLY]
+            replace(reads, warmup_s=warmup_s).drive(Planned(cell, load, alone, when, duration_s))
+
         once = ("cold start", CLOSED, OPEN, *(count(users, "user") for users in p.little_levels))
         blocks_of = dict.fromkeys(once, 1) | dict.fromkeys(SELF, p.comparisons * p.pairs)
-        run.update(planned={_cell(p, arm, 0).name: blocks for arm, blocks in blocks_of.items()})
-        load, primary = reads.load(*p.asked), cluster.primary()
-        alone = reads.serving[PRIMARY_ONLY]
-        paced = Open(p.rate, "constant")
+        run.update(planned={Cell(workload=name, arm=arm, round=0).name: blocks for arm, blocks in blocks_of.items()})
+        primary, paced = cluster.primary(), Open(p.rate, "constant")
         primary.control.stop()
         primary.control.start()
         primary.wait_ready(_READY_S)
-        cold = reads.blocks.on_terms(p.replace(warmup_s=0))
-        cold.drive(load, alone, paced, p.block_s, _cell(p, "cold start", 0))
-        warm = cold.on_terms(p)
+        drive("cold start", paced, p.block_s, warmup_s=0.0)
         # As many requests as the open workload asks for, so that nothing differs but who waits for an answer.
         loop = Closed(p.vus, think_s=p.vus / p.rate)
         for arm, when in ((CLOSED, loop), (OPEN, paced)):
             with _stall(primary, p.warmup_s + p.block_s / 2, p.stall_s, run):
-                warm.drive(load, alone, when, p.block_s, _cell(p, arm, 0))
+                drive(arm, when, p.block_s)
         for users in p.little_levels:
-            warm.drive(load, alone, Closed(users, think_s=0.01), p.block_s / 2, _cell(p, count(users, "user"), 0))
-        short = warm.on_terms(p.replace(warmup_s=min(p.warmup_s, 0.1)))
+            drive(count(users, "user"), Closed(users, think_s=0.01), p.block_s / 2)
         for r in range(p.comparisons * p.pairs):
-            for arm in SELF if r % 2 == 0 else SELF[::-1]:
-                short.drive(load, alone, Closed(p.vus), p.pair_block_s, _cell(p, arm, r))
+            for arm in in_round(r, SELF):
+                drive(arm, Closed(p.vus), p.pair_block_s, r, min(p.warmup_s, 0.1))
     return run
-
-
-def _cell(p: MeasuringHonestly, arm: str, r: int) -> Cell:
-    return Cell(workload=p.asked[0], arm=arm, round=r)
 
 
 @contextlib.contextmanager

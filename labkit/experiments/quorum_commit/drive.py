@@ -9,6 +9,7 @@ from psycopg import pq
 
 from labkit.checkers import outage
 from labkit.checkers.comparisons import comparisons
+from labkit.experiments.paired import in_round
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.run_sampling import accounted
 from labkit.experiments.run_setup import on_cluster, recorded, replication_restored
@@ -36,12 +37,8 @@ def quorum_commit(parameters: QuorumCommit) -> Run:
     p = parameters
     if p.run_id:
         return recorded(p)
-    with (
-        on_cluster(p) as (run, cluster),
-        replication_restored(cluster),
-        Generators() as generators,
-    ):
-        plan = [(r, arm) for r in range(p.rounds) for arm in (p.arms if r % 2 == 0 else p.arms[::-1])]
+    with on_cluster(p) as (run, cluster), replication_restored(cluster), Generators() as generators:
+        plan = [(r, arm) for r in range(p.rounds) for arm in in_round(r, p.arms)]
         run.update(planned=Counter(f"{replication}/{replication.level}" for _, replication in plan))
         with accounted(run, cluster, generators.pids), Progress("measuring", len(plan), "blocks") as bar:
             for number, (r, replication) in enumerate(plan):

@@ -10,6 +10,7 @@ from labkit import interrupts
 from labkit.checkers import consistency
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments import own_queries
+from labkit.experiments.paired import in_round
 from labkit.experiments.read_consistency.parameters import CONTROL, ReadConsistency
 from labkit.experiments.read_consistency.scenarios import DEADLINE_S, Scenario
 from labkit.experiments.room import check_sessions
@@ -46,13 +47,10 @@ def read_consistency(parameters: ReadConsistency) -> Run:
         return recorded(p)
     _check_servers(p)
     plan = [
-        (r, scenario, policy)
-        for r in range(p.rounds)
-        for scenario in p.scenarios
-        for policy in (p.policies if r % 2 == 0 else p.policies[::-1])
+        (r, scenario, policy) for r in range(p.rounds) for scenario in p.scenarios for policy in in_round(r, p.policies)
     ]
     with on_cluster(p) as (run, cluster), _table(p, cluster), Generators() as generators:
-        check_sessions(p.sessions, p.to_each_node, cluster, p.provider)
+        check_sessions(p, cluster)
         scripts = own_queries.for_sessions(p, run, cluster) if p.own else None
         run.update(planned=Counter(f"{policy} {scenario}" for _, scenario, policy in plan))
         with accounted(run, cluster, generators.pids), Progress("measuring", len(plan), "blocks") as bar:

@@ -5,11 +5,13 @@ from __future__ import annotations
 from concurrent.futures import Executor
 
 from labkit.experiments.interventions import intervene
+from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import reading
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.rounds import Planned, measure
+from labkit.experiments.rounds import measure
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.load.arrivals import Arrivals, Closed, Open
+from labkit.lab.load.blocks import Planned
 from labkit.run.schema import Cell
 from labkit.run.store import Run
 
@@ -25,25 +27,15 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
     p = parameters
     if p.run_id:
         return recorded(p)
-    order = [
-        (name, arm, r)
-        for name in p.asked
-        for r in range(p.rounds)
-        for arm in (p.measured if r % 2 == 0 else p.measured[::-1])
-    ]
-    seconds = len(order) * (p.warmup_s + p.block_s) + p.interventions_s
-    with (
-        on_cluster(p) as (run, cluster),
-        reading(p, run, cluster, p.measured, seconds, p.processes, executor) as reads,
-    ):
-        loads = {name: reads.load(name, hit_ratio=p.hit_ratio) for name in p.asked}
+    seconds = len(p.asked) * p.rounds * len(p.measured) * (p.warmup_s + p.block_s) + p.interventions_s
+    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor) as reads:
         plan = [
-            Planned(
-                Cell(workload=name, arm=str(arm), round=r), loads[name], reads.serving[arm], arrivals_of(p), p.block_s
-            )
-            for name, arm, r in order
+            Planned(Cell(workload=name, arm=str(arm), round=r), load, reads.serving[arm], arrivals_of(p), p.block_s)
+            for name, load in reads.loads.items()
+            for r in range(p.rounds)
+            for arm in in_round(r, p.measured)
         ]
-        measure(reads, plan, p)
+        measure(reads, plan, p.repeat_disturbed)
         intervene(reads, plan, p)
     return run
 

@@ -15,7 +15,6 @@ from labkit.experiments.routing.trials import FAILOVERS, trial
 from labkit.experiments.run_sampling import AlsoSampled
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.routing.arms import REPLICAS
 from labkit.lab.routing.pick_cost import pick_costs
 from labkit.lab.routing.routes import ReadRoute
 from labkit.lab.workloads.script.workload import Scripted
@@ -40,7 +39,7 @@ def routing(parameters: Routing) -> Run:
         balancers = {str(route.balancer): version for route, version in versions.items() if route.balancer}
         run.update(versions={**run.record.versions, **balancers}, left_out=[*missing, *no_patroni])
         beside = AlsoSampled(pids={SERVICE: pids})
-        with reading(p, run, cluster, (REPLICAS,), _seconds(p, len(routes)), beside=beside) as reads:
+        with reading(p, run, cluster, _seconds(p, len(routes)), beside=beside) as reads:
             _check_reads_only(reads)
             with opened(run, cluster, routes, p, max(p.connections, p.pool), pids) as ways:
                 measure_routes(reads, routes, ways, p)

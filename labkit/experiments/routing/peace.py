@@ -10,13 +10,14 @@ import numpy as np
 
 from labkit.analysis.statistics import intervals
 from labkit.checkers.comparisons import IN_TURN
+from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import ReadLoad
-from labkit.experiments.rounds import Planned, measure
+from labkit.experiments.rounds import measure
 from labkit.experiments.routing.conditions import condition
 from labkit.experiments.routing.opened import Routes
 from labkit.experiments.routing.parameters import Routing
 from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.blocks import Serves
+from labkit.lab.load.blocks import Planned, Serves
 from labkit.lab.routing.routes import ReadRoute
 from labkit.lab.workloads.base import Workload
 from labkit.names import Condition
@@ -40,8 +41,7 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, p
     The replica that is slowed or behind is the last one. Raises ClusterError, LoadError, LoadInterrupted.
     """
     served = {route: ways.to(route, p.connections) for route in routes}
-    loads = [reads.load(name, hit_ratio=p.hit_ratio) for name in p.asked]
-    left = {(state, load): served for state in p.conditions for load in loads}
+    left = {(state, load): served for state in p.conditions for load in reads.loads.values()}
     repeats = p.repeat_disturbed
     for r in itertools.count():
         for state in p.conditions:
@@ -54,7 +54,7 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, p
                 for load, ways_left in asked.items():
                     before = len(reads.run.blocks)
                     plan = _round(reads, load, state, ways_left, r, p)
-                    measure(reads, plan, p.model_copy(update={"repeat_disturbed": repeats}))
+                    measure(reads, plan, repeats)
                     repeats -= (len(reads.run.blocks) - before) // len(plan) - 1
         left = {
             (state, load): unknown
@@ -73,7 +73,7 @@ def _round(
     number = 1 + max((block.round for block in _blocks(reads, name)), default=-1)
     return [
         Planned(Cell(workload=name, arm=str(route), round=number, phase=state), load, way, Closed(p.vus), p.block_s)
-        for route, way in list(served.items())[:: 1 if r % 2 == 0 else -1]
+        for route, way in in_round(r, served.items())
     ]
 
 

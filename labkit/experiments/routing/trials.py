@@ -87,7 +87,7 @@ class _NotBegun(Exception):
 def _try(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, what: Trouble, number: int, p: Routing) -> None:
     run, first = reads.run, len(reads.run.blocks)
     stop_file = layout.stop(run.path)
-    reading = reads.load(p.asked[0], hit_ratio=p.hit_ratio)
+    reading = reads.loads[p.asked[0]]
     asked: list[tuple[ReadRoute, Serves, Workload]] = [(route, ways.to(route, p.pool), reading) for route in routes]
     if what in FAILOVERS:
         writing.prepare(ways.cluster, rows := AppendRows())

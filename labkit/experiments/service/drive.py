@@ -11,13 +11,15 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Executor
 
 from labkit.checkers.host_cpu import SERVICE
+from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import reading
-from labkit.experiments.rounds import Planned, measure
+from labkit.experiments.rounds import measure
 from labkit.experiments.run_sampling import AlsoSampled
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.experiments.service.parameters import ARMS, ThroughAService
 from labkit.lab.load import k6
 from labkit.lab.load.arrivals import Closed
+from labkit.lab.load.blocks import Planned
 from labkit.lab.load.targets import Target, share
 from labkit.lab.routing import Serving, ThroughService
 from labkit.lab.routing.arms import REPLICAS
@@ -25,7 +27,6 @@ from labkit.lab.routing.pick_cost import pick_costs
 from labkit.lab.sampling.service import ServiceProbe
 from labkit.lab.service import ServedNode, ServiceSpec, running
 from labkit.lab.service.spec import OPEN_TO_ALL
-from labkit.lab.workloads import workload
 from labkit.lab.workloads.base import Workload
 from labkit.names import Policy, direct, pool_of, several
 from labkit.progress import notice
@@ -51,8 +52,7 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
         notice(OPEN_TO_ALL)
         services = _Services(run, p)
         made = k6.generators if p.generator == "k6" else None
-        with reading(p, run, cluster, ARMS, _seconds(p), p.processes, executor, services.beside, made) as reads:
-            loads = {name: workload(name, reads.data, hit_ratio=p.hit_ratio) for name in p.workloads}
+        with reading(p, run, cluster, _seconds(p), executor, services.beside, made) as reads:
             run.update(planned=_planned(p))
             with contextlib.ExitStack() as ends:
                 served = {
@@ -62,18 +62,14 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
                     wider = services.over(reads.serving[arm], p.policies[0], p.service_processes)
                     served[several(str(arm))] = ends.enter_context(wider)
                 asked = served | {direct(str(arm)): reads.serving[arm] for arm in ARMS if p.goes_past}
-                measure(reads, [each for load in loads.values() for each in services.plan(load, asked, p)], p)
-            if p.step_s:
-                short = p.model_copy(
-                    update={"duration_s": p.step_s * p.step_rounds, "rounds": p.step_rounds}
-                    | {"warmup_s": min(p.warmup_s, _STEP_WARMUP_S)}
-                )
-                load, spread = loads[p.workloads[0]], reads.serving[REPLICAS]
-                for phase, arms in _steps(p, spread).items():
-                    with contextlib.ExitStack() as ends:
-                        asked = {arm: ends.enter_context(services.over(*how)) for arm, how in arms.items()}
-                        steps = dataclasses.replace(reads, blocks=reads.blocks.on_terms(short))
-                        measure(steps, list(services.plan(load, asked, short, phase)), short)
+                plans = [services.plan(load, asked, p.rounds, p.block_s) for load in reads.loads.values()]
+                measure(reads, list(itertools.chain(*plans)), p.repeat_disturbed)
+            short = dataclasses.replace(reads, warmup_s=min(p.warmup_s, _STEP_WARMUP_S))
+            for phase, arms in _steps(p, reads.serving[REPLICAS]).items() if p.step_s else ():
+                with contextlib.ExitStack() as ends:
+                    asked = {arm: ends.enter_context(services.over(*how)) for arm, how in arms.items()}
+                    plan = services.plan(reads.loads[p.workloads[0]], asked, p.step_rounds, p.step_s, phase)
+                    measure(short, list(plan), p.repeat_disturbed)
         for cost in pick_costs():
             run.note(cost)
     return run
@@ -171,18 +167,16 @@ class _Services:
                 self._pids.remove(service.pid)
 
     def plan(
-        self, load: Workload, asked: Mapping[str, _Service | Serving], p: ThroughAService, phase: str = ""
+        self, load: Workload, asked: Mapping[str, _Service | Serving], rounds: int, block_s: float, phase: str = ""
     ) -> Iterator[Planned[_Service | Serving]]:
         """Rounds of a load on all of these, by the names of their arms; back in every other round."""
-        for r in range(p.rounds):
-            for arm, who in list(asked.items())[:: 1 if r % 2 == 0 else -1]:
+        for r in range(rounds):
+            for arm, who in in_round(r, asked.items()):
                 cell = Cell(workload=load.name, arm=arm, round=r, phase=phase)
                 if isinstance(who, _Service):
                     cell = cell.changed(pools=dict(who.pools), policy=who.policy)
-                url = who.sampled if isinstance(who, _Service) else ""
-                yield Planned(
-                    cell, load, who, Closed(p.vus), p.block_s, functools.partial(self._turn_to, url), p.checked_share
-                )
+                before = functools.partial(self._turn_to, who.sampled if isinstance(who, _Service) else "")
+                yield Planned(cell, load, who, Closed(self._p.vus), block_s, before, self._p.checked_share)
 
     def _turn_to(self, url: str) -> None:
         self._asked = url

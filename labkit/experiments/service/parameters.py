@@ -77,6 +77,10 @@ class ThroughAService(InProcesses, Searching, Paired):
     step_rounds: int = param(4, "rounds of the pool sizes, and of the policies", low=1, high=1000)
 
     @property
+    def asked(self) -> tuple[str, ...]:
+        return self.workloads
+
+    @property
     def measured(self) -> tuple[Arm, ...]:
         return ARMS
 

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
-from dataclasses import asdict, replace
-from typing import Any, Protocol, runtime_checkable
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Generic, Protocol, TypeVar, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
 
-from labkit.lab.load import live_view as live
 from labkit.lab.load.arrivals import Arrivals, Open
+from labkit.lab.load.live_view import LiveView
 from labkit.lab.load.shards import Generators, LoadInterrupted
 from labkit.lab.load.spec import LoadResult, LoadSpec, merge
 from labkit.lab.load.targets import Target, over_http
@@ -24,22 +24,14 @@ from labkit.run.schema import BLOCKS, Asked, Cell, LoadBlock, LoadFigures
 from labkit.run.store import Run
 
 
-class LoadTerms(Protocol):
-    """The parameters that every load has."""
-
-    @property
-    def warmup_s(self) -> float: ...
-    @property
-    def timeout_s(self) -> float: ...
-    @property
-    def seed(self) -> int: ...
-
-
 class Serves(Protocol):
     """Who serves a load: nodes, or a service."""
 
     @property
     def targets(self) -> tuple[Target, ...]: ...
+
+
+S = TypeVar("S", bound=Serves, covariant=True)
 
 
 @runtime_checkable
@@ -76,77 +68,81 @@ def latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
     return np.concatenate(found)
 
 
+@dataclass(frozen=True)
+class Planned(Generic[S]):
+    """A block to be driven: its place in the plan, what is asked and of whom, when, and for how long.
+
+    `before` puts the servers into the state that the block needs. Of a service's answers `checked_share` are compared
+    in full.
+    """
+
+    cell: Cell
+    load: Workload
+    serving: S
+    when: Arrivals
+    duration_s: float
+    before: Callable[[], None] = lambda: None
+    checked_share: float = 0.05
+
+
+@dataclass(frozen=True)
 class Blocks:
-    """The blocks of a run, one after the other, each driven on the same terms."""
+    """The blocks of a run, one after the other; a copy by `dataclasses.replace` goes on with them on other terms."""
 
-    def __init__(self, run: Run, generators: Generators, bar: Progress, terms: LoadTerms) -> None:
-        self._run, self._generators, self._bar, self._terms = run, generators, bar, terms
-        self._live = live.view(run.path)
+    run: Run
+    generators: Generators
+    bar: Progress
+    warmup_s: float
+    timeout_s: float
+    seed: int
+    live: LiveView | None
 
-    def on_terms(self, terms: LoadTerms, generators: Generators | None = None) -> Blocks:
-        """The same blocks, going on, with other terms, or with other load generators."""
-        other = Blocks(self._run, generators or self._generators, self._bar, terms)
-        other._live = self._live
-        return other
+    def drive(self, planned: Planned[Serves]) -> LoadBlock:
+        """Run one block and note it, also when it was interrupted.
 
-    def drive(
-        self,
-        load: Workload,
-        serving: Serves,
-        when: Arrivals,
-        duration_s: float,
-        cell: Cell,
-        checked_share: float = 0.05,
-    ) -> LoadBlock:
-        """Run one block, the one that `cell` names, and note it, also when it was interrupted.
-
-        Of a service's answers `checked_share` are compared in full, and `timings` says where their time went.
-        Of several scripts `scripts` says which of them each request was. Raises LoadError, LoadInterrupted.
+        Of a service `timings` says where the time of the compared answers went. Of several scripts `scripts` says
+        which of them each request was. Raises LoadError, LoadInterrupted.
         """
-        run, p, number = self._run, self._terms, len(self._run.blocks)
+        planned.before()
+        run, cell, load, serving, number = self.run, planned.cell, planned.load, planned.serving, len(self.run.blocks)
         beside: Table | None = "scripts" if isinstance(load, Scripted) and len(load.scripts) > 1 else None
-        if checked_share and over_http(serving.targets):
+        if planned.checked_share and over_http(serving.targets):
             beside = "timings"
-        seed = p.seed + cell.round  # the arms of a round are asked the same at the same times
+        seed = self.seed + cell.round  # the arms of a round are asked the same at the same times
         spec = replace(
-            block_spec(run, number, load, serving.targets, when, duration_s, p.timeout_s, seed),
-            warmup_s=p.warmup_s,
-            live_file=self._live.file(number) if self._live else None,
-            checked_share=checked_share,
+            block_spec(run, number, load, serving.targets, planned.when, planned.duration_s, self.timeout_s, seed),
+            warmup_s=self.warmup_s,
+            live_file=self.live.file(number) if self.live else None,
+            checked_share=planned.checked_share,
             beside=run.tables.new(beside, number) if beside else None,
         )
         if isinstance(serving, Sends):
             spec = serving.sends(spec)
-        files = [shard.live_file for shard in spec.split(self._generators.shards) if shard.live_file]
-        if self._live:
-            self._live.begin(cell, when, files)
-        length_s, began, behind_s = spec.warmup_s + spec.duration_s, time.monotonic(), self._bar.done
+        files = [shard.live_file for shard in spec.split(self.generators.shards) if shard.live_file]
+        if self.live:
+            self.live.begin(cell, planned.when, files)
+        length_s, began, behind_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.done
 
         def show() -> None:
-            self._bar.update(behind_s + min(time.monotonic() - began, length_s))
-            if self._live:
-                self._live.update()
+            self.bar.update(behind_s + min(time.monotonic() - began, length_s))
+            if self.live:
+                self.live.update()
 
         try:
-            shards = self._generators.load(spec, show)
+            shards = self.generators.load(spec, show)
         except LoadInterrupted as interrupt:
             if interrupt.results:
-                note(run, spec, cell, interrupt.results)
+                run.note_block(told(run, spec, cell, interrupt.results))
             raise
         finally:
             if spec.stop_file is not None:
                 spec.stop_file.unlink(missing_ok=True)
-            if self._live:
-                self._live.end(files)
-        self._bar.update(behind_s + length_s)
-        return note(run, spec, cell, shards)
-
-
-def note(run: Run, spec: LoadSpec, cell: Cell, shards: Sequence[LoadResult]) -> LoadBlock:
-    """Note a load in run.json, with what came of it."""
-    block = told(run, spec, cell, shards)
-    run.note_block(block)
-    return block
+            if self.live:
+                self.live.end(files)
+        self.bar.update(behind_s + length_s)
+        block = told(run, spec, cell, shards)
+        run.note_block(block)
+        return block
 
 
 def told(run: Run, spec: LoadSpec, cell: Cell, shards: Sequence[LoadResult], **more: Any) -> LoadBlock:
