@@ -92,7 +92,7 @@ def labkit(job: Job) -> dict[str, float]:
     return {
         "requests": result.measured,
         "seconds": seconds,
-        "cpu_s": result.cpu_percent / 100 * seconds,
+        "cpu_s": result.generator_cpu_percent / 100 * seconds,
         "bytes_per_request": size / result.requests,
     }
 

@@ -29,10 +29,11 @@ from labkit.lab import dataset
 from labkit.lab.load import k6 as k6_load
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.engine import run_load
-from labkit.lab.load.spec import LoadResult, LoadSpec, Target
+from labkit.lab.load.spec import LoadSpec, Target
 from labkit.lab.workloads.get_user import GetUser
 from labkit.percentiles import percentiles
 from labkit.run.parts import Tables
+from labkit.run.schema import LoadFigures
 
 PERCENTS = (50, 90, 99)
 
@@ -68,11 +69,11 @@ def _latencies(values_ms: npt.ArrayLike) -> Found:
     return {f"p{q}_ms": float(value) for q, value in zip(PERCENTS, percentiles(values_ms, *PERCENTS), strict=True)}
 
 
-def _used(result: LoadResult) -> Found:
+def _used(result: LoadFigures) -> Found:
     if result.sqlstates:
         raise SystemExit(f"requests failed: {result.problems}")
     seconds = (result.to_ns - result.warm_until_ns) / 1e9
-    return {"requests": result.measured, "seconds": seconds, "cpu_s": result.cpu_percent / 100 * seconds}
+    return {"requests": result.measured, "seconds": seconds, "cpu_s": result.generator_cpu_percent / 100 * seconds}
 
 
 def labkit(job: HttpJob) -> Found:

@@ -99,7 +99,7 @@ def main(seconds: float, users: int, connections: int, rows: int, lines: int) ->
     finally:
         provider.down("bench")
     rate = result.measured / seconds
-    cost_us = 1e6 * result.cpu_percent / 100 / rate
+    cost_us = 1e6 * result.generator_cpu_percent / 100 / rate
     total = sum(sampler.lines.values())
     print(f"{rate:,.0f} requests/s, {cost_us:.1f} µs of CPU each; {total} samples; {environment.host().cpu}\n")
     print("| what | share | µs per request |\n|---|---:|---:|")

@@ -78,7 +78,7 @@ def main(rounds: int, seconds: float, most: int, connections: int) -> None:
                     result = merge(generators[n].load(spec))
                     hosts[n].append(psutil.cpu_percent())
                 rates[n].append(result.measured / ((result.to_ns - result.warm_until_ns) / 1e9))
-                busy[n].append(result.cpu_percent)
+                busy[n].append(result.generator_cpu_percent)
     finally:
         for each in generators.values():
             each.close()

@@ -96,7 +96,7 @@ def labkit(cluster: Cluster, script: str, connections: int, seconds: float, gene
     done = ops["start_ns"] + ops["latency_ns"]
     inside = ops[(done >= result.warm_until_ns) & (done < result.to_ns)]
     seconds = (result.to_ns - result.warm_until_ns) / 1e9
-    return _found(inside["latency_ns"].to_numpy() / 1e6, seconds, result.cpu_percent / 100 * seconds)
+    return _found(inside["latency_ns"].to_numpy() / 1e6, seconds, result.generator_cpu_percent / 100 * seconds)
 
 
 def lines(script: str, measured: list[Round]) -> Iterator[str]:

@@ -17,9 +17,10 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.engine import run_load
-from labkit.lab.load.spec import LoadResult, LoadSpec, Target
+from labkit.lab.load.spec import LoadSpec, Target
 from labkit.lab.workloads.get_user import GetUser
 from labkit.run.parts import Tables
+from labkit.run.schema import LoadFigures
 
 DATA = dataset.DatasetSpec(5_000, "ru_RU")
 
@@ -57,16 +58,16 @@ def with_connections(spec: LoadSpec, connections: int) -> tuple[Target, ...]:
     return tuple(replace(target, connections=connections) for target in spec.targets)
 
 
-def drive(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> tuple[LoadResult, pd.DataFrame]:
+def drive(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> tuple[LoadFigures, pd.DataFrame]:
     """Run it here and read its records; once it is connected, `meet` says when to begin."""
     result = run_load(spec, meet)
     return result, Tables(spec.part.parent.parent).table("ops")
 
 
-def in_background(spec: LoadSpec) -> Callable[[], tuple[LoadResult, pd.DataFrame]]:
+def in_background(spec: LoadSpec) -> Callable[[], tuple[LoadFigures, pd.DataFrame]]:
     """Begin it in a thread, connected when this returns; the function that waits for its end, and fails after a minute,
     because the load hangs."""
-    done: list[tuple[LoadResult, pd.DataFrame]] = []
+    done: list[tuple[LoadFigures, pd.DataFrame]] = []
     begun = threading.Event()
 
     def meet() -> int:
@@ -77,7 +78,7 @@ def in_background(spec: LoadSpec) -> Callable[[], tuple[LoadResult, pd.DataFrame
     thread.start()
     wait_until(lambda: begun.is_set() or not thread.is_alive(), 30, "the load to be connected")
 
-    def ended() -> tuple[LoadResult, pd.DataFrame]:
+    def ended() -> tuple[LoadFigures, pd.DataFrame]:
         thread.join(timeout=60)
         assert done, "the load hangs, or ended with an error"
         return done[0]

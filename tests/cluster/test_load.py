@@ -13,6 +13,7 @@ import psutil
 import pytest
 from fix_cluster import paused
 from fix_load import DATA, drive, in_background, targets, with_connections
+from fix_records import a_load
 from psycopg.conninfo import make_conninfo
 
 from labkit.errors import LoadError
@@ -24,13 +25,14 @@ from labkit.lab.load import records
 from labkit.lab.load.arrivals import Closed, Open
 from labkit.lab.load.engine import run_load
 from labkit.lab.load.shards import Generators, LoadInterrupted
-from labkit.lab.load.spec import LoadResult, LoadSpec, Target, merge
+from labkit.lab.load.spec import LoadSpec, Target, merge
 from labkit.lab.routing import nodes_for
 from labkit.lab.routing.arms import REPLICAS
 from labkit.lab.workloads.get_user import GetUser
 from labkit.lab.workloads.search_users import SearchUsers
 from labkit.run import layout
 from labkit.run.parts import Tables
+from labkit.run.schema import LoadFigures
 
 INT4_OID = 23
 ENDING = ("57P01", "57P02", "57P03")
@@ -240,10 +242,9 @@ def test_a_load_in_two_processes_is_one_load(load: LoadSpec) -> None:
 
 
 def test_shards_that_did_not_run_together_are_no_load() -> None:
-    def result(begins_s: float) -> LoadResult:
-        return LoadResult(
-            from_ns=int(begins_s * 1e9), warm_until_ns=int(begins_s * 1e9), to_ns=int(begins_s * 1e9 + 5e9)
-        )
+    def result(begins_s: float) -> LoadFigures:
+        at_ns = int(begins_s * 1e9)
+        return a_load(from_ns=at_ns, warm_until_ns=at_ns, to_ns=at_ns + 5 * 10**9)
 
     assert merge([result(0), result(0.1)]).to_ns == 5e9
     with pytest.raises(LoadError, match=r"began 2\.0 s after"):

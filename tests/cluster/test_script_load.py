@@ -21,13 +21,14 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import records
 from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.spec import LoadResult, LoadSpec
+from labkit.lab.load.spec import LoadSpec
 from labkit.lab.providers.attach.provider import AttachedNode
 from labkit.lab.workloads.script import asking
 from labkit.lab.workloads.script.mix import definitions
 from labkit.lab.workloads.script.reading import read
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.run.parts import Tables
+from labkit.run.schema import LoadFigures
 
 KNOWN = {"scale": 1, "default_seed": 1, "random_seed": 1, "most": 10}
 
@@ -60,7 +61,7 @@ def load(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,
     )
 
 
-def run(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> tuple[LoadResult, pd.DataFrame]:
+def run(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> tuple[LoadFigures, pd.DataFrame]:
     return drive(load(tmp_path, node, *texts, weights=weights))
 
 

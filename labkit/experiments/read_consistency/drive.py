@@ -34,6 +34,7 @@ from labkit.run.store import Run
 
 _WAITS_FOR_LSN = 19
 """The first version of PostgreSQL that has WAIT FOR LSN."""
+_OF_THE_LOAD = ("from_ns", "warm_until_ns", "to_ns", "sqlstates", "problems", "generator_cpu_percent")
 
 
 def read_consistency(parameters: ReadConsistency) -> Run:
@@ -77,19 +78,7 @@ def _drive(
     registers.prepare(cluster, p.registers + p.sessions, DEADLINE_S)
     primary, replicas = cluster.primary().name, [node.name for node in cluster.replicas()]
     observed = {CONTROL: [primary, primary], "sticky-replica": replicas}.get(policy, [primary, *replicas])
-    asked = SessionWork(
-        sessions=p.sessions,
-        think_s=p.think_s,
-        registers=p.registers,
-        reloads=p.reloads,
-        levels=p.levels,
-        after_write_s=p.after_write_s,
-        wait_s=p.wait_s,
-        warmup_s=p.warmup_s,
-        timeout_s=p.timeout_s,
-        seed=p.seed + r,  # the policies of a round are asked the same
-        scripts=scripts,
-    )
+    asked = SessionWork.of(p, p.seed + r, scripts)  # the policies of a round are asked the same
     started = _started(cluster) if scenario == "steady" else {}
     with sessions(cluster, run, generators, policy, asked, number, observed) as load:
         happens = Scenario(scenario, cluster, run.now_ns, load.follow)
@@ -121,14 +110,9 @@ def _drive(
         observers=len(observed),
         registers=p.registers,
         bound_ms=p.bound_ms,
-        from_ns=result.from_ns,
-        warm_until_ns=result.warm_until_ns,
-        to_ns=result.to_ns,
         disturbances=happens.disturbances,
         gone=gone,
-        sqlstates=result.sqlstates,
-        problems=result.problems,
-        generator_cpu_percent=result.cpu_percent,
+        **{name: result[name] for name in _OF_THE_LOAD},
         **judged.as_json(),
     )
 

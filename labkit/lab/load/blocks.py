@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Any, Generic, Protocol, TypeVar, runtime_checkable
 
 import numpy as np
@@ -13,7 +13,7 @@ import numpy.typing as npt
 from labkit.lab.load.arrivals import Arrivals, Open
 from labkit.lab.load.live_view import LiveView
 from labkit.lab.load.shards import Generators, LoadInterrupted
-from labkit.lab.load.spec import LoadResult, LoadSpec, merge
+from labkit.lab.load.spec import LoadSpec, merge
 from labkit.lab.load.targets import Target, over_http
 from labkit.lab.workloads.base import Workload
 from labkit.lab.workloads.script.workload import Scripted
@@ -145,7 +145,7 @@ class Blocks:
         return block
 
 
-def told(run: Run, spec: LoadSpec, cell: Cell, shards: Sequence[LoadResult], **more: Any) -> LoadBlock:
+def told(run: Run, spec: LoadSpec, cell: Cell, shards: Sequence[LoadFigures], **more: Any) -> LoadBlock:
     """A load and what came of it as a block, to be noted, with `more` facts that its experiment's blocks have."""
     merged = merge(shards)
     if spec.policy != "round-robin":
@@ -157,11 +157,11 @@ def told(run: Run, spec: LoadSpec, cell: Cell, shards: Sequence[LoadResult], **m
         connections=_connections(spec),
         **cell.as_json(),
         **_asked(spec, merged).as_json(),
-        **_figures(merged).as_json(),
+        **vars(merged),
         **more,
     )
     if len(shards) > 1 or merged.clock_bound_ns:
-        block = block.changed(shards=[_figures(shard) for shard in shards])
+        block = block.changed(shards=[vars(shard) for shard in shards])
     return block
 
 
@@ -171,7 +171,7 @@ def _connections(spec: LoadSpec) -> dict[str, int]:
     return {target.name: target.connections for target in spec.targets}
 
 
-def _asked(spec: LoadSpec, result: LoadResult) -> Asked:
+def _asked(spec: LoadSpec, result: LoadFigures) -> Asked:
     begin_s = (result.warm_until_ns - result.from_ns) / 1e9
     end_s = (result.to_ns - result.from_ns) / 1e9
     if end_s <= begin_s:  # interrupted in the warm-up
@@ -180,8 +180,3 @@ def _asked(spec: LoadSpec, result: LoadResult) -> Asked:
     if isinstance(spec.arrivals, Open):
         return Asked(vus=None, offered_per_s=mean, arrival=spec.arrivals.kind)
     return Asked(vus=mean, think_s=spec.arrivals.think_s, offered_per_s=None)
-
-
-def _figures(result: LoadResult) -> LoadFigures:
-    figures = asdict(result)
-    return LoadFigures(generator_cpu_percent=figures.pop("cpu_percent"), **figures)

@@ -8,7 +8,7 @@ out of the loop: it becomes a record with outcome `fail` or `unknown` and the co
 
 from __future__ import annotations
 
-import gc
+import contextlib
 import heapq
 import os
 import time
@@ -30,8 +30,9 @@ from labkit.lab.load.polling import OUT
 from labkit.lab.load.postgres import STATEMENT
 from labkit.lab.load.records import Recorder, recording
 from labkit.lab.load.route import RouteFile, chooser, timed
-from labkit.lab.load.spec import LoadResult, LoadSpec
+from labkit.lab.load.spec import LoadSpec
 from labkit.lab.load.transports import protocol
+from labkit.run.schema import LoadFigures
 
 _TICK_NS = 10_000_000
 _LONG_NS = 5_000_000_000  # a deadline that 100 ms more do not change
@@ -39,19 +40,10 @@ _STOPPING_NS, _SETTLING_NS = 400_000_000, 1_000_000_000  # for the last answers 
 _BINARY = 1
 
 
-def run_load(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> LoadResult:
+def run_load(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> LoadFigures:
     """Run one load from connect to the last answer; once connected, `meet` says when to begin. Raises LoadError."""
-    with recording(spec) as recorder:
-        engine = _Engine(spec, recorder)
-        collecting = gc.isenabled()
-        gc.collect()  # the loop makes no cycles, and a collection would be a stall of every user
-        gc.disable()
-        try:
-            return engine.run(meet)
-        finally:
-            if collecting:
-                gc.enable()
-            engine.close()
+    with recording(spec) as recorder, contextlib.closing(_Engine(spec, recorder)) as engine, records.uncollected():
+        return engine.run(meet)
 
 
 class _Engine:
@@ -78,7 +70,7 @@ class _Engine:
         self._stopped = False
         self._parent = os.getppid()
         self._next_stop_check = 0
-        self._result = LoadResult()
+        self._late_ns = 0
         self._arrivals: Iterator[float] = iter(())
         self._due = 0  # ns of the next open arrival, 0 if there is none
         self._users = 0
@@ -88,9 +80,9 @@ class _Engine:
 
     # -- the course of a load ---------------------------------------------------------------------------------
 
-    def run(self, meet: Callable[[], int]) -> LoadResult:
+    def run(self, meet: Callable[[], int]) -> LoadFigures:
         open_all(self._pools, self._poller, self._by_fd)
-        spec, result = self._spec, self._result
+        spec = self._spec
         next(self._parameters)  # whatever the workload prepares on first use is not part of the load
         start_ns = max(spec.start_ns, meet())
         while (early := start_ns - time.monotonic_ns()) > 0:
@@ -108,22 +100,30 @@ class _Engine:
             self._to = time.monotonic_ns()
             self._recorder.window = (warm - epoch, self._to - epoch)
         span = max(time.monotonic_ns() - wall, 1)
-        result.cpu_percent = 100 * (time.process_time_ns() - cpu) / span
+        cpu_percent = 100 * (time.process_time_ns() - cpu) / span
         self._timers, self._due = [], 0
-        result.interrupted = self._stopped
+        interrupted = self._stopped
         self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
         if self._stopped and self._unanswered:
-            result.interrupted, last = True, _STOPPING_NS if self._ledger is None else _SETTLING_NS
+            interrupted, last = True, _STOPPING_NS if self._ledger is None else _SETTLING_NS
             self._loop(until=time.monotonic_ns() + min(self._timeout_ns, last), drain=True, stopped=True)
         self._give_up()
         self._recorder.flush()
-        result.from_ns, result.warm_until_ns, result.to_ns = self._t0 - epoch, warm - epoch, self._to - epoch
-        result.requests, result.measured = self._recorder.rows, self._recorder.measured
         places = sum(len(pool.slots) for pool in self._pools)
-        result.pool_busy_fraction = self._recorder.busy_ns / max(places * (self._to - warm), 1)
-        result.sqlstates, result.problems = dict(self._sqlstates), self._problems
-        result.dropped = self._sqlstates[records.DROPPED]
-        return result
+        return LoadFigures(
+            from_ns=self._t0 - epoch,
+            warm_until_ns=warm - epoch,
+            to_ns=self._to - epoch,
+            requests=self._recorder.rows,
+            measured=self._recorder.measured,
+            dropped=self._sqlstates[records.DROPPED],
+            generator_cpu_percent=cpu_percent,
+            pool_busy_fraction=self._recorder.busy_ns / max(places * (self._to - warm), 1),
+            late_ns=self._late_ns,
+            interrupted=interrupted,
+            sqlstates=self._sqlstates,
+            problems=self._problems,
+        )
 
     def close(self) -> None:
         slots, until = [slot for pool in self._pools for slot in pool.slots], time.monotonic() + CANCEL_S
@@ -299,7 +299,7 @@ class _Engine:
             if due >= self._to or self._stopped:
                 self._due = 0
                 return
-            self._result.late_ns = max(self._result.late_ns, now - due)
+            self._late_ns = max(self._late_ns, now - due)
             if self._unanswered < most:
                 self._ask(due, now)
             else:

@@ -30,13 +30,13 @@ from labkit.errors import BadInput, LoadError
 from labkit.lab.load import k6_program
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import LoadResult, LoadSpec
+from labkit.lab.load.spec import LoadSpec
 from labkit.lab.system import programs
 from labkit.lab.workloads import SERVED
 from labkit.lab.workloads.base import OverHttp, Read
 from labkit.remedies import advice
 from labkit.run import k6 as summaries
-from labkit.run.schema import UNEXPLAINED
+from labkit.run.schema import UNEXPLAINED, LoadFigures
 
 _FOLDER = "labkit-k6-"
 _BEGINS = b"the users begin to ask"  # what the scripts log then: k6 prepares its users first, for seconds
@@ -56,7 +56,7 @@ def generators() -> Generators:
     return Generators(run=run_load)
 
 
-def run_load(spec: LoadSpec) -> LoadResult:
+def run_load(spec: LoadSpec) -> LoadFigures:
     """Run one load with k6, to the last answer. Raises LoadError, and BadInput for a load that it cannot be asked."""
     program, (script, words) = k6_program.found(), _script(spec)
     if program is None:
@@ -179,7 +179,7 @@ class _Test:
         self.end()
 
 
-def _drive(test: _Test, spec: LoadSpec, summary: Path) -> LoadResult:
+def _drive(test: _Test, spec: LoadSpec, summary: Path) -> LoadFigures:
     def stopped() -> bool:
         return spec.stop_file is not None and spec.stop_file.exists()
 
@@ -200,19 +200,19 @@ def _drive(test: _Test, spec: LoadSpec, summary: Path) -> LoadResult:
     test.wait(lambda: False, spec.timeout_s + _ENDING_S, "end")
     if (code := test.end()) != (_INTERRUPTED if interrupted else 0):
         raise test.failed(f"k6 ended with {code}")
-    result = LoadResult(
+    result = LoadFigures(
         from_ns=from_ns - spec.epoch_ns,
         warm_until_ns=warm_ns - spec.epoch_ns,
         to_ns=to_ns - spec.epoch_ns,
-        cpu_percent=100 * used_s / span_s,
+        requests=0,
+        generator_cpu_percent=100 * used_s / span_s,
         pool_busy_fraction=math.nan,
         interrupted=interrupted,
     )
-    if to_ns > warm_ns:
-        reported = summaries.read(summary, "phase:measured", (to_ns - warm_ns) / 1e9)
-        result.reported, result.measured = reported, reported.requests
-        result.requests = summaries.read(summary).requests
-        if reported.errors:
-            result.sqlstates = {UNEXPLAINED: reported.errors}
-            result.problems = {UNEXPLAINED: test.reason or "k6 counts answers with a status other than 200 as failed"}
-    return result
+    if to_ns <= warm_ns:
+        return result
+    reported = summaries.read(summary, "phase:measured", (to_ns - warm_ns) / 1e9)
+    if reported.errors:
+        problem = test.reason or "k6 counts answers with a status other than 200 as failed"
+        result = result.changed(sqlstates={UNEXPLAINED: reported.errors}, problems={UNEXPLAINED: problem})
+    return result.changed(reported=reported, measured=reported.requests, requests=summaries.read(summary).requests)

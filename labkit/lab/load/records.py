@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -145,6 +146,19 @@ class Recorder:
         self.busy_ns += int(held.clip(min=0).sum())
         self.rows += end
         self.offset = self._seen = 0
+
+
+@contextlib.contextmanager
+def uncollected() -> Iterator[None]:
+    """No garbage is collected meanwhile: a load makes no cycles, and a collection would be a stall of every user."""
+    collecting = gc.isenabled()
+    gc.collect()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if collecting:
+            gc.enable()
 
 
 @contextlib.contextmanager

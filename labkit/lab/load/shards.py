@@ -31,10 +31,11 @@ from labkit import files
 from labkit.errors import LoadError
 from labkit.lab.load.clocks import Clock, exchange, host_id
 from labkit.lab.load.engine import run_load
-from labkit.lab.load.spec import LoadResult, LoadSpec
+from labkit.lab.load.spec import LoadSpec
 from labkit.lab.load.targets import over_http
 from labkit.lab.workloads.base import OverHttp, Workload
 from labkit.remedies import advice
+from labkit.run.schema import LoadFigures
 
 _STOPPING_S = 10.0
 _LEAD_NS = 800_000_000  # for a shard to arrive at its worker
@@ -55,7 +56,7 @@ T = TypeVar("T")
 class LoadInterrupted(KeyboardInterrupt):
     """Ctrl-C or SIGTERM under a load. `results` hold what was measured until then."""
 
-    def __init__(self, results: Sequence[LoadResult]) -> None:
+    def __init__(self, results: Sequence[LoadFigures]) -> None:
         self.results = list(results)
         super().__init__()
 
@@ -77,7 +78,7 @@ class Generators:
         processes: int = 1,
         executor: Executor | None = None,
         *,
-        run: Callable[[LoadSpec], LoadResult] = run_load,
+        run: Callable[[LoadSpec], LoadFigures] = run_load,
     ) -> None:
         if pq.__impl__ == "python":
             warnings.warn(
@@ -107,7 +108,7 @@ class Generators:
         else:
             self.clocks = exchange(self._executor, processes)
 
-    def load(self, spec: LoadSpec, while_waiting: Callable[[], None] = lambda: None) -> list[LoadResult]:
+    def load(self, spec: LoadSpec, while_waiting: Callable[[], None] = lambda: None) -> list[LoadFigures]:
         """Run one load, divided among all workers, who begin together. Raises as `run` does."""
         if self.shards > 1 or not self.own:
             self._prepare(spec)
@@ -126,7 +127,7 @@ class Generators:
         for future in asked:
             future.result()
 
-    def run(self, specs: Sequence[LoadSpec], while_waiting: Callable[[], None] = lambda: None) -> list[LoadResult]:
+    def run(self, specs: Sequence[LoadSpec], while_waiting: Callable[[], None] = lambda: None) -> list[LoadFigures]:
         """Run all specs at the same time; `while_waiting` is called about four times a second.
 
         Raises LoadError if a node cannot be reached or a generator dies, LoadInterrupted on Ctrl-C or
@@ -162,7 +163,7 @@ class Generators:
             if self._together.broken:
                 self._together.reset()
 
-    def begin(self, spec: LoadSpec) -> concurrent.futures.Future[LoadResult]:
+    def begin(self, spec: LoadSpec) -> concurrent.futures.Future[LoadFigures]:
         """Run one load in the background; its stop file, or `close`, ends it."""
         return self.begin_other(self._run_load, spec)
 
@@ -203,7 +204,7 @@ class _NotTogether(LoadError):
     """Another shard of the load could not begin; that one says why."""
 
 
-def _run_together(spec: LoadSpec) -> LoadResult:
+def _run_together(spec: LoadSpec) -> LoadFigures:
     """Run one of several shards on this machine, which begin when the last of them has its connections."""
     assert _together is not None
     try:
@@ -222,7 +223,7 @@ def _raise_the_reason(futures: Sequence[Future[Any]]) -> None:
         raise error
 
 
-def run_elsewhere(spec: LoadSpec, clocks: Mapping[str, Clock]) -> tuple[LoadResult, bytes]:
+def run_elsewhere(spec: LoadSpec, clocks: Mapping[str, Clock]) -> tuple[LoadFigures, bytes]:
     """Run one shard on a machine that shares no files with the driving one; gives its records as a Parquet part.
 
     Raises LoadError, also if this machine's clock was not compared.
@@ -237,18 +238,17 @@ def run_elsewhere(spec: LoadSpec, clocks: Mapping[str, Clock]) -> tuple[LoadResu
         here = replace(
             spec, part=part, epoch_ns=spec.epoch_ns + clock.offset_ns, start_ns=spec.start_ns + clock.offset_ns
         )
-        result = run_load(here)
-        result.host, result.clock_offset_ns, result.clock_bound_ns = platform.node(), clock.offset_ns, clock.bound_ns
-        return result, part.read_bytes()
+        where = {"host": platform.node(), "clock_offset_ns": clock.offset_ns, "clock_bound_ns": clock.bound_ns}
+        return run_load(here).changed(**where), part.read_bytes()
 
 
 def _portable(spec: LoadSpec) -> LoadSpec:
     return replace(spec, stop_file=None, live_file=None, beside=None, part=Path(spec.part.name))
 
 
-def _kept(outcome: LoadResult | tuple[LoadResult, bytes], spec: LoadSpec) -> LoadResult:
+def _kept(outcome: LoadFigures | tuple[LoadFigures, bytes], spec: LoadSpec) -> LoadFigures:
     """The result of a shard; records that came as bytes are written where they belong."""
-    if isinstance(outcome, LoadResult):
+    if isinstance(outcome, LoadFigures):
         return outcome
     result, part = outcome
     spec.part.parent.mkdir(parents=True, exist_ok=True)

@@ -11,7 +11,8 @@ from pathlib import Path
 
 from labkit.errors import LoadError
 from labkit.lab.load.engine import run_load
-from labkit.lab.load.spec import LoadResult, LoadSpec
+from labkit.lab.load.spec import LoadSpec
+from labkit.run.schema import LoadFigures
 
 _TOGETHER_S = 60.0
 
@@ -25,7 +26,7 @@ class SideBySide:
     stop_file: Path | None
 
 
-def run_side_by_side(loads: SideBySide) -> list[LoadResult]:
+def run_side_by_side(loads: SideBySide) -> list[LoadFigures]:
     """Run each load in a thread of its own; they begin when the last of them has its connections.
 
     They connect one after the other: all at once, logging in would take each of them longer than a server is given. The
@@ -33,7 +34,7 @@ def run_side_by_side(loads: SideBySide) -> list[LoadResult]:
     """
     together, connecting = threading.Barrier(len(loads.specs), loads.begun.touch), threading.Lock()
 
-    def run(spec: LoadSpec) -> LoadResult:
+    def run(spec: LoadSpec) -> LoadFigures:
         with contextlib.ExitStack() as alone:
             alone.enter_context(connecting)
 

@@ -1,11 +1,11 @@
-"""What a load generator is told, and what it reports: plain data that travels between processes."""
+"""What a load generator is told: plain data that travels between processes, in shards whose figures are merged."""
 
 from __future__ import annotations
 
 import itertools
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
@@ -19,7 +19,7 @@ from labkit.lab.workloads.base import Workload
 from labkit.names import Policy
 from labkit.remedies import advice
 from labkit.run import layout
-from labkit.run.schema import Reported
+from labkit.run.schema import LoadFigures
 
 
 @dataclass(frozen=True)
@@ -126,44 +126,10 @@ class LoadSpec:
         )
 
 
-@dataclass
-class LoadResult:
-    """What one generator did. Times are ns since the run's epoch; the measured part is [warm_until_ns, to_ns).
-
-    Attributes:
-        requests: all records, warm-up and tail included.
-        measured: those answered in the measured part.
-        sqlstates: requests that did not succeed, by SQLSTATE, and `problems` with the first text of each.
-        cpu_percent: the generator's CPU in the measured part, of one core. Above 90 it measured itself.
-        pool_busy_fraction: share of the connections' time in the measured part in which a request was under way.
-        late_ns: open arrivals only: the most that an arrival was noticed after it was due.
-        host: the machine that it ran on, and how far that machine's clock is ahead of the driving one's,
-            give or take `clock_bound_ns`; recorded times have been corrected by it.
-        reported: what a generator says that keeps no record of each request; None of labkit's own.
-    """
-
-    from_ns: int = 0
-    warm_until_ns: int = 0
-    to_ns: int = 0
-    requests: int = 0
-    measured: int = 0
-    dropped: int = 0
-    cpu_percent: float = 0.0
-    pool_busy_fraction: float = 0.0
-    late_ns: int = 0
-    interrupted: bool = False
-    sqlstates: dict[str, int] = field(default_factory=dict)
-    problems: dict[str, str] = field(default_factory=dict)
-    host: str = ""
-    clock_offset_ns: int = 0
-    clock_bound_ns: int = 0
-    reported: Reported | None = None
-
-
-def merge(shards: Sequence[LoadResult]) -> LoadResult:
+def merge(shards: Sequence[LoadFigures]) -> LoadFigures:
     """One load's result from those of its shards; its measured part is that in which all of them were measuring.
 
-    cpu_percent is that of the busiest, since a generator at its limit spoils the whole. Raises LoadError if a shard
+    Its CPU is that of the busiest, since a generator at its limit spoils the whole. Raises LoadError if a shard
     began so late that less than nine tenths of the time are common to all.
     """
     first, last = max(shards, key=lambda s: s.warm_until_ns), min(shards, key=lambda s: s.to_ns)
@@ -174,14 +140,14 @@ def merge(shards: Sequence[LoadResult]) -> LoadResult:
             f"a shard of the load began {late_s:.1f} s after the first one, so they did not run together",
             remedy=advice(f"check that there are {len(shards)} free workers, and each reaches the servers"),
         )
-    return LoadResult(
+    return LoadFigures(
         from_ns=min(shard.from_ns for shard in shards),
         warm_until_ns=first.warm_until_ns,
         to_ns=last.to_ns,
         requests=sum(shard.requests for shard in shards),
         measured=sum(shard.measured for shard in shards),
         dropped=sum(shard.dropped for shard in shards),
-        cpu_percent=max(shard.cpu_percent for shard in shards),
+        generator_cpu_percent=max(shard.generator_cpu_percent for shard in shards),
         pool_busy_fraction=float(np.mean([shard.pool_busy_fraction for shard in shards])),
         late_ns=max(shard.late_ns for shard in shards),
         interrupted=any(shard.interrupted for shard in shards),

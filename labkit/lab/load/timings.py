@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import re
-import struct
 from pathlib import Path
 
-import numpy as np
-
+from labkit.lab.load.packed_rows import PackedRows
 from labkit.run.parts import PartWriter
 
 _COLUMNS = ("start_ns", "latency_ns", "wait_ns", "way_in_ns", "handler_ns", "pool_ns", "query_ns", "way_out_ns")
-_ROW = struct.Struct(f"<{len(_COLUMNS)}q")
-_CAPACITY = 1 << 14
 _DURATION = re.compile(rb"([\w-]+)\s*;\s*dur=([\d.]+)")
 
 
@@ -26,9 +22,7 @@ class Timings:
 
     def __init__(self, part: Path, block: int, epoch_ns: int) -> None:
         self._writer = PartWriter(part, "timings")
-        self._block, self._epoch_ns = block, epoch_ns
-        self._buffer = bytearray(_CAPACITY * _ROW.size)
-        self._offset = 0
+        self._rows, self._epoch_ns = PackedRows(self._writer, block, dict.fromkeys(_COLUMNS, "i8")), epoch_ns
 
     def note(self, headers: dict[bytes, bytes], start: int, sent: int, now: int) -> None:
         """One request that a user wanted at `start`, that left at `sent`, and whose answer was read at `now`."""
@@ -40,30 +34,9 @@ class Timings:
             return
         parts = {name: int(float(ms) * 1e6) for name, ms in _DURATION.findall(headers.get(b"server-timing", b""))}
         pool, query = parts.get(b"pool", 0), parts.get(b"query", 0)
-        _ROW.pack_into(
-            self._buffer,
-            self._offset,
-            start - self._epoch_ns,
-            now - start,
-            sent - start,
-            began - sent,
-            ended - began - pool - query,
-            pool,
-            query,
-            now - ended,
-        )
-        self._offset += _ROW.size
-        if self._offset == len(self._buffer):
-            self._flush()
+        on_its_way = sent - start, began - sent, ended - began - pool - query, pool, query, now - ended
+        self._rows.add(start - self._epoch_ns, now - start, *on_its_way)
 
     def close(self) -> None:
-        self._flush()
+        self._rows.flush()
         self._writer.close()
-
-    def _flush(self) -> None:
-        if not self._offset:
-            return
-        rows = np.frombuffer(self._buffer, dtype="<i8", count=self._offset // 8).reshape(-1, len(_COLUMNS))
-        blocks = np.full(len(rows), self._block, dtype=np.int32)
-        self._writer.write({"block": blocks} | dict(zip(_COLUMNS, rows.T.copy(), strict=True)))
-        self._offset = 0

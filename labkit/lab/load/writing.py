@@ -18,10 +18,11 @@ from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.background import Background
 from labkit.lab.load.blocks import block_spec
 from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import Clients, LoadResult, LoadSpec, Target
+from labkit.lab.load.spec import Clients, LoadSpec, Target
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.remedies import Remedy
 from labkit.run import layout, ledger
+from labkit.run.schema import LoadFigures
 from labkit.run.store import Run
 from labkit.units import count
 
@@ -32,7 +33,7 @@ _ENDING_S = 15.0
 _PATIENCE_S = 1.0  # with writers whose trial has ended early; a notebook server waits for little more
 
 
-class WriteLoad(Background[LoadResult]):
+class WriteLoad(Background[LoadFigures]):
     """Writers, who begin at once; `stop` settles their ledger into the run."""
 
     def __init__(self, run: Run, generators: Generators, spec: LoadSpec, serving: str | None) -> None:

@@ -7,13 +7,13 @@ import ipaddress
 import os
 import socket
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import psutil
 
 from labkit.checkers.host_cpu import BUSY, HOST, IDLE, KERNEL, LAB, PIECES, PIECES_CPU, PROCESSES, STOLEN
-from labkit.lab.sampling.probe import Reading
+from labkit.lab.sampling.probe import Probe, Reading
 from labkit.lab.system import procfs
 
 NO_ACCOUNT = (
@@ -21,7 +21,7 @@ NO_ACCOUNT = (
 )
 
 
-class HostProbe:
+class HostProbe(Probe):
     """The whole machine: load averages, CPU of all cores together, memory, network.
 
     Network counts every interface, loopback too: a cluster on this machine is reached through loopback.
@@ -72,11 +72,8 @@ class HostProbe:
         self._cpu_before = total, idle
         return found
 
-    def close(self) -> None:
-        """Nothing is held open."""
 
-
-class SpeedProbe:
+class SpeedProbe(Probe):
     """How much a processor does in a second of CPU time: a piece of work, always the same, and how long it took.
 
     No counter of the kernel shows it. Where another virtual machine uses the other half of a core, or a processor is
@@ -84,7 +81,6 @@ class SpeedProbe:
     """
 
     node, name = HOST, "speed"
-    not_measured: Mapping[str, str] = {}
     _WORK = range(2_000)  # some 0.1 ms
     _TRIES = 2  # the shorter counts: the other may have been interrupted
 
@@ -102,18 +98,14 @@ class SpeedProbe:
             total += number * number
         return time.thread_time_ns() - begun_ns
 
-    def close(self) -> None:
-        """Nothing is held open."""
 
-
-class ProcessProbe:
+class ProcessProbe(Probe):
     """CPU time and resident memory of named processes and their children, all of one name added up.
 
     `pids` may grow. What a process had used counts on after its end, as long as one of them is left.
     """
 
     name = "processes"
-    not_measured: Mapping[str, str] = {}
 
     def __init__(self, node: str, pids: Sequence[int]) -> None:
         self.node, self._pids = node, pids
@@ -150,15 +142,11 @@ class ProcessProbe:
             collected_s = times.children_user + times.children_system
             return times.user + times.system + collected_s, process.memory_info().rss
 
-    def close(self) -> None:
-        """Nothing is held open."""
 
-
-class LabProbe:
+class LabProbe(Probe):
     """CPU time of this process and of its children, apart from servers and from the processes of `others`."""
 
     node, name = LAB, "lab"
-    not_measured: Mapping[str, str] = {}
 
     def __init__(self, others: Sequence[Sequence[int]]) -> None:
         self._others = others
@@ -187,11 +175,8 @@ class LabProbe:
             except (OSError, psutil.NoSuchProcess):  # it has ended meanwhile
                 continue
 
-    def close(self) -> None:
-        """Nothing is held open."""
 
-
-class KernelProbe:
+class KernelProbe(Probe):
     """CPU time of the kernel's own threads: what disks and network cost beside the processes that use them.
 
     There are some sixty on two cores and over a thousand on a large machine, so they are read no more often than takes
@@ -199,7 +184,6 @@ class KernelProbe:
     """
 
     node, name = KERNEL, "kernel threads"
-    not_measured: Mapping[str, str] = {}
     _PARENT = 2  # kthreadd, the parent of all others
     _SHARE = 0.02
 
@@ -228,9 +212,6 @@ class KernelProbe:
             ended_s = time.monotonic()
             self._due_s = ended_s + (ended_s - begun_s) / self._SHARE
         return [(self.node, PROCESSES, self._total / procfs.TICKS_PER_S)]
-
-    def close(self) -> None:
-        """Nothing is held open."""
 
 
 RELAY = "docker-proxy"

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Measurable
-from labkit.lab.sampling.probe import Dated, Reading
+from labkit.lab.sampling.probe import Dated, Probe, Reading
 
 USAGE_METRICS = {
     "cpu_s": "cpu_seconds_total",
@@ -24,17 +23,14 @@ DISK_METRICS = ("data_directory_bytes", "pg_wal_bytes")
 LAG_METRICS = ("lag_bytes", "lag_s")
 
 
-class UsageProbe:
+class UsageProbe(Probe):
     """CPU, memory, storage and network use of a node; what the provider cannot measure is absent, never zero."""
 
     name = "usage"
 
     def __init__(self, node: str, control: Measurable) -> None:
         self.node, self._control = node, control
-
-    @property
-    def not_measured(self) -> Mapping[str, str]:
-        return {USAGE_METRICS.get(name, name): reason for name, reason in self._control.not_measured.items()}
+        self.not_measured = {USAGE_METRICS.get(name, name): reason for name, reason in control.not_measured.items()}
 
     async def read(self) -> list[Reading]:
         usage = self._control.usage()
@@ -42,15 +38,11 @@ class UsageProbe:
         readings: list[Reading] = [(self.node, metric, float(value)) for metric, value in values if value is not None]
         return readings if usage.read_at_ns is None else Dated(readings, usage.read_at_ns)
 
-    def close(self) -> None:
-        """Nothing is held open."""
 
-
-class DiskProbe:
+class DiskProbe(Probe):
     """Bytes on disk of a node's data directory and of the WAL in it."""
 
     name = "disk"
-    not_measured: Mapping[str, str] = {}
 
     def __init__(self, node: str, control: Measurable) -> None:
         self.node, self._control = node, control
@@ -59,9 +51,6 @@ class DiskProbe:
         # In a container it takes a process there: other probes must not wait for that.
         counted = await asyncio.to_thread(self._control.disk_usage)
         return [(self.node, metric, float(value)) for metric, value in counted.items()]
-
-    def close(self) -> None:
-        """Nothing is held open."""
 
 
 def not_measurable(node: Node) -> dict[str, str]:

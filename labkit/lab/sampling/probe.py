@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
-from typing import Protocol
 
 Reading = tuple[str, str, float]
 """Node, metric, value."""
@@ -17,25 +17,21 @@ class Dated(list[Reading]):
         self.at_ns = at_ns
 
 
-class Probe(Protocol):
+class Probe(ABC):
     """One source of readings. `node` and `name` identify it in events."""
 
     node: str
     name: str
+    not_measured: Mapping[str, str] = {}
+    """Metric name -> why this probe cannot read it."""
 
-    @property
-    def not_measured(self) -> Mapping[str, str]:
-        """Metric name -> why this probe cannot read it."""
-        ...
-
+    @abstractmethod
     async def read(self) -> list[Reading]:
         """Read once.
 
         Raises ClusterError, psycopg.Error, psutil.Error or OSError while there is nothing to be read; a later
         call tries again, reconnecting if need be.
         """
-        ...
 
-    def close(self) -> None:
+    def close(self) -> None:  # noqa: B027  most hold nothing open
         """Let go of everything at once, even in the middle of a read."""
-        ...

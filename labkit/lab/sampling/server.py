@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import Any
 
 import psycopg
 
 from labkit.lab.cluster.node import Node
-from labkit.lab.sampling.probe import Reading
+from labkit.lab.sampling.probe import Probe, Reading
 
 APPLICATION_NAME = "labkit-sampler"
 
@@ -35,7 +35,7 @@ WHERE name = 'statement_timeout'"""
 _STATES = ("active", "idle", "idle_in_transaction")
 
 
-class ServerProbe:
+class ServerProbe(Probe):
     """Client connections by state, the sampler's own left out, and the lag of every replica of this node.
 
     lag_bytes is the WAL the primary has written and the replica has not replayed, both as the primary sees them at
@@ -45,7 +45,6 @@ class ServerProbe:
     """
 
     name = "server"
-    not_measured: Mapping[str, str] = {}
 
     def __init__(self, node: Node, others: Collection[Node]) -> None:
         self.node = node.name

@@ -6,13 +6,13 @@ import asyncio
 import contextlib
 import http.client
 import socket
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from urllib.parse import urlsplit
 
 from prometheus_client.parser import text_string_to_metric_families
 
 from labkit.errors import ClusterError
-from labkit.lab.sampling.probe import Reading
+from labkit.lab.sampling.probe import Probe, Reading
 
 METRICS = {
     "labkit_pool_size": "pool_size",
@@ -30,7 +30,7 @@ METRICS = {
 _PATIENCE_S = 2.0
 
 
-class ServiceProbe:
+class ServiceProbe(Probe):
     """The pools of the service at `url()`, each as a metric of the database node that it leads to.
 
     `url` is asked at every reading, so that it may name another service from then on; empty: there is none now, which
@@ -38,7 +38,6 @@ class ServiceProbe:
     """
 
     node, name = "service", "pools"
-    not_measured: Mapping[str, str] = {}
 
     def __init__(self, url: Callable[[], str]) -> None:
         self._url = url

@@ -12,10 +12,10 @@ from labkit.lab.load.background import Background
 from labkit.lab.load.sessions.generator import run_sessions
 from labkit.lab.load.sessions.spec import SessionsSpec, SessionWork
 from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import LoadResult
 from labkit.lab.load.targets import Target
 from labkit.names import ReadPolicy
 from labkit.run import layout
+from labkit.run.schema import LoadFigures
 from labkit.run.store import Run
 
 _READY_S = 60.0
@@ -31,7 +31,7 @@ def sessions(
     asked: SessionWork,
     block: int,
     observed: Sequence[str],
-) -> Iterator[Background[LoadResult]]:
+) -> Iterator[Background[LoadFigures]]:
     """Sessions that read by this policy while the with-block runs. Raises ClusterError, LoadError."""
     primary = cluster.primary()
     nodes = [primary, *(node for node in cluster.replicas() if node is not primary)]

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
+import math
 import time
 
 import uvloop
 
 from labkit.errors import LoadError
+from labkit.lab.load.packed_rows import PackedRows
+from labkit.lab.load.records import uncollected
 from labkit.lab.load.sessions.nodes import KnownNodes, NotConnected
 from labkit.lab.load.sessions.queries import Courses
-from labkit.lab.load.sessions.recording import OperationRows, Snapshots
+from labkit.lab.load.sessions.recording import recording
 from labkit.lab.load.sessions.session import LoadState, Observer, Session
 from labkit.lab.load.sessions.spec import SessionsSpec
-from labkit.lab.load.spec import LoadResult
 from labkit.names import PRIMARY_ONLY
-from labkit.run.parts import PartWriter
+from labkit.run.schema import LoadFigures
 
 _LOOK_S = 0.01
 _GRACE_S = 1.0  # for the last answers: a commit that waits for a replica may need it
@@ -26,29 +27,17 @@ _OPENED_WITHIN_S = 30.0
 _AT_ONCE = 8  # connections that are opened at the same time
 
 
-def run_sessions(spec: SessionsSpec) -> LoadResult:
+def run_sessions(spec: SessionsSpec) -> LoadFigures:
     """From the first connection to the last answer; the load ends when the stop file appears. Raises LoadError."""
-    names = [node.name for node in spec.nodes]
     with (
-        PartWriter(spec.sessions_part, "sessions") as of_sessions,
-        PartWriter(spec.snapshots_part, "snapshots") as of_observers,
+        recording(spec) as (operations, snapshots),
+        uncollected(),
+        asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
     ):
-        operations = OperationRows(of_sessions, spec.block, names)
-        snapshots = Snapshots(of_observers, spec.block, names, spec.registers)
-        gc.collect()
-        gc.disable()  # a collection would be a stall of every session
-        try:
-            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-                result = runner.run(_run(spec, operations, snapshots))
-        finally:
-            gc.enable()
-            operations.flush()
-            snapshots.flush()
-        result.requests = operations.rows
-        return result
+        return runner.run(_run(spec, operations, snapshots))
 
 
-async def _run(spec: SessionsSpec, operations: OperationRows, snapshots: Snapshots) -> LoadResult:
+async def _run(spec: SessionsSpec, operations: PackedRows, snapshots: PackedRows) -> LoadFigures:
     nodes, course = KnownNodes(spec), LoadState(spec.epoch_ns)
     courses = Courses(spec.scripts, spec.seed) if spec.scripts else None
     sessions = [Session(number, spec, nodes, operations, course, courses) for number in range(spec.sessions)]
@@ -60,8 +49,7 @@ async def _run(spec: SessionsSpec, operations: OperationRows, snapshots: Snapsho
     tending = asyncio.create_task(nodes.tend())
     try:
         await _open(spec, nodes, sessions, observers)
-        result = LoadResult(from_ns=time.monotonic_ns() - spec.epoch_ns)
-        result.warm_until_ns = result.from_ns + int(spec.warmup_s * 1e9)
+        from_ns = time.monotonic_ns() - spec.epoch_ns
         lives = [asyncio.create_task(each.live()) for each in everyone]
         cpu, wall = time.process_time_ns(), time.monotonic_ns()
         spec.ready_file.touch()
@@ -70,8 +58,8 @@ async def _run(spec: SessionsSpec, operations: OperationRows, snapshots: Snapsho
             for life in done:
                 life.result()  # nobody ends before the load does, but by a bug, which is raised here
             await asyncio.sleep(_LOOK_S)
-        result.to_ns = time.monotonic_ns() - spec.epoch_ns
-        result.cpu_percent = 100 * (time.process_time_ns() - cpu) / max(time.monotonic_ns() - wall, 1)
+        to_ns = time.monotonic_ns() - spec.epoch_ns
+        cpu_percent = 100 * (time.process_time_ns() - cpu) / max(time.monotonic_ns() - wall, 1)
         course.ended.set()
         grace_s = _GRACE_OF_SCRIPTS_S if spec.scripts else _GRACE_S
         waiting = (await asyncio.wait(lives, timeout=min(grace_s, spec.timeout_s)))[1]
@@ -87,8 +75,16 @@ async def _run(spec: SessionsSpec, operations: OperationRows, snapshots: Snapsho
         nodes.close()
         with contextlib.suppress(asyncio.CancelledError):
             await tending
-    result.sqlstates, result.problems = dict(course.sqlstates), course.problems
-    return result
+    return LoadFigures(
+        from_ns=from_ns,
+        warm_until_ns=from_ns + int(spec.warmup_s * 1e9),
+        to_ns=to_ns,
+        requests=operations.rows,
+        generator_cpu_percent=cpu_percent,
+        pool_busy_fraction=math.nan,
+        sqlstates=course.sqlstates,
+        problems=course.problems,
+    )
 
 
 async def _open(spec: SessionsSpec, nodes: KnownNodes, sessions: list[Session], observers: list[Observer]) -> None:

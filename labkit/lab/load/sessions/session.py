@@ -15,11 +15,12 @@ import asyncpg
 
 from labkit.lab.load import records
 from labkit.lab.load.given_up import CANCEL_S
+from labkit.lab.load.packed_rows import PackedRows
 from labkit.lab.load.records import FAIL, OK, UNKNOWN
 from labkit.lab.load.sessions import registers
 from labkit.lab.load.sessions.nodes import KnownNodes, NodeConnections, NotConnected, within
 from labkit.lab.load.sessions.queries import Courses, Queries, ScriptFailed
-from labkit.lab.load.sessions.recording import READ, WRITE, OperationRows, Snapshots
+from labkit.lab.load.sessions.recording import READ, WRITE
 from labkit.lab.load.sessions.spec import SessionsSpec
 from labkit.lab.routing import sessions as routing
 from labkit.lab.service.pool import CANNOT_CONNECT
@@ -65,7 +66,7 @@ class Session:
         number: int,
         spec: SessionsSpec,
         nodes: KnownNodes,
-        operations: OperationRows,
+        operations: PackedRows,
         course: LoadState,
         scripts: Courses | None,
     ) -> None:
@@ -223,7 +224,7 @@ class Observer:
     """Reads all shared registers of one node in one statement, as fast as it answers, or with a session's pauses."""
 
     def __init__(
-        self, number: int, node: int, spec: SessionsSpec, nodes: KnownNodes, snapshots: Snapshots, course: LoadState
+        self, number: int, node: int, spec: SessionsSpec, nodes: KnownNodes, snapshots: PackedRows, course: LoadState
     ) -> None:
         self._number, self.node, self._nodes, self._add, self._course = number, node, nodes, snapshots.add, course
         self._registers, self._think_s = spec.registers, spec.think_s
@@ -241,4 +242,4 @@ class Observer:
             except (NotConnected, *CANNOT_CONNECT):
                 await within(lambda: not self._nodes.is_away(self.node) or self._course.over, 0.05)
                 continue
-            self._add(start_ns - epoch_ns, time.monotonic_ns() - epoch_ns, self._number, self.node, versions)
+            self._add(start_ns - epoch_ns, time.monotonic_ns() - epoch_ns, self._number, self.node, *versions)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 
 from labkit.lab.load.targets import Target
@@ -37,6 +37,12 @@ class SessionWork:
     timeout_s: float
     seed: int
     scripts: Scripted | None = None
+
+    @staticmethod
+    def of(parameters: object, seed: int, scripts: Scripted | None) -> SessionWork:
+        """Of parameters that have the same names."""
+        same = {each.name: getattr(parameters, each.name) for each in fields(SessionWork) if each.name != "scripts"}
+        return SessionWork(**same | {"seed": seed}, scripts=scripts)
 
 
 @dataclass(frozen=True, kw_only=True)
