@@ -9,6 +9,9 @@ UV     := $(or $(shell command -v uv 2>/dev/null),$(BIN)/uv)
 # Processes that run tests: they wait for servers half of the time, so two more than there are cores.
 WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 
+# Of a run of tests: those that go side by side, and those that measure time.
+PARTS ?= together alone
+
 # Every process reads labkit and its tests as bytecode, which is written once, also where the environment says not to.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -55,12 +58,10 @@ unit: install-dev
 # $(call run-tests,WHICH): most of them side by side, then alone what measures time, also if others have failed. What fails
 # there is measured once more: a virtual machine can stand still for seconds. The exit code is that of the first failure.
 define run-tests
-	@failed=0; \
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder -m 'not alone and ($(1))' || failed=$$?; \
-	alone() { $(BIN)/python -m pytest -m 'alone and ($(1))' $$(grep -rl 'mark\.alone' tests --include='test_*.py') "$$@"; }; \
-	alone || alone --last-failed || \
-	  failed=$$(($$failed ? $$failed : $$?)); \
-	exit $$failed
+	@together() { $(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder -m 'not alone and ($(1))'; }; \
+	timed() { $(BIN)/python -m pytest -m 'alone and ($(1))' $$(grep -rl 'mark\.alone' tests --include='test_*.py') "$$@"; }; \
+	alone() { timed || timed --last-failed; }; \
+	failed=0; for part in $(PARTS); do $$part || failed=$$(($$failed ? $$failed : $$?)); done; exit $$failed
 endef
 
 test: install-dev

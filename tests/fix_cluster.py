@@ -36,8 +36,9 @@ REPLICAS = 2
 def own_ports() -> Iterator[None]:
     """Ports of its own for every process that runs tests: a free port may be another's before its server listens."""
     number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    each = len(local_ports.PORTS) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-    first = local_ports.PORTS.start + number * each
+    every = local_ports.ports()
+    each = len(every) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    first = every.start + number * each
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LABKIT_PORTS", f"{first}-{first + each - 1}")
         yield
