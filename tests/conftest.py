@@ -12,7 +12,7 @@ import labkit.analysis.report  # noqa: F401  before a test imports nbformat, whi
 
 pytest_plugins = ["fix_cluster", "fix_consistency", "fix_driven", "fix_http", "fix_load", "fix_managed"]
 pytest_plugins += ["fix_managers", "fix_providers", "fix_runs", "fix_service", "fix_browser", "fix_neighbours"]
-pytest_plugins += ["fix_attached"]
+pytest_plugins += ["fix_attached", "fix_mending"]
 
 # A shell starts what it runs in the background with Ctrl-C ignored, and every program started from there inherits that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -27,16 +27,14 @@ hypothesis.settings.load_profile("labkit")
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """With several workers (--dist loadgroup), the tests of a file share one, and with it the clusters that they share.
 
-    Those on Docker are one group: they look at the engine's clusters. Those of the compose file alone do not,
-    and wait for health checks most of their time. The longest groups begin first.
+    The longest begin first: notebooks, then those on Docker.
     """
     if "PYTEST_XDIST_WORKER" not in os.environ:
         return
     for item in items:
-        on_docker = _on_docker(item) and item.path.stem != "test_compose_file"
-        item.add_marker(pytest.mark.xdist_group("docker" if on_docker else item.path.stem))
+        item.add_marker(pytest.mark.xdist_group(item.path.stem))
     folders = ("notebooks", "cluster", "unit")
-    items.sort(key=lambda item: (not _on_docker(item), folders.index(item.path.parent.name)))
+    items.sort(key=lambda item: (folders.index(item.path.parent.name), not _on_docker(item)))
 
 
 def _on_docker(item: pytest.Item) -> bool:

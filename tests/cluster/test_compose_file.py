@@ -44,7 +44,7 @@ def ports() -> list[int]:
 
 
 @pytest.fixture(scope="module")
-def compose(docker_engine: str, passwords: Path, ports: list[int]) -> Iterator[Compose]:
+def project(docker_engine: str, passwords: Path, ports: list[int]) -> Iterator[Compose]:
     """Run docker compose on the project's file, under a name, passwords and ports of its own."""
     environment = os.environ | {f"LABKIT_PORT_{i + 1}": str(port) for i, port in enumerate(ports)}
     environment |= {"LABKIT_CLUSTER": NAME, "LABKIT_PASSWORDS": str(passwords), "LABKIT_PG_IMAGE": docker_engine}
@@ -59,10 +59,23 @@ def compose(docker_engine: str, passwords: Path, ports: list[int]) -> Iterator[C
 
 
 @pytest.fixture(scope="module")
-def service(compose: Compose, python_image: str, ports: list[int]) -> Iterator[httpx.Client]:
+def failed_before(request: pytest.FixtureRequest) -> int:
+    return request.session.testsfailed
+
+
+@pytest.fixture
+def compose(project: Compose, failed_before: int, request: pytest.FixtureRequest) -> Compose:
+    """The same. Each test goes on from the one before: after a failure it would only wait for its deadlines."""
+    if request.session.testsfailed > failed_before:
+        pytest.fail("an earlier test of these containers has failed", pytrace=False)
+    return project
+
+
+@pytest.fixture(scope="module")
+def service(project: Compose, python_image: str, ports: list[int]) -> Iterator[httpx.Client]:
     """Ask the service, which is built and started beside the nodes that run."""
     assert python_image
-    compose("--profile", "service", "up", "-d")
+    project("--profile", "service", "up", "-d")
     with httpx.Client(base_url=f"http://127.0.0.1:{ports[-1]}", trust_env=False, timeout=30) as client:
         yield client
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -135,11 +136,13 @@ def test_a_cluster_s_life(each_provider: Provider, make_each: Callable[..., Clus
 
     with needs_restart.primary().connect() as connection:
         connection.execute("CREATE TABLE kept (id int)")
+    ports = [node.port for node in cluster.nodes]
     each_provider.down(cluster.name)
     stopped = each_provider.find(cluster.name)
     assert stopped is not None
     assert not any(node.control.running() for node in stopped.nodes)
     cluster = make_each(replicas=1, settings=settings)
+    assert [node.port for node in cluster.nodes] == ports
     with cluster.primary().connect() as connection:
         assert connection.execute("SELECT count(*) FROM kept").fetchone() == (0,)
 
@@ -174,7 +177,7 @@ def test_a_specification_is_refused_with_all_that_is_wrong(each_provider: Provid
 def test_a_port_that_is_taken_is_named(make_each: Callable[..., Cluster], each_provider: Provider) -> None:
     with taken_port() as port, pytest.raises(ClusterError, match=f"port {port} is taken"):
         make_each(replicas=0, base_port=port)
-    assert not any(name.startswith("own-") for name in each_provider.names()), "nothing is left half up"
+    assert f"own-{os.getpid()}" not in each_provider.names(), "nothing is left half up"
 
 
 def test_200_mb_written_are_200_mb_sampled(each_cluster: Cluster) -> None:

@@ -165,9 +165,8 @@ def test_data_without_containers_is_not_taken_for_a_run_s_own() -> None:
 def test_a_program_that_a_killed_lab_left_beside_a_node_is_removed_and_is_no_cluster(containers: Cluster) -> None:
     assert containers.nodes
     image = docker("inspect", "--format", "{{.Config.Image}}", f"{NAME}-pg1")
-    before = [name for name in ComposeProvider().names() if not name.startswith("alone-")]  # test_compose_file.py's
     left = docker("run", "--detach", "--label", f"labkit.program={NAME}", "--entrypoint", "sleep", image, "600")
-    assert [name for name in ComposeProvider().names() if not name.startswith("alone-")] == before
+    assert [name for name in ComposeProvider().names() if NAME in name] == [NAME]
     ComposeProvider().down(NAME)
     assert left not in docker("ps", "--all", "--quiet", "--no-trunc")
     again = ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))

@@ -1,0 +1,56 @@
+"""A test that fails may leave a shared cluster broken. It is mended; if that fails, its later tests fail at once."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from weakref import WeakKeyDictionary
+
+import pytest
+
+from labkit.errors import LabkitError
+from labkit.lab import clusters
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.powers import Isolatable, Killable
+from labkit.lab.managers.managed_cluster import ManagedCluster
+
+MENDED_S = 30.0
+_BROKEN: WeakKeyDictionary[Cluster, str] = WeakKeyDictionary()
+
+
+def mend(shared: Cluster) -> None:
+    """Undo every fault, and start what is down. Raises LabkitError unless the cluster is whole then."""
+    cluster = clusters.find(shared.name, provider=shared.provider) or shared  # a manager may have taken it over
+    for control in (node.control for node in cluster.nodes if node.control.running()):
+        if isinstance(control, Killable):
+            control.resume()
+        if isinstance(control, Isolatable):
+            control.rejoin_network()
+    if isinstance(cluster, ManagedCluster):
+        if cluster.links:
+            cluster.links.mend()
+        clusters.up(cluster.name, len(cluster.nodes) - 1).wait_streaming(MENDED_S)
+        return
+    for node in cluster.nodes:
+        node.control.start()
+    for node in cluster.nodes:
+        node.wait_ready(MENDED_S)
+    cluster.wait_streaming(MENDED_S)
+
+
+@pytest.fixture(autouse=True)
+def mended(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Only fixtures of a wider scope are set up before this one, so the clusters that it finds are shared."""
+    given = request.node.funcargs.values()
+    shared = [each for each in given if isinstance(each, Cluster) and each.provider != "attach"]
+    for cluster in shared:
+        if cluster in _BROKEN:
+            pytest.fail(_BROKEN[cluster], pytrace=False)
+    failed = request.session.testsfailed
+    yield
+    if request.session.testsfailed > failed:
+        for cluster in shared:
+            try:
+                mend(cluster)
+            except LabkitError as error:
+                _BROKEN[cluster] = f"{request.node.name} has left cluster {cluster.name} broken: {error}"
+                break
