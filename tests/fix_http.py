@@ -6,17 +6,10 @@ import contextlib
 import re
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
-from dataclasses import replace
-from pathlib import Path
-from typing import Any
 
 import pytest
 
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.spec import LoadSpec
-from labkit.lab.routing import ThroughService
 from labkit.lab.workloads.base import HttpAnswer
 
 Behaviour = Callable[[socket.socket, bytes], None]
@@ -85,23 +78,6 @@ def scripted() -> Iterator[Callable[[Behaviour], Scripted]]:
             return server
 
         yield start
-
-
-def load_on(url: str, workload: Any, folder: Path, users: int = 5, **changes: Any) -> LoadSpec:
-    """Users who ask a service for half a second, on a connection each; its tables go into `folder`."""
-    spec = LoadSpec(
-        workload=workload,
-        targets=ThroughService(url, users).targets,
-        arrivals=Closed(users),
-        duration_s=0.5,
-        warmup_s=0,
-        timeout_s=20,
-        seed=1,
-        part=folder / "ops" / "part.parquet",
-        epoch_ns=time.monotonic_ns(),
-        beside=folder / "timings" / "part.parquet",
-    )
-    return replace(spec, **changes)
 
 
 class Echo:

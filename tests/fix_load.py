@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pandas as pd
 import pytest
@@ -15,9 +16,11 @@ from labkit.lab import dataset
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load.arrivals import Closed
+from labkit.lab.load.arrivals import Arrivals, Closed
 from labkit.lab.load.engine import run_load
+from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import LoadSpec, Target
+from labkit.lab.routing import ThroughService
 from labkit.lab.workloads.get_user import GetUser
 from labkit.run.parts import Tables
 from labkit.run.schema import LoadFigures
@@ -35,17 +38,25 @@ def seeded(cluster: Cluster) -> Cluster:
 
 @pytest.fixture
 def load(seeded: Cluster, tmp_path: Path) -> LoadSpec:
-    return LoadSpec(
-        workload=GetUser(DATA),
-        targets=targets([seeded.primary()]),
-        arrivals=Closed(20),
-        duration_s=0.5,
-        warmup_s=0.2,
-        timeout_s=5.0,
-        seed=1,
-        part=tmp_path / "run" / "ops" / "part.parquet",
-        epoch_ns=time.monotonic_ns(),
-    )
+    return a_spec(GetUser(DATA), targets([seeded.primary()]), Closed(20), tmp_path / "run", warmup_s=0.2)
+
+
+@pytest.fixture(scope="module")
+def generators() -> Iterator[Generators]:
+    with Generators() as started:
+        yield started
+
+
+def a_spec(workload: Any, to: Iterable[Target], when: Arrivals, folder: Path, **changes: Any) -> LoadSpec:
+    """A load of half a second, whose tables go into `folder`."""
+    part = folder / "ops" / "part.parquet"
+    return replace(LoadSpec(workload, tuple(to), when, 0.5, 0.0, 5.0, 1, part, epoch_ns=time.monotonic_ns()), **changes)
+
+
+def load_on(url: str, workload: Any, folder: Path, users: int = 5, **changes: Any) -> LoadSpec:
+    """Users who ask a service for half a second, on a connection each; its tables go into `folder`."""
+    changes = {"timeout_s": 20, "beside": folder / "timings" / "part.parquet"} | changes
+    return a_spec(workload, ThroughService(url, users).targets, Closed(users), folder, **changes)
 
 
 def targets(nodes: Iterable[Node], connections: int = 4) -> tuple[Target, ...]:

@@ -11,8 +11,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from fix_http import load_on
-from fix_load import DATA, drive
+from fix_load import DATA, drive, load_on
 
 from labkit.errors import BadInput, LoadError
 from labkit.lab.load import records

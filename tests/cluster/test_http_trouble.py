@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fix_http import Behaviour, Echo, Scripted, answer, load_on
-from fix_load import drive, in_background
+from fix_http import Behaviour, Echo, Scripted, answer
+from fix_load import drive, in_background, load_on
 
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import records

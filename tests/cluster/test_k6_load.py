@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from fix_load import DATA
+from fix_load import DATA, a_spec
 from fix_programs import needs
 
 from labkit.analysis import frames
@@ -59,16 +59,8 @@ def test_a_block_of_k6_stands_in_the_same_tables(service: Service, generators: G
 @pytest.fixture
 def spec(tmp_path: Path) -> LoadSpec:
     """A load that goes on until it is stopped, on an address where nothing answers."""
-    return LoadSpec(
-        workload=GetUser(DATA),
-        targets=(Target("service", "http://127.0.0.1:9", 2),),
-        arrivals=Closed(2, think_s=0.1),
-        duration_s=60,
-        warmup_s=0,
-        timeout_s=5,
-        seed=1,
-        part=tmp_path / "ops.parquet",
-    )
+    nowhere = Target("service", "http://127.0.0.1:9", 2)
+    return a_spec(GetUser(DATA), [nowhere], Closed(2, think_s=0.1), tmp_path, duration_s=60)
 
 
 def test_what_k6_cannot_be_asked_is_refused_and_so_is_its_absence(

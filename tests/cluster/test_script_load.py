@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-from fix_load import drive, in_background, targets
+from fix_load import a_spec, drive, in_background, targets
 
 from labkit.errors import BadInput, LoadError
 from labkit.experiments import own_queries
@@ -49,16 +49,8 @@ def accounts(cluster: Cluster) -> Iterator[Node]:
 def load(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> LoadSpec:
     """Four users run the scripts for half a second."""
     scripts = tuple(read(text, f"{i}.sql", KNOWN) for i, text in enumerate(texts, 1))
-    return LoadSpec(
-        workload=Scripted("mine", scripts, weights, tuple(KNOWN.items()), writing=(True,) * len(scripts)),
-        targets=targets([node]),
-        arrivals=Closed(4, think_s=0.002),
-        duration_s=0.4,
-        warmup_s=0.1,
-        timeout_s=5.0,
-        seed=1,
-        part=tmp_path / "run" / "ops" / "part.parquet",
-    )
+    mix = Scripted("mine", scripts, weights, tuple(KNOWN.items()), writing=(True,) * len(scripts))
+    return a_spec(mix, targets([node]), Closed(4, think_s=0.002), tmp_path / "run", duration_s=0.4, warmup_s=0.1)
 
 
 def run(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> tuple[LoadFigures, pd.DataFrame]:

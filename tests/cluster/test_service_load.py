@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from fix_http import load_on
-from fix_load import DATA
+from fix_load import DATA, load_on
 
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import merge

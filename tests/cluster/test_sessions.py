@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pandas as pd
 import pytest
 
+from labkit import ReadConsistency
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.sessions import registers
 from labkit.lab.load.sessions.driving import sessions
@@ -17,29 +17,12 @@ from labkit.lab.load.shards import Generators
 from labkit.names import ReadPolicy
 from labkit.run.store import Run, RunStore
 
-ASKED = SessionWork(
-    sessions=6,
-    think_s=0,
-    registers=3,
-    reloads=3,
-    levels=("on", "off"),
-    after_write_s=0.02,
-    wait_s=0.1,
-    warmup_s=0,
-    timeout_s=10,
-    seed=1,
-)
+ASKED = SessionWork.of(ReadConsistency(sessions=6, registers=3, levels="on,off", warmup_s=0), seed=1, scripts=None)
 
 
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
     return RunStore(tmp_path).create("read-consistency", {})
-
-
-@pytest.fixture(scope="module")
-def generators() -> Iterator[Generators]:
-    with Generators() as started:
-        yield started
 
 
 def drive(cluster: Cluster, run: Run, generators: Generators, policy: ReadPolicy, block: int = 0) -> pd.DataFrame:
