@@ -97,7 +97,8 @@ class Plot(Chart):
         )
 
     def _dot(self, series: Series, px: float, py: float, label: str, x: Scale, y: Scale) -> Markup:
-        said = f"{label or series.name}: {figure(py)} {self.y.unit} at {figure(px)} {self.x.unit or self.x.name}"
+        unit = self.x.unit or (self.x.name.removesuffix("s") if px == 1 else self.x.name)
+        said = f"{label or series.name}: {figure(py)} {self.y.unit} at {figure(px)} {unit}"
         place = at(left=x.share(px), bottom=y.share(py))
         return tag(f"i.dot.{series.tone}", style=place, title=" ".join(said.split()), data_name=series.name)
 
