@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -11,11 +12,13 @@ import numpy as np
 import pytest
 from fix_records import a_host, a_load, a_sampling, a_server
 
+from labkit import paths
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.lab.load.records import WRONG_ANSWER
 from labkit.run.schema import OUTCOMES, Facts, Follower, HostCpu, Intervention, LoadBlock, Postgresql
-from labkit.run.store import Run, RunStore
+from labkit.run.store import Run, RunStore, read_run
 
+MakeRun = Callable[..., Run]
 SECOND = 1_000_000_000
 ARMS = ("primary-only", "replicas-round-robin")
 MORE_ARMS = tuple(f"{arm}-more-connections" for arm in ARMS)
@@ -141,6 +144,28 @@ def as_if_asked(run: Run, experiment: str, **parameters: Any) -> Run:
     return other
 
 
+def sample_of(experiment: str) -> Run:
+    """The first of its recorded runs that come with labkit, read anew."""
+    return read_run(min((paths.sample_runs() / experiment).iterdir()))
+
+
+def edit(run: Run, change: Callable[[dict[str, Any]], object] = id, without: tuple[str, ...] = ()) -> None:
+    """Change run.json by hand, and take these fields out of it."""
+    file = run.path / "run.json"
+    content = json.loads(file.read_text(encoding="utf-8"))
+    change(content)
+    file.write_text(json.dumps({name: content[name] for name in content if name not in without}), encoding="utf-8")
+
+
+def requests(block: int, start_ns: np.ndarray, latency_ns: Any, failed: Any = 0, **columns: Any) -> dict[str, Any]:
+    """Rows of the table ops: pg1 has answered each without a wait, and rightly unless `failed` says otherwise."""
+    none = np.zeros(len(start_ns), np.int32)
+    rows = {"block": none + block, "node": (none, ["pg1"]), "start_ns": start_ns, "wait_ns": 0 * start_ns}
+    rows |= {"latency_ns": 0 * start_ns + latency_ns, "rows": none + 1}
+    codes = (none + failed).astype(np.int32)
+    return rows | {"outcome": (codes, OUTCOMES), "sqlstate": (codes, ["", "57P01"])} | columns
+
+
 NODES = ("pg1", "pg2", "pg3")
 
 
@@ -225,7 +250,7 @@ def _samples(recipe: Recipe, end: int) -> dict[str, Any]:
 
 
 @pytest.fixture
-def make_run(tmp_path: Path) -> Callable[..., Run]:
+def make_run(tmp_path: Path) -> MakeRun:
     """`make_run(rounds=4, …)`: a run directory with the truths of that `Recipe`."""
 
     def make(**changes: Any) -> Run:

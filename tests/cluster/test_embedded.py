@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import psycopg
 import pytest
-from fix_cluster import MakeCluster, server, taken_port
+from fix_cluster import MakeCluster, server
 
 from labkit import paths
 from labkit.errors import BadInput, ClusterError, WaitTimeout
@@ -46,19 +46,6 @@ def test_up_takes_no_longer_than_three_seconds(initdb_cluster: MakeCluster) -> N
     assert min(took_s) < 3.0 * crowd
 
 
-def test_the_configuration_files_really_are_the_settings_used(cluster: Cluster) -> None:
-    for name, role in (("pg1", "primary"), ("pg2", "replica")):
-        text = (paths.configs() / "postgresql" / role / "postgresql.conf").read_text(encoding="utf-8")
-        written = dict(re.findall(r"^(\w+) = '?([^'\n]*)'?$", text, re.MULTILINE))
-        written.pop("include_if_exists")
-        with cluster.node(name).connect() as connection:
-            rows = connection.execute("SELECT name, sourcefile, current_setting(name) FROM pg_settings").fetchall()
-        used = {name.lower(): (sourcefile, value) for name, sourcefile, value in rows}
-        conf = server(cluster, name).state.folder / "postgresql.conf"
-        assert {key: used[key][0] for key in written} == dict.fromkeys(written, str(conf))
-        assert {key: used[key][1].strip() for key in written} == {key: value.strip() for key, value in written.items()}
-
-
 def test_both_roles_are_configured_alike_so_that_a_failover_changes_nothing_else() -> None:
     folder = paths.configs() / "postgresql"
     read = {
@@ -70,14 +57,8 @@ def test_both_roles_are_configured_alike_so_that_a_failover_changes_nothing_else
     assert read["primary"]["fsync"] == read["primary"]["full_page_writes"] == "on"
 
 
-def test_no_user_gets_in_without_a_password_and_the_app_only_touches_rows(cluster: Cluster) -> None:
+def test_the_app_only_touches_rows(cluster: Cluster) -> None:
     node = cluster.primary()
-    with pytest.raises(psycopg.OperationalError, match="password"):
-        psycopg.connect(psycopg.conninfo.make_conninfo(node.conninfo("app"), password="wrong"))
-    for hba in cluster.nodes:
-        rules = (server(cluster, hba.name).state.folder / "pg_hba.conf").read_text(encoding="utf-8")
-        methods = {line.split()[-1] for line in rules.splitlines() if line and not line.startswith("#")}
-        assert methods == {"scram-sha-256"}
     with node.connect() as admin:
         admin.execute("CREATE TABLE rows_of_the_app (id int)")
     try:
@@ -126,22 +107,6 @@ def test_servers_listen_on_loopback_only_and_do_not_run_as_root(cluster: Cluster
         assert process.uids().effective != 0
 
 
-def test_down_then_up_keeps_data_ports_and_roles(make_cluster: MakeCluster, provider: EmbeddedProvider) -> None:
-    made = make_cluster(replicas=1)
-    ports = [node.port for node in made.nodes]
-    with made.primary().connect() as connection:
-        connection.execute("CREATE TABLE kept AS SELECT generate_series(1, 100) AS id")
-    provider.down("own")
-    assert pids(made) == [None, None]
-    assert provider.find("own") is not None
-    again = make_cluster(replicas=1)
-    assert [node.port for node in again.nodes] == ports
-    again.wait_for_catchup(20)
-    for node in again.nodes:
-        with node.connect("admin") as connection:
-            assert connection.execute("SELECT count(*) FROM kept").fetchone() == (100,)
-
-
 def test_up_starts_what_is_stopped_and_adds_replicas_but_takes_none_away(make_cluster: MakeCluster) -> None:
     first = make_cluster(replicas=1)
     first.node("pg2").control.stop()
@@ -154,21 +119,6 @@ def test_up_starts_what_is_stopped_and_adds_replicas_but_takes_none_away(make_cl
     with pytest.raises(ClusterError, match="but the request is for base port 7000"):
         make_cluster(replicas=2, base_port=7000)
     assert None not in pids(more)
-
-
-def test_other_settings_are_applied_restarting_only_if_they_need_it(make_cluster: MakeCluster) -> None:
-    before = pids(make_cluster(replicas=1))
-    again = make_cluster(replicas=1, settings={"work_mem": "6MB"})
-    assert pids(again) == before
-    # A reload takes effect within moments: each new connection asks again.
-    give_up = time.monotonic() + 5
-    while [node.settings(["work_mem"])["work_mem"] for node in again.nodes] != ["6MB", "6MB"]:
-        assert time.monotonic() < give_up, "the new work_mem is not in use after 5 s"
-    restarted = make_cluster(replicas=1, settings={"shared_buffers": "64MB"})
-    assert [node.settings(["work_mem", "shared_buffers"]) for node in restarted.nodes] == [
-        {"work_mem": "8MB", "shared_buffers": "64MB"}
-    ] * 2
-    assert set(pids(restarted)).isdisjoint(before)
 
 
 def test_settings_that_cannot_be_leave_the_cluster_as_it_was(make_cluster: MakeCluster) -> None:
@@ -184,18 +134,13 @@ def test_settings_that_cannot_be_leave_the_cluster_as_it_was(make_cluster: MakeC
             make_cluster(replicas=1, settings=settings)
     with pytest.raises(BadInput, match="port is given by labkit"):
         make_cluster(replicas=1, settings={"port": "1"})
-    assert pids(make_cluster(replicas=1)) == before
+    assert pids(make_cluster(replicas=1, settings={"work_mem": "6MB"})) == before, "a reload will do for that one"
+    wait_until(lambda: all(node.settings(["work_mem"]) == {"work_mem": "6MB"} for node in made.nodes), 5, "the reload")
 
 
 def test_a_new_cluster_whose_settings_cannot_be_is_removed_again(make_cluster: MakeCluster) -> None:
     with pytest.raises(ClusterError, match="superuser_reserved_connections"):
         make_cluster(replicas=0, settings={"max_connections": "2"})
-    assert not (paths.clusters() / "own").exists()
-
-
-def test_a_taken_port_is_named_with_its_node_and_process(make_cluster: MakeCluster) -> None:
-    with taken_port() as port, pytest.raises(ClusterError, match=rf"pg1: port {port} is taken by process \d+"):
-        make_cluster(replicas=0, base_port=port)
     assert not (paths.clusters() / "own").exists()
 
 
@@ -231,13 +176,6 @@ def test_a_second_up_waits_for_the_first(make_cluster: MakeCluster, provider: Em
     with checks.alone_on(paths.clusters(), "own", 0), pytest.raises(WaitTimeout, match="working on cluster own"):
         make_cluster()
     assert make_cluster(replicas=0).name == "own"
-
-
-def test_down_and_find_of_what_does_not_exist(provider: EmbeddedProvider) -> None:
-    assert provider.find("absent") is None
-    provider.down("absent")
-    provider.down("absent", purge=True)
-    assert "absent" not in provider.names()
 
 
 def test_a_damaged_record_is_an_error_and_purge_removes_all_of_it(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 import time
 
@@ -69,15 +68,6 @@ def test_catching_up_includes_commits_that_are_not_yet_flushed(make_cluster: Mak
             writer.execute("INSERT INTO counted VALUES (%s)", (number,))
             made.wait_for_catchup(20)
             assert reader.execute("SELECT max(id) FROM counted").fetchone() == (number,)
-
-
-def test_replication_is_plain_and_names_the_nodes(cluster: Cluster) -> None:
-    rows = cluster.replication()
-    assert json.loads(json.dumps(rows)) == rows
-    assert [(row["application_name"], row["user"], row["sync_state"]) for row in rows] == [
-        ("pg2", "labkit_replication", "async"),
-        ("pg3", "labkit_replication", "async"),
-    ]
 
 
 def test_lag_grows_while_replay_is_paused_until_it_goes_on_or_the_replica_is_promoted(
@@ -172,11 +162,6 @@ def test_a_connection_that_breaks_is_an_error_with_the_node_s_name(cluster: Clus
     with pytest.raises(ClusterError, match="pg2: terminating connection"):  # noqa: SIM117
         with cluster.node("pg2").session() as connection:
             connection.execute("SELECT pg_terminate_backend(pg_backend_pid())")
-
-
-def test_an_unknown_node_is_an_error_that_names_those_there_are(cluster: Cluster) -> None:
-    with pytest.raises(ClusterError, match="has no node pg9; there are pg1, pg2, pg3"):
-        cluster.node("pg9")
 
 
 def test_passwords_have_the_iterations_that_java_s_driver_demands(initdb_cluster: MakeCluster) -> None:

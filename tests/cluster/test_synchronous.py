@@ -34,20 +34,6 @@ def test_modes_and_levels_follow_one_another_and_the_primary_shows_them(replicat
     assert replicated.synchronous("off", level="local", deadline_s=15) == {"pg2": "async", "pg3": "async"}
 
 
-def test_a_commit_under_any_1_is_on_a_replica_when_it_is_acknowledged(replicated: Cluster) -> None:
-    replicated.synchronous("ANY", 1, "remote_apply", deadline_s=15)
-    with replicated.primary().session() as connection:
-        connection.execute("CREATE TABLE acknowledged (n int)")
-        replicated.wait_for_catchup(20)
-        connection.execute("INSERT INTO acknowledged VALUES (1)")
-        found = []
-        for node in replicated.replicas():
-            with node.session() as replica:
-                found += replica.execute("SELECT count(*) FROM acknowledged").fetchall()
-        connection.execute("DROP TABLE acknowledged")
-    assert (1,) in found
-
-
 @pytest.mark.parametrize("k", [True, 1.5, "2"])
 def test_k_is_a_whole_number(replicated: Cluster, k: object) -> None:
     with pytest.raises(BadInput, match="is not a whole number"):

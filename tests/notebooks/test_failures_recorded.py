@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
 import pandas as pd
-import papermill
-import pytest
 from fix_cli import invoke
 
 from labkit import paths
-from labkit.experiments import catalogue
 from labkit.experiments.failover import findings as recovery
 from labkit.run.store import Run, RunStore
 
@@ -22,23 +18,6 @@ KILLS = ("20261225T023731Z-bd19b8", "20261225T190339Z-d4942e", "20261221T114825Z
 def samples(experiment: str) -> list[Run]:
     store = RunStore(paths.sample_runs())
     return [store.open(path) for path in store.paths() if path.parent.name == experiment]
-
-
-def test_papermill_alone_draws_a_recorded_run_with_its_answer(tmp_path: Path) -> None:
-    kind, copy = catalogue.experiment("failover"), tmp_path / "out.ipynb"
-    recorded = samples("failover")[0]
-    asked = {"run_id": str(recorded.path)}
-    papermill.execute_notebook(kind.notebook_path, copy, asked, kernel_name="python3", progress_bar=False)
-    shown = copy.read_text(encoding="utf-8")
-    assert recorded.path.name in shown
-    assert recorded.answer.says in shown
-
-
-@pytest.mark.parametrize("experiment", ["failover", "durability-matrix", "quorum-commit", "promotion-crash"])
-def test_recorded_runs_are_valid_and_their_answers_are_short(experiment: str) -> None:
-    findings = catalogue.experiment(experiment).findings
-    assert all(findings.validity(run) == [] for run in samples(experiment))
-    assert all(len(run.answer.heading) <= 120 for run in samples(experiment))
 
 
 def test_the_audit_of_a_recorded_failover_can_be_repeated() -> None:

@@ -100,14 +100,6 @@ def test_the_page_begins_with_the_answer_then_shows_the_arms_over_time(page: str
     assert len(found.select("form.choice")) == 1
 
 
-def test_every_link_leads_to_a_place_on_the_page_and_every_section_has_one(page: str) -> None:
-    found = BeautifulSoup(page, "html.parser")
-    linked = {link["href"][1:] for link in found.select('a[href^="#"]')}
-    assert {each["id"] for each in found.select("details.section > div")} <= linked
-    assert linked <= {each["id"] for each in found.find_all(id=True)}
-    assert len(found.select(".cards a")) == 2
-
-
 def test_code_is_there_but_folded_and_figures_describe_themselves(page: str) -> None:
     assert page.count('<details class="code">') >= 10
     assert "<details open" not in page

@@ -31,7 +31,7 @@ def is_parameters(cell: nbformat.NotebookNode) -> bool:
 
 
 def test_there_are_notebooks() -> None:
-    assert {path.name for path in NOTEBOOKS} >= {experiment.notebook for experiment in EXPERIMENTS.values()}
+    assert set(NOTEBOOKS) >= {experiment.notebook_path for experiment in EXPERIMENTS.values()}
 
 
 def test_the_first_heading_is_a_question(notebook: nbformat.NotebookNode) -> None:
@@ -104,14 +104,7 @@ def test_git_holds_no_outputs_and_any_python_runs_it(notebook: nbformat.Notebook
 
 
 @pytest.mark.parametrize("experiment", EXPERIMENTS.values(), ids=lambda experiment: experiment.name)
-def test_an_experiment_s_notebook_has_its_parameters_with_their_defaults(experiment) -> None:
-    cells = code(nbformat.read(experiment.notebook_path, as_version=4))
-    written = [(each.targets[0].id, ast.literal_eval(each.value)) for each in ast.parse(cells[0].source).body]
-    assert written == [(row["name"], row["default"]) for row in experiment.parameters.table()]
-    assert f"labkit.{experiment.parameters.__name__}.from_notebook(globals())" in cells[1].source
-
-
-@pytest.mark.parametrize("experiment", EXPERIMENTS.values(), ids=lambda experiment: experiment.name)
-def test_an_experiment_s_notebook_names_its_quick_preset(experiment) -> None:
+def test_an_experiment_s_notebook_checks_its_parameters_and_names_its_quick_preset(experiment) -> None:
     text = experiment.notebook_path.read_text(encoding="utf-8")
+    assert f"labkit.{experiment.parameters.__name__}.from_notebook(globals())" in text
     assert f"`labkit run {experiment.name} -f configs/experiments/quick/{experiment.name}.yaml`" in text

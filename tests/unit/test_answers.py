@@ -7,7 +7,6 @@ import re
 import shutil
 from pathlib import Path
 
-import nbformat
 import numpy as np
 import pytest
 from fix_records import a_host_cpu
@@ -15,16 +14,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import labkit
-from labkit import paths
 from labkit.analysis.answers import changes, digits, html
 from labkit.analysis.charts import Axis, Bar, Bars, Changes, Grid, GridCell, Mark, Part, Phases, Plot, Series
+from labkit.analysis.words import Sentences
 from labkit.experiments import catalogue
 from labkit.run.schema import LoadBlock, TrialBlock
-from labkit.run.schema.answer import MOST_SHORT, Answer, Doubt, Next, Row
-from labkit.run.store import Run, RunStore, read_run
+from labkit.run.schema.answer import Answer, Doubt, Next, Row
+from labkit.run.store import Run, read_run
 
-SAMPLES = sorted(RunStore(paths.sample_runs()).paths())
-ALSO_SHOWN_IN = {"failover": ["00_start_here.ipynb"], "read-scaling": ["15_your_own_queries.ipynb"]}
 SHARES = st.floats(-0.95, 20) | st.floats(-0.02, 0.02)
 
 
@@ -115,45 +112,13 @@ def test_figures_have_two_or_three_digits(said, expected):
     assert said == expected
 
 
-@pytest.mark.parametrize("path", SAMPLES, ids=lambda path: f"{path.parent.name}/{path.name[-6:]}")
-def test_every_sample_has_a_short_answer_whose_links_lead_somewhere(path):
-    run = read_run(path)
-    kind, answer = catalogue.experiment(run.experiment), run.answer
-    assert len(answer.short) <= MOST_SHORT
-    assert len(answer.heading) <= 140
-    assert 1 <= len(answer.rows) <= 6
-    assert 2 <= len(answer.next) <= 3
-    for lesson in (kind.notebook_path, *(paths.notebooks() / name for name in ALSO_SHOWN_IN.get(run.experiment, ()))):
-        cells = nbformat.read(lesson, as_version=4).cells
-        headings = {cell.source.splitlines()[0].removeprefix("## ") for cell in cells if cell.source.startswith("## ")}
-        assert {each.section for each in answer.next if each.section} <= headings, lesson.name
-    assert Answer.model_validate_json(answer.model_dump_json()) == answer
-    shown = run._repr_mimebundle_()
-    assert answer.says in shown["text/plain"].replace("\n", " ")
-    assert "<figure" in shown["text/html"]
-    assert not re.search(r"\bnan\b|\bNone\b(?! of)|0\.0000", shown["text/html"] + str(labkit.verdicts(run)))
-
-
-@pytest.mark.parametrize("experiment", catalogue.EXPERIMENTS)
-def test_a_run_that_was_cut_off_early_has_an_answer_that_says_so(tmp_path, experiment):
-    first = min((paths.sample_runs() / experiment).iterdir())
-    run = read_run(Path(shutil.copytree(first, tmp_path / experiment / first.name)))
-    blocks = list(run.blocks)
-    for kept in sorted({1, len(blocks) // 2} - {0}):
-        run.update(blocks=blocks[:kept])
-        run.mark("failed", "interrupted by SIGTERM")
-        cut = read_run(run.path)
-        assert labkit.verdicts(cut)[0].startswith("Not valid: the run did not finish")
-        assert catalogue.summary(cut).valid is False
-        assert "Not valid" in cut._repr_mimebundle_()["text/html"]
-
-
 def test_what_users_named_stays_text():
     name = '<script>"mine"</script>'
     row = Row(label=name, measure=name, before=1.0, value=2.0, change=1.0, low=0.5, high=1.5, better="more")
     asked = Next(question=name, answer=f"`{name}`", section=name, command=name)
     facts = {"doubts": [Doubt(phrase=name, tag=name)], "next": [asked], "problems": [name]}
     answer = Answer(question=name, says=name, adds=name, short=name, **facts)
+    assert "<script>" not in Sentences([name])._repr_html_()
     for chart in (
         Changes([row], (name, name)),
         Bars(name, [Bar(name, 1.0, name, name, parts=[Part(name, 1.0, name)])], name),
@@ -176,13 +141,6 @@ def test_a_loss_with_one_load_is_not_hidden_by_another_that_shows_nothing(make_r
     answer = make_run(rates={("get-user", "replicas-round-robin"): 600}).answer
     assert answer.says == "40 % fewer reads for get-user."
     assert answer.adds.startswith("For search-users: no gain shown")
-
-
-def test_rounds_in_which_an_arm_answered_nothing_are_not_too_few_rounds(make_run):
-    run = make_run(workloads=("get-user",), rounds=4, failures={("get-user", "replicas-round-robin"): 10**6})
-    assert run.answer.says == "Cannot tell."
-    assert run.answer.adds.endswith("requests to the replicas failed.")
-    assert "0 rounds" not in str(labkit.verdicts(run))
 
 
 def test_the_limit_of_throughput_is_not_given_as_the_cause_of_a_latency(make_run):

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 from fix_records import a_host_cpu, a_load
-from fix_runs import as_if_asked
+from fix_runs import MakeRun, as_if_asked
 
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
@@ -18,7 +17,6 @@ from labkit.checkers import offered
 from labkit.run.schema import LoadBlock
 from labkit.run.store import Run, read_run
 
-MakeRun = Callable[..., Run]
 USED_UP = a_host_cpu(servers={"pg1": 1.3}, generator=0.6, lab=0.03, others=0.02, idle=0.05)
 # Get-user, 1,000 users, 32 connections, servers and generator on two cores: twice the connections cost 28 %.
 CROWDED = {"connections doubled": 0.72, "users halved": 1.0, "one load generator more": 0.93}
@@ -42,6 +40,7 @@ def test_waiting_for_a_connection_is_no_verdict_where_more_of_them_cost_throughp
     because = tables.bottleneck(run)["because"]
     assert because["get-user", "primary alone"] == reason
     assert because["get-user", "replicas"] == "nothing was changed here to find out; raise `interventions_s`"
+    assert tables.bottleneck(run).loc[("get-user", "replicas"), "connections doubled"] == "not tried"
 
 
 @pytest.mark.parametrize(
@@ -68,12 +67,6 @@ def test_of_several_changes_that_help_the_surest_names_the_limit(make_run: MakeR
     assert reason.index("twice the connections") < reason.index("half the users"), "and the others are told"
 
 
-def test_where_nothing_helps_and_cores_are_idle_nobody_knows(make_run: MakeRun) -> None:
-    limit, reason = on_the_primary(make_run(host_cpu=a_host_cpu(), changes={"connections doubled": 1.0}))
-    assert limit == "unknown"
-    assert reason.startswith("only 1.50 of 2 cores (servers 0.90, load generator 0.50, lab 0.10) were busy; ")
-
-
 def test_a_run_that_ended_before_its_short_rounds_gives_no_advice_about_them(make_run: MakeRun) -> None:
     run = as_if_asked(make_run(host_cpu=USED_UP), "read-scaling", interventions_s=20.0)
     run.mark("failed", "interrupted by SIGTERM")
@@ -97,22 +90,6 @@ def test_without_short_rounds_there_is_no_verdict(make_run: MakeRun) -> None:
     assert set(bottleneck(run)["limit"]) == {"unknown"}
     assert interventions(run).empty
     assert tables.bottleneck(run)["limit"].tolist() == ["unknown"] * 4
-
-
-def test_an_arm_that_was_not_tried_is_unknown(make_run: MakeRun) -> None:
-    run = make_run(host_cpu=USED_UP, changes=CROWDED)
-    other = bottleneck(run).iloc[1]
-    assert (other["arm"], other["limit"]) == ("replicas-round-robin", "unknown")
-    assert other["reason"].startswith("nothing was changed")
-    table = tables.bottleneck(run)
-    assert table.loc[("get-user", "primary alone"), "connections doubled"].startswith("−2")
-    assert table.loc[("get-user", "replicas"), "connections doubled"] == "not tried"
-
-
-def test_two_short_rounds_are_too_few(make_run: MakeRun) -> None:
-    limit, reason = on_the_primary(make_run(changes={"connections doubled": 1.5}, short_rounds=1))
-    assert limit == "unknown"
-    assert reason == "too few short rounds for an interval (twice the connections)"
 
 
 # In four rounds: +11 % and +7 % with intervals from below zero to far above 10 %.

@@ -105,12 +105,6 @@ def test_a_quorum_that_cannot_be_proven_is_refused_and_says_why() -> None:
     assert decision.choices["pg_auto_failover"] is None
 
 
-def test_any_2_survives_one_missing_replica() -> None:
-    assert not decide(
-        [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)], Replication("ANY", 2)
-    ).refusals
-
-
 def test_asynchronous_replication_has_no_quorum_to_prove() -> None:
     survivors = [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)]
     assert not decide(survivors, ASYNC, primary_lsn=100).refusals

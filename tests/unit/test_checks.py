@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-from collections import namedtuple
 from pathlib import Path
 
 import pytest
@@ -53,7 +52,7 @@ def test_a_quoted_value_never_ends_its_quotes(value: str) -> None:
 def test_a_taken_port_names_the_node_and_the_process() -> None:
     with (
         taken_port() as port,
-        pytest.raises(ClusterError, match=rf"pg2: port {port} is taken.*labkit\.down\(.*purge=True\)"),
+        pytest.raises(ClusterError, match=rf"pg2: port {port} is taken by process \d+.*labkit\.down\(.*purge=True\)"),
     ):
         local_ports.check_port("pg2", port)
     local_ports.check_port("pg2", port)
@@ -85,13 +84,6 @@ def test_free_ports_come_from_the_range_that_was_asked_for(monkeypatch: pytest.M
         monkeypatch.setenv("LABKIT_PORTS", wrong)
         with pytest.raises(BadInput, match="LABKIT_PORTS"):
             local_ports.free_ports(1, 0, [])
-
-
-def test_too_little_disk_names_what_is_needed_and_where(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    space = namedtuple("space", "free")
-    monkeypatch.setattr(checks.psutil, "disk_usage", lambda _: space(free=10 * 2**20))
-    with pytest.raises(ClusterError, match=r"about 600 MB needed, 10 MB free at .*LABKIT_DATA"):
-        checks.check_disk(tmp_path / "not" / "yet", 600 * 2**20, "3 servers")
 
 
 def test_a_server_that_is_named_twice_in_a_file_is_refused(tmp_path: Path) -> None:

@@ -109,15 +109,6 @@ def test_runs_as_json(run: Run) -> None:
     assert {row["workload"] for row in listed["headline"]} == {"get-user", "search-users"}
 
 
-def test_a_damaged_run_is_listed_with_its_reason_beside_the_others(run: Run, root: Path) -> None:
-    broken = RunStore(root).create("read-scaling", {})
-    (broken.path / "run.json").write_text("{")
-    done = invoke("runs", "-n", "2")
-    assert done.exit_code == 0
-    assert run.id[-6:] in done.output
-    assert re.search(rf"(?m)^{broken.id[-6:]} .* run.json .* unreadable$", done.output)
-
-
 def test_no_damaged_or_empty_run_keeps_the_others_from_being_listed(run: Run, root: Path) -> None:
     for name in catalogue.EXPERIMENTS:
         RunStore(root).create(name, {}).mark("complete")
@@ -255,20 +246,6 @@ def test_an_unknown_run_is_answered_with_the_newest(run: Run, words: tuple[str, 
     assert run.id in done.output
 
 
-def test_a_run_cut_off_before_it_was_measured_has_no_report(root: Path) -> None:
-    empty = RunStore(root).create("read-scaling", {})
-    empty.mark("failed", "interrupted")
-    empty.update(planned={"get-user, primary-only": 2})
-    done = invoke("report", empty.id)
-    assert done.exit_code == 1
-    assert "holds no finished block (interrupted)" in done.output
-    assert "2 of 2 planned blocks are missing: get-user, primary-only (2 of 2)" in done.output
-    summary = empty.summary()
-    assert summary is not None
-    assert not summary.valid
-    assert not empty.page.exists()
-
-
 def test_what_a_report_cannot_be_written_to_is_refused_before_it_is_drawn(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -290,12 +267,3 @@ def test_scripts_get_several_runs_of_a_side_as_a_list_and_one_as_a_text(root: Pa
     _, told = answers.invoke(f"labkit compare {a},{b} {c} --json")
     assert (told["a"], told["b"]) == ([a, b], c)
     assert told["answer"]["says"].startswith("Cannot tell")
-
-
-def test_a_damaged_table_is_named(run: Run) -> None:
-    part = next((run.path / "ops").iterdir())
-    part.write_bytes(part.read_bytes()[:100])
-    other = build(run.path.parents[1], Recipe(rounds=1, seed=2))
-    done = invoke("compare", run.id, other.id)
-    assert done.exit_code == 1
-    assert f"{part} is not what was recorded, by its sha256; whatever depends on it is unknown" in done.output

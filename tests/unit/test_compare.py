@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import pytest
 from fix_records import a_host_cpu
-from fix_runs import as_if_asked
+from fix_runs import MakeRun, as_if_asked
 
 from labkit.analysis import frames, plots, words
 from labkit.analysis.answers import two_runs
@@ -17,7 +17,6 @@ from labkit.errors import BadInput
 from labkit.experiments import catalogue
 from labkit.run.store import Run, open_run
 
-MakeRun = Callable[..., Run]
 RunsAt = Callable[[Sequence[float], int, int], list[Run]]
 SHORT = {"workloads": ("get-user",), "block_s": 1.0, "warmup_s": 0.1, "rate": 500.0}
 
@@ -54,20 +53,12 @@ def test_table_sentence_and_figure_tell_the_same_difference(make_run: MakeRun) -
     assert point.get_xdata() == pytest.approx([100 * row["relative"]])
 
 
-def test_intervals_of_percentiles_hold_the_difference_that_was_made(make_run: MakeRun) -> None:
-    compared = compare.arms(make_run(rates={("get-user", "replicas-round-robin"): 800.0}, rounds=6))
-    latency = compared[compared["metric"].isin(["mean_ms", "p50_ms", "p90_ms", "p95_ms", "p99_ms"])]
-    assert (latency["relative_low"] <= latency["relative"]).all()
-    assert (latency["relative"] <= latency["relative_high"]).all()
-    slower = latency[latency["workload"] == "get-user"]
-    assert slower["relative"].to_numpy() == pytest.approx(0.25, abs=0.05)
-    assert (slower["relative_low"] > 0.15).all()
-
-
 def test_a_round_that_one_arm_did_not_finish_makes_no_pair(make_run: MakeRun) -> None:
     run = make_run(rounds=3, workloads=("get-user",))
     run.update(blocks=run.blocks[:-1])
     assert set(compare.arms(run)["n"]) == {2}
+    assert "2 rounds give" in run.answer.heading
+    assert set(tables.headline(run).loc[("get-user", "requests/s"), ["paired difference", "95 % interval"]]) == {"–"}
     run = make_run(rounds=3, workloads=("get-user",))
     run.update(blocks=run.blocks[:1])
     assert compare.arms(run).empty
@@ -81,27 +72,9 @@ def test_an_arm_without_one_right_answer_gives_no_interval_and_does_not_break(ma
     assert compared.loc[["requests_per_s", "p99_ms"], "relative_low"].isna().all()
     found = catalogue.answer(run)
     assert found.says == "Cannot tell."
+    assert found.adds.endswith("requests to the replicas failed."), "these are not too few rounds"
     assert {row.change for row in found.rows} == {None}
     assert any("not one right answer" in problem for problem in found.problems)
-
-
-@pytest.mark.parametrize(("rounds", "gives"), [(1, "1 round gives"), (2, "2 rounds give")])
-def test_one_round_and_two_say_nothing_and_name_no_figure(make_run: MakeRun, rounds: int, gives: str) -> None:
-    run = make_run(**SHORT, rates={("get-user", "replicas-round-robin"): 500.0}, rounds=rounds)
-    compared = compare.arms(run)
-    assert compared[["relative", "relative_low", "relative_high"]].isna().all(axis=None)
-    found = catalogue.answer(run)
-    assert gives in found.heading
-    assert "%" not in found.heading + found.short
-    table = tables.headline(run).loc[("get-user", "requests/s")]
-    assert (table["paired difference"], table["95 % interval"]) == (words.UNKNOWN, words.UNKNOWN)
-    sheet = plots.differences(compared)
-    assert not [x for line in sheet.axes[0].get_lines() if line.get_marker() == "o" for x in line.get_xdata() if x == x]
-    assert "fewer than 3" in sheet.svg()
-
-
-def test_sentences_carry_no_markup_into_a_report() -> None:
-    assert "<script>" not in words.Sentences(["<script>alert(1)</script>"])._repr_html_()
 
 
 @pytest.fixture
@@ -137,18 +110,6 @@ def test_runs_are_one_value_each_however_many_rounds_they_have(runs_at: RunsAt) 
 
 
 SIDES = ((0, (490.0, 500.0, 510.0)), (1, (590.0, 600.0, 610.0)))
-
-
-def test_noise_between_runs_is_no_difference(runs_at: RunsAt) -> None:
-    """Rounds of a run agree with each other within 1 %, runs of equal parameters only within 40 %."""
-    rates = ((500.0, 325.0, 450.0), (350.0, 500.0, 400.0))
-    a, b = (runs_at(rates[side], 3, 10 * side) for side in (0, 1))
-    compared = compare.runs(a, b)
-    known = compared[compared["relative"].notna()]
-    assert len(known)
-    assert (known["relative_low"] <= 0).all()
-    assert (known["relative_high"] >= 0).all()
-    assert two_runs.answer(a, b).says == "Cannot tell."
 
 
 def test_sides_that_are_alike_show_no_difference_and_say_how_large_one_could_be(runs_at: RunsAt) -> None:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import itertools
-import json
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 from fix_records import a_load
-from fix_runs import ARMS, MORE_ARMS
+from fix_runs import ARMS, MORE_ARMS, MakeRun, edit
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -25,10 +23,8 @@ from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.lab.routing import Serving
 from labkit.lab.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE
 from labkit.run.schema import Block, CostBlock, Difference, LoadBlock
-from labkit.run.store import Run, RunStore, read_run
+from labkit.run.store import RunStore, read_run
 
-MakeRun = Callable[..., Run]
-SAMPLES = sorted(path.parent for path in paths.sample_runs().glob("*/*/run.json"))
 FILES = sorted((paths.configs() / "experiments").rglob("*.yaml"))
 
 
@@ -115,24 +111,6 @@ def test_whatever_is_accepted_compares_one_thing_over_connections_that_add_up(
 LEVELS = {"concurrency-sweep": {"levels": "4,8,16,32"}}
 
 
-def test_pools_to_each_node_are_compared_in_two_steps(make_run: MakeRun) -> None:
-    run = make_run(arms=(*ARMS, *MORE_ARMS), rounds=2, workloads=("get-user",))
-    assert [(pair.arm, pair.against, *map(str, pair.differs)) for pair in compare.comparisons(run)] == [
-        ("replicas-round-robin", "primary-only", "nodes that serve reads: pg1 → pg2, pg3"),
-        ("primary-only-more-connections", "primary-only", "connections: 4 → 8"),
-        (
-            "replicas-round-robin-more-connections",
-            "primary-only-more-connections",
-            "nodes that serve reads: pg1 → pg2, pg3",
-        ),
-    ]
-    compared = compare.arms(run)
-    assert list(dict.fromkeys(zip(compared["arm"], compared["against"], strict=True))) == [
-        (pair.arm, pair.against) for pair in compare.comparisons(run)
-    ]
-    assert run.answer.sides == ("primary alone", "replicas")
-
-
 @pytest.mark.parametrize(
     ("arms", "said"),
     [
@@ -178,14 +156,6 @@ def test_a_run_from_before_and_one_from_now_differ_in_connections_though_as_many
     assert compare.parameters([now], [now]).empty
 
 
-@pytest.mark.parametrize("path", SAMPLES, ids=lambda path: f"{path.parent.name}/{path.name}")
-def test_a_shipped_run_states_what_differs_or_says_so_in_its_head(path: Path) -> None:
-    run = read_run(path)
-    several = [pair for pair in compare.comparisons(run) if len(pair.differs) > 1]  # nothing, of a server with itself
-    if several:
-        assert f"{len(several[0].differs)} things differ" in [doubt.tag for doubt in run.answer.doubts]
-
-
 def test_what_run_json_says_is_not_derived_again(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
     run.note_block(a_load())
@@ -198,15 +168,12 @@ def test_what_run_json_says_is_not_derived_again(tmp_path: Path) -> None:
 
 def test_what_was_noted_as_one_text_is_read_in_its_parts(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
-    file = run.path / "run.json"
-    noted = json.loads(file.read_text(encoding="utf-8"))
-    del noted["seal"]
     pair = {"arm": "primary-only-more-connections", "against": "primary-only", "differs": ["connections: 1 → 2 or 4"]}
-    file.write_text(json.dumps(noted | {"comparisons": [pair]}), encoding="utf-8")
+    edit(run, lambda content: content.update(comparisons=[pair]), without=("seal",))
     (found,) = compare.comparisons(read_run(run.path))
     assert found.differs == [Difference(thing="connections", before="1", after="2 or 4")]
     assert found.in_words == "connections: 1 → 2 or 4"
-    file.write_text(json.dumps(noted | {"comparisons": [pair | {"differs": ["fewer"]}]}), encoding="utf-8")
+    edit(run, lambda content: content["comparisons"][0].update(differs=["fewer"]))
     with pytest.raises(RunUnreadable, match=r"comparisons.0.differs.0.*'fewer' is not written"):
         read_run(run.path)
 

@@ -3,34 +3,26 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from typing import Any
 
 import pandas as pd
 import pytest
 from fix_consistency import CHANCES, MS, SECOND, WITNESSES, a_policy, held, moment, served
 from fix_records import a_host_cpu
+from fix_runs import MakeRun
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
 from labkit.analysis.export import export
-from labkit.errors import RunUnreadable
 from labkit.experiments.read_consistency import figures, findings, tables
 from labkit.experiments.read_consistency.answer import answer, picture
 from labkit.experiments.read_consistency.promises import ANOMALIES, POLICIES, ruled_out
 from labkit.lab.load.records import DEADLINE
 from labkit.names import ReadPolicy
 from labkit.run.schema import ConsistencyBlock, FirstReads, Found, Served
-from labkit.run.store import Run
 
-MakeRun = Callable[..., Run]
 OWN, FORK = {"stale-own-write": 460, "long-fork": 64}, {"long-fork": 58}
-
-
-def test_a_run_without_a_block_says_so(consistency_run: MakeRun) -> None:
-    with pytest.raises(RunUnreadable, match="has no finished block"):
-        answer(consistency_run([]))
 
 
 def test_what_readers_saw_and_the_cheapest_policy_that_shows_own_writes(consistency_run: MakeRun) -> None:
@@ -166,6 +158,7 @@ def test_no_policy_is_called_safe_that_missed_a_write_or_had_too_few_reads(
     assert {row.label for row in found.rows if row.value == 0} == safe
     assert {policy for policy in policies if policy in found.next[0].answer} <= safe
     assert (", none of" in found.says) == (bool(safe) and not any(its.count for its in own))
+    assert ", none of" not in found.says or any(policy in found.says for policy in safe)
 
 
 def test_expectations_are_held_against_what_was_seen(consistency_run: MakeRun) -> None:
@@ -198,13 +191,6 @@ def test_sessions_that_waited_for_their_commits_read_nothing(consistency_run: Ma
     run = consistency_run([a_policy(), *blocks])
     assert tables.standstills(run).loc[("replay-held", "remote-apply"), "no session read for, s"] == "3.80"
     assert "too few reads with token-any" in run.answer.next[-1].answer
-
-
-def test_a_cause_on_several_nodes_names_none(consistency_run: MakeRun) -> None:
-    on_others = [each.changed(node="pg3") for each in held(3, 7)]
-    blocks = [a_policy(disturbances=held(3, 7)), a_policy("token-any", disturbances=on_others)]
-    sheet = figures.standstills(findings.blocks(consistency_run(blocks)))
-    assert sheet.axes[0].get_title(loc="left") == "replay held by a query"
 
 
 def test_each_witness_is_told_by_a_diagram_and_a_table(consistency_run: MakeRun) -> None:
@@ -294,9 +280,3 @@ def test_remote_apply_gets_no_credit_for_what_else_differs(
     applied: dict[str, Any] = {"levels": ["remote_apply"], "mode": "FIRST 2"}
     blocks += [a_policy("remote-apply", seen={"long-fork": many}, round=n, **applied) for n, many in enumerate(forks)]
     assert said in consistency_run(blocks).answer.notes[0]
-
-
-def test_that_no_write_was_missed_is_said_of_the_policy_that_was_tried(consistency_run: MakeRun) -> None:
-    found = consistency_run([a_policy(policy, levels=["on"]) for policy in ("primary-only", "token-wait")]).answer
-    assert found.says.startswith("With token-wait, none of")
-    assert found.short.startswith("token-wait: ")

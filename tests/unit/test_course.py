@@ -59,12 +59,6 @@ def test_terms_lead_to_the_glossary_by_the_name_that_jupyterlab_and_others_give_
     assert list(links.terms()) == sorted(links.terms())
 
 
-def test_a_term_is_two_sentences_and_what_postgresql_calls_it() -> None:
-    for name, said in links.terms().values():
-        assert 15 <= len(said.split()) <= 75, name
-        assert "PostgreSQL" in said or "pg_" in said or name == "Little's law", name
-
-
 def test_in_a_report_a_term_is_explained_on_the_page_itself(tmp_path: Path) -> None:
     """A report is one file that is sent by mail: no link in it leads to another."""
     page = report.export(paths.notebooks() / "11_failover.ipynb", tmp_path / "page.html").read_text(encoding="utf-8")

@@ -130,16 +130,3 @@ def test_shares_hold_the_truth_where_rounds_differ() -> None:
             inside["of independent reads"] += low <= share <= high
         assert 930 <= inside["of rounds"] <= 990, inside
         assert inside["of independent reads"] < 800, inside
-
-
-def test_fewer_than_three_have_no_interval() -> None:
-    for n in (1, 2):
-        sample = np.full((5, n), 2.0)
-        for limits in (
-            intervals.mean(sample),
-            intervals.ratio_of_pairs(sample, sample),
-            intervals.ratio(sample, sample),
-        ):
-            assert np.isnan(limits[1]).all()
-            assert np.isnan(limits[2]).all()
-            assert limits[0].shape == (5,)

@@ -2,28 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import numpy as np
 import pytest
-from fix_runs import as_if_asked
+from fix_runs import MakeRun, as_if_asked, sample_of
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from labkit import paths
 from labkit.analysis.answers import changes
 from labkit.experiments import catalogue
 from labkit.experiments.cpu_budget import figures, findings
 from labkit.experiments.cpu_budget.answer import answer, picture
-from labkit.run.store import Run, read_run
+from labkit.run.store import Run
 
-MakeRun = Callable[..., Run]
 RATIOS = st.lists(st.floats(0.5, 2.0), min_size=1, max_size=8)
 
 
 @pytest.fixture(scope="module")
 def sample() -> Run:
-    return read_run(min((paths.sample_runs() / "cpu-budget").iterdir()))
+    return sample_of("cpu-budget")
 
 
 def test_the_answer_has_the_figures_of_the_table(sample: Run) -> None:
@@ -64,13 +60,6 @@ def test_two_rounds_give_no_multiple(make_run: MakeRun) -> None:
     heights = [bar.get_height() for bar in figures.figure(run).axes[0].patches]
     assert heights[0] == 1.0
     assert np.isnan(heights[1])
-
-
-def test_a_range_around_one_does_not_say_that_nodes_make_no_difference(make_run: MakeRun) -> None:
-    run = as_if_asked(make_run(rounds=6, workloads=("get-user",), seed=3), "cpu-budget")
-    assert "showed no gain" in run.answer.says
-    assert "it is under" in run.answer.adds
-    assert "mutex" not in str(catalogue.verdicts(run)), "this run has none to take away"
 
 
 def test_of_several_workloads_the_heading_names_its_own(make_run: MakeRun) -> None:

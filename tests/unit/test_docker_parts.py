@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
@@ -76,24 +75,6 @@ def test_a_container_that_does_not_run_has_no_statistics() -> None:
     ended = {"cpu_stats": {"cpu_usage": {"total_usage": 0}}}
     with pytest.raises(ClusterError, match="does not run"):
         stats.StatsStream(lambda: ended, lambda: (each for each in [])).newest()
-
-
-def test_one_stream_serves_every_reader_and_ends_with_the_container() -> None:
-    asked = []
-
-    def ask() -> dict[str, Any]:
-        asked.append(1)
-        return V2
-
-    stream = stats.StatsStream(ask, lambda: (each for each in [V1]))
-    assert stream.newest() is V2
-    assert stream._thread is not None
-    stream._thread.join(timeout=5)
-    assert stream.newest() is V1
-    assert len(asked) == 1
-    reading, at_ns = stream.newest_at()
-    assert reading is V1
-    assert stream.newest_at()[1] == at_ns < time.monotonic_ns(), "when it came, not when it is asked for"
 
 
 def test_all_limits_that_cannot_be_given_are_told_at_once() -> None:

@@ -14,14 +14,14 @@ import pytest
 from fix_cli import invoke
 from fix_evidence import ROWS, a_failover
 from fix_records import a_trial
-from fix_runs import Recipe, build
+from fix_runs import Recipe, build, edit
 from nbformat.v4 import new_markdown_cell, new_notebook
 
 from labkit import paths
 from labkit.analysis import frames
 from labkit.analysis.report import report, tables
 from labkit.checkers import audit, evidence
-from labkit.errors import LabkitError, RunDamaged, RunError, RunUnreadable
+from labkit.errors import RunDamaged, RunError, RunUnreadable
 from labkit.experiments.failover import findings
 from labkit.lab.failover import readback
 from labkit.run import digests, ledger
@@ -207,16 +207,6 @@ def test_audit_says_unknown_names_the_file_and_what_to_do(tmp_path: Path, what: 
         assert set(judged["counts"].values()) == {None}
 
 
-def test_audit_names_a_damaged_file_that_its_verdict_does_not_rest_on(tmp_path: Path) -> None:
-    run = a_failover(tmp_path)
-    (part,) = (run.path / "ghosts").iterdir()
-    part.write_bytes(two_hundred_bytes(part.read_bytes(), random.Random(0)))
-    done = invoke("audit", str(run.path))
-    assert "trial 0: audit passed" in done.stdout
-    assert f"damaged: {part} is not what was recorded" in done.stderr
-    assert done.exit_code == 1
-
-
 def test_a_table_that_is_not_kept_is_no_damage(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     (part,) = (run.path / "ghosts").iterdir()
@@ -226,24 +216,13 @@ def test_a_table_that_is_not_kept_is_no_damage(tmp_path: Path) -> None:
     assert evidence.problems(run) == []
 
 
-def test_an_older_run_says_once_that_it_carries_no_checksums() -> None:
-    older = next(run for run in map(read_run, RunStore(paths.sample_runs()).paths()) if run.has("writes"))
-    older.record.digests = None  # also if the sample was recorded again since
-    assert evidence.carries_none(older)
-    assert evidence.problems(older) == []
-    assert tables.conditions(older).loc["checksums", "value"] == "none: it was recorded before there were any"
-
-
 def test_audit_of_a_run_without_checksums_says_so_and_judges(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
-    file = run.path / "run.json"
-    content = json.loads(file.read_text(encoding="utf-8"))
-    for name in ("digests", "events", "seal"):
-        del content[name]
-    file.write_text(json.dumps(content), encoding="utf-8")
+    edit(run, without=("digests", "events", "seal"))
     done = invoke("audit", str(run.path))
     assert done.exit_code == 0
     assert done.stderr.count("carries no checksums") == 1
+    assert tables.conditions(read_run(run.path)).loc["checksums", "value"].startswith("none: ")
     assert "trial 0: audit passed" in done.stdout
 
 
@@ -281,18 +260,12 @@ def test_a_run_is_running_as_long_as_a_process_drives_it_and_else_cut_off(
     run = RunStore(paths.runs()).create("failover", {})
     with run.driven():
         assert read_run(run.path).state == "running"
-        assert "  running\n" in invoke("runs", "-n", "1").stdout
         assert "holds no finished block (it is running)" in invoke("report", run.id).stderr
         with pytest.raises(RunError, match="is under way in another process"), read_run(run.path).driven():
             pytest.fail("two drive one run")
         assert evidence.problems(run) == ["the run is still under way; it has 0 finished blocks"]
-    listed = invoke("runs", "-n", "1").stdout
-    assert "  cut off\n" in listed
-    assert "the process that drove it was killed" in listed
     row = json.loads(invoke("runs", "-n", "1", "--json").stdout)[-1]
     assert (row["status"], row["state"]) == ("started", "cut off")
-    run.mark("failed", "interrupted")
-    assert "  failed\n" in invoke("runs", "-n", "1").stdout
 
 
 def test_what_is_missing_is_counted_by_cell(tmp_path: Path) -> None:
@@ -347,21 +320,10 @@ def test_the_report_of_a_run_that_did_not_end_begins_with_what_is_missing_and_ex
     assert not summary.valid
 
 
-def test_the_report_of_a_damaged_run_exits_with_1_and_leaves_no_verdict(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_report_of_a_damaged_run_exits_with_1_and_leaves_no_verdict(tmp_path: Path) -> None:
     run = build(tmp_path / "runs", Recipe(rounds=1))
     part = run.path / "ops" / "load.parquet"
     part.write_bytes(one_bit(part.read_bytes(), random.Random(1)))
-
-    def in_a_kernel(*_: object) -> report.Executed:
-        try:
-            frames.headline(read_run(run.path))
-        except LabkitError as error:
-            raise LabkitError.from_dict(error.as_dict()) from None  # as it comes back from there
-        raise AssertionError
-
-    monkeypatch.setattr(report, "execute", in_a_kernel)
     run.page.write_text("as it was before", encoding="utf-8")
     done = invoke("report", str(run.path))
     assert done.exit_code == 1

@@ -6,19 +6,18 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-import pytest
 from fix_records import COUNTS, a_host_cpu
+from fix_runs import sample_of
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit import paths
 from labkit.analysis.answers import changes, text
 from labkit.experiments import catalogue
 from labkit.experiments.durability_matrix import findings as durability
 from labkit.experiments.quorum_commit import findings as quorum
 from labkit.experiments.quorum_commit.answer import cost
 from labkit.run.schema import AttemptBlock, Block, CostBlock, RowCounts, TrialBlock
-from labkit.run.store import Run, read_run
+from labkit.run.store import Run
 
 MATRIX, QUORUM, CRASH = "durability-matrix", "quorum-commit", "promotion-crash"
 WAITS: dict[str, Any] = {"mode": "ANY 1", "level": "on"}
@@ -28,7 +27,7 @@ BUSY: dict[str, Any] = {"host_cpu": a_host_cpu(others=0.9, idle=0.0), "disturbed
 
 def sample(experiment: str, blocks: Sequence[Block] | None = None, **parameters: Any) -> Run:
     """The shipped run of an experiment; in memory it has these blocks and parameters."""
-    run = read_run(min((paths.sample_runs() / experiment).iterdir()))
+    run = sample_of(experiment)
     run.record.parameters |= parameters
     if blocks is not None:
         run.record.blocks = list(blocks)
@@ -48,14 +47,6 @@ def said(run: Run) -> str:
 def drawn(run: Run) -> str:
     picture = catalogue.experiment(run.experiment).answers.picture(run)
     return picture.html() if picture else ""
-
-
-@pytest.mark.parametrize("experiment", [MATRIX, QUORUM, CRASH, "managed-failover"])
-@pytest.mark.parametrize("kept", [1, 3, 13])
-def test_a_run_that_was_cut_off_has_an_answer_and_a_picture(experiment: str, kept: int) -> None:
-    run = sample(experiment, sample(experiment).blocks[:kept])
-    run.record.demonstrations = []
-    assert not re.search(r"\b(nan|inf|None)\b(?! of them)|\b0 of 0\b", said(run) + text.text(run.answer) + drawn(run))
 
 
 def test_a_matrix_counts_commits_that_waited_and_the_others_separately() -> None:

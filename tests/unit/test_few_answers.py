@@ -9,11 +9,11 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 from fix_records import a_load
-from fix_runs import SECOND
+from fix_runs import SECOND, requests
 
 from labkit.analysis import frames
 from labkit.analysis.statistics import intervals
-from labkit.run.schema import OUTCOMES, LoadBlock
+from labkit.run.schema import LoadBlock
 from labkit.run.store import RunStore
 
 USERS = 10
@@ -59,14 +59,8 @@ def law(tmp_path: Path) -> Callable[[Times, Times], dict[str, float]]:
             begin = 4 * number * SECOND
             times = {"from_ns": begin, "warm_until_ns": begin + SECOND // 2, "to_ns": begin + 2 * SECOND}
             blocks.append(a_load(block=number, round=number, vus=USERS, **times))
-            size = len(start_ns)
             with run.writer("ops", number) as part:
-                part.write(
-                    {"block": np.full(size, number, np.int32), "node": (np.zeros(size, np.int32), ["pg1"])}
-                    | {"start_ns": begin + start_ns, "wait_ns": np.zeros(size, np.int64), "latency_ns": latency_ns}
-                    | {"outcome": (np.zeros(size, np.int32), OUTCOMES), "sqlstate": (np.zeros(size, np.int32), [""])}
-                    | {"rows": np.ones(size, np.int32)}
-                )
+                part.write(requests(number, begin + start_ns, latency_ns))
         run.update(blocks=blocks)
         return frames.littles_law(run).iloc[0].to_dict()
 

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from fix_records import a_host_cpu, a_load
-from fix_runs import NODES, SECOND, UNMEASURED
+from fix_runs import NODES, SECOND, UNMEASURED, MakeRun, requests
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -20,8 +20,6 @@ from labkit.analysis.statistics import compare
 from labkit.errors import RunUnreadable
 from labkit.experiments.catalogue import verdicts
 from labkit.run.store import Run, RunStore
-
-MakeRun = Callable[..., Run]
 
 
 def of(frame: pd.DataFrame, workload: str = "get-user", arm: str = "primary-only") -> pd.DataFrame:
@@ -44,16 +42,9 @@ def test_headline_counts_only_what_was_due_after_the_warm_up(recorded_run: Run) 
     row = of(frames.headline(recorded_run), "search-users", "replicas-round-robin").iloc[0]
     assert row["requests"] == len(ops)
     assert row["requests_per_s"] == pytest.approx(len(ops) / 6.0, rel=0.002)  # of answers, some came after the end
+    expected = np.percentile(ops["latency_ns"] / 1e6, [50, 90, 95, 99, 100])
+    assert row[["p50_ms", "p90_ms", "p95_ms", "p99_ms", "max_ms"]].to_numpy(float) == pytest.approx(expected, rel=1e-6)
     assert len(ops) < (recorded_run.table("ops")["block"].isin([7, 8, 11])).sum()
-
-
-def test_percentiles_are_those_of_all_rounds_pooled(recorded_run: Run) -> None:
-    latency_ms = measured_ops(recorded_run, "get-user", "primary-only")["latency_ns"] / 1e6
-    row = of(frames.headline(recorded_run)).iloc[0]
-    expected = np.percentile(latency_ms, [50, 90, 95, 99])
-    assert row[["p50_ms", "p90_ms", "p95_ms", "p99_ms"]].to_numpy(float) == pytest.approx(expected, rel=1e-6)
-    assert row["mean_ms"] == pytest.approx(latency_ms.mean(), rel=1e-6)
-    assert row["max_ms"] == pytest.approx(latency_ms.max(), rel=1e-6)
 
 
 def test_errors_are_counted_and_kept_out_of_latency(make_run: MakeRun) -> None:
@@ -132,18 +123,7 @@ def one_block(
     edges = sorted({0, len(latency), *(c for c in cuts if c < len(latency))})
     for number, (a, b) in enumerate(itertools.pairwise(edges)):
         with run.writer("ops", f"part-{number}") as part:
-            part.write(
-                {
-                    "block": np.zeros(b - a, np.int32),
-                    "node": (np.zeros(b - a, np.int32), ["pg1"]),
-                    "start_ns": due[a:b],
-                    "wait_ns": np.zeros(b - a, np.int64),
-                    "latency_ns": latency[a:b],
-                    "outcome": (outcome[a:b], ("ok", "fail", "unknown")),
-                    "sqlstate": (outcome[a:b], ["", "57P01"]),
-                    "rows": np.ones(b - a, np.int32),
-                }
-            )
+            part.write(requests(0, due[a:b], latency[a:b], outcome[a:b]))
     run.update(blocks=[a_load(vus=None if rate else 1, offered_per_s=rate, to_ns=10 * SECOND)])
     run.mark("complete")
     return run
@@ -269,8 +249,8 @@ def test_short_rounds_and_replaced_ones_are_in_no_figure(make_run: MakeRun) -> N
 
 
 def test_littles_law_holds_for_what_it_should_and_flags_what_it_should_not(make_run: MakeRun) -> None:
-    run = make_run(rounds=2)
-    assert frames.littles_law(run)["ok"].all()
+    for think_s in (0, 0.025):
+        assert frames.littles_law(make_run(rounds=2, think_s=think_s))["ok"].all()
     run = make_run(rounds=2)
     run.update(blocks=[block.changed(vus=60) for block in run.blocks])
     law = frames.littles_law(run)
@@ -292,14 +272,6 @@ def test_a_run_cut_off_before_it_was_measured_is_unreadable(tmp_path: Path) -> N
     with pytest.raises(RunUnreadable, match="cut off before anything was measured"):
         frames.headline(run)
     assert frames.resources(run).empty
-
-
-def test_requests_of_a_block_that_was_cut_off_are_left_out(make_run: MakeRun) -> None:
-    run = make_run(rounds=2)
-    run.update(blocks=run.blocks[:-1])
-    headline = frames.headline(run)
-    assert of(headline, "search-users", "primary-only")["measured_s"].iloc[0] == pytest.approx(2.0)
-    assert len(frames.rounds(run)) == 7
 
 
 def test_the_original_report_in_the_shape_of_headline(recorded_run: Run) -> None:
@@ -326,13 +298,6 @@ def test_an_open_run_tells_what_was_asked_for_and_dropped(make_run: Callable[...
     # Its throughput is what was asked for, so no sentence compares it.
     assert {row.measure for row in run.answer.rows} == {"p99, ms"}
     assert "open" in tables.littles_law(run).to_string()
-
-
-def test_users_who_think_fulfil_little_s_law(make_run: Callable[..., Run]) -> None:
-    run = make_run(vus=50)
-    blocks = [block.changed(vus=100, think_s=0.05) for block in run.blocks]  # 1,000/s x (50 ms + 50 ms)
-    run.update(blocks=blocks)
-    assert frames.littles_law(run)["ok"].all()
 
 
 def test_a_block_too_short_for_a_sample_has_no_resources(make_run: Callable[..., Run]) -> None:

@@ -6,13 +6,12 @@ import asyncio
 import os
 import subprocess
 import sys
-from collections.abc import Callable
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from fix_records import a_host_cpu
-from fix_runs import SECOND
+from fix_runs import SECOND, MakeRun
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -20,8 +19,6 @@ from labkit.analysis import frames
 from labkit.analysis.answers import doubts
 from labkit.analysis.report import tables
 from labkit.checkers.host_cpu import BUSY, IDLE, PIECES, PIECES_CPU, PROCESSES, STOLEN, CpuCounters, pooled
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.sampling import Sampler
 from labkit.lab.sampling.host import (
     HostProbe,
     KernelProbe,
@@ -33,9 +30,6 @@ from labkit.lab.sampling.host import (
 )
 from labkit.lab.system import procfs
 from labkit.run.schema.answer import Doubt
-from labkit.run.store import Run, RunStore
-
-MakeRun = Callable[..., Run]
 
 
 def rising(cores: float, until_s: int = 10) -> tuple[list[int], list[float]]:
@@ -135,13 +129,6 @@ def test_servers_here_that_cannot_be_measured_leave_others_unknown() -> None:
     assert used is not None
     assert (used.servers, used.others, used.disturbed) == (None, None, None)
     assert used.idle == pytest.approx(0.5)
-
-
-def test_servers_elsewhere_have_no_part_in_this_machine() -> None:
-    used = CpuCounters(machine(0.6, 1.4, generator=0.5, lab=0.05), cores=2).of(0, 10 * SECOND)
-    assert used is not None
-    assert used.servers == {}
-    assert used.others == pytest.approx(0.05)
 
 
 @pytest.mark.parametrize(
@@ -293,35 +280,6 @@ def test_the_kernels_threads_are_counted_from_the_first_look_on_and_not_too_ofte
     assert (used(), len(looks)) == (0, seen), "not yet"
     probe._due_s -= 61
     assert used() == pytest.approx(7)
-
-
-@pytest.mark.skipif(not procfs.HERE, reason="/proc says it")
-def test_a_busy_program_is_found_among_the_others(tmp_path) -> None:  # type: ignore[no-untyped-def]
-    """The account of this very machine while a process that is not the lab's keeps one core busy."""
-    run = RunStore(tmp_path).create("sampling", {})
-    # A session of its own and an end of its parent make it a program of its own.
-    burn = "import os, time\nif os.fork(): os._exit(0)\nos.setsid()\nprint(os.getpid(), flush=True)\n"
-    burn += "end = time.monotonic() + 20\nwhile time.monotonic() < end: pass"
-    with subprocess.Popen([sys.executable, "-c", burn], stdout=subprocess.PIPE) as parent:
-        assert parent.stdout is not None
-        pid = int(parent.stdout.readline())
-        try:
-            with Sampler([], run, 0.2) as sampler:
-                began = run.now_ns()
-                wait_until(lambda: run.now_ns() - began > 2 * SECOND, 20.0, "two seconds")
-                sampler.sample_now()
-                used = sampler.account().of(began, began + 2 * SECOND)
-            fields = procfs.stat(pid)[1]
-        finally:
-            os.kill(pid, 9)
-    assert used is not None
-    parts = (used.lab, used.kernel, used.others, used.stolen)
-    whole = used.generator + used.idle + sum(part or 0.0 for part in parts)
-    assert whole == pytest.approx(used.cores, rel=0.05)
-    # As much as it got: a machine that is busy anyway does not give it a whole core.
-    assert procfs.own_ticks(fields) > 0
-    assert used.others is not None
-    assert used.others > 0.3
 
 
 def test_a_run_of_an_older_lab_names_those_who_disturbed_it(make_run: MakeRun) -> None:

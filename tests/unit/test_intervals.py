@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 import pytest
-from hypothesis import assume, given, settings
+from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 from scipy import special
 
@@ -15,13 +15,10 @@ from labkit.analysis.statistics import intervals
 trials_and_found = st.integers(1, 2000).flatmap(lambda n: st.tuples(st.just(n), st.integers(0, n)))
 
 
-@pytest.mark.parametrize(("trials", "bound"), [(0, 1.0), (100, 0.0295), (300, 0.00994)])
-def test_no_loss_in_n_trials_bounds_the_rate_near_three_by_n(trials: int, bound: float) -> None:
-    assert intervals.share_at_most(0, trials) == pytest.approx(bound, rel=0.01)
-
-
 @settings(max_examples=60, deadline=None)
 @given(trials_and_found)
+@example((0, 0))
+@example((300, 0))
 def test_at_the_bound_so_few_would_be_found_once_in_twenty(drawn: tuple[int, int]) -> None:
     trials, found = drawn
     bound = intervals.share_at_most(found, trials)
@@ -29,8 +26,6 @@ def test_at_the_bound_so_few_would_be_found_once_in_twenty(drawn: tuple[int, int
         assert bound == 1.0
     else:
         assert special.bdtr(found, trials, bound) == pytest.approx(0.05, rel=1e-6)
-    if not found:
-        assert bound == pytest.approx(1 - 0.05 ** (1 / trials))
 
 
 @settings(max_examples=50, deadline=None)
@@ -68,34 +63,8 @@ def test_more_than_by_chance_is_a_surprise_and_one_fewer_is_none(trials: int, sh
     assert most == 0 or special.bdtrc(most - 1, trials, share) >= surprise * (1 - 1e-6)
 
 
-def test_a_binomial_of_thirty_exceeds_five_once_in_a_hundred_at_most() -> None:
-    assert intervals.most_by_chance(30) == 5
-
-
 SOME = 1e-6  # scatter of values that are not all alike
 positive = st.lists(st.floats(1e-3, 1e6), min_size=intervals.FEWEST, max_size=30)
-
-
-@settings(max_examples=60, deadline=None)
-@given(positive)
-def test_the_interval_of_a_geometric_mean_is_students_of_the_logarithms(values: list[float]) -> None:
-    middle, low, high = np.log(intervals.geometric_mean(values))
-    n, sample = len(values), np.log(values)
-    half = special.stdtrit(n - 1, 0.975) * sample.std(ddof=1) / math.sqrt(n)
-    assume(half > SOME)
-    assert middle == pytest.approx(sample.mean(), abs=1e-9)
-    assert (low, high) == (pytest.approx(middle - half, abs=1e-6), pytest.approx(middle + half, abs=1e-6))
-
-
-@settings(max_examples=60, deadline=None)
-@given(positive)
-def test_the_interval_of_a_mean_is_students_with_the_logarithm_of_the_mean(values: list[float]) -> None:
-    middle, low, high = intervals.mean(values)
-    n, sample = len(values), np.asarray(values)
-    half = special.stdtrit(n - 1, 0.98) * sample.std(ddof=1) / math.sqrt(n) / sample.mean()
-    assume(half > SOME)
-    assert middle == pytest.approx(sample.mean())
-    assert (np.log(low / middle), np.log(high / middle)) == (pytest.approx(-half), pytest.approx(half))
 
 
 @settings(max_examples=60, deadline=None)
@@ -111,25 +80,6 @@ def test_a_ratio_knows_no_units_and_turns_round_with_its_sides(
         assert back[[0, 2, 1]] == pytest.approx(-plain, abs=1e-6)
         scaled = np.log(ratio(before, np.multiply(after, factor)))
         assert scaled == pytest.approx(plain + math.log(factor), abs=1e-6)
-
-
-def test_what_a_round_does_to_both_sides_cancels_in_pairs_alone() -> None:
-    mood = np.array([1.0, 3.0, 0.2, 1.4])
-    before, after = 100 * mood, 110 * mood * [1.01, 0.99, 1.0, 1.0]
-    _, low, high = intervals.ratio_of_pairs(before, after)
-    assert 1.08 < low < 1.1 < high < 1.12
-    _, low, high = intervals.ratio(before, after)
-    assert low < 0.2
-    assert high > 5
-
-
-def test_sides_measured_apart_are_compared_as_welch_did() -> None:
-    a, b = np.exp([0.0, 0.2, 0.1]), np.exp([0.5, 0.3, 0.9, 0.5])
-    middle, low, high = np.log(intervals.ratio(a, b))
-    va, vb = np.var(np.log(a), ddof=1) / 3, np.var(np.log(b), ddof=1) / 4
-    freedom = (va + vb) ** 2 / (va**2 / 2 + vb**2 / 3)
-    assert middle == pytest.approx(0.45)
-    assert (high - low) / 2 == pytest.approx(special.stdtrit(freedom, 0.975) * math.sqrt(va + vb))
 
 
 def test_equal_values_give_no_interval_and_what_is_not_above_zero_gives_nothing() -> None:

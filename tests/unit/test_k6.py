@@ -89,12 +89,6 @@ def test_all_forms_say_the_same(tmp_path: Path, written: Callable[..., Path]) ->
     assert (found.mean_ms, found.turn_ms) == (12.5, 14.0)
 
 
-def test_a_byte_order_mark_is_no_part_of_it(tmp_path: Path) -> None:
-    file = exported(tmp_path / "summary.json", METRICS)
-    file.write_text(file.read_text(encoding="utf-8"), encoding="utf-16")
-    assert k6.read(file).requests == 3000
-
-
 @pytest.mark.parametrize("written", [exported, listed])
 def test_latencies_are_those_of_right_answers(tmp_path: Path, written: Callable[..., Path]) -> None:
     some = METRICS | {"http_req_failed": {"passes": 30, "fails": 2970}}

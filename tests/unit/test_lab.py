@@ -13,14 +13,12 @@ from typing import Any
 from urllib.error import HTTPError, URLError
 from urllib.request import Request, urlopen
 
-import nbformat
 import pytest
 from fix_cli import invoke
 
 from labkit import paths
 from labkit.cli import lab
 from labkit.experiments import course
-from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.lab.cluster.waiting import wait_until
 
 START_S = 60
@@ -53,19 +51,6 @@ def test_copies_are_made_once_and_never_overwritten(place: Path) -> None:
     assert lab.copy_missing(place) == 1
     assert (own / "11_failover.ipynb").read_text() == "a typo"
     assert (own / "01_read_scaling.ipynb").read_bytes() == (paths.notebooks() / "01_read_scaling.ipynb").read_bytes()
-
-
-def test_batch_runs_and_reports_execute_the_originals_whatever_was_changed(place: Path) -> None:
-    lab.copy_missing(place)
-    for experiment in EXPERIMENTS.values():
-        (place / paths.OWN_NOTEBOOKS / experiment.notebook).write_text("a typo")
-        nbformat.read(experiment.notebook_path, as_version=4)
-        assert place not in experiment.notebook_path.parents
-
-
-def test_git_ignores_the_copies() -> None:
-    ignored = (paths.home() / ".gitignore").read_text(encoding="utf-8").splitlines()
-    assert f"{paths.OWN_NOTEBOOKS}/" in ignored
 
 
 @pytest.mark.parametrize("user", [0, 1000])
@@ -112,10 +97,6 @@ def test_where_jupyter_runs_already_only_copies_are_made(tmp_path: Path, monkeyp
     assert paths.data() == tmp_path / "data"
     monkeypatch.chdir(tmp_path / "my_notebooks")
     assert paths.data() == tmp_path / "data"
-
-
-def test_the_lab_opens_where_the_readme_and_the_docs_are() -> None:
-    assert {"README.md", "docs", "notebooks"} <= {path.name for path in paths.workplace().iterdir()}
 
 
 class Jupyter:

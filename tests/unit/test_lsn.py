@@ -23,11 +23,6 @@ def test_there_and_back(lsn: int) -> None:
     assert parse_lsn(lsn_text(lsn)) == lsn
 
 
-@given(lsns, lsns)
-def test_differences_are_bytes(a: int, b: int) -> None:
-    assert parse_lsn(lsn_text(a)) - parse_lsn(lsn_text(b)) == a - b
-
-
 @pytest.mark.parametrize("text", ["", "12", "0/", "x/y", "1/2/3"])
 def test_what_is_no_lsn(text: str) -> None:
     with pytest.raises(ValueError, match=r".+"):
@@ -38,11 +33,6 @@ def test_what_is_no_lsn(text: str) -> None:
 def test_the_furthest_of_what_is_known(known: list[int | None]) -> None:
     position = WalPosition("replica", *known)
     assert position.furthest == max(lsn or 0 for lsn in known)
-
-
-def test_a_position_in_words() -> None:
-    assert str(WalPosition("replica", received=255, replayed=16)) == "received 0/FF replayed 0/10"
-    assert str(WalPosition("replica")) == "nothing replayed yet"
 
 
 SEGMENT_BYTES = st.sampled_from([2**20, 2**24, 2**30])

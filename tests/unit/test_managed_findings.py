@@ -4,24 +4,21 @@ from __future__ import annotations
 
 import random
 import re
-from collections.abc import Callable
 from typing import Any
 
 import pytest
+from fix_figures import check_legible
 from fix_managed import FAULT, SECOND, UNREAD, a_managed, lost, two_primaries, watched
 from fix_records import a_host_cpu
+from fix_runs import MakeRun
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 
 from labkit.analysis.answers import text
-from labkit.errors import RunUnreadable
-from labkit.experiments import catalogue
 from labkit.experiments.managed_failover import answer, figures, findings, tables
 from labkit.run.schema import Claim, LeftOut, ManagedBlock, PhaseReached
 from labkit.run.store import Run
 
-MakeRun = Callable[..., Run]
 SLOW, FAST = {"preset": "default"}, {"preset": "fastest"}
 BOTH = [watched(**SLOW), watched(**FAST)]
 
@@ -41,11 +38,6 @@ def outages(run: Run) -> dict[str, float | None]:
 def drawn(run: Run) -> str:
     picture = answer.picture(run)
     return picture.html() if picture else ""
-
-
-def test_a_run_without_a_trial_says_so(managed_run: MakeRun) -> None:
-    with pytest.raises(RunUnreadable, match="has no finished trial"):
-        answer.answer(managed_run([]))
 
 
 def test_one_trial_tells_what_it_can(managed_run: MakeRun) -> None:
@@ -152,19 +144,6 @@ def test_a_promise_is_compared_with_every_outage(managed_run: MakeRun) -> None:
     assert tables.outages(run)["promised, s"].tolist() == ["19 … 23"]
     assert tables.outages(run)["outside"].tolist() == ["1 shorter and 2 longer"]
     assert tables.phases(run)["detected"].tolist() == ["19 (19 … 21)"]
-
-
-def test_a_choice_needs_outages_whose_ranges_do_not_overlap(managed_run: MakeRun) -> None:
-    enough = [*timed(SLOW, *range(30, 36)), *timed(FAST, *range(20, 26)), *timed({"manager": "labkit"}, 0.1)]
-    run = managed_run(enough, [*BOTH, watched("labkit", title="labkit's own steps")])
-    assert run.answer.next[2].answer.endswith(": Patroni fastest.")
-    assert outages(run) == {"Patroni fastest": 22.5, "Patroni default": 32.5, "labkit (lower bound)": 0.1}
-    few = managed_run([*timed(SLOW, 30, 31), *timed(FAST, 20, 21)], BOTH)
-    assert tables.decision(few)["take"]["Writes back soonest"] == "these trials cannot tell"
-    assert few.answer.next[2].answer.startswith("No winner is shown: there are too few trials")
-    assert "until a primary takes writes, median of 2 trials" in catalogue.picture(few).html()
-    close = managed_run([*timed(SLOW, *range(22, 28)), *timed(FAST, *range(20, 26))], BOTH)
-    assert close.answer.next[2].answer.startswith("No winner is shown: their ranges overlap")
 
 
 def test_of_a_manager_whose_outages_are_unknown_nothing_is_said(managed_run: MakeRun) -> None:
@@ -341,8 +320,4 @@ def test_figures_cut_nothing_off(managed_run: MakeRun) -> None:
         figures.price(findings.arms(run)),
         figures.primaries(findings.most_divided(run)),
     ):
-        canvas = FigureCanvasAgg(sheet)
-        canvas.draw()
-        drawn = sheet.get_tightbbox(canvas.get_renderer())
-        assert sheet.alt
-        assert (drawn.x0 >= 0, drawn.x1 <= sheet.get_figwidth() + 0.01) == (True, True), sheet.alt
+        check_legible(sheet)

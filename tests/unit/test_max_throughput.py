@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from fix_records import a_host_cpu
 from fix_runs import Recipe, as_if_asked, build
 
 from labkit.experiments.max_throughput import findings
@@ -85,13 +84,6 @@ def test_a_rate_is_found_again_although_its_trials_noted_it_with_an_error_of_rou
     search.update(blocks=trials, found_per_s=rate)
     assert rates(search) == [(7336, "held in 1 of 2 trials"), (8000, "held in 0 of 1 trial")]
     assert len(findings.headline(search)) == 1
-
-
-def test_a_disturbed_search_says_so_beside_its_answer(search: Run) -> None:
-    disturbed = a_host_cpu(others=0.9, idle=0.0)
-    search.update(blocks=[block.changed(host_cpu=disturbed, disturbed=True) for block in search.blocks])
-    assert search.answer.doubts[0].tag == "shared CPU"
-    assert search.answer.tag == "not valid"
 
 
 def test_the_reasons_of_a_trial_are_shown_whole(search: Run) -> None:

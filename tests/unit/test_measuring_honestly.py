@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pandas as pd
 import pytest
 from fix_records import a_host_cpu
-from fix_runs import as_if_asked
+from fix_runs import MakeRun, as_if_asked, sample_of
 
-from labkit import paths
 from labkit.analysis import frames
 from labkit.experiments.measuring_honestly import findings
 from labkit.experiments.measuring_honestly.answer import picture
@@ -17,8 +14,6 @@ from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
 from labkit.run.schema import LoadBlock
 from labkit.run.schema.events import Stall
 from labkit.run.store import Run, read_run
-
-MakeRun = Callable[..., Run]
 
 
 @pytest.fixture
@@ -44,7 +39,7 @@ def honest(make_run: MakeRun) -> Run:
 
 
 def test_the_sample_shows_the_stall_under_one_load_only() -> None:
-    said = read_run(min((paths.sample_runs() / "measuring-honestly").iterdir())).answer
+    said = sample_of("measuring-honestly").answer
     latency, service, slow, *_ = said.rows
     assert "hides it" in said.says
     assert (latency.before or 0) < 10 < 200 < (latency.value or 0)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import itertools
-import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import matplotlib as mpl
 import numpy as np
 import pandas as pd
 import pytest
-from fix_runs import ARMS, MORE_ARMS, UNMEASURED
+from fix_figures import check_legible
+from fix_runs import ARMS, MORE_ARMS, UNMEASURED, MakeRun
 from matplotlib.figure import Figure
 
 from labkit.analysis import frames, plots
@@ -18,11 +18,8 @@ from labkit.analysis.plots import panels
 from labkit.analysis.plots.style import arm_colour
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
-from labkit.analysis.words import SMALL_PT
 from labkit.experiments import catalogue
 from labkit.run.store import Run
-
-MakeRun = Callable[..., Run]
 
 
 @pytest.fixture(autouse=True)
@@ -72,7 +69,7 @@ def test_an_arm_has_its_colour_everywhere(seconds: pd.DataFrame, recorded_run: R
         for arm in ("primary-only", "replicas-round-robin"):
             ax = draw(frame[(frame["workload"] == "get-user") & (frame["arm"] == arm)], Figure().subplots())
             assert ax.get_lines()[0].get_color() == arm_colour(arm)
-    assert arm_colour("primary-only") != arm_colour("replicas-round-robin")
+    assert len({arm_colour(arm) for arm in (*ARMS, *MORE_ARMS)}) == 4
 
 
 def test_the_figures_of_a_distribution_stand_above_it_and_its_ticks_apart(make_run: MakeRun) -> None:
@@ -124,22 +121,6 @@ def test_a_node_without_a_metric_is_named_below_the_others(recorded_run: Run) ->
     assert "pg9 not measured: it was away" in plots.beside(usage, plots.MEMORY, missing).svg()
 
 
-def test_bars_and_points_tell_their_values_to_the_mouse(recorded_run: Run) -> None:
-    bars = plots.headline(frames.rounds(recorded_run), frames.reference()).svg()
-    assert re.search(r"<g><title>primary alone: [\d,]+ requests/s", bars)
-    points = plots.differences(compare.arms(recorded_run)).svg()
-    assert re.search(r"<g><title>[+−][\d.,]+ % \(.+ … .+ %\), n = \d+</title>", points)
-
-
-def labels(sheet: plots.Sheet) -> list[mpl.text.Text]:
-    """Titles, axis labels, legends: tick labels outside the limits exist without being drawn."""
-    named = [sheet._suptitle, sheet._supxlabel, *(band._suptitle for band in sheet.subfigs)]
-    for ax in sheet.findobj(mpl.axes.Axes):
-        named += [ax.title, ax.xaxis.label, ax.yaxis.label, *ax.texts]
-    named += [text for legend in sheet.legends for text in legend.get_texts()]
-    return [text for text in named if text is not None and text.get_text()]
-
-
 @pytest.mark.parametrize("count", [3, 4])
 def test_text_can_be_read_stays_inside_and_lies_on_no_other_where_arms_are_many(make_run: MakeRun, count: int) -> None:
     run = make_run(arms=(*ARMS, *MORE_ARMS)[:count], rounds=2, workloads=("search-users",))
@@ -150,22 +131,7 @@ def test_text_can_be_read_stays_inside_and_lies_on_no_other_where_arms_are_many(
         plots.differences(compare.arms(run), tables.original_differences()),
     ]
     for sheet in sheets:
-        sheet.draw_without_rendering()  # lays it out
-        for text in sheet.findobj(mpl.text.Text):
-            assert not text.get_text() or text.get_fontsize() >= SMALL_PT, text
-        drawn = labels(sheet)
-        for ax in sheet.findobj(mpl.axes.Axes):
-            low, high = ax.get_xlim()
-            ticks = [tick for tick in ax.xaxis.get_major_ticks() if low <= tick.get_loc() <= high]
-            drawn += [tick.label1 for tick in ticks if tick.label1.get_text() and tick.label1.get_visible()]
-        boxes = [(text.get_text(), text.get_window_extent()) for text in drawn]
-        for (one, box), (other, beside) in itertools.combinations(boxes, 2):
-            assert not box.overlaps(beside), f"{one!r} lies on {other!r}"
-        assert all(sheet.bbox.x0 - 1 <= box.x0 and box.x1 <= sheet.bbox.x1 + 1 for _, box in boxes)
-
-
-def test_every_arm_has_a_colour_of_its_own() -> None:
-    assert len({arm_colour(arm) for arm in (*ARMS, *MORE_ARMS)}) == 4
+        check_legible(sheet)
 
 
 def test_a_comparison_is_a_panel_that_says_between_which_arms(make_run: MakeRun) -> None:
@@ -212,12 +178,6 @@ def test_one_round_draws_bars_without_whiskers_and_no_differences(make_run: Make
     assert "no difference: fewer than 3" in sheet.svg()
 
 
-def test_a_zero_everywhere_is_a_line_at_zero(seconds: pd.DataFrame) -> None:
-    ax = panels.errors(one(seconds), Figure().subplots())
-    assert set(ax.get_lines()[0].get_ydata()[:2]) == {0.0}
-    assert ax.get_ylim() == pytest.approx((0, 1.08))
-
-
 def test_nothing_but_gaps_is_no_failure(make_run: MakeRun) -> None:
     run = make_run(failures={("get-user", "primary-only"): 10**6}, rounds=2, workloads=("get-user",))
     sheet = plots.beside(frames.per_second(run), [plots.THROUGHPUT, plots.LATENCY])
@@ -230,10 +190,3 @@ def test_two_runs_are_columns_too(recorded_run: Run, make_run: MakeRun) -> None:
     rows = rows_of(plots.beside(both, plots.LATENCY, columns="run"))
     assert len(rows) == 4  # two workloads on two arms
     assert [ax.get_title() for ax in rows[0]] == ["A", "B"]
-
-
-def test_a_sheet_shows_itself_with_a_description(seconds: pd.DataFrame) -> None:
-    data, metadata = plots.beside(seconds, plots.LATENCY)._repr_mimebundle_()
-    assert data["image/svg+xml"].lstrip().startswith("<?xml")
-    assert "primary alone beside replicas" in metadata["image/svg+xml"]["alt"]
-    assert data["text/plain"] == metadata["image/svg+xml"]["alt"]

@@ -7,14 +7,12 @@ import itertools
 import numpy as np
 import pandas as pd
 import pytest
+from fix_figures import check_legible
 from matplotlib.axes import Axes
-from matplotlib.backends.backend_agg import FigureCanvasAgg
-from matplotlib.transforms import BboxBase
 
 from labkit import replication
 from labkit.analysis import plots
 from labkit.analysis.plots.style import level_mark, level_style, mode_colour
-from labkit.analysis.words import SMALL_PT
 from labkit.experiments.durability_matrix import figures
 from labkit.experiments.quorum_commit.figures import quorum
 from labkit.experiments.quorum_commit.findings import safety
@@ -47,21 +45,7 @@ def words(ax: Axes) -> list[str]:
 def test_nothing_is_cut_off_nor_runs_into_its_neighbour(
     modes: tuple[str, ...], levels: tuple[str, ...], faults: tuple[str, ...]
 ) -> None:
-    sheet = made(modes, levels, faults, kills=30)
-    FigureCanvasAgg(sheet).draw()
-    whole = sheet.bbox
-    for ax in sheet.axes:
-        box = ax.get_tightbbox()
-        assert whole.x0 <= box.x0, ax.get_xlabel()
-        assert box.x1 <= whole.x1, ax.get_xlabel()
-    for ax in sheet.axes[::3]:
-        rows: dict[float, list[BboxBase]] = {}
-        for text in ax.texts:
-            rows.setdefault(text.get_position()[1], []).append(text.get_window_extent())
-        for boxes in rows.values():
-            for left, right in itertools.pairwise(boxes):
-                assert left.x1 < right.x0
-        assert all(text.get_fontsize() >= SMALL_PT for text in ax.texts)
+    check_legible(made(modes, levels, faults, kills=30))
 
 
 def test_each_fault_has_its_losses_their_bound_and_the_price_beside_them() -> None:

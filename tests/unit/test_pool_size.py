@@ -11,6 +11,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from fix_records import a_load
+from fix_runs import SECOND, requests
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
 from labkit.analysis.statistics import intervals, queueing
@@ -22,7 +23,6 @@ from labkit.run.store import Run, RunStore
 
 SIZES = (1, 2, 4, 8, 16, 32, 64)
 ROUNDS = 4
-SECOND = 1_000_000_000
 
 Sweep = Callable[..., Run]
 
@@ -40,20 +40,15 @@ def sweep(tmp_path: Path) -> Sweep:
     def written(per_s: dict[int, float], noise: float = 0.01) -> Run:
         run = RunStore(tmp_path).create("read-scaling", {})
         rng = np.random.default_rng(1)
-        blocks, rows = [], []
+        blocks = []
         for turn, (size, rate) in itertools.product(range(ROUNDS), per_s.items()):
             start, number = 3 * len(blocks) * SECOND, round(2 * rate * rng.normal(1, noise))
             latency_ns = rng.integers(SECOND // 10, SECOND, number)
-            rows.append(
-                pd.DataFrame({"start_ns": start + SECOND - latency_ns // 2, "latency_ns": latency_ns}).assign(
-                    block=len(blocks), node="service", wait_ns=0, outcome="ok", sqlstate="", rows=1
-                )
-            )
+            with run.writer("ops", len(blocks)) as ops:
+                ops.write(requests(len(blocks), start + SECOND - latency_ns // 2, latency_ns))
             where = {"block": len(blocks), "arm": pool_of(size), "round": turn, "vus": 1000}
             when = {"from_ns": start, "warm_until_ns": start, "to_ns": start + 2 * SECOND}
             blocks.append(a_load(**where, **when, pools={"pg2": size, "pg3": size}))
-        with run.writer("ops", "load") as ops:
-            ops.write({str(name): column.to_numpy() for name, column in pd.concat(rows).items()})
         run.update(blocks=blocks)
         run.mark("complete")
         return run

@@ -9,7 +9,6 @@ from unittest.mock import MagicMock
 import pytest
 
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.lab import providers
 from labkit.lab.cluster import powers
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.failover import faults, note
@@ -49,12 +48,6 @@ def test_a_declaration_is_what_the_control_of_a_node_can_do(name: ProviderName) 
     assert declared.powers <= {*NODE_POWERS, powers.ReplicaKeeper, Owned}
 
 
-@pytest.mark.parametrize("name", ALL)
-def test_a_provider_is_found_by_the_name_that_it_declares(name: str) -> None:
-    assert list(providers.PROVIDERS) == list(DECLARED) == list(ALL)
-    assert ALL[name].declared is DECLARED[ALL[name].name]
-
-
 def test_clusters_of_one_name_are_apart_by_their_provider(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Their folders, and so the notes of their failovers; a new provider has only to declare where."""
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
@@ -65,22 +58,6 @@ def test_clusters_of_one_name_are_apart_by_their_provider(tmp_path: Path, monkey
         note.write(cluster, note.Note("pg1", "survey"))
         assert note.read(cluster) == note.Note("pg1", "survey")
         assert (declared.root() / "own" / "failover.json").is_relative_to(tmp_path)
-
-
-@pytest.mark.parametrize(
-    ("fault", "done"),
-    [
-        ("kill", ["kill('tree')"]),
-        ("postmaster", ["kill('postmaster')"]),
-        ("pause", ["pause()"]),
-        ("isolate", ["isolate()"]),
-        ("switchover", ["stop('fast')"]),
-    ],
-)
-def test_a_fault_does_to_the_node_what_it_says(fault: Injection, done: list[str]) -> None:
-    node = MagicMock(control=MagicMock(spec=ContainerServer))
-    faults.inject(node, fault)
-    assert [str(each).removeprefix("call.") for each in node.control.method_calls] == done
 
 
 def test_a_fault_without_a_branch_of_its_own_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -48,12 +48,7 @@ def test_time_is_told_in_plain_seconds_and_a_total_always(monkeypatch):
     assert "2.28" not in shown
 
 
-def test_progress_does_not_bring_the_reading_side_along():
-    script = "import sys, labkit.progress, labkit.lab.dataset; print({'pandas', 'matplotlib'} & set(sys.modules))"
-    assert subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60).strip() == "set()"
-
-
-@pytest.mark.parametrize("module", ["labkit.cli", "labkit.lab.load.shards"])
+@pytest.mark.parametrize("module", ["labkit.cli", "labkit.lab.load.shards", "labkit.lab.dataset"])
 def test_a_command_and_a_load_generator_start_without_what_only_some_need(module):
     heavy = sorted({"pandas", "matplotlib", "scipy", "IPython", "faker", "docker"})
     script = f"import sys, {module}; print(sorted(set({heavy}) & set(sys.modules)))"

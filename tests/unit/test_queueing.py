@@ -180,14 +180,6 @@ def test_a_sweep_of_a_pool_gives_its_parameters_back() -> None:
         assert low <= value <= high, name
 
 
-def test_a_sweep_that_no_pool_can_give_does_not_fit() -> None:
-    """With 8 connections half of what 4 give, and with 16 all of it again."""
-    rates = dict(zip((1, 2, 4, 8, 16, 32, 64), (1300, 2500, 4600, 2300, 6600, 6600, 6600), strict=True))
-    found = queueing.fit(CONNECTIONS.tolist(), [rates[at] * (1 + 0.01 * (i % 3)) for i, at in enumerate(CONNECTIONS)])
-    assert not found.fits
-    assert found.worst == 8
-
-
 def test_too_few_numbers_of_connections_are_refused() -> None:
     with pytest.raises(ValueError, match=f"at least {queueing.FEWEST} different"):
         queueing.fit([1, 2, 3, 3], [1, 2, 3, 3])

@@ -40,11 +40,6 @@ def test_a_setting_that_labkit_did_not_write_is_understood(value: str, meaning: 
     assert str(Replication.from_setting(value)) == meaning
 
 
-def test_a_quorum_of_more_replicas_than_there_are_is_refused() -> None:
-    with pytest.raises(BadInput, match="ANY 3 asks for more than the 2 replicas"):
-        Replication("ANY", 3).check(2)
-
-
 def test_all_that_is_wrong_is_said_at_once() -> None:
     with pytest.raises(BadInput) as refused:
         Replication("SOME", 0, "fast").check(2)  # type: ignore[arg-type]

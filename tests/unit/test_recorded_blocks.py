@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from fix_records import a_load
-from fix_runs import SECOND
+from fix_runs import SECOND, requests
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -53,12 +53,12 @@ def in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recorded, "ROWS_AT_ONCE", 8_000)
 
 
-def written(folder: Path, requests: int, *, together: int = 2_000) -> Path:
+def written(folder: Path, total: int, *, together: int = 2_000) -> Path:
     """A run of one arm, each block recorded by two generators, some of it failing; a row group has `together` rows."""
     block_requests, generators = 40_000, 2
     run, rng = RunStore(folder).create("read-scaling", {}), np.random.default_rng(3)
     facts = []
-    for number in range(requests // block_requests):
+    for number in range(total // block_requests):
         begin = number * 10 * SECOND
         facts.append(
             a_load(block=number, round=number, from_ns=begin, warm_until_ns=begin + SECOND, to_ns=begin + 9 * SECOND)
@@ -71,19 +71,8 @@ def written(folder: Path, requests: int, *, together: int = 2_000) -> Path:
             with run.writer("ops", f"block-{number:05d}-{generator}") as part:
                 for first in range(0, count, together):
                     some = slice(first, first + together)
-                    size = len(done[some])
-                    part.write(
-                        {
-                            "block": np.full(size, number, np.int32),
-                            "node": (np.zeros(size, np.int32), ["pg1"]),
-                            "start_ns": (done - latency)[some],
-                            "wait_ns": latency[some] // 3,
-                            "latency_ns": latency[some],
-                            "outcome": (failed[some], ("ok", "fail", "unknown")),
-                            "sqlstate": (failed[some], ["", "57P01"]),
-                            "rows": np.ones(size, np.int32),
-                        }
-                    )
+                    began, waited = (done - latency)[some], latency[some] // 3
+                    part.write(requests(number, began, latency[some], failed[some], wait_ns=waited))
     run.update(blocks=facts)
     run.mark("complete")
     return run.path
@@ -117,7 +106,7 @@ def test_memory_does_not_grow_with_the_length_of_a_run(tmp_path: Path) -> None:
         tracemalloc.stop()
         return most
 
-    short, long = (written(tmp_path, requests, together=10_000) for requests in (80_000, 400_000))
+    short, long = (written(tmp_path, total, together=10_000) for total in (80_000, 400_000))
     assert peak_bytes(long) < peak_bytes(short) + 2_000_000  # 13 bytes of each request would be 4 MB more
 
 

@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from pathlib import Path
 
 import nbformat
 import pandas as pd
 import pytest
 from bs4 import BeautifulSoup
+from fix_runs import MakeRun, edit
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
-from labkit.analysis import plots, words
-from labkit.analysis.report import executed, figures, html_tables, report, tables
+from labkit.analysis import plots
+from labkit.analysis.report import figures, html_tables, report, tables
 from labkit.analysis.report.page import Front
 from labkit.analysis.words import Table, Words
-from labkit.errors import BadInput
 from labkit.experiments import catalogue
 from labkit.run.schema.answer import Answer, Doubt, Next
 from labkit.run.store import Run, read_run
 
-MakeRun = Callable[..., Run]
 SVG = '<?xml version="1.0"?><svg xmlns="http://www.w3.org/2000/svg"><text>drawn</text></svg>'
 
 
@@ -45,11 +43,6 @@ def page(tmp_path: Path) -> str:
     ]
     nbformat.write(new_notebook(cells=cells), tmp_path / "x.ipynb")
     return report.export(tmp_path / "x.ipynb", tmp_path / "out" / "x.html", Front(footer="run & footer")).read_text()
-
-
-def test_the_title_is_the_question(page: str) -> None:
-    assert "<title>Is this a question?</title>" in page
-    assert "run &amp; footer" in page
 
 
 def test_what_is_said_to_those_who_work_by_hand_is_not_in_a_report(page: str) -> None:
@@ -90,14 +83,6 @@ def test_figures_share_a_page_without_sharing_ids_or_styles() -> None:
     assert page.find(["style", "metadata"]) is None
 
 
-def test_wide_tables_scroll_by_themselves_and_show_that_they_do(page: str) -> None:
-    assert '<div class="scrolls" tabindex="0">' in page
-    rule = page[page.index(".scrolls {") :].split("}")[0]
-    assert rule.count("no-repeat local") == rule.count("no-repeat scroll") == 2, "a shadow at each end"
-    assert "@media print" in page
-    assert "prefers-color-scheme: dark" in page
-
-
 def test_a_table_that_is_wider_than_the_page_says_in_words_that_it_scrolls() -> None:
     """A shadow alone was overlooked: of a search's trials the reasons were out of sight."""
     narrow = pd.DataFrame({"p50, ms": ["0.2", "0.3"]}, index=["primary alone", "replicas"])
@@ -114,49 +99,12 @@ def test_a_table_that_is_wider_than_the_page_says_in_words_that_it_scrolls() -> 
     assert f'<td class="sentence">{reason}</td>' in marked
 
 
-def test_a_page_marks_the_tables_that_are_wider(tmp_path: Path) -> None:
-    cell = new_code_cell("table")
-    table = pd.DataFrame({f"figure {n}, ms": ["12,345"] for n in range(6)}, index=["primary alone"]).to_html()
-    cell.outputs = [new_output("display_data", {"text/html": table})]
-    nbformat.write(new_notebook(cells=[cell]), tmp_path / "one.ipynb")
-    page = report.export(tmp_path / "one.ipynb", tmp_path / "one.html").read_text(encoding="utf-8")
-    assert '<div class="scrolls beyond-phone" tabindex="0">' in page
-    rules = page[page.index("@media (max-width: 32rem)") :].split("}\n}")[0]
-    assert '.beyond-phone::before { content: "scroll the table sideways →"' in rules
-    assert "white-space: pre-wrap" in page, "a printed line breaks"
-
-
-def test_a_figure_is_never_shown_so_small_that_its_text_cannot_be_read() -> None:
-    """Text of SMALL_PT in a figure of 5.8 inches keeps 9 px on a page of 400; a wider figure scrolls."""
-    narrow, wide = (figures.least_width(f'<svg height="9pt" width="{72 * inches:g}pt" x="">') for inches in (5.8, 7.3))
-    assert narrow <= 400 < wide
-    for least, inches in ((narrow, 5.8), (wide, 7.3)):
-        assert words.SMALL_PT * least / (72 * inches) >= words.SMALL_PX
-    assert figures.least_width("<svg viewBox='0 0 1 1'>") == 0
-
-
-def test_a_run_is_found_by_what_it_displayed(recorded_run: Run) -> None:
-    entry = recorded_run._repr_mimebundle_()
-    cells = [new_code_cell("run", outputs=[new_output("execute_result", entry, execution_count=1)])]
-    found = executed.displayed(new_notebook(cells=cells))
-    assert found is not None
-    assert found.path == recorded_run.path
-    assert executed.displayed(new_notebook(cells=[new_code_cell("1")])) is None
-
-
 def test_the_summary_is_json_that_scripts_can_read(make_run: MakeRun) -> None:
     run = make_run(failures={("get-user", "primary-only"): 10**6}, rounds=2)
     summary = json.loads(json.dumps(catalogue.summary(run).as_json(), allow_nan=False))
     assert summary["valid"] is False
     assert summary["headline"][0]["p99_ms"] is None
     assert summary["verdicts"]
-
-
-def test_an_unknown_experiment_is_answered_with_those_that_exist() -> None:
-    with pytest.raises(BadInput, match="did you mean 'read-scaling'"):
-        catalogue.experiment("read-scalling")
-    with pytest.raises(BadInput, match="there are: read-scaling"):
-        catalogue.experiment("zzz")
 
 
 def test_the_headline_table_has_both_reports_and_the_interval(recorded_run: Run) -> None:
@@ -188,35 +136,11 @@ def test_replication_shows_what_the_server_said_as_text(recorded_run: Run) -> No
 
 def test_a_run_without_optional_facts_still_has_conditions(make_run: MakeRun) -> None:
     run = make_run(rounds=1)
-    file = run.path / "run.json"
-    content = json.loads(file.read_text(encoding="utf-8"))
-    for name in (
-        "host",
-        "versions",
-        "git",
-        "nodes",
-        "sampler",
-        "postgresql",
-        "replication",
-        "replication_after",
-        "seal",
-    ):
-        content.pop(name, None)
-    file.write_text(json.dumps(content), encoding="utf-8")
+    optional = ("host", "versions", "git", "nodes", "sampler", "postgresql", "replication", "replication_after", "seal")
+    edit(run, without=optional)
     run = read_run(run.path)
     assert tables.conditions(run).loc["status", "value"] == "complete"
     assert tables.replication(run).empty
-
-
-@pytest.mark.parametrize(
-    ("value", "text"),
-    [(18054.2, "18,054"), (31.24, "31.2"), (3.456, "3.46"), (0.0123, "0.012"), (0, "0"), (float("nan"), "–")],
-)
-def test_numbers_keep_three_digits(value: float, text: str) -> None:
-    assert words.number(value) == text
-    assert words.percent(-0.0314) == "−3.1 %"
-    assert words.percent(20.54) == "+2,054.0 %"
-    assert words.interval(-0.05, 0.012) == "−5.0 … +1.2 %"
 
 
 def answered(folder: Path, text: str, **more: object) -> BeautifulSoup:

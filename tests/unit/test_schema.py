@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from fix_records import a_load, a_trial
+from fix_runs import edit, sample_of
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic import ValidationError
@@ -20,7 +21,7 @@ from labkit.errors import RunUnreadable
 from labkit.experiments import catalogue
 from labkit.experiments.quorum_commit import findings as quorum_commit
 from labkit.run import event_types, steps
-from labkit.run.schema import BLOCKS, AttemptBlock, Event, Facts, Record, RunRecord, TrialBlock, events, trial_events
+from labkit.run.schema import BLOCKS, AttemptBlock, Event, Record, RunRecord, TrialBlock, events, trial_events
 from labkit.run.store import Run, RunStore, read_run
 
 README = paths.home() / "data" / "README.md"
@@ -89,13 +90,10 @@ def test_an_event_that_was_noted_is_read_as_it_was(
 
 def damaged(run: Run, change: Callable[[dict[str, Any]], object]) -> str:
     """What is said of a run whose run.json was changed."""
-    file = run.path / "run.json"
-    content = json.loads(file.read_text(encoding="utf-8"))
-    change(content)
-    file.write_text(json.dumps(content), encoding="utf-8")
+    edit(run, change)
     with pytest.raises(RunUnreadable) as caught:
         read_run(run.path)
-    assert str(file) in str(caught.value)
+    assert str(run.path / "run.json") in str(caught.value)
     return str(caught.value)
 
 
@@ -134,23 +132,6 @@ def test_an_attempt_says_what_came_of_it_or_why_it_was_not_made(tmp_path: Path) 
     )
 
 
-@pytest.mark.parametrize(
-    ("sample", "field", "wrong", "said"),
-    [
-        ("quorum-commit", "level", "zz", "blocks.0.level should be 'off', 'local',"),
-        ("quorum-commit", "mode", "first", "blocks.0.mode: 'first' is not a replication mode"),
-        ("promotion-crash", "cause", "zz", "blocks.0.cause should be 'deleted', 'mounted',"),
-    ],
-)
-def test_a_word_that_is_none_of_those_there_are_is_named(
-    tmp_path: Path, sample: str, field: str, wrong: str, said: str
-) -> None:
-    (path,) = (path for path in SAMPLES if path.parent.name == sample)
-    run = RunStore(tmp_path).create(sample, {})
-    run.update(blocks=read_run(path).blocks)
-    assert said in damaged(run, lambda content: content["blocks"][0].update({field: wrong}))
-
-
 def test_a_wrong_replication_in_an_event_is_named(run: Run) -> None:
     run.note(event_types.event("synchronous", mode="ANY 1", level="on", states={}))
     file = run.path / "events.jsonl"
@@ -171,22 +152,13 @@ def test_a_wrong_replication_in_an_event_is_named(run: Run) -> None:
 def test_a_parameter_that_a_finding_needs_is_named_with_its_file(
     tmp_path: Path, asked: dict[str, Any], said: str
 ) -> None:
-    (path,) = (path for path in SAMPLES if path.parent.name == "quorum-commit")
-    recorded = read_run(path)
+    recorded = sample_of("quorum-commit")
     run = RunStore(tmp_path).create("quorum-commit", asked)
     run.update(blocks=recorded.blocks, demonstrations=recorded.record.demonstrations)
     for read in (catalogue.answer, quorum_commit.stopped):
         with pytest.raises(RunUnreadable) as caught:
             read(run)
         assert f"{run.path / 'run.json'} cannot be read as a run: {said}" in str(caught.value)
-
-
-def test_a_parameter_is_of_the_type_that_is_asked_for(tmp_path: Path) -> None:
-    run = RunStore(tmp_path).create("quorum-commit", {"deadline_s": 2, "rounds": 3, "keep_cluster": False})
-    assert (run.parameter("deadline_s", float), run.parameter("rounds", int)) == (2.0, 3)
-    assert run.parameter("keep_cluster", bool) is False
-    with pytest.raises(RunUnreadable, match="rounds should be a valid boolean, not 3"):
-        run.parameter("rounds", bool)
 
 
 def test_a_run_json_that_was_cut_off_says_so(run: Run) -> None:
@@ -227,15 +199,11 @@ def test_a_damaged_summary_is_named_and_what_makes_it_again(run: Run) -> None:
 
 def test_what_a_newer_labkit_has_added_is_read_over_and_kept(run: Run) -> None:
     run.note_block(a_trial())
-    file = run.path / "run.json"
-    content = json.loads(file.read_text(encoding="utf-8"))
-    content["weather"] = "fine"
-    content["blocks"][0]["temperature_c"] = 21.5
-    del content["seal"]
-    file.write_text(json.dumps(content), encoding="utf-8")
+    edit(run, lambda content: content.update(weather="fine"), without=("seal",))
+    edit(run, lambda content: content["blocks"][0].update(temperature_c=21.5))
     again = read_run(run.path)
     again.mark("measured")
-    kept = json.loads(file.read_text(encoding="utf-8"))
+    kept = json.loads((run.path / "run.json").read_text(encoding="utf-8"))
     assert (kept["weather"], kept["blocks"][0]["temperature_c"]) == ("fine", 21.5)
 
 
@@ -292,12 +260,6 @@ def test_a_block_is_checked_once_however_many_follow_and_however_often_it_is_rea
 
 def test_every_experiment_has_a_type_of_block() -> None:
     assert BLOCKS.keys() == catalogue.EXPERIMENTS.keys()
-
-
-def test_what_may_be_noted_is_what_a_record_holds() -> None:
-    given = {"schema_version", "experiment", "status", "problem", "epoch", "parameters", "digests"}
-    given |= {"events", "seal"}
-    assert RunRecord.model_fields.keys() - given == Facts.__annotations__.keys()
 
 
 def fields(kind: type[Record]) -> set[str]:

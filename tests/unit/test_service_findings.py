@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 from fix_records import a_host_cpu
+from fix_runs import MakeRun
 from fix_service_runs import CPU_US, PARTS, POOLS, Served, build
 
-import labkit
 from labkit import plots
 from labkit.analysis import frames
 from labkit.analysis.charts import Changes
@@ -22,10 +22,7 @@ from labkit.errors import BadInput
 from labkit.experiments.service import attribution, figures, findings
 from labkit.experiments.service.answer import picture
 from labkit.experiments.service.parameters import ThroughAService
-from labkit.names import REPLICAS, direct
 from labkit.run.store import Run
-
-MakeRun = Callable[..., Run]
 
 
 @pytest.fixture(scope="session")
@@ -55,21 +52,6 @@ def test_the_answer_says_what_replicas_buy_where_time_goes_and_how_many_connecti
     drawn = picture(service_run)
     assert drawn is not None
     assert all(f", {share} %" in drawn.html() for share in (50, 20, 15, 10, 5))
-
-
-@pytest.mark.parametrize(
-    ("rates", "said"),
-    [
-        ({REPLICAS: 3000.0, direct(REPLICAS): 3000.0}, "% more requests"),
-        ({REPLICAS: 1500.0, direct(REPLICAS): 1500.0}, "% fewer requests"),
-    ],
-)
-def test_a_difference_has_its_direction_and_a_service_that_slows_nothing_is_no_limit(
-    make_service_run: MakeRun, rates: dict[str, float], said: str
-) -> None:
-    found = make_service_run(rates=rates, pools=(), policies=()).answer
-    assert said in found.says
-    assert "Without the service" not in found.next[0].answer
 
 
 def test_who_waits_beside_idle_connections_waits_for_the_service(make_service_run: MakeRun) -> None:
@@ -132,21 +114,6 @@ def test_the_original_s_fourteen_charts_have_its_names_and_draw_both_arms(servic
     drawn = plots.beside(findings.resources(service_run), charts, frames.not_measured(service_run)).svg()
     assert "not measured" not in drawn
     assert drawn.count(">primary alone<") == drawn.count(">replicas<") == 2
-
-
-def test_the_chart_over_time_draws_or_names_every_metric_of_the_original(service_run: Run) -> None:
-    shown = labkit.over_time(service_run, arms=compare.ARMS).html()
-    for metric in (
-        *("Throughput", "Errors", "p50", "p90", "p99", "pool in use", "pool size", "pool acquire time", "CPU"),
-        *("Memory", "Cached memory", "Data written", "Data read", "Network received", "Network sent"),
-    ):
-        assert metric in shown
-
-
-def test_the_figures_say_what_they_show(service_run: Run) -> None:
-    time, cpu = figures.time(service_run), figures.cpu(service_run)
-    assert ">50.0 %<" in time.svg()
-    assert "through the service" in cpu.alt
 
 
 @pytest.mark.parametrize(

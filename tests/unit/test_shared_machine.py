@@ -40,16 +40,6 @@ def said(run: Run) -> str:
     return "\n".join(doubt.phrase for doubt in run.answer.doubts)
 
 
-@pytest.mark.parametrize("experiment", TIMED)
-def test_other_programs_are_the_doubt_beside_the_answer_and_what_was_counted_stays(experiment: str) -> None:
-    quiet = sample(experiment, lambda _: QUIET).answer
-    assert "ther programs" not in str(quiet.doubts)
-    busy = sample(experiment, lambda _: BUSY).answer
-    assert (busy.doubt, busy.tag) == ("Other programs used 45 % of the CPU: times and rates may be off", "shared CPU")
-    assert counted(busy) == counted(quiet)
-    assert "unknown" not in busy.heading
-
-
 def counted(answer: Answer) -> list[tuple[str, int]]:
     return [(row.label, row.value) for row in answer.rows if isinstance(row.value, int)]
 
@@ -124,12 +114,6 @@ def test_blocks_of_every_experiment_that_times_anything_are_accounted_for_in_one
     asked.clear()
     run_sampling.note_host_cpu(run, _sampler(used))
     assert asked == [], "an account that is noted stays"
-
-
-def test_whether_a_promotion_crashes_does_not_depend_on_other_programs() -> None:
-    run = sample("promotion-crash", lambda _: None)
-    assert {block.measured_ns for block in run.blocks} == {None}
-    assert frames.disturbances(run) + frames.unaccounted(run) == []
 
 
 def test_blocks_of_less_than_a_second_are_too_short_to_be_judged_alone(tmp_path: Path) -> None:

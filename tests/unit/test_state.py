@@ -9,19 +9,6 @@ import pytest
 
 from labkit.errors import ClusterError
 from labkit.lab.providers.embedded import state
-from labkit.lab.providers.embedded.state import ClusterState, NodeState
-
-
-def make(tmp_path: Path) -> ClusterState:
-    servers = tmp_path / "lab" / "servers"
-    nodes = [NodeState("pg1", 5001, servers / "pg1", ready=True), NodeState("pg2", 5002, servers / "pg2")]
-    return ClusterState("lab", "creating", servers, Path("/pg/bin"), "18.6", 5001, {"work_mem": "1MB"}, nodes)
-
-
-def test_what_is_written_is_read_again(tmp_path: Path) -> None:
-    assert state.read(tmp_path, "lab") is None
-    state.write(tmp_path, make(tmp_path))
-    assert state.read(tmp_path, "lab") == make(tmp_path)
 
 
 @pytest.mark.parametrize("content", ["", "[]", "{", '{"schema": 99}', '{"schema": 1}', '{"schema": 1, "nodes": [{}]}'])

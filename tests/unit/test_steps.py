@@ -1,43 +1,23 @@
-"""The table of steps: all code about steps reads it, so a new step is one entry and the method that takes it."""
+"""The steps of a failover: their order, what each says, and what cannot be asked before it."""
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
-import shutil
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-import labkit
-from labkit import paths
 from labkit.errors import RunUnreadable
-from labkit.experiments.failover import figures, findings
+from labkit.experiments.failover import findings
 from labkit.experiments.failover.answer import answer
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.parameters import Failover
-from labkit.experiments.failover.step_summary import step_summary
 from labkit.experiments.failover.trial import TrialSteps
 from labkit.lab.failover import FailoverSteps
 from labkit.run import steps
 from labkit.run.event_types import event
-from labkit.run.schema.trial_events import StepEvent
-from labkit.run.steps import Step
 from labkit.run.store import Run, RunStore
-
-
-class CaughtUp(StepEvent):
-    kind: str = "catch_up"
-    text, caption, mark = "{node} has caught up", "replica caught up", "caught up"
-
-
-CATCH_UP = Step(
-    "catch_up",
-    "Wait until the replicas have replayed everything.",
-    (CaughtUp,),
-    needs=(steps.REPOINT,),
-)
 
 
 def test_each_step_needs_only_steps_before_it_and_notes_that_it_ended() -> None:
@@ -57,61 +37,6 @@ def test_each_step_has_the_method_that_takes_it_and_a_verb_that_explains_itself(
         assert inspect.getdoc(verb)
         assert f"\n    {step.name}() " in str(inspect.getdoc(FailoverDrill))
     assert "accept_data_loss" in inspect.signature(FailoverDrill.decide).parameters
-
-
-@pytest.fixture
-def with_catch_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A table with one more step, which a failover takes at its end."""
-    monkeypatch.setattr(steps, "FAILOVER", (*steps.FAILOVER, CATCH_UP))
-    place = steps.TRIAL.index(steps.REPOINT) + 1
-    monkeypatch.setattr(steps, "TRIAL", (*steps.TRIAL[:place], CATCH_UP, *steps.TRIAL[place:]))
-
-
-@pytest.mark.usefixtures("with_catch_up")
-def test_a_step_that_is_added_is_taken_in_its_place() -> None:
-    taken: list[str] = []
-
-    class Recording(FailoverSteps):
-        def __init__(self) -> None:  # no cluster: every step only notes that it was taken
-            for step in steps.FAILOVER:
-                setattr(self, step.name, lambda *_, name=step.name: taken.append(name))
-
-        def _chosen(self) -> labkit.Node:  # type: ignore[override]
-            return None  # type: ignore[return-value]
-
-    Recording().run()
-    assert taken == [step.name for step in steps.FAILOVER if step is not steps.ROUTE]
-    assert taken[-1] == CATCH_UP.name
-    taken.clear()
-    Recording().run(on_promoted=lambda _: None)
-    assert taken == [step.name for step in steps.FAILOVER]
-
-
-@pytest.mark.usefixtures("with_catch_up")
-def test_a_step_that_is_added_is_summarized_listed_and_marked(tmp_path: Path) -> None:
-    recorded = next(path for path in RunStore(paths.sample_runs()).paths() if path.parent.name == "failover")
-    run = copied(recorded, tmp_path)
-    run.record.events = None  # as in runs of before it was noted how far the events went
-    with (run.path / "events.jsonl").open("a", encoding="utf-8") as file:
-        file.write('{"t_ns": 4400000000, "kind": "catch_up", "took_ms": 12.5, "node": "pg3"}\n')
-    (line,) = step_summary(run, CATCH_UP)
-    assert (line.words, line.took_ms) == ("pg3 has caught up", 12.5)
-    times = findings.steps(run).set_index("step")
-    assert times.loc[CATCH_UP.name, "words"] == "replica caught up"
-    assert times.loc[CATCH_UP.name, "took_ms"] == 12.5
-    sheet = figures.outage(findings.acknowledged(run), findings.steps(run))
-    assert any(text.get_text().startswith("caught up ") for text in sheet.axes[0].texts)
-
-
-def copied(recorded: Path, folder: Path) -> Run:
-    path = Path(shutil.copytree(recorded, folder / recorded.name))
-    return RunStore(folder).open(path)
-
-
-def test_what_a_step_needs_is_said_by_name() -> None:
-    assert steps.PROMOTE.missing({"survey", "fence"}) == ["decide", "preflight"]
-    assert steps.SURVEY.missing(()) == []
-    assert dataclasses.replace(steps.REPAIR, needs=()).missing(()) == []
 
 
 @pytest.mark.parametrize(

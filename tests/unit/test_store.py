@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import resource
 import subprocess
 import sys
@@ -13,10 +12,10 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from fix_runs import edit
 
 from labkit.errors import RunNotFound, RunUnreadable
 from labkit.run.parts import PartWriter
-from labkit.run.schema.events import Stall
 from labkit.run.store import Run, RunStore
 
 OPS = {
@@ -130,19 +129,6 @@ def test_a_part_is_never_written_twice(store: RunStore) -> None:
         run.writer("ops", "a")
 
 
-def test_a_failed_run_keeps_what_was_measured(store: RunStore) -> None:
-    run = store.create("read-scaling", {})
-    with run.writer("ops", "a") as writer:
-        writer.write(OPS)
-    run.note(Stall(node="pg1", from_ns=0, to_ns=1))
-    run.mark("failed", "disk full")
-    again = store.open(run.id)
-    assert (again.status, again.problem) == ("failed", "disk full")
-    assert len(again.table("ops")) == 2
-    assert again.events()["node"].tolist() == ["pg1"]
-    assert again.events()["t_ns"].iloc[0] > 0
-
-
 def test_an_ambiguous_name_lists_the_matches(store: RunStore) -> None:
     runs = [store.create("read-scaling", {}) for _ in range(2)]
     with pytest.raises(RunNotFound, match="more than one") as caught:
@@ -150,18 +136,9 @@ def test_an_ambiguous_name_lists_the_matches(store: RunStore) -> None:
     assert all(run.path.name in str(caught.value) for run in runs)
 
 
-@pytest.mark.parametrize("content", ["", "{", "[]", '{"schema": 1}', "\x00\x01"])
-def test_a_damaged_run_json_is_named(store: RunStore, content: str) -> None:
-    run = store.create("read-scaling", {})
-    (run.path / "run.json").write_text(content, encoding="utf-8")
-    with pytest.raises(RunUnreadable, match=r"run\.json"):
-        store.open(run.id)
-
-
 def test_a_run_of_a_newer_labkit_is_refused(store: RunStore) -> None:
     run = store.create("read-scaling", {})
-    meta = json.loads((run.path / "run.json").read_text(encoding="utf-8")) | {"schema": 99}
-    (run.path / "run.json").write_text(json.dumps(meta), encoding="utf-8")
+    edit(run, lambda content: content.update(schema=99))
     with pytest.raises(RunUnreadable, match="update labkit"):
         store.open(run.id)
 

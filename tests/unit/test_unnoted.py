@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +12,7 @@ import pytest
 from fix_cli import invoke
 from fix_evidence import ROWS, a_failover
 from fix_records import a_load, a_trial
-from fix_runs import Recipe, build
+from fix_runs import Recipe, build, edit
 from nbformat.v4 import new_markdown_cell, new_notebook
 
 from labkit.analysis import frames
@@ -29,14 +27,6 @@ from labkit.run.schema.events import NodeSeen, Stall
 from labkit.run.store import Run, RunStore, read_run
 
 PROMOTED = "survivors/block-00000-promoted.parquet"
-
-
-def changed(run: Run, change: Callable[[dict[str, Any]], object]) -> None:
-    """Change run.json by hand."""
-    file = run.path / "run.json"
-    content = json.loads(file.read_text(encoding="utf-8"))
-    change(content)
-    file.write_text(json.dumps(content), encoding="utf-8")
 
 
 def test_a_stray_copy_of_a_part_is_named_and_counts_nothing_twice(tmp_path: Path) -> None:
@@ -79,23 +69,23 @@ def test_a_part_whose_digest_was_taken_out_of_run_json_is_not_judged(tmp_path: P
     keys = np.arange(3, dtype=np.int64)
     (run.path / PROMOTED).unlink()
     readback.record(run, 0, "promoted", "pg2", keys, keys)
-    changed(run, lambda content: content["digests"].pop(PROMOTED))
+    edit(run, lambda content: content["digests"].pop(PROMOTED))
     with pytest.raises(RunDamaged, match=r"run.json is not what was recorded, by its sha256"):
         read_run(run.path)
     for words in ("audit", "report"):
         done = invoke(words, str(run.path))
         assert done.exit_code == 1
         assert f"{run.path / 'run.json'} is not what was recorded" in done.stderr
-    changed(run, lambda content: content.pop("seal"))
+    edit(run, without=("seal",))
     with pytest.raises(RunDamaged, match=f"{PROMOTED} is not noted in run.json"):
         audit.of_run(read_run(run.path), 0)
 
 
 def test_a_verdict_that_was_edited_in_run_json_is_not_told(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
-    changed(run, lambda content: content)
+    edit(run)
     assert read_run(run.path).blocks == run.blocks, "however it is laid out"
-    changed(run, lambda content: content["blocks"][0].update(verdict="false", reason="1 lost"))
+    edit(run, lambda content: content["blocks"][0].update(verdict="false", reason="1 lost"))
     with pytest.raises(RunDamaged):
         read_run(run.path)
     assert invoke("report", str(run.path)).exit_code == 1
@@ -236,11 +226,12 @@ def test_a_run_with_nothing_but_a_load_that_was_cut_off_in_its_warm_up_has_no_pa
     assert done.exit_code == 1
     assert "holds no finished block (interrupted by SIGTERM); there is nothing to report" in done.stderr
     assert "2 of 2 planned blocks are missing" in done.stderr
+    assert (run.summary().valid, run.page.exists()) == (False, False)
 
 
 def test_conditions_say_what_carries_a_checksum(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     assert tables.conditions(run).loc["checksums", "value"] == "of 3 files, events.jsonl and run.json"
-    changed(run, lambda content: [content.pop(name) for name in ("events", "seal")])
+    edit(run, without=("events", "seal"))
     before = tables.conditions(read_run(run.path)).loc["checksums", "value"]
     assert before == "of 3 files; none of events.jsonl, run.json"

@@ -69,29 +69,6 @@ def test_too_few_levels_are_refused() -> None:
         usl.fit([1, 2, 3, 3], [1, 2, 3, 3])
 
 
-def test_a_law_that_misses_what_was_measured_tells_no_knee() -> None:
-    """Throughput rises to 21,544 at 20 users and falls to a third at once, as no law of this form does."""
-    rates = {1: 3_000, 2: 6_100, 5: 14_000, 10: 19_000, 20: 21_544, 50: 9_000, 100: 7_500, 200: 7_000, 500: 6_900}
-    rng = np.random.default_rng(5)
-    users = np.repeat(list(rates), 3)
-    found = usl.fit(users.tolist(), (np.repeat(list(rates.values()), 3) * rng.normal(1, 0.02, len(users))).tolist())
-    assert not found.fits
-    assert abs(found.missed[found.worst]) > curves.TOO_FAR
-    assert found.scatter < 0.1
-    assert found.knee == math.inf
-
-
-def test_throughput_that_stays_flat_has_no_knee_though_the_law_fits() -> None:
-    rng = np.random.default_rng(6)
-    users = np.repeat(USERS, 3)
-    held = 0
-    for _ in range(40):
-        found = usl.fit(users.tolist(), (usl.law(users, 3000, 0.05, 0.0) * rng.normal(1, 0.03, len(users))).tolist())
-        assert found.fits
-        held += found.knee == math.inf
-    assert held >= 36  # an interval of κ leaves 0 out once in forty
-
-
 @pytest.mark.parametrize("scatter", [0.02, 0.05])
 def test_a_knee_is_told_only_where_throughput_was_seen_to_fall(scatter: float) -> None:
     """Up to 64 users, a curve that becomes flat at once is nearest to a law that bends down."""

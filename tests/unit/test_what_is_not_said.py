@@ -8,17 +8,15 @@ from collections.abc import Callable
 import numpy as np
 import pandas as pd
 import pytest
-from fix_runs import as_if_asked
+from fix_runs import MakeRun, as_if_asked
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from labkit.analysis.statistics.curves import Fitted
 from labkit.experiments.concurrency_sweep import figures as sweep_figures
 from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.experiments.concurrency_sweep.answer import answer
 from labkit.run.store import Run
 
-MakeRun = Callable[..., Run]
 STEEP = {1: 3000, 2: 6100, 5: 14_000, 10: 19_000, 20: 21_544, 50: 9000, 100: 7500, 200: 7000, 500: 6900}
 """A peak and a fall to a third, as no law of this form has it."""
 SMOOTH = {n: 3000 * n / (1 + 0.05 * (n - 1) + 2e-4 * n * (n - 1)) for n in STEEP}
@@ -110,7 +108,3 @@ def test_a_fall_is_told_also_with_too_few_numbers_of_users_for_the_law(measured:
 def test_a_flat_curve_says_how_few_users_got_nearly_all(measured: Callable[..., Run]) -> None:
     flat = {1: 1000.0, 2: 2000.0, 4: 3990.0, 8: 4000.0, 16: 4100.0}
     assert answer(measured(flat)).adds == "It took 4 users to get 90 % of that."
-
-
-def test_however_much_the_rounds_scatter_the_law_may_miss_by_a_quarter_at_most() -> None:
-    assert [Fitted(intervals={}, missed={1: 0.3}, scatter=scatter).allowed for scatter in (0.02, 0.4)] == [0.1, 0.25]

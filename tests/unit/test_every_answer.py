@@ -1,0 +1,101 @@
+"""What holds for the answer of every experiment, however much of a run was measured, and whoever shared the machine."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from pathlib import Path
+
+import nbformat
+import pytest
+from fix_records import a_host_cpu
+from fix_runs import sample_of
+
+from labkit import paths
+from labkit.analysis.answers import text
+from labkit.analysis.statistics.intervals import FEWEST
+from labkit.errors import RunUnreadable
+from labkit.experiments import catalogue
+from labkit.run.schema.answer import MOST_SHORT, Answer
+from labkit.run.store import Run, RunStore, read_run
+
+EVERY_EXPERIMENT = pytest.mark.parametrize("experiment", catalogue.EXPERIMENTS)
+ALSO_SHOWN_IN = {"failover": ["00_start_here.ipynb"], "read-scaling": ["15_your_own_queries.ipynb"]}
+SLIPS = re.compile(
+    r"\b(?:nan|inf|None)\b(?! of)|0\.0000|\b0 of 0\b|\b0 rounds|\d\.\d+ rows"
+    r"|(?<![\d.,])\b1 (?:row|user|trial|round|cell|transaction|commit|connection|run|core|block|failover)s\b"
+)
+
+
+def checked(run: Run) -> Answer:
+    """Its answer, which is short, has no slips, and claims no change that a range does not show."""
+    answer, picture = run.answer, catalogue.picture(run)
+    assert not SLIPS.findall(f"{catalogue.verdicts(run)} {text.text(answer)} {picture.html() if picture else ''}")
+    assert len(answer.short) <= MOST_SHORT
+    assert len(answer.rows) <= 6
+    assert Answer.model_validate_json(answer.model_dump_json()) == answer
+    for row in answer.rows:
+        if 0 < len(row.rounds) < FEWEST:
+            assert (row.change, row.low, row.high) == (None, None, None)
+        if row.change is not None and row.low is not None and row.high is not None:
+            assert row.low <= row.change <= row.high
+    if re.search(r"% (more|fewer|higher|lower|longer)|times as many", answer.says):
+        assert {row.shows for row in answer.rows} - {"nothing"}, answer.says
+    return answer
+
+
+def counted(answer: Answer) -> list[tuple[str, int]]:
+    return [(row.label, row.value) for row in answer.rows if isinstance(row.value, int)]
+
+
+@pytest.mark.parametrize("path", sorted(RunStore(paths.sample_runs()).paths()), ids=lambda path: path.name[-6:])
+def test_a_sample_has_a_valid_answer_whose_links_lead_somewhere(path: Path) -> None:
+    run = read_run(path)
+    kind, answer = catalogue.experiment(run.experiment), checked(run)
+    assert answer.problems == ()
+    assert len(answer.heading) <= 140
+    assert answer.rows
+    assert len(kind.findings.headline(run))
+    assert 2 <= len(answer.next) <= 3
+    for lesson in (kind.notebook_path, *(paths.notebooks() / name for name in ALSO_SHOWN_IN.get(run.experiment, ()))):
+        cells = nbformat.read(lesson, as_version=4).cells
+        headings = {cell.source.splitlines()[0].removeprefix("## ") for cell in cells if cell.source.startswith("## ")}
+        assert {each.section for each in answer.next if each.section} <= headings, lesson.name
+    shown = run._repr_mimebundle_()
+    assert answer.says in shown["text/plain"].replace("\n", " ")
+    assert "<figure" in shown["text/html"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(kind.findings, "validity", lambda _: ["nothing was right"])
+        said = catalogue.verdicts(run)
+    assert (said[0], str(said).count("nothing was right")) == ("Not valid: nothing was right.", 1)
+
+
+@EVERY_EXPERIMENT
+def test_a_run_that_was_cut_off_says_so_first_and_tells_what_it_can(tmp_path: Path, experiment: str) -> None:
+    whole = sample_of(experiment)
+    run = read_run(shutil.copytree(whole.path, tmp_path / whole.id))
+    run.mark("failed", "interrupted by SIGTERM")
+    for kept in sorted({1, 3, len(whole.blocks) // 2} - {0}):
+        run.update(blocks=whole.blocks[:kept])
+        cut = read_run(run.path)
+        assert checked(cut).problems[0].startswith("the run did not finish")
+        assert not SLIPS.findall(catalogue.experiment(experiment).findings.table(cut).to_string())
+        assert "Not valid" in cut._repr_mimebundle_()["text/html"]
+    assert catalogue.summary(cut).valid is False
+    with pytest.raises(RunUnreadable, match="no finished block"):
+        catalogue.answer(RunStore(tmp_path).create(experiment, dict(whole.parameters)))
+
+
+@EVERY_EXPERIMENT
+def test_other_programs_are_a_doubt_and_change_no_count(experiment: str) -> None:
+    """Only whether a promotion crashes does not depend on them."""
+
+    def beside(others: float) -> Answer:
+        run, used = sample_of(experiment), a_host_cpu(others=others, idle=0.0)
+        run.record.blocks = [block.changed(host_cpu=used, disturbed=used.disturbed) for block in run.blocks]
+        return checked(run)
+
+    quiet, busy = beside(0.0), beside(0.9)
+    assert "shared CPU" not in [doubt.tag for doubt in quiet.doubts]
+    assert ("Other programs used 45 % of the CPU" in str(busy.doubts)) == (experiment != "promotion-crash")
+    assert counted(busy) == counted(quiet)
