@@ -1,4 +1,4 @@
-"""The lists in labkit's code and in its import contracts."""
+"""The lists in labkit's code, in its import contracts and in the scripts of CI."""
 
 from __future__ import annotations
 
@@ -9,10 +9,14 @@ import grimp
 
 from generate.declared import experiments, folder, lessons
 from generate.marks import Texts
+from labkit.lab.routing.balancers.known import BALANCERS
 
 FILES = (
+    ".ci/packages",
+    ".ci/without-programs",
     "labkit/experiments/catalogue.py",
     "labkit/experiments/course.py",
+    "labkit/lab/system/processes.py",
     "labkit/run/schema/record.py",
     "pyproject.toml",
 )
@@ -39,7 +43,12 @@ def _reading_modules() -> str:
     return "\n".join(f'"{name}",' for name in sorted(others))
 
 
+_OF_DEBIAN = [each for each in BALANCERS.values() if not each.in_package]
+
 TEXTS: Texts = {
+    "balancers' packages": lambda: f"wanted+=({' '.join(each.package for each in _OF_DEBIAN)})",
+    "balancers' programs": lambda: f"hidden+=({' '.join(each.name for each in _OF_DEBIAN)})",
+    "balancers' processes": lambda: "\n".join(f'"{name}",' for name in BALANCERS),
     "experiments": lambda: "\n".join(f'"{folder(each)}",' for each in experiments()),
     "lessons": lambda: "\n".join(f'"{lesson}",' for lesson in lessons()),
     "blocks": lambda: "\n".join(f'"{each.name}": {each.blocks.__name__},' for each in experiments()),

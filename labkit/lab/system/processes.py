@@ -23,8 +23,15 @@ from labkit.lab.system.account import Account
 from labkit.lab.system.one_moment import signal_together
 from labkit.lab.system.programs import FIXED
 
-_PROGRAMS = {"postgres", "initdb", "pg_basebackup", "pg_rewind", "pg_ctl"}
-_PROGRAMS |= {"patroni", "etcd", "pg_autoctl", "repmgrd", "haproxy", "envoy", "pgbouncer", "pgpool"}
+_PROGRAMS = {"postgres", "initdb", "pg_basebackup", "pg_rewind", "pg_ctl", "patroni", "etcd", "pg_autoctl", "repmgrd"}
+_PROGRAMS |= {
+    # generated: balancers' processes
+    "haproxy",
+    "envoy",
+    "pgbouncer",
+    "pgpool",
+    # end of generated
+}
 _SHARED = re.compile(r"/dev/shm/PostgreSQL\.\d+$", re.MULTILINE)
 _KNOWING = 8
 """Among so many processes of a server are those that live as long as it does, and have all its lasting memory mapped.
