@@ -150,7 +150,7 @@ def test_trials_are_part_of_no_normal_figure_and_say_who_has_least_trouble(run_o
     assert troubles(run).set_index("route")["bad_s"].to_dict() == {"round-robin": 2.0, "libpq": 0.1}
     assert routes(run)["bad_s"].tolist() == [2.0, 0.1]
     assert findings.decision(run)["take"]["Reads go on when a replica dies"] == "libpq"
-    assert run.answer.adds == "In one failure, reads failed or hung for 0.1 s instead of 2 s."
+    assert run.answer.adds == "On average over 2 failures, reads failed or hung for 0.1 s instead of 2 s."
     assert run.answer.tag == "2 trials"
     assert set(findings.trouble(run)["even again after, s"]) == {"not by the end (2 of 2 trials)"}
     drawn = picture(run)

@@ -69,7 +69,7 @@ def picture(run: Run) -> Chart | None:
     least, most = float(found["cpu_us"].min()), float(found["cpu_us"].max())
     room = max(most - least, most / 10) / 10
     cpu = Axis("CPU per request in normal operation", "µs", low=max(0.0, least - room), high=most + room)
-    hint = "one failure of each kind; lower left is better"
+    hint = "mean of each kind of failure, summed; lower left is better"
     return Plot("Seconds in which reads failed or hung", dots, cpu, Axis(unit="s"), hint=hint, height=15)
 
 
@@ -105,9 +105,15 @@ def _in_failures(run: Run, rows: Sequence[Row]) -> str:
 
 
 def _failures(run: Run) -> str:
-    """The seconds of a route are a sum over one failure of each kind, of replicas and of the primary."""
-    kinds = sum(not of_writes(kind) for kind in troubles(run)["trouble"].unique())
-    return "In one failure" if kinds == 1 else f"In {kinds} failures together"
+    """The seconds of a route are the mean over the trials of each kind of failure, summed over the kinds."""
+    found = troubles(run)
+    reads = found[~found["trouble"].map(of_writes)]
+    kinds, fewest, most = reads["trouble"].nunique(), reads["trials"].min(), reads["trials"].max()
+    if kinds > 1:
+        return f"In {kinds} failures together" + ", on average" * int(most > 1)
+    if most == 1:
+        return "In one failure"
+    return f"On average over {fewest}{' or more' * int(most > fewest)} failures"
 
 
 def _with_trouble(row: Row, bad_s: dict[str, float]) -> Row:

@@ -48,7 +48,7 @@ def price(run: Run) -> Sheet:
         ax.plot(found["cpu_us"], found["bad_s"], "o", color=BLUE, markersize=7)
         _name(ax, found)
         ax.set_xlabel("CPU of a request in normal operation, µs")
-        ax.set_ylabel("seconds with failed or hanging\nreads, one failure of each kind")
+        ax.set_ylabel("seconds with failed or hanging\nreads, mean per kind, summed")
     sheet.alt = "CPU per request in normal operation, and seconds of trouble through failures: " + "; ".join(
         f"{row.route} {number(row.cpu_us)} µs, {number(row.bad_s)} s" for row in each(found)
     )

@@ -93,7 +93,7 @@ def timeline(run: Run) -> pd.DataFrame:
 
 
 def bad_seconds(run: Run) -> dict[str, float]:
-    """Route -> seconds in which reads failed or hung, in one failure of each kind together."""
+    """Route -> seconds in which reads failed or hung: the mean of each kind of failure, summed."""
     found = troubles(run)
     reads = found[~found["trouble"].map(of_writes).astype(bool)]
     return {str(route): float(seconds) for route, seconds in reads.groupby("route", sort=False)["bad_s"].sum().items()}
@@ -104,7 +104,7 @@ def routes(run: Run) -> pd.DataFrame:
     """One row per route: what it costs in normal operation, and what it does in failures.
 
     route: str. cpu_us: float, CPU of a request of the first load with replicas that are alike, of all parties. bad_s:
-    float, seconds with reads that failed or hung, in one failure of each kind together; NaN without trials.
+    float, seconds with reads that failed or hung, as in `bad_seconds`; NaN without trials.
     """
     normal = costs(run)
     alike = normal[(normal["condition"] == "alike") & (normal["workload"] == normal["workload"].iloc[0])]
