@@ -333,4 +333,4 @@ def test_both_ways_to_find_a_caller_agree(folder: Path, servers: dict[str, Echo]
     expected = dict.fromkeys(ends, "pg3")
     assert callers._by_asking(folder, ends) == expected
     assert callers._by_open_files(folder, ends) == expected
-    assert {callers._inode(*each) for each in ends} == {callers._listed_inode(*each) for each in ends}
+    assert {callers.ask_kernel(*each)[1] for each in ends} == {callers._listed_inode(*each) for each in ends}

@@ -18,7 +18,7 @@ Ends = tuple[Address, Address]
 
 _TCP = Path("/proc/net/tcp")
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
-_INODE_AT = 16 + 4 + 48 + 16  # behind headers, ends, three counters and a user
+_USER_AT = 16 + 4 + 48 + 12  # behind headers, ends and three counters; the inode follows
 
 
 def find(folder: Path, connections: Collection[Ends]) -> dict[Ends, str]:
@@ -32,7 +32,8 @@ def find(folder: Path, connections: Collection[Ends]) -> dict[Ends, str]:
 
 def _by_open_files(folder: Path, connections: Collection[Ends]) -> dict[Ends, str]:
     """As psutil does, at a hundredth of its cost: while a link is cut, every new connection waits for this."""
-    sockets = {f"socket:[{inode}]": ends for ends in connections if (inode := _inode(*ends) or _listed_inode(*ends))}
+    inodes = {ends: ask_kernel(*ends)[1] or _listed_inode(*ends) for ends in connections}
+    sockets = {f"socket:[{inode}]": ends for ends, inode in inodes.items() if inode}
     found: dict[Ends, str] = {}
     pids = sorted((int(name) for name in os.listdir("/proc") if name.isdigit()), reverse=True)  # noqa: PTH208
     for pid in pids:  # the newest first: as a rule one that has just started has just connected
@@ -50,8 +51,13 @@ def _by_open_files(folder: Path, connections: Collection[Ends]) -> dict[Ends, st
     return found
 
 
-def _inode(here: Address, there: Address) -> int:
-    """The number of the open file that a connection is at `here`, asked of the kernel (sock_diag(7)); 0: unknown."""
+def ask_kernel(here: Address, there: Address = ("0.0.0.0", 0)) -> tuple[int | None, int]:
+    """The user and the number of the open file of the socket at `here`, by sock_diag(7); None and 0: unknown.
+
+    Without `there` the kernel finds the listener that a new connection would reach.
+    """
+    if not hasattr(socket, "AF_NETLINK"):
+        return None, 0
     ends = struct.pack("!HH4s12x4s12x", here[1], there[1], socket.inet_aton(here[0]), socket.inet_aton(there[0]))
     any_device, any_cookie = struct.pack("=I", 0), b"\xff" * 8
     wanted = struct.pack("=BBBxI", socket.AF_INET, socket.IPPROTO_TCP, 0, 0xFFFFFFFF) + ends + any_device + any_cookie
@@ -63,9 +69,10 @@ def _inode(here: Address, there: Address) -> int:
         kernel.settimeout(1.0)
         kernel.send(struct.pack("=IHHII", 16 + len(wanted), _SOCK_DIAG_BY_FAMILY, 1, 0, 0) + wanted)
         answer = kernel.recv(4096)
-    if len(answer) < _INODE_AT + 4 or struct.unpack_from("=H", answer, 4)[0] != _SOCK_DIAG_BY_FAMILY:
-        return 0
-    return int(struct.unpack_from("=I", answer, _INODE_AT)[0])
+    if len(answer) < _USER_AT + 8 or struct.unpack_from("=H", answer, 4)[0] != _SOCK_DIAG_BY_FAMILY:
+        return None, 0
+    user, inode = struct.unpack_from("=II", answer, _USER_AT)
+    return user, inode
 
 
 def _listed_inode(here: Address, there: Address) -> int:
