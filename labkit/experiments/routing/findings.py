@@ -44,9 +44,7 @@ def table(run: Run) -> pd.DataFrame:
         }
         for row in each(costs(run))
     }
-    found = pd.DataFrame.from_dict(rows, orient="index")
-    found.index = pd.MultiIndex.from_tuples(found.index)
-    return found
+    return pd.DataFrame.from_dict(rows, orient="index")
 
 
 def trouble(run: Run) -> pd.DataFrame:
@@ -65,9 +63,7 @@ def trouble(run: Run) -> pd.DataFrame:
     }
     if not rows:
         return Words({"": ["none was tried"]}, index=["failures"])
-    found = pd.DataFrame.from_dict(rows, orient="index")
-    found.index = pd.MultiIndex.from_tuples(found.index)
-    return found
+    return pd.DataFrame.from_dict(rows, orient="index")
 
 
 def _even_again(row: Any) -> str:

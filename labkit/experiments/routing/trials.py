@@ -6,6 +6,7 @@ Through a failover there are writes too, on the routes that lead to the primary.
 from __future__ import annotations
 
 import contextlib
+import functools
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -150,31 +151,18 @@ def _judged(run: Run, block: LoadBlock, happened: Happened, replicas: int) -> Th
 
 
 @contextlib.contextmanager
-def _killed(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[Happened]:
-    """Its server is killed, and started again."""
+def _gone(cluster: Cluster, node: Node, run: Run, p: Routing, *, paused: bool = False) -> Iterator[Happened]:
+    """Its server is killed and started again, or paused: then connections stay open, and nothing answers."""
     control = _killable(node)
+    stop, go_on = (control.pause, control.resume) if paused else (control.kill, node.control.start)
     happened = Happened(node.name, run.now_ns())
-    control.kill()
+    stop()
     try:
         time.sleep(p.trouble_s)
     finally:
-        node.control.start()
-    node.wait_ready(_WHOLE_S)
-    happened.back_ns = run.now_ns()
-    yield happened
-    cluster.wait_streaming(_WHOLE_S)
-
-
-@contextlib.contextmanager
-def _paused(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[Happened]:
-    """Its processes stand still: connections stay open, new ones are taken by the kernel, and nothing answers."""
-    control = _killable(node)
-    happened = Happened(node.name, run.now_ns())
-    control.pause()
-    try:
-        time.sleep(p.trouble_s)
-    finally:
-        control.resume()
+        go_on()
+    if not paused:
+        node.wait_ready(_WHOLE_S)
     happened.back_ns = run.now_ns()
     yield happened
     cluster.wait_streaming(_WHOLE_S)
@@ -239,8 +227,8 @@ def _killable(node: Node) -> Killable:
 
 
 _HAPPENS: dict[Trouble, Callable[[Cluster, Node, Run, Routing], contextlib.AbstractContextManager[Happened]]] = {
-    "killed": _killed,
-    "paused": _paused,
+    "killed": _gone,
+    "paused": functools.partial(_gone, paused=True),
     "behind": _behind,
     "failover": _failover,
     "patroni-failover": _failover,
