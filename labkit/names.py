@@ -43,20 +43,6 @@ Manager = Literal["labkit", "patroni", "pg_auto_failover", "repmgr", "external"]
 """Who watches a cluster and promotes: labkit's own steps, a program that people run for that, or whatever somebody
 else's servers have."""
 
-ManagedFault = Literal[
-    "postgres-killed",
-    "node-killed",
-    "host-silent",
-    "agent-killed",
-    "agent-paused",
-    "store-gone",
-    "primary-cut-off",
-    "replica-cut-off",
-    "slow-link",
-    "lossy-link",
-]
-"""What can be done to a managed cluster, see `labkit.lab.managers.fault`."""
-
 Phase = Literal["detected", "elected", "promoted"]
 """What a manager's log says of a failover: it noticed, it chose (or won), the new primary takes writes."""
 

@@ -21,7 +21,7 @@ from labkit.lab import clusters
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.managers import faults, record
+from labkit.lab.managers import record
 from labkit.lab.managers.fault import ManagedFault
 from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.lab.providers.embedded import state
@@ -207,7 +207,7 @@ class ManagedContract:
     def test_after_a_killed_server_writes_go_on(self, cluster: ManagedCluster) -> None:
         """Only the manager does anything."""
         before = rows(cluster)
-        faults.inject(cluster, ManagedFault.parse("postgres-killed"), cluster.primary())
+        cluster.inject(ManagedFault.parse("postgres-killed"), cluster.primary())
 
         def written() -> bool:
             try:

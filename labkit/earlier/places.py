@@ -4,6 +4,8 @@ MODULES = {
     "audit": "checkers.audit",
     "bootstrap": "analysis.statistics.intervals",
     "catalogue": "experiments.catalogue analysis.report.findings",
+    "checkers.outage": "checkers.acknowledged",
+    "checkers.split_brain": "checkers.acknowledged",
     "cluster": "lab.cluster.node lab.cluster.cluster lab.cluster.waiting",
     "compare": "analysis.statistics.compare",
     "config": "config.load config.reading config.failover config.parameters config.shared",
@@ -32,6 +34,7 @@ MODULES = {
         "experiments.max_throughput.drive experiments.concurrency_sweep.drive experiments.measuring_honestly.drive"
     ),
     "experiments.managed_failover.cells": "experiments.managed_failover.findings analysis.frames.managed",
+    "experiments.managed_failover.observing": "experiments.managed_failover.trial",
     "experiments.quorum": "experiments.quorum_commit.drive",
     "experiments.running": (
         "experiments.run_setup experiments.run_sampling experiments.read_load experiments.room lab.reservation"
@@ -70,7 +73,7 @@ MODULES = {
     "load.intents": "lab.load.ledger_entries",
     "load.records": "lab.load.records run.schema",
     "load.spec": "lab.load.spec lab.load.targets",
-    "outage": "checkers.outage",
+    "outage": "checkers.acknowledged",
     "plots": "analysis.plots",
     "plots.load": "analysis.plots.style",
     "plots.recovery": (
@@ -121,6 +124,9 @@ NAMES = {
     "analysis.statistics.compare.same_experiment": "analysis.statistics.compare.comparable",
     "audit.ledger_of": "run.ledger.written",
     "audit.upper_bound": "earlier.functions.upper_bound",
+    "checkers.outage.figures": "checkers.acknowledged.outage",
+    "checkers.outage.longest": "checkers.acknowledged.longest_outage",
+    "checkers.split_brain.find": "checkers.acknowledged.split_brain",
     "config.ARMS": "analysis.statistics.compare.ARMS",
     "config.as_list": "experiments.values.items",
     "config.failover.FAULTS": "earlier.functions.FAULTS",
@@ -178,6 +184,8 @@ NAMES = {
     "lab.up": "lab.clusters.up",
     "load.route.Route": "lab.load.route.RouteFile",
     "load.shards.stop_file": "run.layout.stop",
+    "load.spec.LoadResult": "run.schema.LoadFigures",
+    "outage.figures": "checkers.acknowledged.outage",
     "plots.load.moments": "experiments.measuring_honestly.figures.moments",
     "plots.load.nodes": "experiments.concurrency_sweep.figures.nodes",
     "plots.load.search": "experiments.max_throughput.figures.search",

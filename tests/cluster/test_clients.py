@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 from fix_cluster import paused, taken_port
 
-from labkit.checkers import outage, split_brain
+from labkit.checkers.acknowledged import longest_outage, split_brain
 from labkit.errors import LoadError
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.waiting import wait_until
@@ -104,9 +104,9 @@ def test_they_find_a_new_primary_though_a_host_hangs(own_cluster: Cluster, run: 
     writes = acknowledged(run)
     assert writes["node"].value_counts()[new.name] >= 100
     assert other.name not in set(writes["node"])
-    assert split_brain.find(writes, None) is None
+    assert split_brain(writes, None) is None
     assert load.result is not None
-    found = outage.longest(run.table("writes"), frozen_ns, load.result.to_ns)
+    found = longest_outage(run.table("writes"), frozen_ns, load.result.to_ns)
     assert found.rto_ms is not None
     # A writer that was under way gives up after 5 s, and then tries two other hosts at most.
     assert 4_000 < found.rto_ms < 15_000
@@ -122,7 +122,7 @@ def test_two_primaries_share_the_writers_and_the_ledger_shows_it(own_cluster: Cl
         wait_acknowledged_by(load, node.name)
     load.stop()
     keys, _ = readback.promoted(new)
-    found = split_brain.find(run.table("writes"), np.asarray(keys))
+    found = split_brain(run.table("writes"), np.asarray(keys))
     assert found is not None
     assert found.from_ns > promoted_ns
     assert found.acknowledged.keys() == {old.name, new.name}

@@ -24,7 +24,7 @@ from labkit.lab.load.sessions.driving import sessions
 from labkit.lab.load.sessions.spec import SessionWork
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import LoadSpec
-from labkit.lab.managers.external import TABLE, ExternalCluster, own_table
+from labkit.lab.managers.external import TABLE, own_table
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.lab.workloads.script.reading import read
 from labkit.lab.workloads.script.workload import Scripted
@@ -159,7 +159,7 @@ def test_sessions_leave_no_commit_waiting_and_a_cancelled_wait_is_no_acknowledge
 def test_the_table_goes_though_commits_of_a_killed_generator_still_lock_it(cluster: Cluster) -> None:
     primary = cluster.primary()
     with contextlib.ExitStack() as afterwards, primary.session() as connection:
-        with own_table(ExternalCluster(cluster)):
+        with own_table(cluster):
             afterwards.enter_context(commits_wait(primary))
             with contextlib.closing(psycopg.connect(primary.conninfo())) as killed:
                 killed.pgconn.send_query(f"INSERT INTO {TABLE} VALUES (1, '')".encode())

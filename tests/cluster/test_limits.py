@@ -16,7 +16,7 @@ from labkit.experiments.room import most_connections
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import limits
-from labkit.lab.managers.external import ExternalCluster, check_room
+from labkit.lab.managers.external import check_room
 from labkit.lab.providers.attach.provider import AttachedNode
 from labkit.lab.sampling.server import ServerProbe
 from labkit.run.store import Run
@@ -59,7 +59,7 @@ def test_the_lowest_limit_of_connections_is_found_before_the_load(cluster: Clust
     alter("ALTER ROLE labkit_app CONNECTION LIMIT 9")
     wait_until(lambda: most_connections(primary, "attach") == 4, 20, "half of nine")
     with pytest.raises(BadInput, match=r"writers: 4 .* the CONNECTION LIMIT of role labkit_app leaves"):
-        check_room(ExternalCluster(cluster), 4)
+        check_room(cluster, 4)
 
 
 def test_a_stricter_statement_timeout_stays_and_an_arm_that_fails_by_it_gets_no_verdict(

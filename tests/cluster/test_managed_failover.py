@@ -12,10 +12,8 @@ from labkit.experiments.managed_failover import findings, tables
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import writing
-from labkit.lab.managers import faults
 from labkit.lab.managers.claims import Claims
 from labkit.lab.managers.fault import ManagedFault
-from labkit.lab.managers.first_commits import FirstCommits
 from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.repmgr.manager import RepmgrManager
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
@@ -55,7 +53,7 @@ def test_with_its_fence_repmgr_stops_a_primary_that_is_cut_off(provider: Embedde
         assert old.settings(["wal_sender_timeout"]) == {"wal_sender_timeout": "2s"}
         log = cluster.agents[old.name].log
         wait_until(lambda: "is attached" in log.read_text(), 60, "repmgrd to know its replica", old)
-        faults.inject(cluster, ManagedFault.parse("primary-cut-off"), old)
+        cluster.inject(ManagedFault.parse("primary-cut-off"), old)
         wait_until(lambda: not old.control.running(), 60, "the fence", old)
     finally:
         provider.down("fenced", purge=True)
@@ -80,9 +78,9 @@ def test_a_primary_takes_writes_once_a_commit_is_acknowledged(
     node.wait_ready()
     with node.session() as asking:
         asking.execute("CHECKPOINT")
-        with Claims([node], 0) as claims, FirstCommits([node], claims, rows.table, 0) as commits:
+        with Claims([node], rows.table, 0) as claims:
             wait_until(lambda: asking.execute(f"SELECT 1 FROM pg_stat_activity WHERE {sign}").fetchone(), 30, "a try")
-            assert {claim.committed_ns for claim in commits.found()} == {None}
+            assert {claim.committed_ns for claim in claims.found()} == {None}
             node.configure({setting: None})
-            wait_until(lambda: commits.found()[-1].committed_ns, 30, "the commit")
+            wait_until(lambda: claims.found()[-1].committed_ns, 30, "the commit")
         assert asking.execute(f"SELECT count(*) FROM {rows.table}").fetchone() == (0,)

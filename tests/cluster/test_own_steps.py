@@ -15,7 +15,7 @@ from labkit.lab import clusters
 from labkit.lab.cluster.node import role_or_none
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover.faults import stop_receiving
-from labkit.lab.managers import faults, found, links, manager
+from labkit.lab.managers import found, links, manager
 from labkit.lab.managers.fault import ManagedFault
 from labkit.lab.managers.managed_cluster import ManagedCluster, ManagedSpec
 from labkit.lab.managers.own_steps.cluster import OwnStepsCluster
@@ -47,17 +47,17 @@ def test_a_primary_that_is_lost_is_replaced_and_comes_back(cluster: ManagedClust
     """Everything that was acknowledged is there, and the log says when what was done."""
     cluster.synchronous("ANY", 1)
     fault, began_s = ManagedFault.parse(name), time.time()
-    old = faults.concerned(cluster, fault)
+    old = cluster.concerned(fault)
     with old.session() as connection:
         connection.execute("DROP TABLE IF EXISTS healed")
         connection.execute("CREATE TABLE healed (key int)")
         for key in range(50):
             connection.execute("INSERT INTO healed VALUES (%s)", (key,))
-    faults.inject(cluster, fault, old)
+    cluster.inject(fault, old)
     new = new_primary(cluster, old.name)
     with cluster.node(new).session() as connection:
         assert connection.execute("SELECT count(*) FROM healed").fetchone() == (50,)
-    faults.heal(cluster, fault, old)
+    cluster.heal(fault, old)
     cluster.wait_whole(WHOLE_S)
     assert role_or_none(old) == "replica"
     assert cluster.leader() == new
@@ -96,7 +96,7 @@ def test_a_replica_that_applies_later_holds_nobody_up(cluster: ManagedCluster) -
     with old.session() as connection:
         connection.execute("CREATE TABLE waited ()")
     cluster.without(late.name).wait_for_catchup(20)
-    faults.inject(cluster, ManagedFault.parse("node-killed"), old)
+    cluster.inject(ManagedFault.parse("node-killed"), old)
     assert new_primary(cluster, old.name) == other.name
     with other.session() as connection:
         connection.execute("CREATE TABLE after ()")
@@ -124,8 +124,8 @@ def test_a_primary_that_fails_soon_after_its_promotion_is_replaced_as_well(clust
 
 def test_a_primary_that_is_cut_off_is_ended_before_another_is_promoted(cluster: ManagedCluster) -> None:
     fault = ManagedFault.parse("primary-cut-off")
-    old = faults.concerned(cluster, fault)
-    faults.inject(cluster, fault, old)
+    old = cluster.concerned(fault)
+    cluster.inject(fault, old)
     with old.session() as connection:  # its clients still reach it
         assert connection.execute("SELECT 1").fetchone() == (1,)
     try:
@@ -134,21 +134,21 @@ def test_a_primary_that_is_cut_off_is_ended_before_another_is_promoted(cluster: 
         time.sleep(1.5)  # the watcher looks at it, and leaves alone what it cannot reach
         assert role_or_none(old) is None
     finally:
-        faults.heal(cluster, fault, old)
+        cluster.heal(fault, old)
     cluster.wait_whole(WHOLE_S)
     assert role_or_none(old) == "replica"
 
 
 def test_nobody_is_promoted_because_a_replica_is_cut_off(cluster: ManagedCluster) -> None:
     fault, began_s = ManagedFault.parse("replica-cut-off"), time.time()
-    primary, replica = cluster.primary(), faults.concerned(cluster, fault)
-    faults.inject(cluster, fault, replica)
+    primary, replica = cluster.primary(), cluster.concerned(fault)
+    cluster.inject(fault, replica)
     with primary.session() as connection:
         connection.execute("CREATE TABLE meanwhile ()")
     time.sleep(1.0)
     with replica.session() as connection:
         assert connection.execute("SELECT to_regclass('meanwhile')").fetchone() == (None,), "nothing arrives"
-    faults.heal(cluster, fault, replica)
+    cluster.heal(fault, replica)
     cluster.wait_whole(WHOLE_S)
     cluster.wait_for_catchup()
     assert cluster.primary().name == primary.name
@@ -158,14 +158,14 @@ def test_nobody_is_promoted_because_a_replica_is_cut_off(cluster: ManagedCluster
 def test_without_its_watcher_nobody_promotes(cluster: ManagedCluster) -> None:
     """Started again, it finds the primary down and no reason to replace it."""
     gone, killed = ManagedFault.parse("store-gone"), ManagedFault.parse("postgres-killed")
-    primary = faults.concerned(cluster, gone)
-    faults.inject(cluster, gone, primary)
+    primary = cluster.concerned(gone)
+    cluster.inject(gone, primary)
     with pytest.raises(ClusterError, match="the watcher does not run"):
         cluster.members()
-    faults.inject(cluster, killed, primary)
+    cluster.inject(killed, primary)
     time.sleep(1.0)
     assert "primary" not in cluster.roles().values()
-    faults.heal(cluster, gone, primary)
+    cluster.heal(gone, primary)
     cluster.wait_whole(WHOLE_S)
     assert cluster.primary().name == primary.name
 
@@ -192,7 +192,7 @@ def test_faults_do_to_agents_what_they_say(cluster: ManagedCluster, monkeypatch:
     """With programs in place of the agents that other managers have."""
     node = cluster.primary()
     with pytest.raises(BadInput, match="labkit's own steps have one watcher for all nodes"):
-        faults.inject(cluster, ManagedFault.parse("agent-killed"), node)
+        cluster.inject(ManagedFault.parse("agent-killed"), node)
     assert isinstance(node.control, EmbeddedServer)
     agent = agents.Agent("agent", node.control.state.folder)
     agent.start(["sleep", "600"], node.control.account)
@@ -206,9 +206,9 @@ def test_faults_do_to_agents_what_they_say(cluster: ManagedCluster, monkeypatch:
 
     for text, state in (("agent-paused", "stopped"), ("agent-killed", "gone")):
         fault = ManagedFault.parse(text)
-        faults.inject(cluster, fault, node)
+        cluster.inject(fault, node)
         wait_until(lambda state=state: status() == state, 5.0, f"the agent to be {state}")  # type: ignore[misc]
-        faults.heal(cluster, fault, node)
+        cluster.heal(fault, node)
         wait_until(lambda: status() == "sleeping", 5.0, "the agent to go on")
     assert role_or_none(node) == "primary", "its server went on"
     agent.kill()

@@ -39,7 +39,7 @@ from labkit.lab.cluster import synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover.candidates import SurveyedReplica, decide
-from labkit.lab.managers import faults, record
+from labkit.lab.managers import record
 from labkit.lab.managers.fault import ManagedFault
 from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.patroni import http, parts
@@ -212,7 +212,7 @@ def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(manag
         survivors = [SurveyedReplica(node.name, received=node.lsn().received) for node in (behind, ahead)]
         assert survivors[0].has < survivors[1].has
         since_s = time.time()
-        faults.inject(managed, ManagedFault.parse("postgres-killed"), old)
+        managed.inject(ManagedFault.parse("postgres-killed"), old)
         assert new_primary(managed, old.name, 20) == decide(survivors, Replication("off")).choices["Patroni"]
     finally:
         receiver.send_signal(signal.SIGCONT)
@@ -232,7 +232,7 @@ def test_nobody_is_promoted_while_the_only_copy_may_be_elsewhere(managed: Patron
     # At once: a primary that has time to notice that the replica is gone counts on the other one alone.
     with ThreadPoolExecutor(2) as both:
         killed = [
-            both.submit(faults.inject, managed, ManagedFault.parse(fault), node)
+            both.submit(managed.inject, ManagedFault.parse(fault), node)
             for fault, node in (("node-killed", gone), ("postgres-killed", old))
         ]
         for each in killed:
@@ -246,7 +246,7 @@ def test_nobody_is_promoted_while_the_only_copy_may_be_elsewhere(managed: Patron
     logins = {base64.b64decode(word) for word in re.findall(rb"Basic (\S+)", b" ".join(heard))}
     assert logins == {b"anonymous:none"}, "who takes the port of a dead Patroni gets no password"
     assert {said.node for said in managed.said(since_s) if said.phase != "detected"} == {old.name}
-    faults.heal(managed, ManagedFault.parse("node-killed"), gone)
+    managed.heal(ManagedFault.parse("node-killed"), gone)
     managed.wait_whole()
 
 
@@ -256,14 +256,14 @@ def test_after_a_killed_node_every_acknowledged_row_is_there(managed: PatroniClu
     before, old, fault = rows(managed), managed.primary(), ManagedFault.parse("node-killed")
     write(managed)
     began = time.monotonic()
-    faults.inject(managed, fault, old)
+    managed.inject(fault, old)
     new = new_primary(managed, old.name, 45)
     assert time.monotonic() - began > 18
     assert managed.leader() == new
     assert rows(managed) == before + 1
     with pytest.raises(WaitTimeout, match=f"waiting for cluster patroni to be whole: .*{old.name}"):
         managed.wait_whole(0.5)
-    faults.heal(managed, fault, old)
+    managed.heal(fault, old)
     managed.wait_whole()
 
 

@@ -19,7 +19,6 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover.candidates import decide
 from labkit.lab.failover.survivors import look_at
-from labkit.lab.managers import faults
 from labkit.lab.managers.declared import FASTEST
 from labkit.lab.managers.fault import ManagedFault
 from labkit.lab.managers.managed_cluster import ManagedSpec
@@ -142,7 +141,7 @@ def kill_primary(
     for node in cluster.replicas():
         with node.session() as connection:
             survivors.append(look_at(node, connection, priorities))
-    faults.inject(cluster, ManagedFault.parse("node-killed"), old)
+    cluster.inject(ManagedFault.parse("node-killed"), old)
     for node in cluster.nodes:
         if node is not old:
             node.configure({"primary_conninfo": None})

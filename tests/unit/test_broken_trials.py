@@ -12,7 +12,7 @@ from labkit.errors import ClusterError, WaitTimeout
 from labkit.experiments.managed_failover import drive, lanes
 from labkit.experiments.managed_failover.lanes import Lane, Queue
 from labkit.experiments.managed_failover.parameters import ManagedFailover
-from labkit.experiments.managed_failover.trial import ManagedTrial
+from labkit.experiments.managed_failover.trial import is_abandoned
 from labkit.run.schema import events
 from labkit.run.store import Run, RunStore
 
@@ -45,7 +45,7 @@ def test_a_cluster_that_does_not_come_up_is_tried_again(run: Run, ended: bool, a
     lane, recreate = a_lane(), Recreating()
     lane.ended = ended
     with pytest.raises(ClusterError, match="to be whole"):
-        drive._try(P, drive._trial(P, 0, P.cells[0]), run, lane, recreate)
+        drive._try(P, 0, P.cells[0], run, lane, recreate)
     assert recreate.asked == attempts
     assert len(run.events_of(events.TrialBroken)) == attempts - 1
 
@@ -100,6 +100,4 @@ def test_nobody_is_waited_for_whom_nothing_could_start(
     agents = {} if agent is None else {"pg1": a_program(runs=agent)}
     cluster: Any = SimpleNamespace(agents=agents, stores=[a_program(runs=watcher)])
     node: Any = SimpleNamespace(name="pg1", control=a_program(runs=server))
-    nothing: Any = None
-    trial = ManagedTrial(nothing, P, cluster, nothing, nothing, nothing)
-    assert trial._is_abandoned(node) is abandoned
+    assert is_abandoned(cluster, node) is abandoned

@@ -17,7 +17,7 @@ def test_a_fault_reads_as_it_is_written(text: str) -> None:
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_every_fault_has_its_usual_amount(name: names.ManagedFault) -> None:
+def test_every_fault_has_its_usual_amount(name: str) -> None:
     fault = ManagedFault.parse(name)
     assert fault == ManagedFault(name, KINDS[name].usual) == ManagedFault.parse(str(fault))
 
@@ -41,12 +41,12 @@ def test_managers_are_spared_what_they_have_no_part_for() -> None:
     left_out = {
         manager: {name for name in KINDS if ManagedFault.parse(name).why_not(manager)}
         for manager in get_args(names.Manager)
+        if manager != "external"
     }
     assert left_out == {
         "labkit": {"agent-killed", "agent-paused"},
         "patroni": set(),
         "pg_auto_failover": set(),
         "repmgr": {"store-gone"},
-        "external": set(KINDS),
     }
     assert "in the database itself" in str(ManagedFault("store-gone").why_not("repmgr"))

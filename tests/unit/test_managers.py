@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import get_args
 
 import pytest
 
-from labkit import names
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
 from labkit.lab import managers
 from labkit.lab.managers import record, requirements
@@ -61,10 +59,6 @@ def test_a_cluster_without_a_manager_is_found_by_none() -> None:
 def test_an_unknown_manager_is_told_with_those_there_are() -> None:
     with pytest.raises(BadInput, match="there is no manager 'stolon'; there are: labkit, patroni, pg_auto_failover"):
         managers.manager("stolon")
-
-
-def test_the_managers_are_those_that_parameters_take() -> None:
-    assert tuple(managers._CLASSES) == get_args(names.Manager)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pandas as pd
 import pytest
 
-from labkit.checkers import outage
+from labkit.checkers import acknowledged
 
 SECOND = 1_000_000_000
 
@@ -16,7 +16,7 @@ def found(*answered: float, fault: float = 1.0, to: float = 20.0) -> tuple[float
     done = [int(second * SECOND) for second in answered]
     writes = pd.DataFrame({"node": nodes, "done_ns": done, "rows": 1, "outcome": "ok"})
     writes["intent_ns"] = writes["done_ns"] - 1_000_000
-    outages = outage.longest(writes, int(fault * SECOND), int(to * SECOND))
+    outages = acknowledged.longest_outage(writes, int(fault * SECOND), int(to * SECOND))
     begin, end = (None if at is None else at / SECOND for at in (outages.last_before_ns, outages.first_after_ns))
     return begin, end, outages.rto_ms
 

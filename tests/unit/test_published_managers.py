@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from benchmarks import manager_tables
 from labkit import ManagedFailover, paths
-from labkit.experiments.managed_failover import drive
 
 README, RESULTS, MANAGERS = (
     (paths.home() / name).read_text(encoding="utf-8") for name in ("README.md", "docs/results.md", "docs/managers.md")
@@ -48,4 +47,4 @@ def test_so_is_what_stands_beside_them() -> None:
 
 def test_a_fault_comes_at_any_moment_of_the_manager_s_cycle() -> None:
     p = ManagedFailover.build({"manager": "patroni", "presets": "default", "before_s": 2})
-    assert {int(drive._trial(p, number, p.cells[0]).before_s) for number in range(200)} == set(range(2, 12))
+    assert {int(p.drawn(number, p.cells[0])[0]) for number in range(200)} == set(range(2, 12))

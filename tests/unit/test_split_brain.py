@@ -9,7 +9,7 @@ import pandas as pd
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.checkers import split_brain
+from labkit.checkers.acknowledged import split_brain
 from labkit.run.schema import SplitBrain
 
 LONG = 10_000
@@ -37,7 +37,7 @@ def test_a_failover_whose_writers_moved_is_none(
     """Every commit of the new primary is later than all of the old one; their answers may come in any order."""
     promoted = max(at for at, _, _ in before) + outage + 1
     writes = written("pg1", before) + written("pg2", after, promoted)
-    assert split_brain.find(ledger(writes), None, LONG) is None
+    assert split_brain(ledger(writes), None, LONG) is None
 
 
 @given(commits, commits)
@@ -53,7 +53,7 @@ def test_it_is_found_if_and_only_if_no_moment_of_a_change_explains_the_ledger(
             for moment in range(-10, 120)
         )
 
-    found = split_brain.find(ledger(first + second), np.array([0, 1]), LONG)
+    found = split_brain(ledger(first + second), np.array([0, 1]), LONG)
     assert (found is None) == (follows(second, first) or follows(first, second))
     if found is not None:
         assert found.from_ns <= found.to_ns
@@ -64,23 +64,23 @@ def test_it_is_found_if_and_only_if_no_moment_of_a_change_explains_the_ledger(
 
 def test_the_rows_of_each_and_how_many_the_last_primary_has() -> None:
     writes = [("pg1", at, at + 1) for at in range(0, 100, 10)] + [("pg2", at, at + 1) for at in range(55, 200, 10)]
-    found = split_brain.find(ledger(writes), np.arange(20, 1000), LONG)
+    found = split_brain(ledger(writes), np.arange(20, 1000), LONG)
     # Both from the first answer of pg2, at 56, to the last intent of pg1, at 90.
     assert found == SplitBrain(
         from_ns=56, to_ns=90, acknowledged={"pg1": 2 * 4, "pg2": 2 * 4}, survived={"pg1": 0, "pg2": 2 * 4}
     )
-    unread = split_brain.find(ledger(writes), None, LONG)
+    unread = split_brain(ledger(writes), None, LONG)
     assert unread is not None
     assert unread.survived is None
 
 
 def test_who_comes_back_after_a_pause_may_have_been_promoted_again() -> None:
     there_and_back = [("pg1", 0, 1), ("pg1", 10, 11), ("pg2", 50, 51), ("pg2", 60, 61), ("pg1", 100, 101)]
-    assert split_brain.find(ledger(there_and_back), None, pause_ns=80) is None
-    assert split_brain.find(ledger(there_and_back), None, pause_ns=LONG) is not None
+    assert split_brain(ledger(there_and_back), None, pause_ns=80) is None
+    assert split_brain(ledger(there_and_back), None, pause_ns=LONG) is not None
 
 
 def test_what_was_not_acknowledged_proves_nothing() -> None:
     writes = [("pg1", 0, 1), ("pg2", 5, 6), ("pg1", 9, 10)]
-    assert split_brain.find(ledger(writes, "unknown"), None, LONG) is None
-    assert split_brain.find(ledger([]), None, LONG) is None
+    assert split_brain(ledger(writes, "unknown"), None, LONG) is None
+    assert split_brain(ledger([]), None, LONG) is None

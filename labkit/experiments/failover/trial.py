@@ -10,12 +10,11 @@ from typing import Any, Self
 
 import psycopg
 
-from labkit.checkers import audit, outage
+from labkit.checkers import audit
 from labkit.errors import ClusterError
 from labkit.experiments.failover.parameters import LosesPrimary
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Signalled
 from labkit.lab.failover import faults, ghosts, readback, rejoining
 from labkit.lab.failover.fault import PrimaryFault
 from labkit.lab.failover.policy import Policy
@@ -75,8 +74,7 @@ class TrialSteps:
         self.facts: TrialBlock | None = None
         self._load: WriteLoad | None = None
         self._failover: FailoverSteps | None = None
-        self._fault: Signalled | None = None
-        self._noted = readback.TrialRecord(run, trial.block)
+        self._noted = readback.TrialRecord(run, trial.block, trial.replication, str(trial.fault), trial.seed)
 
     def take(self, step: Step, **how: Any) -> None:
         """Take a step, by the method of its name here, or else of the failover.
@@ -91,10 +89,8 @@ class TrialSteps:
         """Writers begin, and `before_s` pass."""
         trial = self.trial
         if self._load is None:
-            replication, workload = trial.replication, AppendRows(trial.p.rows_per_tx, trial.p.payload_bytes)
-            states = self.cluster.synchronous(replication.mode, replication.k, replication.level, _DEADLINE_S)
-            writing.prepare(self.cluster, workload, _DEADLINE_S)
-            self._noted.note(happened.Synchronous, mode=str(replication), level=replication.level, states=states)
+            workload = AppendRows(trial.p.rows_per_tx, trial.p.payload_bytes)
+            self._noted.prepare(self.cluster, workload, _DEADLINE_S)
             self._load = writing.begin(
                 self.cluster,
                 self.run,
@@ -107,19 +103,17 @@ class TrialSteps:
             )
         self._load.wait_acknowledged(deadline_s=_DEADLINE_S)
         self._noted.note(happened.Writing, node=self.old.name, writers=trial.p.writers)
-        _pass(trial.before_s)
+        time.sleep(trial.before_s)
 
     def lose_primary(self) -> None:
         """Hold replicas back where the fault says so, inject it, and notice that the primary is gone."""
         known: dict[str, Any] = {"replication": self.trial.replication}
-        if self._fault is None:  # an attempt that was cut off later may have lost it already
+        if self._noted.done is None:  # an attempt that was cut off later may have lost it already
             with Watch(self.old, self.cluster.replicas()) as watch:
                 self._hold_back()
                 self._sampler.sample_now()  # what a killed server has used cannot be read afterwards
                 watch.probe()
-                self._fault = done = faults.inject(self.old, self.trial.fault.does)
-                times = {"at_ns": self._since(done.first_ns), "signalled_ms": done.took_ms}
-                self._noted.note(happened.Fault, fault=str(self.trial.fault), node=self.old.name, **times)
+                self._noted.note_fault(self.old, faults.inject(self.old, self.trial.fault.does))
                 reason = watch.wait_for_failure(_DEADLINE_S)
                 self._noted.note(happened.Detected, node=self.old.name, reason=reason)
                 known = {"primary_lsn": watch.primary_lsn, "replication": watch.replication}
@@ -150,14 +144,27 @@ class TrialSteps:
     def stop_writing(self) -> None:
         """`after_s` pass, and the writers end."""
         if self.load.result is None:
-            _pass(self.trial.p.after_s)
+            time.sleep(self.trial.p.after_s)
         self._noted.end(self.load)
 
     def read_back(self) -> None:
         """Read the rows of the new primary, and judge every row of the ledger."""
-        noted, read_ns = self._noted, self.run.now_ns()
+        noted, decision, read_ns = self._noted, self.failover.decision, self.run.now_ns()
+        assert decision is not None
+        assert noted.done is not None
         noted.read_primary(self.new)
-        self.facts = self._told(noted.facts(self.load, read_ns))
+        facts = noted.facts(self.load, self.old, self.new, read_ns)
+        times_ns = {happened.Fault.named(): noted.done.first_ns} | self.failover.times_ns
+        times = {f"{step}_ns": at_ns - self.run.epoch_ns for step, at_ns in times_ns.items()}
+        self.facts = TrialBlock(
+            **facts,
+            decision=decision.table(),
+            choices=decision.choices,
+            overridden=list(decision.refusals),
+            times=times,
+            promoted_ns=times[f"{steps.PROMOTE}_ns"],
+            lost_late=audit.late(noted.writes, noted.judged.lost, noted.fault_ns) if noted.done.last_ns else None,
+        )
         if "other" in noted.views:
             here = noted.writes[noted.writes["node"].astype(str) == self.old.name]
             self.facts = self.facts.changed(other_lost=len(audit.judge(here, noted.views["other"][1]).lost))
@@ -216,9 +223,6 @@ class TrialSteps:
         assert self.failover.new is not None
         return self.failover.new
 
-    def _since(self, monotonic_ns: int) -> int:
-        return monotonic_ns - self.run.epoch_ns
-
     def _hold_back(self) -> None:
         """Hold one replica, drawn by the seed, or all of them back for `behind_s` before the fault; never undone."""
         if not self.trial.fault.behind:
@@ -229,41 +233,10 @@ class TrialSteps:
         for node in held:
             faults.stop_receiving(node, _DEADLINE_S)
         self._noted.note(happened.HeldBack, nodes=[node.name for node in held])
-        _pass(self.trial.p.behind_s)
+        time.sleep(self.trial.p.behind_s)
 
     def _others(self) -> list[tuple[Node, int | None]]:
         """The survivors that were not promoted and replay at once, with what each has received."""
         assert self.failover.decision is not None
         survivors = [s for s in self.failover.decision.survivors if not s.replay_paused and not s.delayed]
         return [(self.cluster.node(s.name), s.received) for s in survivors if s.answers and s.name != self.new.name]
-
-    def _told(self, facts: dict[str, Any]) -> TrialBlock:
-        """What was done, when, and what came of it."""
-        decision, trial, done, writes = self.failover.decision, self.trial, self._fault, self._noted.writes
-        assert decision is not None
-        assert done is not None
-        times_ns = {happened.Fault.named(): done.first_ns} | self.failover.times_ns
-        times = {f"{step}_ns": self._since(t) for step, t in times_ns.items()}
-        return TrialBlock(
-            mode=str(trial.replication),
-            level=trial.replication.level,
-            fault=str(trial.fault),
-            seed=trial.seed,
-            old=self.old.name,
-            new=self.new.name,
-            decision=decision.table(),
-            choices=decision.choices,
-            overridden=list(decision.refusals),
-            times=times,
-            fault_ns=times["fault_ns"],
-            promoted_ns=times[f"{steps.PROMOTE}_ns"],
-            lost_late=None if done.last_ns is None else audit.late(writes, self._noted.judged.lost, times["fault_ns"]),
-            signalled_ms=done.took_ms,
-            **facts,
-            **outage.figures(writes, times["fault_ns"]).as_json(),
-        )
-
-
-def _pass(duration_s: float) -> None:
-    """Let time go by under load: how long is a parameter, not a guess about when something will be ready."""
-    time.sleep(duration_s)

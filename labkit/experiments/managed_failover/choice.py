@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import numpy as np
 import pandas as pd
 
 from labkit.analysis.frames.managed import FLOOR
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics.intervals import share_at_most
-from labkit.analysis.words import number, percent
+from labkit.analysis.words import percent
+from labkit.experiments.managed_failover.findings import in_words
 from labkit.units import count
 
 _NOT_OFFERED = (FLOOR, "external")
@@ -30,16 +30,6 @@ class ManagerChoice:
     want: str
     take: str
     because: str
-
-
-def seconds(ms: float) -> str:
-    """A time in seconds; a dash for what is unknown, `no end` where none was seen."""
-    return "no end" if np.isinf(ms) else number(ms / 1e3)
-
-
-def in_words(ms: float) -> str:
-    """The same with its unit."""
-    return seconds(ms) if np.isinf(ms) or np.isnan(ms) else f"{seconds(ms)} s"
 
 
 def choices(arms: pd.DataFrame) -> list[ManagerChoice]:

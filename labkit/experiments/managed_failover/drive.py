@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-import random
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict
+from functools import partial
 
 from labkit.errors import BadInput, ClusterError, LoadError, ProviderUnavailable
 from labkit.experiments.managed_failover import lanes
 from labkit.experiments.managed_failover.external import watch_external
 from labkit.experiments.managed_failover.lanes import Lane, OtherLanes, Plan, Queue
 from labkit.experiments.managed_failover.parameters import EXTERNAL, ManagedFailover, TrialKind
-from labkit.experiments.managed_failover.trial import ManagedTrial, ManagedTrialSpec
+from labkit.experiments.managed_failover.trial import ManagedTrial
 from labkit.experiments.run_sampling import accounted
 from labkit.experiments.run_setup import cut_off, keep_logs, made_clusters, recorded
 from labkit.lab import managers
@@ -29,8 +29,7 @@ from labkit.run.store import Run
 
 _ATTEMPTS = 3
 _ACCOUNT_S = 1.0
-Wanted = tuple[Manager, ManagedSpec]
-Recreate = Callable[[Wanted, str], ManagedCluster]
+Recreate = Callable[[TrialKind, str], ManagedCluster]
 
 
 def managed_failover(parameters: ManagedFailover) -> Run:
@@ -53,7 +52,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
     plan = [(number, cell) for number, cell in enumerate(p.cells * p.trials) if cell.manager in versions]
     names = lanes.cluster_names(p)
     with (
-        made_clusters(p, _up, resumed, names[1:]) as (run, recreate),
+        made_clusters(p, partial(_up, p), resumed, names[1:]) as (run, recreate),
         contextlib.ExitStack() as workers,
         Progress("trials", len(plan), "trials") as bar,
     ):
@@ -68,66 +67,48 @@ def managed_failover(parameters: ManagedFailover) -> Run:
                 for number, cell in trials:
                     if queue.closed:
                         return
-                    _try(p, _trial(p, number, cell), run, lane, recreate)
+                    _try(p, number, cell, run, lane, recreate)
                     bar.update(len(run.blocks))
 
         lanes.drive([Lane(name, workers.enter_context(Generators())) for name in names], work, queue)
     return run
 
 
-def _up(name: str, wanted: Wanted) -> ManagedCluster:
-    manager, spec = wanted
-    return managers.manager(manager).up(replace(spec, name=name))
+def _up(p: ManagedFailover, name: str, cell: TrialKind) -> ManagedCluster:
+    """A whole cluster, which the cell's manager runs with the cell's preset."""
+    links = any(each.fault.kind.links for each in p.cells if each.manager == cell.manager)
+    stores = p.stores if cell.manager == "patroni" else 1
+    return managers.manager(cell.manager).up(ManagedSpec(name, p.replicas, cell.preset, stores=stores, links=links))
 
 
-def _try(p: ManagedFailover, trial: ManagedTrialSpec, run: Run, lane: Lane, recreate: Recreate) -> None:
+def _try(p: ManagedFailover, number: int, cell: TrialKind, run: Run, lane: Lane, recreate: Recreate) -> None:
     """Drive a trial and note it. One that breaks before its fault is begun again on a new cluster, as is one whose
     cluster did not come up."""
     for attempt in range(1, _ATTEMPTS + 1):
         began = time.monotonic()
         taking: ManagedTrial | None = None
         try:
-            cluster = _whole(p, trial.cell, lane, recreate)
+            if lane.cluster is None or lane.arm != cell.arm:
+                lane.cluster, lane.arm = recreate(cell, lane.name), cell.arm
+            cluster = lane.cluster
             with accounted(
-                run, cluster, lane.generators.pids, interval_s=_ACCOUNT_S, beside=OtherLanes(lane), block=trial.block
+                run, cluster, lane.generators.pids, interval_s=_ACCOUNT_S, beside=OtherLanes(lane), block=number
             ) as sampler:
-                taking = ManagedTrial(trial, p, cluster, run, lane.generators, sampler)
-                block = taking.drive()
+                taking = ManagedTrial(p, run, number, cell, cluster)
+                block = taking.drive(lane.generators, sampler)
                 run.note_block(block.changed(took_s=time.monotonic() - began))
         except (ClusterError, LoadError) as error:
-            if lane.ended or attempt == _ATTEMPTS or (taking is not None and taking.faulted):
+            if lane.ended or attempt == _ATTEMPTS or (taking is not None and taking.done):
                 raise
-            run.note(events.TrialBroken(block=trial.block, reason=str(error)))
-            run.drop_unfinished(trial.block)
-            lane.leave()
+            run.note(events.TrialBroken(block=number, reason=str(error)))
+            run.drop_unfinished(number)
+            lane.cluster = None
             continue
-        if block.split_brain or not taking.whole or (block.verdict == "false" and trial.cell.replication.promises):
-            keep_logs(run, cluster, f"trial-{trial.block}-")
+        if block.split_brain or not taking.whole or (block.verdict == "false" and cell.replication.promises):
+            keep_logs(run, cluster, f"trial-{number}-")
         if not taking.whole:
-            lane.leave()
+            lane.cluster = None
         return
-
-
-def _whole(p: ManagedFailover, cell: TrialKind, lane: Lane, recreate: Recreate) -> ManagedCluster:
-    """The lane's cluster, whole, which the cell's manager runs with the cell's preset. Raises as `Manager.up` does."""
-    if lane.cluster is None or lane.arm != cell.arm:
-        mine = [each for each in p.cells if each.manager == cell.manager]
-        spec = ManagedSpec(
-            replicas=p.replicas,
-            preset=cell.preset,
-            stores=p.stores if cell.manager == "patroni" else 1,
-            links=any("links" in each.fault.kind.needs for each in mine),
-        )
-        lane.leave()
-        lane.cluster, lane.arm = recreate((cell.manager, spec), lane.name), cell.arm
-    return lane.cluster
-
-
-def _trial(p: ManagedFailover, number: int, cell: TrialKind) -> ManagedTrialSpec:
-    rng = random.Random(f"{p.seed}:{number}")
-    # A trial begins when the manager has just acted: a fixed time later would always be the same part of its cycle.
-    spread_s = max(p.before_s / 2, DECLARED[cell.manager].presets[cell.preset].cycle_s)
-    return ManagedTrialSpec(cell, p.before_s + spread_s * rng.random(), rng.randrange(2**31), number)
 
 
 def _installed(p: ManagedFailover) -> tuple[dict[Manager, str], list[LeftOut]]:
@@ -161,15 +142,7 @@ def _note_plan(
 
 def _watched(manager: Manager, preset: str, version: str) -> Watched:
     declared = DECLARED[manager]
-    chosen = declared.presets[preset]
+    known = asdict(declared.presets[preset])
     return Watched(
-        manager=manager,
-        preset=preset,
-        title=declared.title,
-        store=declared.store,
-        version=place(version),
-        timings=dict(chosen.timings),
-        promises=dict(chosen.promises),
-        phases={fault: dict(phases) for fault, phases in chosen.phases.items()},
-        source=chosen.source,
+        manager=manager, preset=preset, title=declared.title, store=declared.store, version=place(version), **known
     )

@@ -28,8 +28,7 @@ from labkit.analysis.plots.style import (
     wrapped,
 )
 from labkit.analysis.words import SMALL_PT, UNKNOWN, number, whole
-from labkit.experiments.managed_failover.choice import in_words
-from labkit.experiments.managed_failover.findings import outcomes
+from labkit.experiments.managed_failover.findings import in_words, outcomes
 from labkit.replication import ASYNC
 from labkit.run.schema import Acknowledged, Claim, ManagedBlock, SplitBrain
 from labkit.units import count

@@ -14,8 +14,7 @@ from labkit.analysis.frames.managed import FLOOR, PHASES, overlap_ns, trials, wa
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import intervals
-from labkit.analysis.words import UNKNOWN, Words
-from labkit.experiments.managed_failover.choice import seconds
+from labkit.analysis.words import UNKNOWN, Words, number
 from labkit.run.schema import ManagedBlock, Watched
 from labkit.run.store import Run
 
@@ -201,7 +200,7 @@ def most_divided(run: Run) -> ManagedBlock:
 
 def table(run: Run) -> pd.DataFrame:
     """The outage, and in how many trials acknowledged rows were lost."""
-    return in_words(
+    return as_table(
         run,
         lambda row: {
             "trials": f"{row.trials}",
@@ -214,10 +213,20 @@ def table(run: Run) -> pd.DataFrame:
     )
 
 
-def in_words(run: Run, words: Callable[[Any], dict[str, str]]) -> pd.DataFrame:
+def as_table(run: Run, words: Callable[[Any], dict[str, str]]) -> pd.DataFrame:
     """A table with what `words` makes of each row of `cells`."""
     rows = {(row.arm, row.fault, f"{row.mode}/{row.level}"): words(row) for row in each(cells(run))}
     return Words(pd.DataFrame.from_dict(rows, orient="index"))
+
+
+def seconds(ms: float) -> str:
+    """A time in seconds; a dash for what is unknown, `no end` where none was seen."""
+    return "no end" if np.isinf(ms) else number(ms / 1e3)
+
+
+def in_words(ms: float) -> str:
+    """The same with its unit."""
+    return seconds(ms) if np.isinf(ms) or np.isnan(ms) else f"{seconds(ms)} s"
 
 
 def median_outage(row: Any) -> str:

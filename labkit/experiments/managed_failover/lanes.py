@@ -58,15 +58,11 @@ class Lane:
 
     name: str
     generators: Generators
-    cluster: ManagedCluster | None = None
+    cluster: ManagedCluster | None = None  # None: the next trial gets a new one
     arm: Arm | None = None
     others: list[Lane] = field(default_factory=list)
     ended: bool = False
     """Another lane has failed, or the run was interrupted: its cluster is gone, and it gets no other."""
-
-    def leave(self) -> None:
-        """The next trial gets a new cluster."""
-        self.cluster = None
 
 
 class OtherLanes(Sequence[int]):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import random
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -118,6 +119,13 @@ class ManagedFailover(OnServers):
     def watched_s(self) -> float:
         """How long a fault lasts that the primary survives, or servers of others are watched."""
         return self.watch_s or (_BY_OTHERS_S if EXTERNAL in self.manager else _WATCHED_S)
+
+    def drawn(self, number: int, cell: TrialKind) -> tuple[float, int]:
+        """What is random in the trial of that number: the seconds of writing before its fault, and its seed."""
+        rng = random.Random(f"{self.seed}:{number}")
+        # A trial begins when the manager has just acted: a fixed time later would always be the same part of its cycle.
+        spread_s = max(self.before_s / 2, DECLARED[cell.manager].presets[cell.preset].cycle_s)
+        return self.before_s + spread_s * rng.random(), rng.randrange(2**31)
 
     @property
     def cells(self) -> list[TrialKind]:

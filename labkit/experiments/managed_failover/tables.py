@@ -11,15 +11,15 @@ from labkit.analysis.frames.managed import PHASES, trials, watched
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics.intervals import share_at_most
 from labkit.analysis.words import UNKNOWN, Words, number, percent, whole
-from labkit.experiments.managed_failover.choice import choices, seconds
-from labkit.experiments.managed_failover.findings import arms, in_words, median_outage, so_many
+from labkit.experiments.managed_failover.choice import choices
+from labkit.experiments.managed_failover.findings import arms, as_table, median_outage, seconds, so_many
 from labkit.experiments.managed_failover.findings import restarts as restarted
 from labkit.run.store import Run
 
 
 def outages(run: Run) -> pd.DataFrame:
     """How long writes stopped, beside what is promised."""
-    return in_words(
+    return as_table(
         run,
         lambda row: {
             "trials": f"{row.trials}",
@@ -37,7 +37,7 @@ def outages(run: Run) -> pd.DataFrame:
 
 def losses(run: Run) -> pd.DataFrame:
     """In how many trials acknowledged rows were lost, how many, and what that says of the rate among failovers."""
-    return in_words(
+    return as_table(
         run,
         lambda row: {
             "that lost rows": so_many(row.losing, row.judged),
@@ -85,12 +85,12 @@ def phases(run: Run) -> pd.DataFrame:
             "first write": seconds(row.written_ms),
         }
 
-    return in_words(run, of_cell)
+    return as_table(run, of_cell)
 
 
 def primaries(run: Run) -> pd.DataFrame:
     """In how many trials there were two primaries, by their own word and by the rows that they acknowledged."""
-    return in_words(
+    return as_table(
         run,
         lambda row: {
             "two said so": so_many(row.claimed_by_two, row.claims),
@@ -103,7 +103,7 @@ def primaries(run: Run) -> pd.DataFrame:
 
 def returns(run: Run) -> pd.DataFrame:
     """Needless failovers, and whether the old primary came back by itself."""
-    return in_words(
+    return as_table(
         run,
         lambda row: {
             "needless failover": so_many(row.false_failovers, row.watched_over) if row.able else UNKNOWN,

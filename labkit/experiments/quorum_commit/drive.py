@@ -7,7 +7,7 @@ from collections import Counter
 
 from psycopg import pq
 
-from labkit.checkers import outage
+from labkit.checkers import acknowledged
 from labkit.checkers.comparisons import comparisons
 from labkit.experiments.paired import in_round
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
@@ -69,7 +69,7 @@ def _measure(
     assert load.result is not None
     writes = run.table("writes", block=number)
     begun = load.result.from_ns + int(p.warmup_s * 1e9)
-    found = outage.figures(writes[writes["intent_ns"] >= begun], load.result.to_ns)
+    found = acknowledged.outage(writes[writes["intent_ns"] >= begun], load.result.to_ns)
     return CostBlock(
         block=number,
         round=r,

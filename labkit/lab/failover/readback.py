@@ -7,14 +7,18 @@ from typing import Any
 import numpy as np
 from psycopg.sql import SQL, Identifier
 
-from labkit.checkers import audit
+from labkit.checkers import acknowledged, audit
 from labkit.errors import ClusterError
 from labkit.lab.cluster import sql
+from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
+from labkit.lab.cluster.powers import Signalled
 from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.load import writing
 from labkit.lab.load.writing import WriteLoad
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.remedies import advice
+from labkit.replication import Replication
 from labkit.run.event_types import event
 from labkit.run.layout import View
 from labkit.run.schema import RowCounts
@@ -89,18 +93,37 @@ def record(run: Run, block: int, view: View, node: str, keys: Keys, xids: Keys) 
 class TrialRecord:
     """What one trial notes in its run: events, the rows that nodes had, and the verdict on them.
 
-    `views`: node, keys and transaction ids of each that was read. `writes` and `judged` are there after `facts`.
+    `views`: node, keys and transaction ids of each that was read. `done` is there after `note_fault`, `writes` and
+    `judged` after `facts`.
     """
 
-    def __init__(self, run: Run, block: int) -> None:
-        self.run, self.block = run, block
+    def __init__(self, run: Run, block: int, replication: Replication, fault: str, seed: int) -> None:
+        self.run, self.block, self.replication, self.fault, self.seed = run, block, replication, fault, seed
         self.views: dict[View, tuple[str, Keys, Keys]] = {}
+        self.done: Signalled | None = None
 
     def event(self, kind: str, **details: object) -> None:
         self.run.note(event(kind, block=self.block, **details))
 
     def note(self, moment: type[happened.StepEvent], **details: object) -> None:
         self.event(moment.named(), **details)
+
+    def prepare(self, cluster: Cluster, workload: AppendRows, deadline_s: float) -> None:
+        """Have commits wait as this trial asks, and make the empty table. Raises ClusterError, WaitTimeout."""
+        asked = self.replication
+        states = cluster.synchronous(asked.mode, asked.k, asked.level, deadline_s)
+        writing.prepare(cluster, workload, deadline_s)
+        self.note(happened.Synchronous, mode=str(asked), level=asked.level, states=states)
+
+    def note_fault(self, node: Node, done: Signalled) -> None:
+        self.done = done
+        self.note(happened.Fault, fault=self.fault, node=node.name, at_ns=self.fault_ns, signalled_ms=done.took_ms)
+
+    @property
+    def fault_ns(self) -> int:
+        """When the fault came, since the run's epoch."""
+        assert self.done is not None
+        return self.done.first_ns - self.run.epoch_ns
 
     def end(self, load: WriteLoad) -> None:
         """End the writers. Raises LoadError."""
@@ -120,10 +143,11 @@ class TrialRecord:
         """The keys of the last primary; None if it was not read."""
         return self.views["promoted"][1] if "promoted" in self.views else None
 
-    def facts(self, load: WriteLoad, read_ns: int, why_unread: str = "") -> dict[str, Any]:
-        """After `end`: keep all views, and judge every row of the ledger. The fields that each trial's block has."""
+    def facts(self, load: WriteLoad, old: Node, new: Node | None, read_ns: int, why_unread: str = "") -> dict[str, Any]:
+        """After `end`: keep all views, and judge every row of the ledger. The fields of an `AuditedBlock`."""
         result = load.result
         assert result is not None
+        assert self.done is not None
         for view, read in self.views.items():
             record(self.run, self.block, view, *read)
         self.writes, present = self.run.table("writes", block=self.block), self.present
@@ -131,8 +155,20 @@ class TrialRecord:
             audit.unread(why_unread) if present is None else audit.judge(self.writes, present, read_ns)
         )
         self.note(happened.Audited, verdict=judged.verdict, reason=judged.reason, **judged.counts)
-        return {
+        if load.serving is None:  # the writers looked for the primary themselves
+            outage = acknowledged.longest_outage(self.writes, self.fault_ns, result.to_ns)
+        else:
+            outage = acknowledged.outage(self.writes, self.fault_ns)
+        return outage.as_json() | {
             "block": self.block,
+            "mode": str(self.replication),
+            "level": self.replication.level,
+            "fault": self.fault,
+            "seed": self.seed,
+            "old": old.name,
+            "new": new.name if new else None,
+            "fault_ns": self.fault_ns,
+            "signalled_ms": self.done.took_ms,
             "from_ns": result.from_ns,
             "to_ns": result.to_ns,
             "cut_off": load.cut_off,

@@ -13,23 +13,23 @@ from labkit.errors import BadInput, ProviderUnavailable
 from labkit.lab.managers import record
 
 if TYPE_CHECKING:
-    from labkit.lab.managers.managed_cluster import ManagedCluster, Manager
+    from labkit.lab.managers.embedded_manager import EmbeddedManager
+    from labkit.lab.managers.managed_cluster import ManagedCluster
 
 _CLASSES: dict[names.Manager, tuple[str, str]] = {
     "labkit": ("own_steps.manager", "OwnStepsManager"),
     "patroni": ("patroni.manager", "PatroniManager"),
     "pg_auto_failover": ("pg_auto_failover.manager", "PgAutoFailoverManager"),
     "repmgr": ("repmgr.manager", "RepmgrManager"),
-    "external": ("external", "ExternalManager"),
 }
 """Manager -> its module here, and its class. Only the one that is asked for is loaded."""
 
 
-def manager(name: str) -> Manager:
+def manager(name: str) -> EmbeddedManager[ManagedCluster]:
     """The manager of that name. Raises BadInput naming those that exist."""
     for known, (module, kind) in _CLASSES.items():
         if known == name:
-            made: Manager = getattr(importlib.import_module(f"{__name__}.{module}"), kind)()
+            made: EmbeddedManager[ManagedCluster] = getattr(importlib.import_module(f"{__name__}.{module}"), kind)()
             return made
     raise BadInput(f"there is no manager {name!r}; there are: {', '.join(_CLASSES)}")
 
@@ -44,8 +44,6 @@ def installed() -> dict[names.Manager, str | ProviderUnavailable]:
     """Each manager that can take clusters over -> its installed versions, or what is missing and how to get it."""
     looked: dict[names.Manager, str | ProviderUnavailable] = {}
     for name in _CLASSES:
-        if name == "external":  # whatever somebody else's servers have: nothing of it is here
-            continue
         try:
             looked[name] = manager(name).check()
         except ProviderUnavailable as error:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import get_args
+from typing import Literal, get_args
 
 from labkit import names
 from labkit.errors import BadInput
@@ -17,6 +17,8 @@ from labkit.units import count
 DEFAULT, FASTEST = "default", "fastest"
 FENCED = "-fenced"
 """Ends the name of a preset that is another one with a fence, for the manager that has none unless it is given one."""
+Part = Literal["server", "agent", "store", "links"]
+"""Servers that labkit may kill, a program for each node, what holds the manager's knowledge, relays between them."""
 _PERIODS = {"loop_wait": 1, "health_check_period": 0.001, "monitor_interval_secs": 1, "child_nodes_check_interval": 1}
 """Timings that say how often a manager looks -> their unit in seconds."""
 
@@ -54,6 +56,7 @@ class DeclaredManager:
         store: what holds its knowledge: etcd, a monitor, the database itself.
         rule: says what is wrong with timings that are each allowed by themselves; empty if nothing is.
         waits: says why commits cannot wait for these of so many replicas; empty if they can.
+        lacks: part -> why no fault can be done to it.
         grows: a cluster that it has can be given more replicas, and other settings.
     """
 
@@ -65,6 +68,7 @@ class DeclaredManager:
     majors: tuple[int, ...] = ()
     rule: Callable[[Mapping[str, int]], str] | None = None
     waits: Callable[[Replication, int], str] = lambda _mode, _replicas: ""
+    lacks: Mapping[Part, str] = field(default_factory=dict)
     grows: bool = False
 
     def timings(self, preset: str = DEFAULT, changed: Mapping[str, int] | None = None) -> dict[str, int]:
@@ -230,6 +234,7 @@ LABKIT = DeclaredManager(
         FASTEST: Preset({"interval_ms": 5, "patience_ms": 100}),
     },
     least={"interval_ms": 5, "patience_ms": 100},
+    lacks={"agent": "labkit's own steps have one watcher for all nodes"},
 )
 PATRONI = DeclaredManager(
     "patroni",
@@ -274,6 +279,7 @@ REPMGR = DeclaredManager(
     },
     least={"monitor_interval_secs": 1, "child_nodes_check_interval": 1, "wal_sender_timeout": 1},
     majors=(15,),
+    lacks={"store": "repmgr keeps what it knows in the database itself"},
     grows=True,
 )
 EXTERNAL = DeclaredManager("external", "the servers' own manager", "unknown", {DEFAULT: Preset()})

@@ -27,13 +27,15 @@ from labkit.lab.system import binaries
 from labkit.remedies import Remedy, advice
 from labkit.units import count
 
-C = TypeVar("C", bound=ManagedCluster)
+C = TypeVar("C", bound=ManagedCluster, covariant=True)
 _SETTINGS = "postgresql.auto.conf"
 _KNOWS_REQUIRE_AUTH = 16
 
 
 class EmbeddedManager(ABC, Generic[C]):
-    """A `Manager` is made of the abstract methods. They get a cluster as the embedded provider finds it.
+    """Brings up clusters that it watches, and finds them again.
+
+    A manager is made of the abstract methods. They get a cluster as the embedded provider finds it.
 
     `extension`: what its PostgreSQL must have, if anything.
     """

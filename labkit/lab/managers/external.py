@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from typing import NoReturn
 
 from labkit import interrupts
 from labkit.errors import BadInput, ClusterError
@@ -13,8 +12,6 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import limits
-from labkit.lab.managers.declared import EXTERNAL
-from labkit.lab.managers.managed_cluster import ManagedCluster, ManagedSpec, Member, Said
 from labkit.lab.providers.attach.connection_strings import VARIABLE
 from labkit.lab.providers.attach.provider import AttachProvider
 from labkit.lab.workloads.append_rows import AppendRows
@@ -31,87 +28,38 @@ WHERE usename = session_user AND datname = current_database() AND application_na
 """Commits of a labkit that was killed, or of a server that hung, may still wait for a replica, and lock the table."""
 
 
-class ExternalCluster(ManagedCluster):
-    """Its manager is not asked: what the servers report about themselves is used instead."""
-
-    manager = EXTERNAL.name
-
-    def __init__(self, cluster: Cluster) -> None:
-        super().__init__(cluster, {}, (), None)
-        self._attached = cluster
-
-    def primary(self) -> Node:
-        """The one node that is not in recovery. Raises ClusterError if there is none, or more than one: labkit could do
-        nothing about it."""
-        return self._attached.primary()
-
-    def check_owned(self, verb: str) -> None:
-        """Always refused: raises ClusterError."""
-        _refuse(f"cluster {self.name}", verb)
-
-    def members(self) -> list[Member]:
-        """The servers that answer, as they report themselves."""
-        return [Member(name, role, "answers") for name, role in self.roles().items() if role]
-
-    def last_primary(self) -> Node | None:
-        """The primary, of several the one that was promoted last; None if there is none, or it is not known."""
-        timelines: dict[str, Node] = {}
-        for node in [node for node in self.nodes if role_or_none(node) == "primary"]:
-            with contextlib.suppress(ClusterError), node.session() as connection:
-                row = connection.execute(_TIMELINE).fetchone()
-                assert row is not None
-                if row[0] in timelines:
-                    return None
-                timelines[row[0]] = node
-        return timelines[max(timelines)] if timelines else None
-
-    def _logged(self) -> list[Said]:
-        """Always empty: only the owner has its logs."""
-        return []
-
-    def switchover(self, to: str = "", deadline_s: float = 60.0) -> str:  # noqa: ARG002
-        """Always refused: raises ClusterError."""
-        _refuse(f"cluster {self.name}", "switched over")
-
-    def _lacks(self) -> str:
-        roles = list(self.roles().values())
-        return "" if roles.count("primary") == 1 and None not in roles else "one primary, and all others as replicas"
-
-    def start_agent(self, node: str) -> None:
-        """Always refused: raises ClusterError."""
-        _refuse(node, "managed")
+def attached(name: str) -> Cluster:
+    """The servers that $LABKIT_ATTACH names. Raises BadInput with everything that is wrong with them, ClusterError."""
+    found = AttachProvider().find(name)
+    if found is None:
+        raise BadInput("no servers are named", remedy=advice(f"name all hosts of the cluster in {VARIABLE}"))
+    problems = list(found.problems)
+    if len(found.nodes) < 2:
+        problems.append(
+            f"{VARIABLE} names one server: with one address it is unknown which node acknowledged a row; name all "
+            "hosts of the cluster"
+        )
+    if problems:
+        raise BadInput(problems, subject=f"servers of {VARIABLE}")
+    check_table(found.primary())
+    return found
 
 
-class ExternalManager:
-    """Finds the servers that $LABKIT_ATTACH names. Nothing is taken over."""
-
-    def check(self) -> str:
-        """Nothing of theirs is installed here."""
-        return ""
-
-    def find(self, name: str) -> ExternalCluster | None:
-        found = AttachProvider().find(name)
-        return ExternalCluster(found) if found else None
-
-    def up(self, spec: ManagedSpec) -> ExternalCluster:
-        """Ask every server who it is. Raises BadInput with everything that is wrong with them, ClusterError."""
-        found = AttachProvider().find(spec.name)
-        if found is None:
-            raise BadInput("no servers are named", remedy=advice(f"name all hosts of the cluster in {VARIABLE}"))
-        problems = list(found.problems)
-        if len(found.nodes) < 2:
-            problems.append(
-                f"{VARIABLE} names one server: with one address it is unknown which node acknowledged a row; name all "
-                "hosts of the cluster"
-            )
-        if problems:
-            raise BadInput(problems, subject=f"servers of {VARIABLE}")
-        check_table(found.primary())
-        return ExternalCluster(found)
+def last_primary(cluster: Cluster) -> Node | None:
+    """The primary, of several the one that was promoted last; None if there is none, or it is not known."""
+    timelines: dict[str, Node] = {}
+    for node in [node for node in cluster.nodes if role_or_none(node) == "primary"]:
+        with contextlib.suppress(ClusterError), node.session() as connection:
+            row = connection.execute(_TIMELINE).fetchone()
+            assert row is not None
+            if row[0] in timelines:
+                return None
+            timelines[row[0]] = node
+    return timelines[max(timelines)] if timelines else None
 
 
 @contextlib.contextmanager
-def own_table(cluster: ExternalCluster, deadline_s: float = 60.0) -> Iterator[AppendRows]:
+def own_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[AppendRows]:
     """An empty table of labkit's own on every server, and what writes to it; removed at the end from every primary.
 
     Raises BadInput if there is one that labkit did not make, which stays as it is; ClusterError, WaitTimeout.
@@ -149,7 +97,7 @@ def check_table(primary: Node) -> None:
         raise BadInput(f"{primary.name}: its user may not create a table there", remedy=helps)
 
 
-def check_room(cluster: ExternalCluster, writers: int) -> None:
+def check_room(cluster: Cluster, writers: int) -> None:
     """Raises BadInput if the writers need more than half of the connections that are free on a server; any of them may
     become their primary. Raises ClusterError."""
     name, (free, limit) = min(
@@ -179,8 +127,3 @@ def _drop(node: Node) -> None:
                 connection.execute(f"DROP TABLE {TABLE}")
     except ClusterError as error:
         notice(f"{TABLE} could not be removed from {node.name} ({error.reason}); run DROP TABLE {TABLE} there")
-
-
-def _refuse(what: str, verb: str) -> NoReturn:
-    reason = f"{what} belongs to others: it cannot be {verb} from here"
-    raise ClusterError(reason, remedy=advice("ask its owner"))

@@ -9,15 +9,12 @@ from typing import Literal, get_args
 
 from labkit import names
 from labkit.errors import BadInput
-from labkit.lab.failover.fault import Injection
-
-Part = Literal["server", "agent", "store", "links"]
-"""Servers that labkit may kill, a program for each node, what holds the manager's knowledge, relays between them."""
+from labkit.lab.managers.declared import DECLARED, Part
 
 
 @dataclass(frozen=True)
 class Kind:
-    """What a fault is; faults.py does what its fields say, and undoes it.
+    """What a fault is; `ManagedCluster.inject` does what its fields say, and `heal` undoes it.
 
     Attributes:
         does: what happens, a sentence.
@@ -28,7 +25,7 @@ class Kind:
     """
 
     does: str
-    server: Injection | Literal[""] = ""
+    server: Literal["", "kill", "pause"] = ""
     agent: Literal["", "kill", "pause"] = ""
     store: Literal["", "kill"] = ""
     links: Literal["", "cut", "slow", "lossy"] = ""
@@ -48,7 +45,7 @@ class Kind:
         return [part for part in get_args(Part) if getattr(self, part) and not (part == "agent" and self.server)]
 
 
-KINDS: Mapping[names.ManagedFault, Kind] = {
+KINDS: Mapping[str, Kind] = {
     "postgres-killed": Kind("the primary's server processes are killed, its agent lives", server="kill"),
     "node-killed": Kind(
         "the primary's server and its agent are killed at the same moment, its host lives and refuses connections",
@@ -83,13 +80,6 @@ KINDS: Mapping[names.ManagedFault, Kind] = {
         most=100,
     ),
 }
-assert tuple(KINDS) == get_args(names.ManagedFault)
-
-_LACKS: Mapping[names.Manager, Mapping[Part, str]] = {
-    "labkit": {"agent": "labkit's own steps have one watcher for all nodes"},
-    "repmgr": {"store": "repmgr keeps what it knows in the database itself"},
-    "external": dict.fromkeys(get_args(Part), "labkit does nothing to somebody else's servers"),
-}
 _WRITTEN = re.compile(r"([a-z-]+?)(?:-(\d+(?:\.\d+)?)(s|ms|%))?")
 
 
@@ -97,7 +87,7 @@ _WRITTEN = re.compile(r"([a-z-]+?)(?:-(\d+(?:\.\d+)?)(s|ms|%))?")
 class ManagedFault:
     """One fault; `amount` in the unit of its kind, 0 if that has none. Written `agent-paused-30s`, `node-killed`."""
 
-    name: names.ManagedFault
+    name: str
     amount: float = 0
 
     @property
@@ -113,8 +103,7 @@ class ManagedFault:
         found = _WRITTEN.fullmatch(text.strip())
         if found is None or found[1] not in KINDS:
             raise BadInput(f"{text!r} is not among {', '.join(KINDS)}")
-        name: names.ManagedFault = found[1]  # type: ignore[assignment]
-        kind, amount = KINDS[name], float(found[2] or 0)
+        name, kind, amount = found[1], KINDS[found[1]], float(found[2] or 0)
         if found[3] and found[3] != kind.unit:
             takes = f"its amount is in {kind.unit}" if kind.unit else "it has no amount"
             raise BadInput(f"{text!r} is not possible: {takes}")
@@ -124,5 +113,5 @@ class ManagedFault:
 
     def why_not(self, manager: names.Manager) -> str | None:
         """Why it cannot be done to a cluster of this manager; None if it can."""
-        lacks = _LACKS.get(manager, {})
+        lacks = DECLARED[manager].lacks
         return next((lacks[part] for part in self.kind.needs if part in lacks), None)

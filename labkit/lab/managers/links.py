@@ -34,7 +34,7 @@ _NODES, _STORES = "127.0.2.{}", "127.0.3.{}"
 
 
 class Relays:
-    """The `Links` of managed_cluster.py. A change is in force, in both directions, when the call returns."""
+    """The relays of one cluster. A change is in force, in both directions, when the call returns."""
 
     def __init__(self, folder: Path, doors: Sequence[Door]) -> None:
         self.folder, self._doors = folder, doors

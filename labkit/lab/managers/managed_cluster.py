@@ -1,23 +1,31 @@
-"""What every cluster manager has: it takes over a cluster, says who is primary, and can be asked to change that."""
+"""A cluster that a manager watches: what the manager says, what it can be asked for, and faults that it must handle."""
 
 from __future__ import annotations
 
 import contextlib
+import re
+import time
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from labkit import names
-from labkit.errors import ClusterError, WaitTimeout
+from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
+from labkit.lab.cluster.powers import Killable, Signalled
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers.declared import DECLARED
+from labkit.lab.managers.fault import ManagedFault
 from labkit.lab.system.agents import Agent
 from labkit.remedies import Argument, Remedy, Verb, advice
+
+if TYPE_CHECKING:
+    from labkit.lab.managers.links import Relays
 
 
 @dataclass(frozen=True)
@@ -59,43 +67,8 @@ class Said:
     text: str
 
 
-class Links(Protocol):
-    """The network between nodes and store, through relays that can be cut. Clients use the nodes' own ports."""
-
-    @property
-    def silent(self) -> bool:
-        """Whether a cut looks to TCP like one. Where it does not, who relies on keepalives does not notice it."""
-        ...
-
-    def peer(self, node: str) -> tuple[str, int]:
-        """Host and port under which the store and the other nodes reach a node's server."""
-        ...
-
-    def rest(self, node: str) -> tuple[str, int]:
-        """Host and port under which the store and the other nodes reach the HTTP API of a node's agent."""
-        ...
-
-    def store(self, node: str, number: int = 0) -> tuple[str, int]:
-        """Host and port under which a node's agent reaches a member of the store."""
-        ...
-
-    def cut_off(self, node: str) -> None:
-        """Nothing passes between a node and the others or the store, in either direction; nothing is refused."""
-        ...
-
-    def slow(self, node: str, delay_ms: float) -> None:
-        """Delay traffic between them by this much in each direction."""
-        ...
-
-    def lossy(self, node: str, share: float) -> None:
-        """Break this share of the connections between them: of new ones, and of open ones every second."""
-        ...
-
-    def mend(self) -> None:
-        """Everything passes again."""
-        ...
-
-
+_DATED = re.compile(r"\[?(\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(?:[.,]\d+)?)[]Z]? (.*)")
+_OF_SERVER = re.compile(r"UTC \[\d+\] .*?LOG:  (.*)")
 _LOOK_S = 0.5
 """The interval between checks whether a cluster is whole. Each takes new connections to every node: more often, and
 clusters side by side take the CPU from the failover that is measured."""
@@ -108,13 +81,13 @@ class ManagedCluster(Cluster):
         manager: which one.
         agents: node -> the program that watches it there. Empty where one program watches all.
         stores: the programs that hold what the manager knows: etcd's members, a monitor, a watcher of all.
-        links: what can be cut; None without relays.
+        links: the network between nodes and store, which can be cut; None without relays. Clients do not use it.
     """
 
     manager: names.Manager
 
     def __init__(
-        self, cluster: Cluster, agents: Mapping[str, Agent], stores: Sequence[Agent], links: Links | None
+        self, cluster: Cluster, agents: Mapping[str, Agent], stores: Sequence[Agent], links: Relays | None
     ) -> None:
         super().__init__(
             cluster.name, cluster.provider, cluster.nodes, binaries=cluster.binaries, version=cluster.version
@@ -214,24 +187,66 @@ class ManagedCluster(Cluster):
         for store in self.stores:
             store.start_again()
 
+    # --- faults: nothing here starts or promotes a server, that is the manager's part ------------------------------
 
-class Manager(Protocol):
-    """Brings up clusters that it watches, and finds them again; see embedded_manager.py."""
+    def concerned(self, fault: ManagedFault) -> Node:
+        """The node that a fault is done to: the primary, or the first replica. Raises ClusterError."""
+        if fault.kind.to == "primary":
+            return self.primary()
+        if not (replicas := self.replicas()):
+            raise ClusterError(f"cluster {self.name} has no replica that answers")
+        return replicas[0]
 
-    def check(self) -> str:
-        """Its installed programs, with versions: `Patroni 4.1.5, etcd 3.4.23`. Starts nothing.
+    def inject(self, fault: ManagedFault, node: Node) -> Signalled:
+        """Inject a fault into a node; returns when that happened.
 
-        Raises ProviderUnavailable with everything that is missing, and the lines that install it.
+        Raises BadInput if the cluster, or its manager, lacks what the fault needs; ClusterError.
         """
-        ...
+        kind, links = fault.kind, self.links
+        if reason := fault.why_not(self.manager):
+            raise BadInput(f"fault: {fault} is not possible: {reason}")
+        if kind.links and links is None:
+            reason = f"fault: {fault} needs relays between the nodes, and cluster {self.name} has none"
+            raise BadInput(reason, remedy=advice("bring the cluster up with links"))
+        assert isinstance(node.control, Killable)
+        agent = self.agents.get(node.name) if kind.agent else None
+        done = Signalled(time.monotonic_ns())
+        if agent and (kind.server or kind.agent == "pause"):
+            agent.pause()  # first: it must not see what happens to its server
+        if kind.server:
+            done = node.control.kill() if kind.server == "kill" else node.control.pause()
+        if agent and kind.agent == "kill":
+            agent.kill()
+        if kind.store:
+            for store in self.stores:
+                store.pause()
+            for store in self.stores:
+                store.kill()
+        if links and kind.links == "cut":
+            links.cut_off(node.name)
+        elif links and kind.links == "slow":
+            links.slow(node.name, fault.amount)
+        elif links and kind.links == "lossy":
+            links.lossy(node.name, fault.amount / 100)
+        return done
 
-    def up(self, spec: ManagedSpec) -> ManagedCluster:
-        """Bring a managed cluster up, or find it running; idempotent. Raises LabkitError."""
-        ...
-
-    def find(self, name: str) -> ManagedCluster | None:
-        """The cluster in its current state, running or not; None if there is none that this manager has."""
-        ...
+    def heal(self, fault: ManagedFault, node: Node) -> None:
+        """Take the cause away: resume, mend, or start the manager's programs again. Raises ClusterError."""
+        kind = fault.kind
+        agent = self.agents.get(node.name) if kind.agent else None
+        if kind.server == "pause":  # a host that comes back has none of its programs
+            if isinstance(node.control, Killable) and node.control.running():
+                node.control.kill()
+            if agent:
+                agent.kill()
+        if self.links and kind.links:
+            self.links.mend()
+        if kind.store:
+            self.start_stores()
+        if agent and kind.agent == "pause" and not kind.server:
+            agent.resume()
+        elif agent:
+            self.start_agent(node.name)
 
 
 def streaming_from(primary: Node) -> set[str]:
@@ -244,3 +259,14 @@ def log_lines(file: Path) -> Iterator[str]:
     """The lines of a log; none if it is not there."""
     with contextlib.suppress(FileNotFoundError), file.open(encoding="utf-8", errors="replace") as opened:
         yield from opened
+
+
+def dated(lines: Iterable[str]) -> Iterator[tuple[float, str]]:
+    """Time and text of those lines of a log in UTC that begin with a time: others belong to the one before."""
+    for found in filter(None, map(_DATED.match, lines)):
+        yield datetime.fromisoformat(found[1]).replace(tzinfo=UTC).timestamp(), found[2]
+
+
+def messages(lines: Iterable[str]) -> Iterator[tuple[float, str]]:
+    """The same for PostgreSQL's log: its messages of level LOG, without their prefix."""
+    return ((at_s, found[1]) for at_s, text in dated(lines) if (found := _OF_SERVER.match(text)))

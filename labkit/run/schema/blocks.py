@@ -288,41 +288,48 @@ class RowCounts(Record):
         return self.contradicted + self.duplicated + self.unexpected
 
 
-class TrialBlock(Block, Replicated, Outage):
-    """One lost primary, of failover or durability-matrix. Times are ns since the run's epoch."""
+class AuditedBlock(Block, Replicated, Outage):
+    """What every trial has: writers, a fault, and a verdict on their rows. Times are ns since the run's epoch."""
 
     fault: str
     seed: int
-    old: str  # the primary that was lost
-    new: str  # the one that was promoted
-    decision: list[Standing]
-    choices: dict[str, str | None]  # manager -> whom its rule would promote, None if it would refuse
-    overridden: list[str]  # reasons to refuse that accept_data_loss overrode
-    times: dict[str, int]  # <step>_ns -> when it ended
+    old: str  # primary when the fault came
+    new: str | None  # primary at the end; None: there was none
     fault_ns: int
-    promoted_ns: int
+    signalled_ms: float | None = None  # from the first signal to the server to the last; None: none, or not known
     from_ns: int  # the writers began
     to_ns: int  # the writers ended
-    cut_off: int  # transactions without an outcome, because their generator was killed
-    sqlstates: dict[str, int]
-    problems: dict[str, str]
+    cut_off: int = 0  # transactions without an outcome, because their generator was killed
+    sqlstates: dict[str, int] = {}
+    problems: dict[str, str] = {}
     read_ns: int  # when the rows were read back
     views: list[View]  # which were read back
     verdict: Verdict
     reason: str
-    counts: RowCounts
-    lost_late: int | None = None  # of the lost rows, those acknowledged after the first signal of the fault
-    signalled_ms: float | None = None  # from that signal to the last one; None in runs that did not note it
-    other_lost: int | None = None  # rows lost had the other replica been promoted
-    ghosts: int | None = None  # rows that only the old primary had, if it was looked at
-    rejoined: str | None = None  # how the old primary came back: pg_rewind or pg_basebackup
-    back_ns: int | None = None  # when it had
-    took_s: float | None = None  # the whole trial, from its new cluster to its verdict
+    counts: RowCounts | None  # None: not read back
+    back_ns: int | None = None  # when the old primary had come back as a replica
+    took_s: float | None = None  # the whole trial, with the making of its cluster if it got a new one
 
     @property
     def measured_ns(self) -> tuple[int, int]:
         """Until the fault: what killed processes had used cannot be known afterwards."""
         return self.from_ns, self.fault_ns
+
+
+class TrialBlock(AuditedBlock):
+    """One lost primary, of failover or durability-matrix."""
+
+    new: str  # the one that was promoted
+    counts: RowCounts
+    decision: list[Standing]
+    choices: dict[str, str | None]  # manager -> whom its rule would promote, None if it would refuse
+    overridden: list[str]  # reasons to refuse that accept_data_loss overrode
+    times: dict[str, int]  # <step>_ns -> when it ended
+    promoted_ns: int
+    lost_late: int | None = None  # of the lost rows, those acknowledged after the first signal of the fault
+    other_lost: int | None = None  # rows lost had the other replica been promoted
+    ghosts: int | None = None  # rows that only the old primary had, if it was looked at
+    rejoined: str | None = None  # how the old primary came back: pg_rewind or pg_basebackup
 
     @property
     def cell(self) -> str:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from labkit import names
-from labkit.run.layout import View
-from labkit.run.schema.base import Record, Verdict
-from labkit.run.schema.blocks import Block, Outage, Replicated, RowCounts
+from labkit.run.schema.base import Record
+from labkit.run.schema.blocks import AuditedBlock
 
 
 class PhaseReached(Record):
@@ -70,7 +69,7 @@ class Acknowledged(Record):
 
 
 class SplitBrain(Record):
-    """Rows that were acknowledged while two nodes acknowledged rows. See labkit.checkers.split_brain."""
+    """Rows that were acknowledged while two nodes acknowledged rows. See labkit.checkers.acknowledged."""
 
     from_ns: int
     to_ns: int
@@ -78,8 +77,8 @@ class SplitBrain(Record):
     survived: dict[str, int] | None  # node -> how many of them the last primary has; None: not read back
 
 
-class ManagedBlock(Block, Replicated, Outage):
-    """One trial of a managed cluster. Times are ns since the run's epoch.
+class ManagedBlock(AuditedBlock):
+    """One trial of a managed cluster.
 
     `rto_ms` is the longest time after the fault in which no writer's row was acknowledged by any node, from
     `last_before_ns` to `first_after_ns`; the latter two are None where no row was acknowledged before, or after.
@@ -89,36 +88,13 @@ class ManagedBlock(Block, Replicated, Outage):
     preset: str
     timings: dict[str, int]  # of the manager, by its own names
     postgresql: str  # version
-    fault: str
-    seed: int
-    old: str  # primary when the fault came
-    new: str | None  # primary at the end; None: no writer found one
-    fault_ns: int
-    signalled_ms: float | None = None  # from the first signal to the server to the last; None: none, or not known
     healed_ns: int | None = None  # the cause was taken away: a paused agent resumed, a link whole again
-    from_ns: int  # the writers began
-    to_ns: int  # the writers ended
     phases: list[PhaseReached] = []
     claims: list[Claim] = []
     acknowledged: list[Acknowledged] = []
     split_brain: SplitBrain | None = None  # None: never did two nodes acknowledge rows at the same time
     false_failover: bool | None = None  # another node became primary although the old one could serve; None: not known
     by_itself: bool | None = None  # the old primary came back as a replica without the lab's help; None: not waited for
-    back_ns: int | None = None  # when it had
-    cut_off: int = 0  # transactions without an outcome, because their generator was killed
-    sqlstates: dict[str, int] = {}
-    problems: dict[str, str] = {}
-    read_ns: int  # when the rows were read back
-    views: list[View]
-    verdict: Verdict
-    reason: str
-    counts: RowCounts | None  # None: not read back
-    took_s: float | None = None  # the whole trial, until the cluster was whole again
-
-    @property
-    def measured_ns(self) -> tuple[int, int]:
-        """Until the fault: what killed processes had used cannot be known afterwards."""
-        return self.from_ns, self.fault_ns
 
     @property
     def waits(self) -> bool:

@@ -11,11 +11,11 @@ from datetime import UTC, datetime
 from typing import Literal, get_args
 
 from labkit import names
-from labkit.lab.managers.managed_cluster import Said
+from labkit.lab.managers.managed_cluster import Said, dated
 from labkit.run import steps
 
 Deed = names.Phase | Literal["watched", "fenced", "refused", "failed", "returned", "started"]
-_LINE = re.compile(rf"(\S+)Z (\S+) ({'|'.join(get_args(names.Phase))}): (.*)")
+_LINE = re.compile(rf"(\S+) ({'|'.join(get_args(names.Phase))}): (.*)")
 
 
 def line(at_s: float, node: str, deed: Deed, text: str) -> str:
@@ -39,8 +39,6 @@ def of_step(at_s: float, kind: str, details: Mapping[str, object]) -> str | None
 
 def read(lines: Iterable[str]) -> Iterator[Said]:
     """The lines of the log that report a failover."""
-    for each in lines:
-        if found := _LINE.match(each):
-            at, node, phase, text = found.groups()
-            at_s = datetime.fromisoformat(at).replace(tzinfo=UTC).timestamp()
-            yield Said(at_s, node, phase, text)  # type: ignore[arg-type]
+    for at_s, text in dated(lines):
+        if found := _LINE.match(text):
+            yield Said(at_s, *found.groups())  # type: ignore[arg-type]

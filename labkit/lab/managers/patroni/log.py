@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from datetime import UTC, datetime
 
 from labkit import names
-from labkit.lab.managers.managed_cluster import Said
+from labkit.lab.managers.managed_cluster import Said, dated
 
-_LINE = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d)[.,](\d{3}) (.*)")
 _OWNER = re.compile(r"INFO: Lock owner: (\S+); I am (\S+)")
 _ASKED = ("INFO: Got response from ", "WARNING: Request failed to ")
 """How each member sees who else could lead, once nobody does."""
@@ -27,7 +25,7 @@ def of_agent(node: str, lines: Iterable[str]) -> Iterator[Said]:
     """From Patroni's own log: detected (its primary has ended or is cut off, or there is no leader) and elected."""
     stopped: tuple[float, str] | None = None
     racing = False
-    for at_s, text in _dated(lines):
+    for at_s, text in dated(lines):
         owner = _OWNER.match(text)
         if text.startswith(_NOT_RUNNING):
             stopped = at_s, text
@@ -48,17 +46,9 @@ def of_agent(node: str, lines: Iterable[str]) -> Iterator[Said]:
 
 def of_server(node: str, lines: Iterable[str]) -> Iterator[Said]:
     """From PostgreSQL's log: promoted, that it takes writes from now on, after a promotion or a restart in place."""
-    for at_s, text in _dated(lines):
+    for at_s, text in dated(lines):
         if text.endswith(_TAKES_WRITES):
             yield _said(at_s, text, node, "promoted")
-
-
-def _dated(lines: Iterable[str]) -> Iterator[tuple[float, str]]:
-    """Time and text of the lines that have a time: others belong to the one before."""
-    for line in lines:
-        if found := _LINE.match(line):
-            second = datetime.strptime(found[1], "%Y-%m-%d %H:%M:%S").replace(tzinfo=UTC)
-            yield second.timestamp() + int(found[2]) / 1000, found[3]
 
 
 def _said(at_s: float, text: str, node: str, phase: names.Phase) -> Said:

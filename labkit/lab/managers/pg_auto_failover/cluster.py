@@ -14,7 +14,8 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers.declared import PG_AUTO_FAILOVER
-from labkit.lab.managers.managed_cluster import Links, ManagedCluster, Member, Said, log_lines, streaming_from
+from labkit.lab.managers.links import Relays
+from labkit.lab.managers.managed_cluster import ManagedCluster, Member, Said, log_lines, streaming_from
 from labkit.lab.managers.pg_auto_failover import log
 from labkit.lab.managers.pg_auto_failover.monitor import Monitor
 from labkit.lab.managers.pg_auto_failover.server import WatchedServer
@@ -33,7 +34,7 @@ class PgAutoFailoverCluster(ManagedCluster):
 
     manager: names.Manager = "pg_auto_failover"
 
-    def __init__(self, cluster: Cluster, monitor: Monitor, links: Links | None) -> None:
+    def __init__(self, cluster: Cluster, monitor: Monitor, links: Relays | None) -> None:
         agents = {node.name: _watched(node).keeper.agent for node in cluster.nodes}
         super().__init__(cluster, agents, [monitor.agent], links)
         self.monitor = monitor

@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from datetime import UTC, datetime
 
-from labkit.lab.managers.managed_cluster import Said
+from labkit.lab.managers.managed_cluster import Said, messages
 
-_LINE = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+) UTC \[\d+\] .*?LOG:  (.*)")
 _NODE = r'node \d+ "([^"]+)" \([^)]*\)'
 _DETECTED = re.compile(rf"Setting goal state of {_NODE} ?(?:at LSN \S+ )?to draining ")
 _ELECTED = re.compile(rf"(?:Setting goal state of|and) {_NODE} to (?:prepare_promotion|fast_forward)\b")
@@ -26,11 +24,7 @@ def told(lines: Iterable[str]) -> list[Said]:
     """
     found: list[Said] = []
     chosen = ""
-    for line in lines:
-        if (parts := _LINE.match(line)) is None:
-            continue
-        text = parts[2]
-        at_s = datetime.strptime(parts[1], "%Y-%m-%d %H:%M:%S.%f").replace(tzinfo=UTC).timestamp()
+    for at_s, text in messages(lines):
         if noticed := _DETECTED.search(text):
             found.append(Said(at_s, noticed[1], "detected", text))
             chosen = ""

@@ -15,7 +15,8 @@ from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster import history, sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import USERS, Node, role_or_none
-from labkit.lab.managers.managed_cluster import Links, ManagedCluster, Member, Said, log_lines, streaming_from
+from labkit.lab.managers.links import Relays
+from labkit.lab.managers.managed_cluster import ManagedCluster, Member, Said, log_lines, streaming_from
 from labkit.lab.managers.repmgr import log
 from labkit.lab.managers.repmgr.programs import DATABASE, SAYS_TROUBLE, Programs
 
@@ -33,7 +34,7 @@ class RepmgrCluster(ManagedCluster):
     manager: names.Manager = "repmgr"
 
     def __init__(
-        self, cluster: Cluster, programs: Mapping[str, Programs], links: Links | None, interval_s: int
+        self, cluster: Cluster, programs: Mapping[str, Programs], links: Relays | None, interval_s: int
     ) -> None:
         super().__init__(cluster, {name: at.agent for name, at in programs.items()}, (), links)
         self.programs, self._interval_s = programs, interval_s

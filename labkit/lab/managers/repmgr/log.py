@@ -8,15 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
-from datetime import UTC, datetime
 from typing import get_args
 
 from labkit import names
-from labkit.lab.managers.managed_cluster import Said
+from labkit.lab.managers.managed_cluster import Said, dated, messages
 
-_WATCHER = re.compile(r"\[(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d)\] \[[A-Z]+\] (.*)")
-_SERVER = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+) UTC \[\d+\] .*?LOG:  (.*)")
 _GAVE_UP = re.compile(r'unable to reconnect to node "([^"]+)" \(ID: \d+\) after \d+ attempts')
 _STEPS: Mapping[str, names.Phase] = {"received promote request": "elected", "archive recovery complete": "promoted"}
 _ORDER = get_args(names.Phase)
@@ -29,26 +25,16 @@ def told(watchers: Iterable[Iterable[str]], servers: Mapping[str, Iterable[str]]
     for each node that gave it up; `elected` and `promoted` are the new one's. `detected` has the end of its second, or
     the moment within it when a node was told to take over, which follows from it.
     """
-    found = [said for node, lines in servers.items() for said in _promoted(node, lines)]
+    found = [
+        Said(at_s, node, phase, text.strip())
+        for node, lines in servers.items()
+        for at_s, text in messages(lines)
+        if (phase := _STEPS.get(text.strip()))
+    ]
     elected = sorted(said.at_s for said in found if said.phase == "elected")
     for lines in watchers:
-        for said in _detected(lines):
-            follows = (at_s for at_s in elected if said.at_s - 1 <= at_s < said.at_s)
-            found.append(replace(said, at_s=next(follows, said.at_s)))
+        for second_s, text in dated(lines):
+            if lost := _GAVE_UP.search(text):
+                follows = (at_s for at_s in elected if second_s <= at_s < second_s + 1)
+                found.append(Said(next(follows, second_s + 1), lost[1], "detected", text.partition("] ")[2]))
     return sorted(found, key=lambda said: (said.at_s, _ORDER.index(said.phase)))
-
-
-def _detected(lines: Iterable[str]) -> Iterable[Said]:
-    for line in lines:
-        if (parts := _WATCHER.match(line)) and (lost := _GAVE_UP.search(parts[2])):
-            yield Said(_seconds(parts[1], "%Y-%m-%d %H:%M:%S") + 1, lost[1], "detected", parts[2])
-
-
-def _promoted(node: str, lines: Iterable[str]) -> Iterable[Said]:
-    for line in lines:
-        if (parts := _SERVER.match(line)) and (phase := _STEPS.get(parts[2].strip())):
-            yield Said(_seconds(parts[1], "%Y-%m-%d %H:%M:%S.%f"), node, phase, parts[2].strip())
-
-
-def _seconds(text: str, form: str) -> float:
-    return datetime.strptime(text, form).replace(tzinfo=UTC).timestamp()
