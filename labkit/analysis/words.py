@@ -39,6 +39,11 @@ class Words(Table):
         return str(self.to_html(classes="words"))
 
 
+def instead(what: str, why: str) -> Words:
+    """The table that stands for one without rows: what it would show, and why it does not."""
+    return Words({"": [why]}, index=[what])
+
+
 def whole(value: float | None) -> str:
     """No decimals, thousands apart; a dash for what is unknown."""
     return UNKNOWN if value is None or math.isnan(value) else f"{value:,.0f}"

@@ -57,13 +57,9 @@ def _summary(value: Any) -> str:
 
 
 def _functions(module: ModuleType) -> Iterator[str]:
-    """Those that a module offers: named in `__all__`, else written in it."""
-    for name in getattr(module, "__all__", None) or [
-        name
-        for name, value in vars(module).items()
-        if not name.startswith("_") and getattr(value, "__module__", "") == module.__name__
-    ]:
-        if inspect.isfunction(getattr(module, name)):
+    """Those that a module offers: written in it, or in a module of its package."""
+    for name, value in sorted(vars(module).items()) if hasattr(module, "__path__") else vars(module).items():
+        if inspect.isfunction(value) and value.__module__.startswith(module.__name__) and not name.startswith("_"):
             yield name
 
 

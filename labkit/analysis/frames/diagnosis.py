@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,7 +12,7 @@ import pandas as pd
 from labkit.analysis.frames.host_cpu import account_of, in_cores
 from labkit.analysis.frames.recorded import MeasuredBlock, counted, groups
 from labkit.analysis.frames.requests import errors, headline
-from labkit.analysis.frames.rows import each
+from labkit.analysis.frames.rows import each, grouped
 from labkit.analysis.frames.samples import resources
 from labkit.analysis.words import percent
 from labkit.checkers import evidence, offered
@@ -114,7 +114,8 @@ def littles_law(run: Run) -> pd.DataFrame:
             continue
         seconds = sum(block.measured_s for block in blocks)
         answered = sum(block.ended for block in blocks)
-        total_s = sum(_spent_s(alike) for alike in _by_users(blocks))
+        # A sweep has many numbers of users, and each has a mean time of its own.
+        total_s = sum(map(_spent_s, grouped(blocks, lambda block: (block.facts.vus, block.facts.think_s)).values()))
         vus = _weighted(blocks, lambda facts: facts.vus)
         deviation = (total_s / seconds / vus - 1) * 100
         # Two standard errors of so many times, if they scatter by as much as their mean.
@@ -125,14 +126,6 @@ def littles_law(run: Run) -> pd.DataFrame:
             | {"deviation_percent": deviation, "ok": abs(deviation) <= limit}
         )
     return pd.DataFrame(rows, columns=_LITTLE)
-
-
-def _by_users(blocks: list[MeasuredBlock]) -> Iterable[list[MeasuredBlock]]:
-    """Blocks with as many users each: a sweep has many numbers of them, and each has a mean time of its own."""
-    alike: dict[tuple[float | None, float], list[MeasuredBlock]] = {}
-    for block in blocks:
-        alike.setdefault((block.facts.vus, block.facts.think_s), []).append(block)
-    return alike.values()
 
 
 def _spent_s(blocks: list[MeasuredBlock]) -> float:

@@ -18,6 +18,7 @@ import pandas as pd
 
 from labkit.analysis.frames import reported
 from labkit.analysis.frames.per_run_cache import read_once
+from labkit.analysis.frames.rows import grouped
 from labkit.analysis.frames.selection import Counts, Selection
 from labkit.errors import RunUnreadable
 from labkit.percentiles import between, neighbours
@@ -99,7 +100,6 @@ class MeasuredBlock:
     begins_s: float  # where its measured part begins on its arm's time axis
     answers: float = 0.0  # right ones, by the shares of them that belong to the measured part: its throughput
     ended: float = 0.0  # the same of all that were sent, answered rightly or not
-    under_way_ms: float = 0.0  # the sum over all requests of how long they were under way in the measured part
     requests: int = 0
     errors: Counter[str] = field(default_factory=Counter)  # SQLSTATE -> requests that were not answered rightly
     latency_ms: float = 0.0  # the sum over all requests
@@ -119,11 +119,15 @@ class MeasuredBlock:
         """Requests that were answered rightly."""
         return self.requests - self.errors.total()
 
+    def named(self, *names: str) -> dict[str, Any]:
+        """Some of its facts, with which its row of a frame begins."""
+        return {name: getattr(self.facts, name) for name in names}
+
     def report(self, said: Reported) -> None:
         """Take over what a load generator said that kept no record of each request; such a block has no rows."""
         self.requests, self.errors = said.requests, Counter({UNEXPLAINED: said.errors} if said.errors else {})
         self.answers, self.ended = self.right, self.requests
-        self.latency_ms = self.under_way_ms = _sum(self.requests, said.turn_ms)
+        self.latency_ms = _sum(self.requests, said.turn_ms)
         self.right_latency_ms = _sum(self.right, said.mean_ms)
         self.right_wait_ms = np.nan
         self.fastest_ms = said.percentiles_ms.get("0", np.nan)
@@ -202,7 +206,6 @@ class MeasuredBlock:
         mine = batch["block"].to_numpy() == self.facts.block
         latency_ns = batch["latency_ns"].to_numpy()[mine]
         shares = self.facts.shares(batch["start_ns"].to_numpy()[mine], latency_ns)
-        self.under_way_ms += float((shares * latency_ns).sum()) / 1e6
         self.answers += float(shares[(batch["outcome"] == "ok").to_numpy()[mine]].sum())
         self.ended += float(shares[(batch["sqlstate"] != DROPPED).to_numpy()[mine]].sum())
 
@@ -252,10 +255,8 @@ def timeline(blocks: Sequence[LoadBlock]) -> list[float]:
 def widths(blocks: Sequence[LoadBlock]) -> list[float]:
     """How long the spans are into which each block is cut, in seconds: one second, or so long that the time axis of its
     workload and arm has `MOST_SPANS` of them."""
-    seconds: dict[tuple[str, str], float] = {}
-    for facts in blocks:
-        group = (facts.workload, facts.arm)
-        seconds[group] = seconds.get(group, 0.0) + facts.measured_s
+    arms = grouped(blocks, lambda facts: (facts.workload, facts.arm))
+    seconds = {arm: sum(facts.measured_s for facts in mine) for arm, mine in arms.items()}
     return [max(1.0, seconds[facts.workload, facts.arm] / MOST_SPANS) for facts in blocks]
 
 
@@ -307,14 +308,9 @@ def _with_requests(facts: Sequence[LoadBlock], pieces: Iterable[tuple[Place, pd.
 
 def groups(run: Run) -> Iterator[tuple[str, str, list[MeasuredBlock]]]:
     """Workload, arm and their blocks, workloads first, in the order in which they first ran."""
-    blocks = measured(run)
-    workloads = list(dict.fromkeys(block.facts.workload for block in blocks))
-    arms = list(dict.fromkeys(block.facts.arm for block in blocks))
-    for workload in workloads:
-        for arm in arms:
-            chosen = [b for b in blocks if b.facts.workload == workload and b.facts.arm == arm]
-            if chosen:
-                yield workload, arm, chosen
+    found = grouped(measured(run), lambda block: (block.facts.workload, block.facts.arm))
+    workloads, arms = map(dict.fromkeys, zip(*found, strict=True))
+    return ((*key, found[key]) for key in itertools.product(workloads, arms) if key in found)
 
 
 def reports(blocks: Sequence[MeasuredBlock]) -> list[Reported]:

@@ -39,11 +39,7 @@ def rounds(run: Run) -> pd.DataFrame:
 
     Adds block, round: int. wait_p50_ms, wait_p99_ms: float, waiting for a connection.
     """
-    rows = [
-        {"block": block.facts.block, "workload": block.facts.workload, "arm": block.facts.arm}
-        | {"round": block.facts.round, **_with_waits([block])}
-        for block in measured(run)
-    ]
+    rows = [block.named("block", "workload", "arm", "round") | _with_waits([block]) for block in measured(run)]
     return pd.DataFrame(rows)
 
 

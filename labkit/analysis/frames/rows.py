@@ -1,11 +1,14 @@
-"""Walking over a frame."""
+"""Walking over a frame, and over blocks that belong together."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, TypeVar
 
 import pandas as pd
+
+T = TypeVar("T")
+K = TypeVar("K")
 
 
 def each(frame: pd.DataFrame) -> Iterator[Any]:
@@ -17,3 +20,11 @@ def matching(frame: pd.DataFrame, **values: str) -> pd.DataFrame:
     """The rows whose columns have these values."""
     wanted = pd.Series(values)
     return frame[(frame[list(values)] == wanted).all(axis="columns")]
+
+
+def grouped(things: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
+    """Each key with its things, in the order in which they come."""
+    found: dict[K, list[T]] = {}
+    for thing in things:
+        found.setdefault(key(thing), []).append(thing)
+    return found

@@ -16,7 +16,8 @@ from labkit.run.store import Run
 Part = Literal["wait", "way_in", "handler", "pool", "query", "way_out"]
 PARTS: tuple[Part, ...] = get_args(Part)
 """The parts of a latency, in the order in which they happen: see the table `timings` in data/README.md."""
-_TIMINGS = ("start_ns", "latency_ns", *(f"{part}_ns" for part in PARTS))
+_NS, _MS = ([f"{part}_{unit}" for part in PARTS] for unit in ("ns", "ms"))
+_NAMES = ("workload", "arm", "phase", "block", "round")
 
 
 @once_a_run
@@ -31,40 +32,22 @@ def latency_parts(run: Run) -> pd.DataFrame:
     """
     rows = []
     for block in measured(run):
-        facts = block.facts
-        if facts.pools and run.has("timings", facts.block) and (found := _means(run, block)):
-            names = {"workload": facts.workload, "arm": facts.arm, "phase": facts.phase}
+        if block.facts.pools and run.has("timings", block.facts.block) and (found := _means(run, block)):
             whole = block.latency_ms / block.requests
-            together = sum(found[f"{part}_ms"] for part in PARTS)
-            rows.append(
-                {**names, "block": facts.block, "round": facts.round, "requests": block.requests, "latency_ms": whole}
-                | found
-                | {"added_up": together / whole}
-            )
-    columns = [
-        "workload",
-        "arm",
-        "phase",
-        "block",
-        "round",
-        "requests",
-        "latency_ms",
-        *(f"{part}_ms" for part in PARTS),
-    ]
-    return pd.DataFrame(rows, columns=[*columns, "timed", "added_up"])
+            together = sum(found[name] for name in _MS)
+            found |= {"requests": block.requests, "latency_ms": whole, "added_up": together / whole}
+            rows.append(block.named(*_NAMES) | found)
+    return pd.DataFrame(rows, columns=[*_NAMES, "requests", "latency_ms", *_MS, "timed", "added_up"])
 
 
 def _means(run: Run, block: MeasuredBlock) -> dict[str, Any]:
     """Of the timed requests that were due in the measured part; empty if there is none."""
     sums, timed = np.zeros(len(PARTS)), 0
-    for batch in run.batches("timings", _TIMINGS, block.facts.block):
+    for batch in run.batches("timings", ["start_ns", "latency_ns", *_NS], block.facts.block):
         inside = batch[block.facts.asked_for(batch["start_ns"], batch["latency_ns"])]
-        sums += inside[[f"{part}_ns" for part in PARTS]].sum().to_numpy(dtype=np.float64)
+        sums += inside[_NS].sum().to_numpy(dtype=np.float64)
         timed += len(inside)
-    if not timed:
-        return {}
-    means = dict(zip((f"{part}_ms" for part in PARTS), (sums / timed / 1e6).tolist(), strict=True))
-    return means | {"timed": timed}
+    return dict(zip(_MS, (sums / timed / 1e6).tolist(), strict=True), timed=timed) if timed else {}
 
 
 @once_a_run
@@ -79,21 +62,18 @@ def cpu_per_request(run: Run) -> pd.DataFrame:
     rows = []
     for block in measured(run):
         facts, account = block.facts, known[block.facts.block]
-        row: dict[str, Any] = {"workload": facts.workload, "arm": facts.arm, "phase": facts.phase}
-        row |= {"block": facts.block, "round": facts.round}
         if account is None or not block.answers:
             continue
         each_us = 1e6 * block.measured_s / block.answers
         service = np.nan if account.service is None else account.service
-        row |= {
+        row = {
             "servers_us": sum(account.servers.values()) * each_us if account.servers else np.nan,
             "service_us": service * each_us if facts.pools else np.nan,
             "generator_us": account.generator * each_us,
             "idle_service_cores": np.nan if facts.pools else service,
         }
-        rows.append(row)
-    columns = ["workload", "arm", "phase", "block", "round", "servers_us", "service_us", "generator_us"]
-    return pd.DataFrame(rows, columns=[*columns, "idle_service_cores"])
+        rows.append(block.named(*_NAMES) | row)
+    return pd.DataFrame(rows, columns=[*_NAMES, "servers_us", "service_us", "generator_us", "idle_service_cores"])
 
 
 _POOL_RATES = {

@@ -25,7 +25,7 @@ def blocks(run: Run) -> pd.DataFrame:
     for block in measured(run):
         facts = block.facts
         rows.append(
-            {"block": facts.block, "workload": facts.workload, "arm": facts.arm, "round": facts.round}
+            block.named("block", "workload", "arm", "round")
             | figures([block])
             | {"vus": np.nan if facts.vus is None else facts.vus, "nodes": len(facts.nodes)}
             | {"generator_cpu_percent": facts.generator_cpu_percent}

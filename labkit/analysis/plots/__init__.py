@@ -9,6 +9,8 @@ A sheet shows itself as SVG in a notebook; `sheet.savefig("x.png", dpi=200)` wor
 Nothing here touches pyplot or changes matplotlib's settings for others.
 """
 
+# mypy: implicit-reexport
+# ruff: noqa: F401
 from typing import TYPE_CHECKING
 
 from labkit import renamed
@@ -43,40 +45,6 @@ from labkit.analysis.plots.panels import (
 )
 from labkit.analysis.plots.style import Sheet
 from labkit.analysis.plots.summary import differences, headline
-
-__all__ = [
-    "ACQUIRE",
-    "ACTIVE",
-    "CACHED",
-    "CONNECTIONS",
-    "CPU",
-    "CPU_OF_LIMIT",
-    "ECDF",
-    "ERRORS",
-    "HOST_CACHED",
-    "HOST_CPU",
-    "HOST_MEMORY",
-    "HOST_RECEIVED",
-    "HOST_SENT",
-    "LAG_BYTES",
-    "LAG_S",
-    "LATENCY",
-    "LOAD",
-    "MEMORY",
-    "ORIGINAL",
-    "READ",
-    "RECEIVED",
-    "SENT",
-    "SERVICE",
-    "THROTTLED",
-    "THROUGHPUT",
-    "WRITTEN",
-    "Panel",
-    "Sheet",
-    "beside",
-    "differences",
-    "headline",
-]
 
 if not TYPE_CHECKING:
     __getattr__ = renamed.names(__name__)

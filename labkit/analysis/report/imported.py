@@ -22,17 +22,6 @@ from labkit.run.schema import LoadBlock, Reported
 from labkit.run.store import Run, RunStore, read_run
 
 _SAME_QUESTION = ("service", "read-scaling")
-_FIGURES = (
-    "requests",
-    "requests_per_s",
-    "mean_ms",
-    "p50_ms",
-    "p90_ms",
-    "p95_ms",
-    "p99_ms",
-    "max_ms",
-    "errors",
-)
 
 
 def beside(tests: Mapping[str, Reported], workload: str, runs: Sequence[Run]) -> pd.DataFrame:
@@ -52,7 +41,7 @@ def beside(tests: Mapping[str, Reported], workload: str, runs: Sequence[Run]) ->
     for source, found in known:
         mine = found[found["workload"] == workload]
         rows += mine.assign(source=source, counted="requests").to_dict("records")
-    return pd.DataFrame(rows, columns=["source", "arm", *_FIGURES, "counted"])
+    return pd.DataFrame(rows, columns=["source", "arm", *tables.FIGURES, "counted"])
 
 
 def _of_users(run: Run) -> pd.DataFrame:
@@ -62,7 +51,7 @@ def _of_users(run: Run) -> pd.DataFrame:
 
 def table(found: pd.DataFrame) -> pd.DataFrame:
     """`beside` to read: a column for each of its rows."""
-    read = pd.DataFrame(tables.figures(found, *_FIGURES))
+    read = pd.DataFrame(tables.figures(found, *tables.FIGURES))
     arms = [arm_words(arm) if arm else "" for arm in found["arm"]]
     arms = ["(iterations)" if what == "iterations" else arm for arm, what in zip(arms, found["counted"], strict=True)]
     return read.set_axis(pd.MultiIndex.from_arrays([found["source"], arms])).rename_axis([None, None]).transpose()
@@ -101,4 +90,4 @@ def _figures(test: Reported) -> dict[str, Any]:
     block = MeasuredBlock(facts, begins_s=0.0)
     block.report(test)
     known = requests.figures([block])
-    return {name: known[name] for name in _FIGURES}
+    return {name: known[name] for name in tables.FIGURES}

@@ -5,7 +5,7 @@ pandas escapes the cells when it shows such a frame as HTML, so text that a serv
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import pandas as pd
@@ -18,12 +18,12 @@ from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.bottleneck import WORDS, interventions, more_connections
 from labkit.analysis.statistics.bottleneck import bottleneck as find_bottleneck
 from labkit.analysis.statistics.compare import Side
-from labkit.analysis.words import UNKNOWN, Table, Words, arm_words, cores, interval, number, percent
+from labkit.analysis.words import UNKNOWN, Table, Words, arm_words, cores, instead, interval, number, percent
 from labkit.checkers import evidence
 from labkit.run.store import Run
 from labkit.units import MIB, count, gib
 
-_FIGURES = {
+FIGURES = {
     "requests": "requests",
     "requests_per_s": "requests/s",
     "mean_ms": "mean, ms",
@@ -34,6 +34,7 @@ _FIGURES = {
     "max_ms": "max, ms",
     "errors": "errors",
 }
+"""The figures that every load has, and their labels."""
 _OPEN_FIGURES = {
     "offered_per_s": "asked for/s",
     "dropped": "dropped",
@@ -44,7 +45,13 @@ _OPEN_FIGURES = {
 
 def figures(frame: pd.DataFrame, *names: str) -> dict[str, pd.Series[str]]:
     """Columns of figures, such as `requests_per_s` and `p99_ms`, to read: label -> numbers as text."""
-    return {(_FIGURES | _OPEN_FIGURES)[name]: frame[name].map(number) for name in names}
+    return {(FIGURES | _OPEN_FIGURES)[name]: frame[name].map(number) for name in names}
+
+
+def by_arm(frame: pd.DataFrame, columns: Mapping[str, Any], *more: str) -> pd.DataFrame:
+    """Columns to read, made of a frame: its workloads and arms name the rows, and `more` of its columns."""
+    names = [frame["workload"], frame["arm"].map(arm_words), *(frame[name] for name in more)]
+    return pd.DataFrame(columns).set_index(names).rename_axis([None] * len(names))
 
 
 def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
@@ -57,7 +64,7 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     for, what was dropped, and the service time (latency without waiting). `arms`: only these, and what is compared
     among them.
     """
-    labels = _FIGURES | (_OPEN_FIGURES if frames.is_open(run) else {})
+    labels = FIGURES | (_OPEN_FIGURES if frames.is_open(run) else {})
     here, there = _of(frames.headline(run), arms), frames.reference(run)
     shown, compared = set(here["arm"]), compare.arms(run)
     compared = compared[compared["arm"].isin(shown) & compared["against"].isin(shown)]
@@ -77,7 +84,6 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
                 row["original: difference"] = percent(_relative(*(original[figure][arm] for arm in compare.ARMS)))
             rows[workload, label] = row
     table = pd.DataFrame.from_dict(rows, orient="index").fillna("")
-    table.index = pd.MultiIndex.from_tuples(table.index)
     original_last = sorted(table.columns, key=lambda name: str(name).startswith("original"))
     return Table(table[original_last].rename_axis(columns="arms: all requests"))
 
@@ -126,7 +132,7 @@ def comparisons(run: Run) -> pd.DataFrame:
     """What is compared with what, and what differs between them; says so if nothing is compared."""
     found = compare.comparisons(run)
     if not found:
-        return Words({"": ["no arms are compared"]}, index=["comparisons"])
+        return instead("comparisons", "no arms are compared")
     rows = {
         (arm_words(each.arm), arm_words(each.against)): {"what differs": each.in_words or "nothing"} for each in found
     }
@@ -143,22 +149,20 @@ def two_runs(a: Side, b: Side) -> pd.DataFrame:
     compared, figures = compare.runs(a, b), compare.pooled(a, b).set_index(["side", "workload", "arm"])
     rows = {}
     for key in (tuple(row) for row in compared[["workload", "arm"]].drop_duplicates().itertuples(index=False)):
-        for figure, label in _FIGURES.items():
+        for figure, label in FIGURES.items():
             row = {side: number(float(figures.loc[(side, *key), figure])) for side in ("A", "B")}
             for found in each(matching(compared, workload=key[0], arm=key[1], metric=figure)):
                 row["difference"] = percent(found.relative)
                 row["95 % interval"] = interval(found.relative_low, found.relative_high)
             rows[key[0], arm_words(key[1]), label] = row
-    table = pd.DataFrame.from_dict(rows, orient="index").fillna("")
-    table.index = pd.MultiIndex.from_tuples(table.index)
-    return table
+    return pd.DataFrame.from_dict(rows, orient="index").fillna("")
 
 
 def parameters(a: Side, b: Side) -> pd.DataFrame:
     """The parameters in which runs differ, one row each; says so if there are none."""
     found = compare.parameters(a, b)
     if found.empty:
-        return Words({"": ["none"]}, index=["parameters that differ"])
+        return instead("parameters that differ", "none")
     return Words(found.set_index("parameter").rename_axis(None))
 
 
@@ -176,9 +180,7 @@ def bottleneck(run: Run) -> pd.DataFrame:
             cells = [f"{number(change.before)} → {number(change.after)}: {_gain(change)}" for change in wider]
             found[_IN_ARMS] = "; ".join(cells) or "not measured"
         rows[row.workload, arm_words(row.arm)] = found | {"limit": WORDS[row.limit], "because": row.reason}
-    table = pd.DataFrame.from_dict(rows, orient="index")
-    table.index = pd.MultiIndex.from_tuples(table.index)
-    return Words(table)
+    return Words(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 _IN_ARMS = "more connections, in the measured rounds"
@@ -194,17 +196,13 @@ def utilisation(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     found = _of(frames.utilisation(run), arms)
     parts = [name for name in _PARTS if name in found]
     servers = [name for name in found.columns if name.endswith("_cores") and name not in _PARTS]
-    table = pd.DataFrame(
-        {
-            "workload": found["workload"],
-            "arm": found["arm"].map(arm_words),
-            **{f"{name.removesuffix('_cores')}, cores": found[name].map(cores) for name in servers},
-            **{f"{_PARTS[name]}, cores": found[name].map(cores) for name in parts},
-            "connections in use": found["pool_busy"].map(lambda share: percent(share, signed=False)),
-            "wait, share of latency": found["wait_share"].map(lambda share: percent(share, signed=False)),
-        }
-    )
-    return table.set_index(["workload", "arm"]).rename_axis([None, None])
+    columns = {
+        **{f"{name.removesuffix('_cores')}, cores": found[name].map(cores) for name in servers},
+        **{f"{_PARTS[name]}, cores": found[name].map(cores) for name in parts},
+        "connections in use": found["pool_busy"].map(lambda share: percent(share, signed=False)),
+        "wait, share of latency": found["wait_share"].map(lambda share: percent(share, signed=False)),
+    }
+    return by_arm(found, columns)
 
 
 _PARTS = {
@@ -222,31 +220,24 @@ def littles_law(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     """Users against throughput × mean time of a request; rows: workload and arm, of these arms if some are named."""
     found = _of(frames.littles_law(run), arms)
     if found.empty:
-        return Words({"": ["the workload was open: there are no users to account for"]}, index=["users"])
-    return (
-        pd.DataFrame(
-            {
-                "workload": found["workload"],
-                "arm": found["arm"].map(arm_words),
-                "users": found["vus"].map(number),
-                "answers/s": found["answers_per_s"].map(number),
-                "mean time, s": found["mean_s"].map(number),
-                "answers/s × mean time": found["in_flight"].map(number),
-                "deviation": (found["deviation_percent"] / 100).map(percent),
-                f"within {DEVIATION_LIMIT:g} %": found["ok"].map({True: "yes", False: "no"}),
-            }
-        )
-        .set_index(["workload", "arm"])
-        .rename_axis([None, None])
-    )
+        return instead("users", "the workload was open: there are no users to account for")
+    columns = {
+        "users": found["vus"].map(number),
+        "answers/s": found["answers_per_s"].map(number),
+        "mean time, s": found["mean_s"].map(number),
+        "answers/s × mean time": found["in_flight"].map(number),
+        "deviation": (found["deviation_percent"] / 100).map(percent),
+        f"within {DEVIATION_LIMIT:g} %": found["ok"].map({True: "yes", False: "no"}),
+    }
+    return by_arm(found, columns)
 
 
 def errors(run: Run) -> pd.DataFrame:
     """What went wrong, by SQLSTATE; says so if nothing did."""
     found = frames.errors(run)
     if found.empty:
-        return Words({"": ["none"]}, index=["errors"])
-    return Words(found.assign(arm=found["arm"].map(arm_words)).set_index(["workload", "arm"]).rename_axis([None, None]))
+        return instead("errors", "none")
+    return Words(by_arm(found, {name: found[name] for name in ("sqlstate", "requests", "message")}))
 
 
 def disk_space(run: Run) -> pd.DataFrame:
@@ -258,7 +249,7 @@ def disk_space(run: Run) -> pd.DataFrame:
         for metric, rows in found.groupby("metric")
         for moment in ("first", "last")
     }
-    return pd.DataFrame(columns).rename_axis(None) if columns else Words({"": ["not measured"]}, index=["servers"])
+    return pd.DataFrame(columns).rename_axis(None) if columns else instead("servers", "not measured")
 
 
 _REPLICATION = ("application_name", "state", "sync_state", "sent_lsn", "write_lsn", "flush_lsn", "replay_lsn")

@@ -34,7 +34,7 @@ from labkit.analysis.frames.diagnosis import busy_percent
 from labkit.analysis.frames.host_cpu import account_of
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.recorded import MeasuredBlock, counted, short, short_rounds
-from labkit.analysis.frames.rows import each, matching
+from labkit.analysis.frames.rows import each, grouped, matching
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.words import cores, count, interval, number, percent
 from labkit.checkers import offered
@@ -83,7 +83,7 @@ def interventions(run: Run) -> pd.DataFrame:
     block answered nothing. n: int, rounds that have both.
     """
     rows = []
-    for (workload, arm), blocks in _by_cell(short_rounds(run)).items():
+    for (workload, arm), blocks in grouped(short_rounds(run), lambda block: _cell(block.facts)).items():
         by_change: dict[str, dict[int, MeasuredBlock]] = {}
         for block in blocks:
             by_change.setdefault(str(block.facts.intervention), {})[block.facts.round] = block
@@ -113,7 +113,7 @@ def more_connections(run: Run) -> pd.DataFrame:
     """
     blocks = counted(run)
     in_rounds = len({(block.workload, block.arm, block.round) for block in blocks}) == len(blocks)
-    pools = {(block.workload, block.arm): sum(block.connections.values()) for block in blocks}
+    pools = {_cell(block): sum(block.connections.values()) for block in blocks}
     alone = {
         (pair.against, pair.arm)
         for pair in compare.comparisons(run)
@@ -144,7 +144,7 @@ def bottleneck(run: Run) -> pd.DataFrame:
     everything was, see `busy_percent`, which alone does not show what the limit was.
     """
     tried, in_arms = interventions(run), more_connections(run)
-    tried_in, measured_in = _by_cell(short(run)), _by_cell(counted(run))
+    tried_in, measured_in = grouped(short(run), _cell), grouped(counted(run), _cell)
     rows = []
     for (workload, arm), blocks in measured_in.items():
         mine = tried_in.get((workload, arm), [])
@@ -161,12 +161,8 @@ def bottleneck(run: Run) -> pd.DataFrame:
     return found.merge(busy_percent(run), how="left", on=["workload", "arm"])
 
 
-def _by_cell(blocks: Sequence[Any]) -> dict[tuple[str, str], list[Any]]:
-    found: dict[tuple[str, str], list[Any]] = {}
-    for block in blocks:
-        facts = block.facts if isinstance(block, MeasuredBlock) else block
-        found.setdefault((facts.workload, facts.arm), []).append(block)
-    return found
+def _cell(block: LoadBlock) -> tuple[str, str]:
+    return block.workload, block.arm
 
 
 def _alike(measured: Sequence[LoadBlock], short: Sequence[LoadBlock]) -> list[LoadBlock]:

@@ -11,20 +11,11 @@ from labkit import renamed
 from labkit.analysis import frames
 from labkit.analysis.frames.recorded import groups
 from labkit.analysis.frames.requests import figures
-from labkit.analysis.frames.rows import each
+from labkit.analysis.frames.rows import each, grouped
 from labkit.analysis.frames.single_blocks import blocks
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare, intervals, usl
-from labkit.analysis.words import (
-    UNKNOWN,
-    Words,
-    arm_in_prose,
-    arm_words,
-    count,
-    number,
-    percent,
-    span,
-)
+from labkit.analysis.words import UNKNOWN, Words, arm_in_prose, arm_words, count, number, percent, span
 from labkit.checkers.comparisons import NODES
 from labkit.run.store import Run
 
@@ -73,9 +64,9 @@ def levels(run: Run) -> pd.DataFrame:
     """One row per arm and number of users, all rounds pooled: the figures of `headline`, and vus: int."""
     rows = []
     for workload, arm, measured in groups(run):
-        for users in sorted({block.facts.vus for block in measured if block.facts.vus is not None}):
-            mine = [block for block in measured if block.facts.vus == users]
-            rows.append({"workload": workload, "arm": arm, "vus": round(users), **figures(mine)})
+        by_users = grouped(measured, lambda block: block.facts.vus)
+        for users in sorted(users for users in by_users if users is not None):
+            rows.append({"workload": workload, "arm": arm, "vus": round(users), **figures(by_users[users])})
     return pd.DataFrame(rows)
 
 

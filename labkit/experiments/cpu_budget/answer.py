@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from labkit.analysis.answers import changes, digits, doubts, loads
 from labkit.analysis.charts import Bar, Bars, Below, Beside, Chart, Tone
 from labkit.analysis.frames import searches
-from labkit.analysis.frames.rows import each
+from labkit.analysis.frames.rows import each, grouped
 from labkit.analysis.report.tables import original_differences
 from labkit.analysis.statistics.bottleneck import UNKNOWN, WORDS, bottleneck
 from labkit.analysis.words import arm_words, capital
@@ -85,15 +85,9 @@ def picture(run: Run) -> Chart | None:
     if not cases:
         return None
     most = 1 + max(max(0.0, case.row.change or 0.0, case.row.high or 0.0) for case in cases)
-    panels: dict[str, dict[str, list[_Case]]] = {}
-    for case in cases:
-        panels.setdefault(case.workload, {}).setdefault(case.budget, []).append(case)
-    return Below(
-        [
-            Beside([_panel(mine, most, named=len(panels) > 1) for mine in budgets.values()])
-            for budgets in panels.values()
-        ]
-    )
+    loads = grouped(cases, lambda case: case.workload)
+    rows = (grouped(mine, lambda case: case.budget).values() for mine in loads.values())
+    return Below([Beside([_panel(mine, most, named=len(loads) > 1) for mine in row]) for row in rows])
 
 
 def _cases(run: Run) -> list[_Case]:

@@ -70,9 +70,7 @@ def table(run: Run) -> pd.DataFrame:
         }
         for row in each(speedup(run))
     }
-    found = pd.DataFrame.from_dict(rows, orient="index")
-    found.index = pd.MultiIndex.from_tuples(found.index)
-    return found
+    return pd.DataFrame.from_dict(rows, orient="index")
 
 
 if not TYPE_CHECKING:

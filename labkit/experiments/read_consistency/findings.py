@@ -10,15 +10,7 @@ import pandas as pd
 from labkit import renamed
 from labkit.analysis.frames.rows import each
 from labkit.experiments.read_consistency.promises import ANOMALIES
-from labkit.experiments.read_consistency.rates import (
-    anomalies,
-    blocks,
-    costs,
-    failure,
-    first_scenario,
-    gone,
-    pauses,
-)
+from labkit.experiments.read_consistency.rates import anomalies, blocks, costs, failure, first_scenario, gone, pauses
 from labkit.experiments.read_consistency.tables import table as table
 from labkit.experiments.read_consistency.witnesses import witness as witness
 from labkit.names import PRIMARY_ONLY

@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.frames.diagnosis import ERROR_LIMIT
+from labkit.analysis.frames.rows import grouped
 from labkit.analysis.statistics import intervals
 from labkit.checkers.consistency import PAUSE_NS
 from labkit.errors import RunUnreadable
@@ -118,8 +119,7 @@ def first_reads(run: Run) -> pd.DataFrame:
     rows = []
     for (scenario, policy), group in _cells(run).items():
         every = [first for block in group for first in block.first_reads if not _is_spoiled(run, group)]
-        for level in dict.fromkeys(first.level for first in every):
-            mine = [first for first in every if first.level == level]
+        for level, mine in grouped(every, lambda first: first.level).items():
             reads, missed = [first.reads for first in mine], [first.missed for first in mine]
             share = (sum(missed) / sum(reads), *intervals.share_of_rounds(missed, reads))
             pause_ms = float(np.median([first.pause_p50_ms for first in mine]))
@@ -245,7 +245,4 @@ def pauses(block: ConsistencyBlock, what: Literal["reads", "commits"]) -> list[S
 
 def _cells(run: Run) -> dict[tuple[str, str], list[ConsistencyBlock]]:
     """Scenario and policy -> its blocks, in the order in which they were first measured."""
-    found: dict[tuple[str, str], list[ConsistencyBlock]] = {}
-    for block in blocks(run):
-        found.setdefault((block.scenario, block.policy), []).append(block)
-    return found
+    return grouped(blocks(run), lambda block: (block.scenario, block.policy))

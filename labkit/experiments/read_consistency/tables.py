@@ -12,7 +12,7 @@ import pandas as pd
 from labkit import names
 from labkit.analysis.answers import digits
 from labkit.analysis.frames.rows import each
-from labkit.analysis.words import UNKNOWN, Words, number, span, whole
+from labkit.analysis.words import UNKNOWN, Words, instead, number, span, whole
 from labkit.experiments.read_consistency.promises import ANOMALIES, WORDS, depends_on_replicas
 from labkit.experiments.read_consistency.rates import anomalies, costs, first_reads, first_scenario, staleness, stalls
 from labkit.experiments.read_consistency.witnesses import Witness
@@ -74,7 +74,7 @@ def by_level(run: Run) -> pd.DataFrame:
         for row in each(first_reads(run))
     }
     if not rows:
-        return Words({"": ["not counted in this run"]}, index=["first reads"])
+        return instead("first reads", "not counted in this run")
     return Words(pd.DataFrame.from_dict(rows, orient="index"))
 
 

@@ -11,7 +11,7 @@ from labkit.analysis.answers import digits
 from labkit.analysis.frames import service
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.words import Words, arm_words, number, percent, span
+from labkit.analysis.words import arm_words, instead, number, percent, span
 from labkit.names import direct
 from labkit.run.store import Run
 
@@ -59,7 +59,7 @@ def table(run: Run) -> pd.DataFrame:
     """The parts as shares of the latency that a user sees, with 95 % intervals; rows: workload and part."""
     found = shares(run)
     if found.empty:
-        return Words({"": ["the service did not say where the time went"]}, index=["latency"])
+        return instead("latency", "the service did not say where the time went")
     rows: dict[tuple[str, str], dict[str, str]] = {}
     for (workload, arm), parts in found.groupby(["workload", "arm"], sort=False):
         cells = {PARTS[row.part]: _share(row) for row in each(parts)}
@@ -67,9 +67,7 @@ def table(run: Run) -> pd.DataFrame:
         cells |= {"mean latency, ms": number(parts["latency_ms"].iloc[0])}
         for name, cell in cells.items():
             rows.setdefault((str(workload), name), {})[arm_words(str(arm))] = cell
-    shown = pd.DataFrame.from_dict(rows, orient="index")
-    shown.index = pd.MultiIndex.from_tuples(shown.index)
-    return shown
+    return pd.DataFrame.from_dict(rows, orient="index")
 
 
 def _share(row: Any) -> str:
@@ -112,9 +110,7 @@ def cpu_table(run: Run) -> pd.DataFrame:
         limits = "" if np.isnan(row.low) else f" ({span(row.low, row.high)})"
         rows.setdefault((row.workload, way), {})[f"{row.process}, µs"] = f"{number(row.us)}{limits}"
     if not rows:
-        return Words({"": ["not known"]}, index=["CPU per request"])
+        return instead("CPU per request", "not known")
     if len(idle := service.cpu_per_request(run)["idle_service_cores"].dropna()):
         rows["idle services", "together"] = {"share of a core": digits.percent(float(idle.mean()))}
-    shown = pd.DataFrame.from_dict(rows, orient="index").fillna("–")
-    shown.index = pd.MultiIndex.from_tuples(shown.index)
-    return shown
+    return pd.DataFrame.from_dict(rows, orient="index").fillna("–")

@@ -12,7 +12,7 @@ from labkit.analysis.frames import searches, service
 from labkit.analysis.frames.rows import each, matching
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
-from labkit.analysis.words import Words, arm_words, number
+from labkit.analysis.words import instead, number
 from labkit.experiments.service.attribution import change_of
 from labkit.names import several
 from labkit.run.store import Run
@@ -22,6 +22,10 @@ differences = compare.arms
 validity = frames.validity
 
 PRIMARY, REPLICAS = compare.ARMS
+_OF_PROCESSES = {
+    "against one process": (several(PRIMARY), PRIMARY),
+    "replicas behind them": (several(REPLICAS), several(PRIMARY)),
+}
 
 
 def table(run: Run) -> pd.DataFrame:
@@ -48,27 +52,15 @@ def replicas(run: Run) -> pd.DataFrame:
 def processes(run: Run) -> pd.DataFrame:
     """What several processes of the service changed in requests/s, and what replicas changed behind them, to read."""
     rows: dict[str, dict[str, str]] = {}
-    for what, found in (("against one process", _wider(run)), ("replicas behind them", _behind_several(run))):
-        for row in each(found):
+    for what, (arm, against) in _OF_PROCESSES.items():
+        for row in each(matching(compare.arms(run, ["requests_per_s"]), arm=arm, against=against)):
             cells = rows.setdefault(searches.label(run, row.workload), {})
             if row.against == PRIMARY:
                 cells |= {"one process, requests/s": number(row.baseline), its_processes(run): number(row.other)}
             cells[what] = change_of(row)
     if not rows:
-        return Words({"": ["not tried"]}, index=["several processes"])
+        return instead("several processes", "not tried")
     return pd.DataFrame.from_dict(rows, orient="index")
-
-
-def _rates(run: Run, arm: str, against: str) -> pd.DataFrame:
-    return matching(compare.arms(run, ["requests_per_s"]), arm=arm, against=against)
-
-
-def _wider(run: Run) -> pd.DataFrame:
-    return _rates(run, several(PRIMARY), PRIMARY)
-
-
-def _behind_several(run: Run) -> pd.DataFrame:
-    return _rates(run, several(REPLICAS), several(PRIMARY))
 
 
 def its_processes(run: Run) -> str:
@@ -80,23 +72,18 @@ def pools(run: Run) -> pd.DataFrame:
     """Little's law for every pool: throughput × mean time = connections in use, and = requests that wait for one."""
     found = through(service.pools(run))
     if found.empty:
-        return Words({"": ["the pools were not sampled"]}, index=["pools"])
-    shown = pd.DataFrame(
-        {
-            "workload": found["workload"],
-            "arm": found["arm"].map(arm_words),
-            "node": found["node"],
-            "queries/s": found["queries_per_s"].map(number),
-            "ms a query": found["query_ms"].map(number),
-            "in use by the law": found["busy"].map(number),
-            "in use, seen": found["in_use"].map(number),
-            "open": found["size"].map(number),
-            "ms of waiting": found["acquire_ms"].map(number),
-            "waiting by the law": found["queued"].map(number),
-            "waiting, seen": found["waiting"].map(number),
-        }
-    )
-    return shown.set_index(["workload", "arm", "node"]).rename_axis([None, None, None])
+        return instead("pools", "the pools were not sampled")
+    columns = {
+        "queries/s": found["queries_per_s"].map(number),
+        "ms a query": found["query_ms"].map(number),
+        "in use by the law": found["busy"].map(number),
+        "in use, seen": found["in_use"].map(number),
+        "open": found["size"].map(number),
+        "ms of waiting": found["acquire_ms"].map(number),
+        "waiting by the law": found["queued"].map(number),
+        "waiting, seen": found["waiting"].map(number),
+    }
+    return tables.by_arm(found, columns, "node")
 
 
 if not TYPE_CHECKING:

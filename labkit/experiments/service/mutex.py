@@ -13,7 +13,7 @@ from labkit.analysis.answers import digits
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.queueing import least_added_s
-from labkit.analysis.words import Words, count, number, span
+from labkit.analysis.words import Words, count, instead, number, span
 from labkit.experiments.service.attribution import change_of
 from labkit.names import Policy
 from labkit.run.schema.events import PickCost
@@ -61,7 +61,7 @@ def table(run: Run) -> pd.DataFrame:
             }
         )
     if not rows:
-        return Words({"": ["none"]}, index=["timed picks"])
+        return instead("timed picks", "none")
     if any(pair.arm in rows for pair in compare.comparisons(run)):
         for row in each(compare.arms(run, ["requests_per_s"])):
             if row.arm in rows:

@@ -11,11 +11,11 @@ from labkit.analysis.answers import digits
 from labkit.analysis.frames.per_run_cache import read_once
 from labkit.analysis.frames.recorded import MeasuredBlock, measured
 from labkit.analysis.frames.requests import figures
-from labkit.analysis.frames.rows import each
+from labkit.analysis.frames.rows import each, grouped
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import intervals, queueing
 from labkit.analysis.statistics.curves import FAR
-from labkit.analysis.words import Words, count, number, span
+from labkit.analysis.words import Words, count, instead, number, span
 from labkit.names import pool_of
 from labkit.run.store import Run
 
@@ -76,11 +76,8 @@ def enough(per_s: pd.DataFrame) -> Enough:
 def levels(run: Run) -> pd.DataFrame:
     """One row per number of connections, all rounds: the figures of `frames.headline`, and connections: int, per node;
     mean, low, high: float, requests/s of a round with its 95 % interval."""
-    by_size: dict[int, list[MeasuredBlock]] = {}
-    for block in blocks(run):
-        by_size.setdefault(_connections(block), []).append(block)
     rows = []
-    for connections, mine in sorted(by_size.items()):
+    for connections, mine in sorted(grouped(blocks(run), _connections).items()):
         mean, low, high = (float(x) for x in intervals.mean([block.answers / block.measured_s for block in mine]))
         rows.append({"connections": connections, **figures(mine), "mean": mean, "low": low, "high": high})
     return pd.DataFrame(rows)
@@ -131,7 +128,7 @@ def table(run: Run) -> pd.DataFrame:
     """Every number of connections per node: what was measured, and what queueing theory says where it fits."""
     found, law = levels(run), theory(run)
     if found.empty:
-        return Words({"": ["none"]}, index=["pool sizes"])
+        return instead("pool sizes", "none")
     shown = {
         "connections per node": found["connections"].map(number),
         **tables.figures(found, "requests_per_s"),

@@ -10,6 +10,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
+from labkit.analysis.frames.rows import grouped
 from labkit.analysis.plots.style import BLACK, BLUE, GREEN, ORANGE, PLAIN, VERMILLION, Sheet, level_style, new_sheet
 from labkit.experiments.streaming_replication.findings import missed_for_ms, noted
 from labkit.run.schema.events import Commits, Position, Visibility
@@ -82,12 +83,11 @@ def visible(run: Run) -> Sheet:
         return ax
 
     synchronous = {commits.synchronous for commits in noted(run, Commits)}
-    nodes: dict[str, list[Visibility]] = {}
-    for seen in noted(run, Visibility):
-        nodes.setdefault(f"{seen.node} ({'' if seen.node in synchronous else 'a'}synchronous)", []).append(seen)
+    nodes = grouped(noted(run, Visibility), lambda seen: seen.node)
+    panels = [(f"{node} ({'' if node in synchronous else 'a'}synchronous)", mine) for node, mine in nodes.items()]
     words = "ms from the commit to the read (linear to 1 ms, then logarithmic)"
     alt = "Share of rows that reads found on each replica, by the time between commit and read"
-    return _panels(list(nodes.items()), draw, words, alt)
+    return _panels(panels, draw, words, alt)
 
 
 def _panels(groups: Sequence[tuple[str, T]], draw: Callable[[T, Axes], Axes], below: str, alt: str) -> Sheet:

@@ -109,9 +109,7 @@ def table(run: Run) -> pd.DataFrame:
         }
         for row in each(differences(run))
     }
-    found = pd.DataFrame.from_dict(rows, orient="index")
-    found.index = pd.MultiIndex.from_tuples(found.index)
-    return found
+    return pd.DataFrame.from_dict(rows, orient="index")
 
 
 def topology(run: Run, when: str = "before") -> pd.DataFrame:
