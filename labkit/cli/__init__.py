@@ -27,8 +27,8 @@ class _Commands(UserDict[str, click.Command]):
 
     def __getitem__(self, name: str) -> click.Command:
         if name in _MODULES and self.data[name].callback is None:
-            offered: list[click.Command] = import_module(f"labkit.cli.{_MODULES[name]}").commands
-            self.data[name] = next(command for command in offered if command.name == name)
+            defined = vars(import_module(f"labkit.cli.{_MODULES[name]}")).values()
+            self.data[name] = next(each for each in defined if isinstance(each, click.Command) and each.name == name)
         return self.data[name]
 
 

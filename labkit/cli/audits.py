@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from collections.abc import Mapping, Sequence
 
 import click
@@ -12,7 +11,7 @@ import numpy as np
 from labkit.analysis.words import not_valid, whole
 from labkit.checkers import audit, consistency, evidence
 from labkit.cli import wording
-from labkit.cli.options import as_json_option
+from labkit.cli.options import as_json_option, tell
 from labkit.errors import BadInput, RunUnreadable
 from labkit.experiments.failover.findings import CLASS_WORDS
 from labkit.run import ledger
@@ -65,7 +64,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
             | {"keys": {name: _ranges(getattr(a, name)) if a.was_read else None for name in audit.WRONG}}
             for n, a in found.items()
         ]
-        click.echo(json.dumps(content, indent=1))
+        tell(as_json, content)
     else:
         open_ended = 0
         for number, judged in found.items():
@@ -119,14 +118,12 @@ def _reads_again(run: Run, number: int | None, as_json: bool) -> int:
     if not chosen:
         raise BadInput(f"--block: {run.id} has no block {number}; there are {_span([each.block for each in blocks])}")
     found = {block.block: consistency.of_block(run, block).found for block in chosen}
-    if as_json:
-        rows = [{"block": n, "found": [each.as_json() for each in every]} for n, every in found.items()]
-        click.echo(json.dumps(rows, indent=1))
-    differ = [block for block in chosen if found[block.block] != block.found]
-    for block in () if as_json else chosen:
+    differ, lines = [block for block in chosen if found[block.block] != block.found], []
+    for block in chosen:
         seen = [f"{each.anomaly} {each.count:,} of {each.chances:,}" for each in found[block.block] if each.count]
         differs = " (run.json says otherwise)" if block in differ else ""
-        click.echo(f"block {block.block} {block.cell}: {', '.join(seen) or 'no anomaly'}{differs}")
+        lines.append(f"block {block.block} {block.cell}: {', '.join(seen) or 'no anomaly'}{differs}")
+    tell(as_json, [{"block": n, "found": [each.as_json() for each in every]} for n, every in found.items()], *lines)
     return 1 if differ else 0
 
 
@@ -158,20 +155,13 @@ def _cell(run: Run, facts: TrialBlock | ManagedBlock | None) -> str:
 
 def _tell_recorded(run: Run, judged: Sequence[TrialBlock | ManagedBlock], as_json: bool) -> None:
     """What run.json holds: the verdicts from when the run was recorded."""
-    if as_json:
-        names = ("block", "verdict", "reason", "counts")
-        click.echo(json.dumps([b.model_dump(include=set(names)) | {"recorded": True} for b in judged], indent=1))
-        return
-    if judged:
-        click.echo("as judged when it was recorded (run.json), not checked again:")
+    rows = [b.model_dump(include={"block", "verdict", "reason", "counts"}) | {"recorded": True} for b in judged]
+    lines = ["as judged when it was recorded (run.json), not checked again:"] if judged else []
     for b in judged:
-        click.echo(
-            f"trial {b.block}{_cell(run, b)}: {_said(b.verdict, b.reason, b.counts.as_json() if b.counts else {})}"
-        )
+        said = _said(b.verdict, b.reason, b.counts.as_json() if b.counts else {})
+        lines.append(f"trial {b.block}{_cell(run, b)}: {said}")
+    tell(as_json, rows, *lines)
 
 
 def _span(numbers: list[int]) -> str:
     return f"{min(numbers)} to {max(numbers)}" if numbers else "none"
-
-
-commands: list[click.Command] = [audit_command]

@@ -10,7 +10,7 @@ import click
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit import files, paths
-from labkit.cli.clusters import cluster_name, found, provider_option
+from labkit.cli.clusters import found, on_cluster
 from labkit.errors import ClusterError
 from labkit.lab.cluster.node import SCRAM
 from labkit.lab.providers.declared import DECLARED
@@ -23,8 +23,7 @@ _SHOWN = ("host", "port", "dbname", "user", "application_name")  # Pgpool-II kno
 
 @click.command("balancer")
 @click.argument("which", type=click.Choice(list(BALANCERS)))
-@cluster_name
-@provider_option
+@on_cluster
 @click.option(
     "--mode", default="", help="How it balances or pools, such as leastconn. An unknown mode prints the choices."
 )
@@ -74,6 +73,3 @@ def _string(lead: Callable[[], str], folder: Path, is_own: bool) -> str:
     # The line outlives the balancer, whose port anybody may take. As a keyword, a psql before 16 would refuse this.
     guard = f"PGREQUIREAUTH={SCRAM} " if is_own else ""
     return f"{guard}psql '{make_conninfo('', **wanted, passfile=str(passfile))}'"
-
-
-commands: list[click.Command] = [balancer_command]

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
-import json
 import textwrap
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, get_args
 
 import click
 
 from labkit import names
 from labkit.cli import ages, managed, wording
-from labkit.cli.options import as_json_option
+from labkit.cli.options import as_json_option, tell
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.experiments.parameters import assignments
 from labkit.lab import clusters, doctor
@@ -41,6 +40,11 @@ provider_option = click.option(
     show_default=True,
     help="Where the servers come from.",
 )
+
+
+def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
+    """--name and --provider."""
+    return cluster_name(provider_option(command))
 
 
 def found(name: str, provider_name: str) -> Cluster:
@@ -118,7 +122,8 @@ def up(
         timings=managed.whole_numbers(assignments(timings)) or None,
         stores=stores,
     )
-    _show([describe(made)], as_json)
+    described = [describe(made)]
+    tell(as_json, described, *_lines(described))
 
 
 @click.command()
@@ -137,10 +142,8 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
     for each in names if name is None else [name]:
         cluster = clusters.find(each, provider=provider_name)
         described.append(describe(cluster) if cluster else _unfinished(each, provider_name))
-    _show(described, as_json)
-    if not described and not as_json:
-        helps = wording.suggest([Remedy("up", "finds or makes one", provider=provider_name)])
-        click.echo(f"there is no cluster; {helps}")
+    helps = wording.suggest([Remedy("up", "finds or makes one", provider=provider_name)])
+    tell(as_json, described, *(_lines(described) if described else [f"there is no cluster; {helps}"]))
 
 
 @click.command()
@@ -189,11 +192,7 @@ def down(
             left[each] = error
         state = "absent" if each not in existing else "stopped" if each in source.names() else "removed"
         done.append({"name": each, "state": "left" if each in left else state})
-    if as_json:
-        click.echo(json.dumps(done, indent=1))
-    else:
-        for row in done:
-            click.echo(f"cluster {row['name']}: {row['state']}")
+    tell(as_json, done, *(f"cluster {row['name']}: {row['state']}" for row in done))
     if left:
         reasons = "".join(f"\n  - {each}: {wording.explain(error)}" for each, error in left.items())
         raise ClusterError(f"{count(len(left), 'cluster')} of {len(existing)} left as before:{reasons}")
@@ -215,23 +214,14 @@ def _is_meant(name: str, declared: DeclaredProvider, of_runs: bool, age: dt.time
 def examine(as_json: bool) -> None:
     """Check whether this machine can run the lab, and say how to get what is missing."""
     checks = doctor.examine()
-    helps = [wording.suggest(check.remedies) for check in checks]
-    if as_json:
-        rows = [
-            {"name": check.name, "status": check.status, "found": check.found, "remedy": words}
-            for check, words in zip(checks, helps, strict=True)
-        ]
-        click.echo(json.dumps(rows, indent=1))
-    else:
-        for check, words in zip(checks, helps, strict=True):
-            click.echo(f"{check.status:<5} {check.name:<16} {check.found}")
-            if words:
-                click.echo(f"{'':<22} -> {words}")
+    rows, lines = [], []
+    for check in checks:
+        helps = wording.suggest(check.remedies)
+        rows.append({"name": check.name, "status": check.status, "found": check.found, "remedy": helps})
+        lines += [f"{check.status:<5} {check.name:<16} {check.found}", *[f"{'':<22} -> {helps}"] * bool(helps)]
+    tell(as_json, rows, *lines)
     if any(check.status == "fail" for check in checks):
         raise SystemExit(2)
-
-
-commands: list[click.Command] = [up, status, down, examine]
 
 
 def describe(cluster: Cluster) -> dict[str, Any]:
@@ -316,24 +306,21 @@ def _in_words(problems: Sequence[LabkitError]) -> str | None:
     return ";\n".join(map(wording.explain, problems)) or None
 
 
-def _show(clusters: Sequence[dict[str, Any]], as_json: bool) -> None:
-    if as_json:
-        click.echo(json.dumps(clusters, indent=1))
-        return
+def _lines(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
     for cluster in clusters:
-        click.echo(f"{cluster['name']}  ({cluster['provider']}, PostgreSQL {cluster['version'] or 'unknown'})")
+        yield f"{cluster['name']}  ({cluster['provider']}, PostgreSQL {cluster['version'] or 'unknown'})"
         if cluster["binaries"]:
-            click.echo(f"  binaries {cluster['binaries']}")
+            yield f"  binaries {cluster['binaries']}"
         if cluster["manager"]:
-            click.echo(f"  {managed.in_words(cluster['manager'])}")
+            yield f"  {managed.in_words(cluster['manager'])}"
         if cluster["problem"]:
-            click.echo(textwrap.indent(f"! {cluster['problem']}", "  "))
+            yield textwrap.indent(f"! {cluster['problem']}", "  ")
         if cluster["nodes"]:
-            _show_nodes(cluster["nodes"], managed.of_each(cluster["manager"]))
+            yield from _lines_of_nodes(cluster["nodes"], managed.of_each(cluster["manager"]))
 
 
-def _show_nodes(nodes: Sequence[dict[str, Any]], managers_word: Mapping[str, str]) -> None:
-    click.echo(
+def _lines_of_nodes(nodes: Sequence[dict[str, Any]], managers_word: Mapping[str, str]) -> Iterator[str]:
+    yield (
         f"  {'node':<5} {'role':<10} {'port':>5} {'pid':>8}  {'LSN':<12} {'lag bytes':>10} {'lag s':>8}  replication"
         + ("   by its manager" if managers_word else "")
     )
@@ -342,10 +329,10 @@ def _show_nodes(nodes: Sequence[dict[str, Any]], managers_word: Mapping[str, str
         lag_bytes = "-" if node["lag_bytes"] is None else f"{node['lag_bytes']:,}"
         lag_s = "-" if node["lag_s"] is None else f"{node['lag_s']:.3f}"
         streams = " ".join(word for word in (node["replication"], node["sync_state"]) if word) or "-"
-        click.echo(
+        yield (
             f"  {node['name']:<5} {role:<10} {node['port']:>5} {node.get('pid') or '-':>8}  {node['lsn'] or '-':<12} "
             f"{lag_bytes:>10} {lag_s:>8}  {streams:<12}  {managers_word.get(node['name'], '')}".rstrip()
         )
     for node in nodes:
         if "data_directory" in node:
-            click.echo(f"  {node['name']:<5} data {node['data_directory']}  log {node['log']}")
+            yield f"  {node['name']:<5} data {node['data_directory']}  log {node['log']}"

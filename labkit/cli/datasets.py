@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
-
 import click
 
-from labkit.cli.clusters import cluster_name, found, provider_option, reserved
-from labkit.cli.options import as_json_option
+from labkit.cli.clusters import found, on_cluster, reserved
+from labkit.cli.options import as_json_option, tell
 from labkit.units import count
 
 
@@ -19,8 +17,7 @@ def dataset_group() -> None:
 @dataset_group.command()
 @click.option("--users", default=100_000, show_default=True, help="Rows of the table.")
 @click.option("--locale", default="en_US", show_default=True, help="Language of the names.")
-@cluster_name
-@provider_option
+@on_cluster
 @as_json_option
 def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) -> None:
     """Create the users table.
@@ -33,15 +30,12 @@ def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) 
     spec = dataset.DatasetSpec(users, locale)
     with reserved(name, provider_name) as cluster:
         seeding = dataset.seed(cluster, spec)
-    if as_json:
-        click.echo(seeding.model_dump_json(indent=1))
-        return
-    click.echo(f"{count(users, 'user')} {'were there already' if seeding.already_there else 'seeded'}")
+    said = f"{count(users, 'user')} {'were there already' if seeding.already_there else 'seeded'}"
+    tell(as_json, seeding.model_dump(mode="json"), said)
 
 
 @dataset_group.command()
-@cluster_name
-@provider_option
+@on_cluster
 @as_json_option
 def remove(name: str, provider_name: str, as_json: bool) -> None:
     """Drop the tables that seeding created.
@@ -52,15 +46,8 @@ def remove(name: str, provider_name: str, as_json: bool) -> None:
     from labkit.lab import dataset
 
     tables = dataset.remove(found(name, provider_name))
-    if as_json:
-        click.echo(json.dumps([{"table": table, "removed": made} for table, made in tables.items()], indent=1))
-        return
-    if gone := [table for table, made in tables.items() if made]:
-        click.echo(f"removed: {', '.join(gone)}")
-    for table in (table for table, made in tables.items() if not made):
-        click.echo(f"kept: {table}, which is not marked as made by labkit")
-    if not tables:
-        click.echo("there is nothing to remove")
-
-
-commands: list[click.Command] = [dataset_group]
+    gone = [table for table, made in tables.items() if made]
+    lines = [f"removed: {', '.join(gone)}"] if gone else []
+    lines += [f"kept: {table}, which is not marked as made by labkit" for table in tables if table not in gone]
+    rows = [{"table": table, "removed": made} for table, made in tables.items()]
+    tell(as_json, rows, *(lines or ["there is nothing to remove"]))

@@ -17,7 +17,7 @@ import click
 
 from labkit import files, paths
 from labkit.checkers.points import Point
-from labkit.cli.options import as_json_option
+from labkit.cli.options import as_json_option, tell
 from labkit.errors import BadInput, LabkitError, RunNotFound
 from labkit.experiments import course
 from labkit.lab import clusters
@@ -108,16 +108,13 @@ def check(chosen: str, answer: tuple[str, ...], name: str, run_name: str | None,
         question = _last(task, question) if again else question
         asked, points = _judged(task, question)
     solved = all(point.right for point in points)
-    if as_json:
-        rows = [asdict(point) | {"hint": None if point.right else point.hint} for point in points]
-        click.echo(json.dumps({"exercise": task.name, "asked": asked, "solved": solved, "points": rows}, indent=1))
-    else:
-        _show(points)
-        click.echo(f"{'Solved' if solved else 'Not yet'}, says {asked}.")
-        if solved and task.caution:
-            click.echo(textwrap.fill(f"Note: {task.caution}", 100))
-        if solved and isinstance(task, Exercise):
-            click.echo(f"Its servers are still running; `labkit down --name {question.cluster} --purge` ends them.")
+    lines = [*_lines(points), f"{'Solved' if solved else 'Not yet'}, says {asked}."]
+    if solved and task.caution:
+        lines.append(textwrap.fill(f"Note: {task.caution}", 100))
+    if solved and isinstance(task, Exercise):
+        lines.append(f"Its servers are still running; `labkit down --name {question.cluster} --purge` ends them.")
+    rows = [asdict(point) | {"hint": None if point.right else point.hint} for point in points]
+    tell(as_json, {"exercise": task.name, "asked": asked, "solved": solved, "points": rows}, *lines)
     if not solved:
         raise SystemExit(1)
 
@@ -129,8 +126,7 @@ def _or_not_judged(name: str, as_json: bool) -> Iterator[None]:
         yield
     except BaseException as error:
         problem = error.reason if isinstance(error, LabkitError) else f"{type(error).__name__}: {error}"
-        if as_json:
-            click.echo(json.dumps({"exercise": name, "solved": None, "problem": problem}, indent=1))
+        tell(as_json, {"exercise": name, "solved": None, "problem": problem})
         if isinstance(error, LabkitError):
             error.exit_code = 2
         elif isinstance(error, Exception):
@@ -219,11 +215,11 @@ def _last(task: Exercise | RunExercise, asked: _Question) -> _Question:
     raise BadInput(f"{task.name} was not checked yet: {file} has no answer to judge again")
 
 
-def _show(points: Sequence[Point]) -> None:
+def _lines(points: Sequence[Point]) -> Iterator[str]:
     for point in points:
-        click.echo(f"{'right' if point.right else 'WRONG'}  {point.what}")
+        yield f"{'right' if point.right else 'WRONG'}  {point.what}"
         if not point.right:
-            click.echo(textwrap.indent(textwrap.fill(f"Hint: {point.hint}", 92), " " * 7))
+            yield textwrap.indent(textwrap.fill(f"Hint: {point.hint}", 92), " " * 7)
 
 
 def _checking(task: Exercise | RunExercise) -> str:
@@ -247,6 +243,3 @@ def _named(name: str) -> Exercise | RunExercise:
     near = difflib.get_close_matches(name, every, n=1)
     hint = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(every)}"
     raise BadInput(f"unknown exercise {name!r}; {hint}")
-
-
-commands: list[click.Command] = [exercise, check]

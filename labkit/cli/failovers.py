@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import sys
 import time
 from dataclasses import asdict
@@ -12,8 +11,8 @@ from pathlib import Path
 import click
 
 from labkit.cli import managed, wording
-from labkit.cli.clusters import cluster_name, provider_option, reserved
-from labkit.cli.options import as_json_option
+from labkit.cli.clusters import cluster_name, on_cluster, reserved
+from labkit.cli.options import as_json_option, tell
 from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster import sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
@@ -27,8 +26,7 @@ from labkit.units import count
 
 
 @click.command()
-@cluster_name
-@provider_option
+@on_cluster
 @click.option("--old", default=None, help="The primary that failed.  [default: the only node that does not answer]")
 @click.option(
     "--max-lag-bytes",
@@ -56,7 +54,7 @@ def failover(
 def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) -> None:
     took_ms: dict[str, object] = {}
 
-    def tell(kind: str, **details: object) -> None:
+    def log(kind: str, **details: object) -> None:
         if "took_ms" not in details:
             return
         took_ms[kind] = details["took_ms"]
@@ -66,12 +64,12 @@ def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) 
             for line in lines[1:]:
                 click.echo(f"{'':<24}{line}")
 
-    with contextlib.closing(FailoverSteps(cluster, old or None, policy, log=tell)) as taking:
+    with contextlib.closing(FailoverSteps(cluster, old or None, policy, log=log)) as taking:
         lost = taking.old
         if taking.serves_again():
             taking.give_up()
             said = f"{lost.name} answers as primary again: the failover is given up, its replicas follow it"
-            click.echo(json.dumps({"primary": lost.name, "given_up": True}) if as_json else said)
+            tell(as_json, {"primary": lost.name, "given_up": True}, said, indent=None)
             return
         new = taking.run()
     decision = taking.decision
@@ -86,7 +84,7 @@ def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) 
             "lost": decision.loss and asdict(decision.loss),
             "unconfirmed": decision.unconfirmed and asdict(decision.unconfirmed),
         }
-        click.echo(json.dumps(content, indent=1))
+        tell(as_json, content)
         return
     for survivor in decision.survivors:
         if not survivor.answers:
@@ -119,10 +117,9 @@ def switchover(to: str, deadline_s: float, name: str, as_json: bool) -> None:
         began = time.monotonic()
         old, new = cluster.leader(), cluster.switchover(to, deadline_s)
         took_s = time.monotonic() - began
-    if as_json:
-        click.echo(json.dumps({"primary": new, "old": old, "manager": cluster.manager, "took_s": round(took_s, 3)}))
-        return
-    click.echo(f"{new} is the primary, in place of {old}; {cluster.title} took {took_s:.1f} s")
+    said = f"{new} is the primary, in place of {old}; {cluster.title} took {took_s:.1f} s"
+    content = {"primary": new, "old": old, "manager": cluster.manager, "took_s": round(took_s, 3)}
+    tell(as_json, content, said, indent=None)
 
 
 @click.command()
@@ -133,8 +130,7 @@ def switchover(to: str, deadline_s: float, name: str, as_json: bool) -> None:
     metavar="DIR",
     help="First copy NODE's data to DIR, a new folder.",
 )
-@cluster_name
-@provider_option
+@on_cluster
 @as_json_option
 def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json: bool) -> None:
     """Make NODE, an old primary, a replica of the new one.
@@ -168,10 +164,8 @@ def _rejoin_by_manager(cluster: ManagedCluster, node: str, as_json: bool) -> Non
     cluster.rejoin(node)
     cluster.wait_whole()
     primary = cluster.leader()
-    if as_json:
-        click.echo(json.dumps({"node": node, "primary": primary, "manager": cluster.manager}))
-    else:
-        click.echo(f"{node} is a replica of {primary}, by {cluster.title}")
+    said = f"{node} is a replica of {primary}, by {cluster.title}"
+    tell(as_json, {"node": node, "primary": primary, "manager": cluster.manager}, said, indent=None)
 
 
 def _follows(old: Node, new: Node, source: sql.Connection) -> bool:
@@ -204,13 +198,7 @@ def _rejoin(cluster: Cluster, old: Node, new: Node, keep: Path | None, as_json: 
     how = rejoining.rejoin(cluster, old, new, promised, keep=keep)
     with new.session() as connection:
         now = synchronize.current(connection)
-    if as_json:
-        told = {"node": node, "primary": new.name, "how": how, "mode": str(now), "level": now.level}
-        content = told | {"discarded_commits": discarded, "kept": str(keep) if keep else None}
-        click.echo(json.dumps(content, indent=1))
-        return
+    content = {"node": node, "primary": new.name, "how": how, "mode": str(now), "level": now.level}
     raised = f" as before the failover (it was {before}, {before.level})" if before != now else ""
-    click.echo(f"{node} is a replica of {new.name} ({how}); replication is {now}, {now.level}{raised}")
-
-
-commands: list[click.Command] = [failover, switchover, rejoin]
+    said = f"{node} is a replica of {new.name} ({how}); replication is {now}, {now.level}{raised}"
+    tell(as_json, content | {"discarded_commits": discarded, "kept": str(keep) if keep else None}, said)

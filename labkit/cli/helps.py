@@ -49,7 +49,7 @@ GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
         "import": ("runs", "Show results of k6 beside labkit's."),
     },
 }
-"""Every command: the module of labkit/cli/ that has it among its `commands`, and what it does.
+"""Every command: the module of labkit/cli/ that defines it, and what it does.
 
 A module is imported when one of its commands is called, so that none waits for the imports of the others.
 """

@@ -78,6 +78,3 @@ def _copy_missing(originals: Iterable[Path], own: Path) -> int:
             content = content.replace(b"](../notebooks/", f"](../{paths.OWN_NOTEBOOKS}/".encode())
         files.replace(own / original.name, content, mode=0o600, durable=False)
     return len(missing)
-
-
-commands: list[click.Command] = [lab]

@@ -16,7 +16,7 @@ from labkit import paths
 from labkit.analysis.answers.lines import WIDTH, cut
 from labkit.cli import ages, run_names, wording
 from labkit.cli.known_answers import KnownAnswers, Row
-from labkit.cli.options import as_json_option
+from labkit.cli.options import as_json_option, tell
 from labkit.progress import Progress
 from labkit.remedies import Remedy
 from labkit.run import cleaning, layout, unknown_run
@@ -133,19 +133,14 @@ def clean_command(age: dt.timedelta, dry_run: bool, as_json: bool) -> None:
 
     Runs that are running stay, and so do the samples. To keep a run, give its directory another name.
     """
-    rows = []
+    rows, total_bytes = [], 0
     for path in cleaning.older(age):
         run_id, size = printable(f"{path.parent.name}/{path.name}"), cleaning.size_bytes(path)
         if not dry_run:
             cleaning.delete(path)
-        rows.append((run_id, size))
+        rows.append({"id": run_id, "bytes": size, "deleted": not dry_run})
+        total_bytes += size
         if not as_json:
             click.echo(run_id)
-    if as_json:
-        click.echo(json.dumps([{"id": name, "bytes": size, "deleted": not dry_run} for name, size in rows], indent=1))
-    else:
-        total = f"{count(len(rows), 'run')}, {sum(size for _, size in rows) / 1e6:,.1f} MB"
-        click.echo(f"Would delete {total}." if dry_run else f"Deleted {total}.")
-
-
-commands: list[click.Command] = [runs_command, clean_command]
+    total = f"{count(len(rows), 'run')}, {total_bytes / 1e6:,.1f} MB"
+    tell(as_json, rows, f"Would delete {total}." if dry_run else f"Deleted {total}.")

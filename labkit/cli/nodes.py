@@ -8,7 +8,7 @@ import subprocess
 import click
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit.cli.clusters import cluster_name, found, provider_option, reserved
+from labkit.cli.clusters import found, on_cluster, reserved
 from labkit.cli.failovers import warn
 from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster.cluster import Cluster
@@ -32,8 +32,7 @@ def replicas() -> None:
 
 @replicas.command()
 @click.argument("node", required=False)
-@cluster_name
-@provider_option
+@on_cluster
 def rebuild(node: str | None, name: str, provider_name: str) -> None:
     """Rebuild NODE, or all replicas.
 
@@ -55,8 +54,7 @@ def rebuild(node: str | None, name: str, provider_name: str) -> None:
 
 
 @replicas.command()
-@cluster_name
-@provider_option
+@on_cluster
 def stop(name: str, provider_name: str) -> None:
     """Stop every node but the primary.
 
@@ -73,8 +71,7 @@ def stop(name: str, provider_name: str) -> None:
 
 @replicas.command()
 @click.option("--purge", is_flag=True, help="Confirm that their data is to be deleted.")
-@cluster_name
-@provider_option
+@on_cluster
 def clean(purge: bool, name: str, provider_name: str) -> None:
     """Remove every node but the primary.
 
@@ -98,8 +95,7 @@ def clean(purge: bool, name: str, provider_name: str) -> None:
 @click.command()
 @click.argument("node")
 @click.option("-n", "--lines", default=50, show_default=True, type=click.IntRange(1, 100_000), help="Number of lines.")
-@cluster_name
-@provider_option
+@on_cluster
 def logs(node: str, lines: int, name: str, provider_name: str) -> None:
     """Show the end of NODE's log, even if NODE is stopped."""
     text = found(name, provider_name).node(node).control.log_tail(lines)
@@ -111,8 +107,7 @@ def logs(node: str, lines: int, name: str, provider_name: str) -> None:
 @click.command(context_settings={"ignore_unknown_options": True})
 @click.argument("node")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
-@cluster_name
-@provider_option
+@on_cluster
 @click.pass_context
 def psql(context: click.Context, node: str, arguments: tuple[str, ...], name: str, provider_name: str) -> None:
     """Open psql on NODE as its administrator; ARGUMENTS go to psql, such as -c 'SELECT 1'."""
@@ -144,6 +139,3 @@ def _keeper(provider_name: str) -> ReplicaKeeper:
     if not isinstance(found, ReplicaKeeper):
         raise BadInput(f"provider {provider_name} does not own its servers: replicas cannot be made or removed there")
     return found
-
-
-commands: list[click.Command] = [replicas, logs, psql]

@@ -1,7 +1,8 @@
-"""Options that several commands have."""
+"""Options that several commands have, and how a command answers with --json and without."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,12 @@ import click
 
 as_json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON for scripts.")
 full_option = click.option("--full", is_flag=True, help="Print the whole answer and the table of all figures.")
+
+
+def tell(as_json: bool, content: object, *lines: str, indent: int | None = 1) -> None:
+    """Print what a command has done: `content` for scripts, else the lines."""
+    for line in [json.dumps(content, indent=indent)] if as_json else lines:
+        click.echo(line)
 
 
 class _NewFile(click.Path):

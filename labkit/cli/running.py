@@ -135,6 +135,3 @@ def _noting(problems: list[str]) -> Iterator[None]:
         yield
     except BadInput as error:
         problems += error.problems
-
-
-commands: list[click.Command] = [run]

@@ -26,13 +26,6 @@ from labkit.run.store import Run, open_run
 from labkit.wording import printable
 
 
-def _report() -> Any:
-    """papermill and nbconvert take seconds to load: wrong names are refused before."""
-    from labkit.analysis.report import report
-
-    return report
-
-
 @click.command("report")
 @click.argument("run_name", metavar="RUN")
 @output_option("Write a copy of the report to this file.")
@@ -84,7 +77,9 @@ def compare_command(runs_a: str, runs_b: str, full: bool, as_json: bool) -> None
     for each_run in (*a, *b):
         _measured(each_run)
     answer = two_runs.answer(a, b)
-    page = _report().compared(a, b, answer)
+    from labkit.analysis.report import report  # takes seconds to load: wrong names are refused before
+
+    page = report.compared(a, b, answer)
     if as_json:
         ids = {name: [run.id for run in side] for name, side in (("a", a), ("b", b))}
         content: dict[str, Any] = {name: side if len(side) > 1 else side[0] for name, side in ids.items()}
@@ -170,6 +165,3 @@ def import_command(
     for name in (name for name, test in tests.items() if isinstance(test, k6.Iterations)):
         said = "its figures count iterations. It has no latency, because an iteration includes the script's sleep"
         click.echo(f"{name} has no HTTP requests: {said}.", err=True)
-
-
-commands: list[click.Command] = [report_command, compare_command, export_command, import_command]

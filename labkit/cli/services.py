@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 import click
 
 from labkit import names
-from labkit.cli.clusters import cluster_name, found, provider_option
+from labkit.cli.clusters import found, on_cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
@@ -22,8 +22,7 @@ _USERS = 10_000  # made where there are none, in a second
 
 
 @click.command()
-@cluster_name
-@provider_option
+@on_cluster
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on; loopback only.")
 @click.option("--port", default=8000, show_default=True, type=click.IntRange(0, 65535), help="0 picks a free port.")
 @click.option(
@@ -109,6 +108,3 @@ def _examples(cluster: Cluster, node: Node) -> tuple[str, str]:
     if found is None:
         raise ClusterError("its table `users` is empty", node=node.name)
     return found[0], urlencode({"first_name": found[1], "last_name": found[2]})
-
-
-commands: list[click.Command] = [service]

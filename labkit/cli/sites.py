@@ -34,6 +34,3 @@ def site(runs: tuple[str, ...], output: Path, own: str) -> None:
     for warning in warnings:
         click.echo(printable(warning), err=True)
     click.echo(f"site  {page}")
-
-
-commands: list[click.Command] = [site]

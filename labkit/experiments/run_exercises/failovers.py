@@ -132,7 +132,7 @@ def _longest_phase(run: Run, answer: Sequence[str]) -> list[Point]:
 EXERCISES = (
     RunExercise(
         name="predict-the-outage",
-        lesson="00_start_here.ipynb",
+        set_in="00_start_here.ipynb",
         task="For how many milliseconds will no row be acknowledged after the primary is killed? Set "
         "`expect_outage_ms` before you run the notebook; within a factor of two is right.",
         experiment="failover",
@@ -140,7 +140,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="predict-the-cost",
-        lesson="10_quorum_commit.ipynb",
         task="How many times as long does a commit take that waits for a replica? Set `expect_times` before you "
         "run the notebook; the part above 1 may be off by a factor of two.",
         experiment="quorum-commit",
@@ -150,7 +149,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="promote-the-other",
-        lesson="11_failover.ipynb",
         task="Make a run with `fault=kill-one-behind`. It promoted the replica that had received most. How many "
         "acknowledged rows would have been lost with the other one?",
         experiment="failover",
@@ -164,7 +162,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="pay-for-safety",
-        lesson="12_durability_matrix.ipynb",
         task="Of the modes and levels that lost no acknowledged row in this run: which has the shortest commits? "
         "Answer with mode and level, such as 'async/local'.",
         experiment="durability-matrix",
@@ -176,7 +173,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="doubt-a-zero",
-        lesson="12_durability_matrix.ipynb",
         task="Choose a mode and level that lost nothing. Up to how many percent of such failovers could still lose "
         "a row, if you want to be wrong no more than once in 20 times? Take the trials of all faults together.",
         experiment="durability-matrix",
@@ -186,7 +182,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="find-the-longest-phase",
-        lesson="14_who_should_promote.ipynb",
         task="Choose a manager. What takes longest when the primary is lost: to notice, to choose a replica, or to "
         "promote it, or its writers to reconnect? Take the median of all faults that stopped writes. Answer with the "
         "manager's name and one word: "

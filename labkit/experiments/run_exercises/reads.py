@@ -124,7 +124,6 @@ def _mean_latency(run: Run) -> tuple[float, float]:
 EXERCISES = (
     RunExercise(
         name="more-or-not",
-        lesson="01_read_scaling.ipynb",
         task="Of the first load: did two replicas answer more requests per second than the primary alone with as many "
         f"connections, or fewer, or can this run not tell? Answer {', '.join(_MORE[:-1])} or {_MORE[-1]}.",
         experiment="read-scaling",
@@ -138,7 +137,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="find-the-queue",
-        lesson="01_read_scaling.ipynb",
         task="More users ask than there are connections. Of the first load, on the primary alone: how many percent of "
         "its latency does a request wait for a connection?",
         experiment="read-scaling",
@@ -151,7 +149,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="choose-the-budget",
-        lesson="02_where_replicas_help.ipynb",
         task="Under which CPU budget did all nodes together clearly answer more than the primary alone? Answer "
         f"{', '.join(_BUDGETS[:-1])} or {_BUDGETS[-1]}.",
         experiment="cpu-budget",
@@ -165,7 +162,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="count-the-nodes",
-        lesson="02_where_replicas_help.ipynb",
         task="Each node has a CPU budget of its own. How many times as much as the primary alone did all nodes answer? "
         "Work it out from the requests per second; within a tenth is right.",
         experiment="cpu-budget",
@@ -178,7 +174,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="p99-of-a-stall",
-        lesson="03_measuring_honestly.ipynb",
         task="Requests arrived at a rate, and the server stalled meanwhile. What was the p99 latency of all of them, "
         "in milliseconds? Within 2 % is right.",
         experiment="measuring-honestly",
@@ -191,7 +186,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="count-the-false-alarms",
-        lesson="03_measuring_honestly.ipynb",
         task="A server was compared with itself, many times. How many of these comparisons found a difference?",
         experiment="measuring-honestly",
         check=figure(
@@ -203,7 +197,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="promise-a-rate",
-        lesson="04_max_throughput.ipynb",
         task="Your service promises a p99 latency. What is the highest rate, in requests per second, at which this run "
         "shows that the promise is kept?",
         experiment="max-throughput",
@@ -212,7 +205,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="say-what-grew",
-        lesson="04_max_throughput.ipynb",
         task="Just above that rate the p99 latency is too long. What makes up most of it: the query, or waiting for a "
         "connection? Answer query or connection.",
         experiment="max-throughput",
@@ -226,7 +218,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="find-the-plateau",
-        lesson="05_concurrency_sweep.ipynb",
         task="On the first arm: how many users does it take until more of them get no more requests per second?",
         experiment="concurrency-sweep",
         check=_enough_users,
@@ -234,7 +225,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="work-out-the-latency",
-        lesson="05_concurrency_sweep.ipynb",
         task="On the first arm, with the most users that were tried: what is the mean latency, in milliseconds? The "
         "requests per second are all that you need; within 5 % is right.",
         experiment="concurrency-sweep",

@@ -95,14 +95,12 @@ def _calmest(run: Run) -> set[str]:
 EXERCISES = (
     RunExercise(
         name="foresee-the-anomalies",
-        lesson="07_what_users_see.ipynb",
         task="Which read policies show which anomaly? Say so in the parameters `expect_…` before you run the notebook.",
         experiment="read-consistency",
         check=_expected,
     ),
     RunExercise(
         name="size-the-pool",
-        lesson="08_through_a_service.ipynb",
         task="The service was run with pools of several sizes. How many connections per node are enough, and "
         "no more than that?",
         experiment="service",
@@ -111,7 +109,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="follow-a-request",
-        lesson="08_through_a_service.ipynb",
         task="Users ask the service for the first load's data, on the primary alone. Where does a request spend most "
         f"of its time? Answer {', '.join(list(_PARTS.values())[:-1])} or {_PARTS['way_out']}.",
         experiment="service",
@@ -126,7 +123,6 @@ EXERCISES = (
     ),
     RunExercise(
         name="choose-a-route",
-        lesson="09_who_chooses_the_replica.ipynb",
         task="You want the fewest seconds with reads that fail or hang, through one failure of each kind. Which route "
         "do you take?",
         experiment="routing",

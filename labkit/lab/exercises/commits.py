@@ -29,9 +29,7 @@ def _check(cluster: Cluster, _: Sequence[str]) -> list[Point]:
     primary = cluster.primary()
     replicas = _all_started(cluster, primary)
     goes_on = all(_goes_on_without(replica, primary) for replica in replicas)
-    with _started_again(replicas, primary):
-        for replica in replicas:
-            replica.control.stop()
+    with _stopped(replicas, primary):
         waits = _is_kept_waiting(primary, 0)
     return [
         Point(
@@ -100,9 +98,7 @@ def _commits_end(cluster: Cluster, _: Sequence[str]) -> list[Point]:
     waits = _waits(primary, PATIENCE_S)
     alone = False
     if not waits:
-        with _started_again(replicas, primary):
-            for replica in replicas:
-                replica.control.stop()
+        with _stopped(replicas, primary):
             alone = not _is_kept_waiting(primary, 0)
     return [
         Point(
@@ -148,8 +144,10 @@ def _waits(primary: Node, patience_s: float) -> bool:
 
 
 @contextlib.contextmanager
-def _started_again(replicas: Sequence[Node], primary: Node) -> Iterator[None]:
+def _stopped(replicas: Sequence[Node], primary: Node) -> Iterator[None]:
     try:
+        for replica in replicas:
+            replica.control.stop()
         yield
     finally:
         for replica in replicas:
