@@ -35,7 +35,7 @@ sys.meta_path.append(_Modules)
 
 
 def names(module: str) -> Callable[[str], Any]:
-    """`__getattr__` of a module that had more names."""
+    """Give a module that had more names its `__getattr__`. A type checker does not see it, and tells of such names."""
 
     def __getattr__(name: str) -> Any:
         folders = vars(sys.modules[module]).get("__path__")
@@ -44,6 +44,7 @@ def names(module: str) -> Callable[[str], Any]:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         return _earlier().attribute(module, name, level=4)
 
+    vars(sys.modules[module])["__getattr__"] = __getattr__
     return __getattr__
 
 

@@ -97,17 +97,9 @@ def _metrics(blocks: list[MeasuredBlock], tags: str) -> dict[str, Any]:
     answered, errors, seconds = found["requests"] - found["dropped"], found["errors"], found["measured_s"]
     right = answered - (errors - found["dropped"])
     values = {
-        "iterations": _counter(answered, seconds),
-        "dropped_iterations": _counter(found["dropped"], seconds),
-        "checks": {
-            "type": "rate",
-            "contains": "default",
-            "values": {
-                "rate": right / answered if answered else 0.0,
-                "passes": right,
-                "fails": answered - right,
-            },
-        },
+        "iterations": _metric("counter", count=answered, rate=answered / seconds),
+        "dropped_iterations": _metric("counter", count=found["dropped"], rate=found["dropped"] / seconds),
+        "checks": _metric("rate", rate=right / answered if answered else 0.0, passes=right, fails=answered - right),
     }
     if right:
         times = {
@@ -120,19 +112,15 @@ def _metrics(blocks: list[MeasuredBlock], tags: str) -> dict[str, Any]:
             "p(99)": found["p99_ms"],
         }
         known = {name: value for name, value in times.items() if not np.isnan(value)}
-        values["iteration_duration"] = {"type": "trend", "contains": "time", "values": known}
+        values["iteration_duration"] = _metric("trend", **known)
     users = [block.facts.vus for block in blocks if block.facts.vus is not None]
     if users:
-        values["vus"] = {
-            "type": "gauge",
-            "contains": "default",
-            "values": {"value": users[-1], "min": min(users), "max": max(users)},
-        }
+        values["vus"] = _metric("gauge", value=users[-1], min=min(users), max=max(users))
     return {name + tags: metric for name, metric in values.items()}
 
 
-def _counter(count: int, seconds: float) -> dict[str, Any]:
-    return {"type": "counter", "contains": "default", "values": {"count": count, "rate": count / seconds}}
+def _metric(kind: str, **values: float) -> dict[str, Any]:
+    return {"type": kind, "contains": "time" if kind == "trend" else "default", "values": values}
 
 
 def blocks_csv(run: Run, file: TextIO) -> None:

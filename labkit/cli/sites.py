@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from labkit.site.collect import HERE
+from labkit.site.collect import HERE, collect
 from labkit.wording import printable
 
 
@@ -22,9 +22,8 @@ def site(runs: tuple[str, ...], output: Path, own: str) -> None:
     RUN is a run, as for `labkit report`, or a folder of runs. For a class, give a folder that holds one folder per
     machine. The samples that come with labkit are always included, because the lessons show them.
     """
-    # Sphinx, pandas and nbconvert take seconds to load: wrong names are refused before.
+    # Sphinx and nbconvert take seconds to load: wrong names are refused before.
     from labkit.site.build import build
-    from labkit.site.collect import collect
 
     found = collect(runs)
     machines = sorted({each.machine for each in found})

@@ -19,6 +19,8 @@ from labkit.run.schema.answer import MOST_SHORT, Better, Row
 from labkit.run.store import Run
 from labkit.units import count, named
 
+MOST_ROWS = 6
+"""Of an answer."""
 TOO_WIDE = 0.3
 """A range that holds both no change and a gain of this share tells too little for "no gain shown"."""
 MEASURES: dict[str, tuple[str, Better]] = {
@@ -105,13 +107,17 @@ def gain(rows: Sequence[Row], what: str = "reads", where: str = "on this machine
     if worse:
         said, rest = f"{_by(worse, what)} for {_named(worse)}", gain(unmoved).short
         return Gain("some loss", f"{said}.", f"For {_named(unmoved)}: {rest}.", said)
-    ends = min(row.low or 0.0 for row in rows), max(row.high or 0.0 for row in rows)
-    limits = digits.change_range(*ends)
+    return Gain("nothing" if most >= TOO_WIDE else "no gain", *not_shown("gain", rows, most, where))
+
+
+def not_shown(what: str, rows: Sequence[Row], most: float, where: str, of: str = "") -> tuple[str, str, str]:
+    """`says`, `adds` and `short` where no range shows `what`, such as a gain; `most` is the largest that one allows."""
+    limits = digits.change_range(min(row.low or 0.0 for row in rows), max(row.high or 0.0 for row in rows))
     if most >= TOO_WIDE:
-        between = f"The change lies between {limits.replace('…', 'and')} %."
-        return Gain("nothing", "Cannot tell.", between, f"cannot tell ({limits} %)")
+        between = limits.replace("…", "and")
+        return "Cannot tell.", f"The change{of} lies between {between} %.", f"cannot tell ({limits} %)"
     under = f"If there is one {where}, it is under {_size(max(most, 0.001), math.ceil)}."
-    return Gain("no gain", "No gain shown.", under, f"no gain shown ({limits} %)")
+    return f"No {what} shown.", under, f"no {what} shown ({limits} %)"
 
 
 def listed(rows: Sequence[Row]) -> str:

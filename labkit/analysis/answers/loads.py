@@ -5,10 +5,13 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Sequence
 
+from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits
 from labkit.analysis.charts import Bar, Bars, Chart
 from labkit.analysis.frames.host_cpu import account_of
 from labkit.analysis.frames.recorded import counted, groups
+from labkit.analysis.frames.rows import each
+from labkit.analysis.report.tables import original_differences
 from labkit.analysis.statistics.bottleneck import UNKNOWN, WORDS, bottleneck
 from labkit.analysis.statistics.intervals import FEWEST
 from labkit.analysis.words import arm_in_prose, capital
@@ -83,6 +86,13 @@ def limit(run: Run, arm: str, question: str, section: str = "What was the bottle
         if account is not None and account.servers and account.used_up:
             said = f"Probably CPU: the machine's {count(account.cores, 'core was', 'cores were')} full."
     return Next(question=question, answer=said, section=section)
+
+
+def originally(run: Run) -> str:
+    """What replicas did to the throughput of this run's workloads in the original report; empty if it had none."""
+    seen = original_differences(run).query("metric == 'requests_per_s'").dropna()
+    seen = seen[seen["workload"].isin(frames.headline(run)["workload"])]
+    return " and ".join(f"{digits.change(row.relative)} for {row.workload}" for row in each(seen))
 
 
 def rates(rows: Sequence[Row]) -> Chart | None:

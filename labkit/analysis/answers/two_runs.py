@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits
+from labkit.analysis.answers.changes import MOST_ROWS
 from labkit.analysis.charts import Bar, Bars, Beside, Changes, Chart
 from labkit.analysis.frames.diagnosis import ERROR_LIMIT
 from labkit.analysis.frames.host_cpu import shared
@@ -22,7 +23,6 @@ from labkit.units import count
 
 QUESTION = "Does B differ from A?"
 _SIDES = ("A", "B")
-_MOST_ROWS = 6
 _MOST_NAMED = 3
 _OF_THE_LOAD = ("vus", "rate", "users", "connections", "workloads", "workload", "think_s", "hit_ratio", "replicas")
 """These are named first: they change the figures more than how long or how often was measured."""
@@ -65,7 +65,7 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
         metrics = ["p99_ms"] if any(map(frames.is_open, [*a, *b])) else ["requests_per_s", "p99_ms"]
     found = {_MEASURES[metric]: _rows(a, b, metric) for metric in metrics}
     every = [row for rows in found.values() for row in rows]
-    shown = sorted(sorted(every, key=lambda row: row.shows == "nothing")[:_MOST_ROWS], key=every.index)
+    shown = sorted(sorted(every, key=lambda row: row.shows == "nothing")[:MOST_ROWS], key=every.index)
     n = min(len(a), len(b))
     itself = len(a) == len(b) == 1 and bool(compare.one_run(a[0], b[0]))
     disturbed, errors = [] if itself else _disturbed(a, b), _errors(a, b)
@@ -145,12 +145,8 @@ def _said(found: dict[_Measure, list[Row]], *, disturbed: bool) -> _Said:
     limits = [limit for row in rows for limit in (row.low, row.high) if limit is not None]
     if not rows or len(limits) < 2 * len(rows):
         return _Said("Cannot tell.", changes.no_range(FEWEST, "run"), "cannot tell")
-    between, most = digits.change_range(min(limits), max(limits)), max(map(abs, limits))
-    if most >= changes.TOO_WIDE:
-        adds = f"The change in {measure.noun} lies between {between.replace('…', 'and')} %."
-        return _Said("Cannot tell.", adds, f"cannot tell ({between} %)")
-    under = f"If there is one in {measure.noun}, it is under {digits.points(max(most, 0.001), math.ceil)} %."
-    return _Said("No difference shown.", under, f"no difference shown ({between} %)")
+    where = f"in {measure.noun}"
+    return _Said(*changes.not_shown("difference", rows, max(map(abs, limits)), where, f" {where}"))
 
 
 def _difference(measure: _Measure, rows: Sequence[Row]) -> str:

@@ -29,8 +29,6 @@ answered rightly; the others are counted as errors.
 
 # mypy: implicit-reexport
 # ruff: noqa: F401
-from typing import TYPE_CHECKING
-
 from labkit import renamed
 from labkit.analysis.frames.by_script import scripts
 from labkit.analysis.frames.diagnosis import littles_law, piled_up, utilisation, validity, validity_problems
@@ -40,5 +38,4 @@ from labkit.analysis.frames.requests import ecdf, errors, headline, is_open, per
 from labkit.analysis.frames.samples import disk_space, not_measured, resources
 from labkit.analysis.frames.single_blocks import blocks
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)

@@ -11,8 +11,6 @@ Nothing here touches pyplot or changes matplotlib's settings for others.
 
 # mypy: implicit-reexport
 # ruff: noqa: F401
-from typing import TYPE_CHECKING
-
 from labkit import renamed
 from labkit.analysis.plots.grid import Panel, beside
 from labkit.analysis.plots.panels import (
@@ -46,5 +44,4 @@ from labkit.analysis.plots.panels import (
 from labkit.analysis.plots.style import Sheet
 from labkit.analysis.plots.summary import differences, headline
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)

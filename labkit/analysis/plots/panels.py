@@ -59,12 +59,6 @@ def throughput(frame: pd.DataFrame, ax: Axes) -> Axes:
     return _dressed(frame, ax, "requests/s")
 
 
-def errors(frame: pd.DataFrame, ax: Axes) -> Axes:
-    """Errors per minute. `frame`: rows of `per_second` of one workload and arm."""
-    _over_time(frame, ax, "errors_per_minute", color=arm_colour(frame["arm"].iloc[0]))
-    return _dressed(frame, ax, "errors/min")
-
-
 def _quantiles(prefix: str, label: str) -> Draw:
     def draw(frame: pd.DataFrame, ax: Axes) -> Axes:
         for column, (name, dashes) in _QUANTILES.items():
@@ -75,12 +69,17 @@ def _quantiles(prefix: str, label: str) -> Draw:
     return draw
 
 
-def _quantile(column: str) -> Draw:
+def _line(column: str, label: str) -> Draw:
+    """One column of the rows of `per_second` of one workload and arm."""
+
     def draw(frame: pd.DataFrame, ax: Axes) -> Axes:
         _over_time(frame, ax, column, color=arm_colour(frame["arm"].iloc[0]))
-        return _dressed(frame, ax, "latency, ms")
+        return _dressed(frame, ax, label)
 
     return draw
+
+
+errors = _line("errors_per_minute", "errors/min")
 
 
 def pool(frame: pd.DataFrame, ax: Axes) -> Axes:
@@ -169,7 +168,7 @@ ORIGINAL = {
     for panel in (
         Panel("Throughput", throughput),
         Panel("Errors per minute", errors),
-        *(Panel(f"Latency, {name}", _quantile(column)) for column, (name, _) in _QUANTILES.items()),
+        *(Panel(f"Latency, {name}", _line(column, "latency, ms")) for column, (name, _) in _QUANTILES.items()),
         Panel("Number of database connections", pool, ("pool_in_use", "pool_size"), "servers"),
         _panel("Connection acquire time", "acquire_ms", "ms", "servers"),
         _panel("CPU usage", "cpu_percent", "% of one core", "servers"),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from labkit import renamed
 from labkit.analysis.answers import text
@@ -11,8 +10,7 @@ from labkit.analysis.answers.two_runs import answer
 from labkit.analysis.statistics.compare import Side
 from labkit.analysis.words import Sentences
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)
 
 
 def two_runs(a: Side, b: Side, metrics: Sequence[str] = ()) -> Sentences:

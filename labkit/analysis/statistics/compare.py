@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
 import pandas as pd
@@ -42,8 +42,7 @@ Side = Sequence[Run]
 P = ParamSpec("P")
 R = TypeVar("R")
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)
 
 
 def of_sides(function: Callable[P, R]) -> Callable[P, R]:

@@ -43,12 +43,14 @@ def share_at_most(found: int, trials: int) -> float:
     return float(scipy.special.betaincinv(found + 1, trials - found, CONFIDENCE))
 
 
-def share(found: int, trials: int) -> tuple[float, float]:
+def share(found: float, trials: float) -> tuple[float, float]:
     """The limits of a share of trials, two-sided and exact, as `share_at_most` has them; 0 and 1 if nothing was tried.
 
     They take the trials to be independent of each other.
     """
-    return _exact(found, trials)
+    low = float(scipy.special.betaincinv(found, trials - found + 1, 1 - _UPPER)) if found else 0.0
+    high = float(scipy.special.betaincinv(found + 1, trials - found, _UPPER)) if found < trials else 1.0
+    return low, high
 
 
 def share_of_rounds(found: Sequence[int], trials: Sequence[int]) -> tuple[float, float]:
@@ -62,20 +64,14 @@ def share_of_rounds(found: Sequence[int], trials: Sequence[int]) -> tuple[float,
     counts, sizes = np.asarray(found, dtype=np.float64), np.asarray(trials, dtype=np.float64)
     rounds, every = int((sizes > 0).sum()), float(sizes.sum())
     if not 0 < counts.sum() < every:
-        return _exact(float(counts.sum()), every)
+        return share(float(counts.sum()), every)
     if rounds < FEWEST:
         return np.nan, np.nan
     middle = counts.sum() / every
     squared_error = rounds / (rounds - 1) * ((counts - middle * sizes) ** 2).sum() / every**2
     surer = float(scipy.special.stdtrit(every - 1, _UPPER) / scipy.special.stdtrit(rounds - 1, _UPPER)) ** 2
     worth = min(every, surer * middle * (1 - middle) / squared_error) if squared_error else every
-    return _exact(middle * worth, worth)
-
-
-def _exact(found: float, trials: float) -> tuple[float, float]:
-    low = float(scipy.special.betaincinv(found, trials - found + 1, 1 - _UPPER)) if found else 0.0
-    high = float(scipy.special.betaincinv(found + 1, trials - found, _UPPER)) if found < trials else 1.0
-    return low, high
+    return share(middle * worth, worth)
 
 
 def trials_for(share: float) -> int:

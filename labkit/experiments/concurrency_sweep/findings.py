@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 import pandas as pd
 
@@ -155,5 +153,4 @@ def _best_rates(run: Run, arm: str) -> tuple[int, pd.Series[float]]:
     return int(mine["nodes"].iloc[0]), mine[mine["vus"] == mean.idxmax()].set_index("round")["requests_per_s"]
 
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)

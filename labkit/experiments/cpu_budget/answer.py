@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass
 
 from labkit.analysis.answers import changes, digits, doubts, loads
+from labkit.analysis.answers.changes import MOST_ROWS
 from labkit.analysis.charts import Bar, Bars, Below, Beside, Chart, Tone
 from labkit.analysis.frames import searches
 from labkit.analysis.frames.rows import each, grouped
@@ -19,7 +20,6 @@ from labkit.run.store import Run
 from labkit.units import count
 
 _QUESTION = "When do more nodes answer more reads than the primary alone?"
-_MOST_ROWS = 6
 _TONES: dict[str, Tone] = {"better": "blue", "worse": "red", "nothing": "grey"}
 
 
@@ -72,7 +72,7 @@ def answer(run: Run) -> Answer:
         adds=adds,
         short=short,
         setup=loads.setup(run),
-        rows=tuple(_row(case, several) for case in (cases if len(cases) <= _MOST_ROWS else widest)[:_MOST_ROWS]),
+        rows=tuple(_row(case, several) for case in (cases if len(cases) <= MOST_ROWS else widest)[:MOST_ROWS]),
         sides=(arm_words(PRIMARY_ONLY), "this arm"),
         doubts=(*doubts.confounded(run), *doubts.of_the_load(run)),
         next=(_how_sure(told), _limits(run, told), *_original(run, cases)),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -17,8 +17,7 @@ from labkit.percentiles import percentile
 from labkit.run.store import Run
 from labkit.units import amount
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)
 
 _TAIL = 30
 """Fewer trials give no 99th percentile: it would lie between the two longest."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 import pandas as pd
@@ -22,8 +21,7 @@ from labkit.run.schema import trial_events as happened
 from labkit.run.steps import DECIDE, LOSE_PRIMARY, READ_BACK, REJOIN, Step, at_ns, moments
 from labkit.run.store import Run
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)
 
 VIEW_WORDS: dict[View, str] = {
     "promoted": "the promoted replica",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -18,8 +18,7 @@ from labkit.analysis.words import UNKNOWN, Words, number
 from labkit.run.schema import ManagedBlock, Watched
 from labkit.run.store import Run
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)
 
 __all__ = ["arms", "cells", "headline", "most_divided", "outcomes", "restarts", "table", "trials", "validity"]
 _KEY = ["manager", "preset", "arm", "fault", "mode", "level"]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 import pandas as pd
 
@@ -148,5 +146,4 @@ def self_comparisons(run: Run, metric: str = "requests_per_s") -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["comparison", "metric", *compare.FIELDS, "differs"])
 
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)

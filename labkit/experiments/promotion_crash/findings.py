@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pandas as pd
 
 from labkit import renamed
@@ -11,8 +9,7 @@ from labkit.analysis.words import UNKNOWN, Words
 from labkit.run.schema import AttemptBlock, Cause
 from labkit.run.store import Run
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)
 
 MEANING: dict[Cause, str] = {
     "deleted": "standby.signal was deleted by hand",

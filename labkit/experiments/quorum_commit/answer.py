@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 import numpy as np
 
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts
+from labkit.analysis.answers.changes import MOST_ROWS
 from labkit.analysis.charts import Bar, Bars, Chart
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import intervals
@@ -21,7 +21,6 @@ from labkit.units import count
 
 QUESTION = "What does it cost to wait for a replica?"
 _MEASURE = "commit p50, ms"
-_MOST_ROWS = 6
 _BUYS = Next(
     question="What does waiting buy?",
     answer="The commit is on a second server, so it can survive a failover.",
@@ -65,12 +64,9 @@ def cost(rows: Sequence[Row]) -> tuple[str, str, str]:
         if rest := len(rows) - len(slower):
             adds, where = f"For the other {rest} no cost is shown.", f" in {len(slower)} of {len(rows)} settings"
         return f"A commit takes {by} % longer{where}.", adds, f"commits that wait take {by} % longer{where}"
-    low, high = min(row.low or 0.0 for row in rows), max(row.high or 0.0 for row in rows)
-    limits = digits.change_range(low, high)
-    if high >= changes.TOO_WIDE:
-        return "Cannot tell.", f"The change lies between {limits.replace('…', 'and')} %.", f"cannot tell ({limits} %)"
-    under = f"If there is one here, it is under {digits.points(max(high, 0.001), math.ceil)} %."
-    return "No cost shown.", under if high >= 0 else "Commits that waited were faster.", f"no cost shown ({limits} %)"
+    most = max(row.high or 0.0 for row in rows)
+    says, adds, short = changes.not_shown("cost", rows, most, "here")
+    return says, adds if most >= 0 else "Commits that waited were faster.", short
 
 
 def _uncompared(rows: Sequence[Row]) -> tuple[str, str, str]:
@@ -86,9 +82,9 @@ def _times(rows: Sequence[Row]) -> str:
 
 def _chosen(rows: Sequence[Row]) -> tuple[Row, ...]:
     """Of too many: the fastest, the slowest, and those at PostgreSQL's default level."""
-    if len(rows) <= _MOST_ROWS:
+    if len(rows) <= MOST_ROWS:
         return tuple(rows)
-    return rows[0], *[row for row in rows[1:-1] if row.label.endswith("/on")][: _MOST_ROWS - 2], rows[-1]
+    return rows[0], *[row for row in rows[1:-1] if row.label.endswith("/on")][: MOST_ROWS - 2], rows[-1]
 
 
 def _largest_step(run: Run) -> Next:

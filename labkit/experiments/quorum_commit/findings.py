@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 import pandas as pd
 
@@ -17,8 +15,7 @@ from labkit.replication import Level
 from labkit.run.schema import CostBlock
 from labkit.run.store import Run
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)
 
 _SAFETY: dict[Level, tuple[str, str, str, str]] = {
     # synchronous_commit -> what may be lost after each failure; the replica with the most WAL is promoted.

@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.answers import changes, digits
+from labkit.analysis.answers.changes import MOST_ROWS
 from labkit.analysis.charts import Chart, Grid, GridCell
 from labkit.analysis.frames.diagnosis import GENERATOR_LIMIT
 from labkit.analysis.frames.host_cpu import shared
@@ -35,7 +36,6 @@ from labkit.units import all_of, count
 _OWN: Anomaly = "stale-own-write"
 _FORK: Anomaly = "long-fork"
 _APPLIED = "remote-apply"
-_MOST_ROWS = 6
 _WHILE = {
     "replica-behind": "While a replica was behind",
     "replay-held": "While a replica's replay was held up",
@@ -59,7 +59,7 @@ def answer(run: Run) -> Answer:
         adds=adds,
         short=short,
         setup=", ".join([*setup, *([] if block.workload == REGISTERS else [f"with {block.workload}"])]),
-        rows=tuple(map(_row, own[:_MOST_ROWS])),
+        rows=tuple(map(_row, own[:MOST_ROWS])),
         doubts=(*_broken(every), *_too_few(first), *_busy(run)),
         next=(_cheapest(run, own), _order(_of(first, _FORK)), _trouble(run, every)),
         notes=(*_applied(run), *_unobserved(first)),

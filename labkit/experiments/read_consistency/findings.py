@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 import pandas as pd
 
@@ -51,5 +49,4 @@ def _failed(run: Run) -> list[str]:
     return [*lost, *filter(None, map(failure, blocks(run)))]
 
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)

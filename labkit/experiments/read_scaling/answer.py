@@ -6,7 +6,6 @@ from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts, loads
 from labkit.analysis.charts import Changes, Chart
 from labkit.analysis.frames.rows import each
-from labkit.analysis.report.tables import original_differences
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_in_prose, arm_words
 from labkit.checkers.comparisons import NODES
@@ -103,9 +102,6 @@ def _scripts(run: Run) -> list[str]:
 
 
 def _original(run: Run, pair: Comparison) -> list[str]:
-    seen = original_differences(run).query("metric == 'requests_per_s'").dropna()
-    seen = seen[seen["workload"].isin(frames.headline(run)["workload"])]
-    if not len(seen) or (pair.against, pair.arm) != compare.ARMS or frames.is_open(run):
+    if (pair.against, pair.arm) != compare.ARMS or frames.is_open(run) or not (said := loads.originally(run)):
         return []
-    said = " and ".join(f"{digits.change(row.relative)} for {row.workload}" for row in each(seen))
     return [f"The original report saw {said}, in one run each and with more connections to its replicas."]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from labkit import renamed
 from labkit.analysis import frames
 from labkit.analysis.report import tables
@@ -14,5 +12,4 @@ table = tables.headline
 differences = compare.arms
 validity = frames.validity
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pandas as pd
 
@@ -78,5 +78,4 @@ def decision(run: Run) -> pd.DataFrame:
     return Words(pd.DataFrame.from_dict(made or {"nothing to choose": {"take": UNKNOWN}}, orient="index"))
 
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts, loads
 from labkit.analysis.charts import Bar, Bars, Below, Changes, Chart, Part, Tone
 from labkit.analysis.frames import service
 from labkit.analysis.frames.host_cpu import shared
 from labkit.analysis.frames.rows import each
-from labkit.analysis.report.tables import original_differences
 from labkit.analysis.words import arm_words, capital
 from labkit.experiments.service import attribution, mutex, pool_size
 from labkit.experiments.service.findings import PRIMARY, REPLICAS, its_processes, through
@@ -162,7 +160,5 @@ def connections(run: Run) -> Next:
 
 
 def _original(run: Run) -> list[str]:
-    seen = original_differences(run).dropna()
-    seen = seen[(seen["metric"] == _RATE) & seen["workload"].isin(frames.headline(run)["workload"])]
-    said = " and ".join(f"{digits.change(row.relative)} for {row.workload}" for row in each(seen))
+    said = loads.originally(run)
     return [f"The original report saw {said}, in one run each."] if said else []

@@ -63,21 +63,15 @@ def _stacked(bars: Sequence[Bar], colours: Mapping[str, str], unit: str, title: 
 
 def _bars(ax: Axes, bars: Sequence[Bar], colours: Mapping[str, str]) -> None:
     longest = max(sum(length for length, _ in parts.values()) for _, parts in bars)
+    starts = [0.0] * len(bars)
     for name, colour in colours.items():
-        starts, lengths = [], []
-        for _, parts in bars:
-            before = [
-                length for other, (length, _) in parts.items() if list(colours).index(other) < list(colours).index(name)
-            ]
-            starts.append(sum(before))
-            lengths.append(parts[name][0] if name in parts else 0.0)
+        lengths = [parts[name][0] if name in parts else 0.0 for _, parts in bars]
         ax.barh(range(len(bars)), lengths, left=starts, color=colour, height=0.62, label=name)
         for place, (start, length) in enumerate(zip(starts, lengths, strict=True)):
             if length >= _LABELLED * longest:
-                words = bars[place][1][name][1]
-                ax.text(
-                    start + length / 2, place, words, ha="center", va="center", color=_ink(colour), fontsize=SMALL_PT
-                )
+                middle, words = start + length / 2, bars[place][1][name][1]
+                ax.text(middle, place, words, ha="center", va="center", color=_ink(colour), fontsize=SMALL_PT)
+        starts = [start + length for start, length in zip(starts, lengths, strict=True)]
     ax.set_yticks(range(len(bars)), [label for label, _ in bars])
     ax.invert_yaxis()
     ax.grid(visible=False, axis="y")

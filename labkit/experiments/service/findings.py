@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pandas as pd
 
 from labkit import renamed
@@ -86,5 +84,4 @@ def pools(run: Run) -> pd.DataFrame:
     return tables.by_arm(found, columns, "node")
 
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)

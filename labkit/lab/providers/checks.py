@@ -15,8 +15,8 @@ from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node, named_by
 from labkit.lab.providers import names
 from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.remedies import advice, setting
-from labkit.units import MIB
+from labkit.remedies import Remedy, advice, setting
+from labkit.units import MIB, count
 
 if TYPE_CHECKING:
     from labkit.lab.cluster.cluster import Cluster
@@ -33,7 +33,8 @@ NODE_FACTS = (
 )
 """Settings that are given on each node's command line; an experiment cannot name them."""
 
-
+CONNECTION_OPTIONS = {"sslmode": "disable", "gssencmode": "disable"}
+"""What stays on one machine needs no encryption, and asking a server about it costs two round trips per connection."""
 FREE_DISK = (advice("free some"), setting("LABKIT_DATA", "a folder on a larger disk"))
 
 
@@ -69,6 +70,15 @@ FIXED_SETTINGS = (
     "max_prepared_transactions",
     "max_locks_per_transaction",
 )
+
+
+def check_replicas(spec: ClusterSpec, nodes: int, fewer: Remedy) -> None:
+    """Raises ClusterError if the cluster has more nodes than are asked for; `fewer` takes some away."""
+    if nodes > len(spec.node_names):
+        raise ClusterError(
+            f"cluster {spec.name} has {count(nodes - 1, 'replica')}, but the request is for {spec.replicas}",
+            remedy=[advice(f"ask for {nodes - 1}"), advice("take another name"), fewer],
+        )
 
 
 def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:
@@ -134,6 +144,16 @@ def check_fixed(cluster: Cluster, differing: Collection[str]) -> None:
             f"{', '.join(fixed)} cannot change in cluster {cluster.name}, whose replicas depend on it",
             remedy=cluster.remedy("recreate", "with the new value"),
         )
+
+
+def need_restart(nodes: Sequence[Node], differing: Collection[str]) -> list[Node]:
+    """Have running servers read their settings again; returns those that use the changed ones only after a restart."""
+    found = []
+    for node in nodes:
+        with node.session() as connection:
+            sql.reload(connection)
+            found += [node] if sql.needs_restart(connection, differing) else []
+    return found
 
 
 def alone_on(folder: Path, cluster: str, deadline_s: float) -> contextlib.AbstractContextManager[None]:

@@ -28,7 +28,7 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.providers.attach.connection_strings import VARIABLE, connection_strings
 from labkit.lab.providers.attach.node import AttachedNode as AttachedNode
 from labkit.lab.providers.attach.node import refuse
-from labkit.lab.providers.declared import ATTACH, ProviderName
+from labkit.lab.providers.declared import ATTACH
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.progress import notice
 from labkit.remedies import advice
@@ -83,7 +83,8 @@ class AttachProvider:
 
     def up(self, spec: ClusterSpec) -> Cluster:
         """Connect to every server, and check roles and rights. Raises BadInput with everything that is wrong."""
-        cluster, facts, problems = self._look(spec.name)
+        cluster, facts = self._look(spec.name)
+        problems = list(cluster.problems)
         if spec.settings:
             problems.append(f"settings: {', '.join(spec.settings)} cannot be set on servers that labkit does not own")
         if spec.base_port:
@@ -118,8 +119,8 @@ class AttachProvider:
         """Always refused: raises ClusterError."""
         refuse(name, "deleted" if purge else "stopped")
 
-    def _look(self, name: str) -> tuple[AttachedCluster, dict[str, _Facts], list[str]]:
-        """The servers, what those say that can be asked, and why the others cannot."""
+    def _look(self, name: str) -> tuple[AttachedCluster, dict[str, _Facts]]:
+        """The servers, and what those say that can be asked."""
         nodes = [AttachedNode(node, dsn) for node, dsn in connection_strings(os.environ).items()]
         marks = {f"labkit-{secrets.token_hex(8)}": node for node in nodes}
         facts: dict[str, _Facts] = {}
@@ -159,7 +160,9 @@ class AttachProvider:
             if used[node.application_name] > 1:
                 node.application_name = None
         version = next((found.version.split()[0] for found in facts.values()), "unknown")
-        return AttachedCluster(name, self.name, nodes, binaries="", version=version, problems=problems), facts, problems
+        cluster = AttachedCluster(name, self.name, [*nodes], binaries="", version=version)
+        cluster.problems = problems
+        return cluster, facts
 
 
 def _of_one_server(
@@ -253,18 +256,7 @@ def _all(names: Sequence[str]) -> str:
 class AttachedCluster(Cluster):
     """Servers of one replication; `problems` says why some of them could not be asked."""
 
-    def __init__(
-        self,
-        name: str,
-        provider: ProviderName,
-        nodes: Sequence[Node],
-        *,
-        binaries: str,
-        version: str,
-        problems: Sequence[str] = (),
-    ) -> None:
-        super().__init__(name, provider, list(nodes), binaries=binaries, version=version)
-        self.problems = list(problems)
+    problems: Sequence[str] = ()
 
     @property
     def stopped(self) -> ClusterError:

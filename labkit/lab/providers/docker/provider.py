@@ -22,12 +22,9 @@ from labkit.lab.providers.docker.engine import Container, Engine
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.system import conf_files, local_ports, programs
 from labkit.remedies import Remedy, advice
-from labkit.units import count
 
 IMAGE, DEFAULT_IMAGE = "LABKIT_PG_IMAGE", "postgres:18"
 READY_DEADLINE_S = 120.0
-# Containers of one machine reach each other without leaving it: no encryption to pay for.
-CONNECTION_OPTIONS = {"sslmode": "disable", "gssencmode": "disable"}
 _SERVER_PORT = 5432
 
 
@@ -52,16 +49,8 @@ class ComposeProvider:
         with checks.alone_on(DOCKER.root(), spec.name, self.lock_deadline_s):
             before = engine.containers(spec.name)
             is_new = not before and not engine.volumes(spec.name)
-            if len(before) > len(spec.node_names):
-                raise ClusterError(
-                    f"cluster {spec.name} has {count(len(before) - 1, 'replica')}, "
-                    f"but the request is for {spec.replicas}",
-                    remedy=[
-                        advice(f"ask for {len(before) - 1}"),
-                        advice("take another name"),
-                        Remedy("clean", "removes the replicas", purge=True, name=spec.name, provider="docker"),
-                    ],
-                )
+            fewer = Remedy("clean", "removes the replicas", purge=True, name=spec.name, provider="docker")
+            checks.check_replicas(spec, len(before), fewer)
             ports = _ports(spec, before)
             engine.ensure_image(os.environ.get(IMAGE) or DEFAULT_IMAGE)
             environment = self._environment(spec.name, ports)
@@ -86,14 +75,15 @@ class ComposeProvider:
         return Engine().names()
 
     def down(self, name: str, *, purge: bool = False) -> None:
-        """Stop every server, primaries first; with `purge` remove containers, network and volumes too."""
+        """Stop every server, primaries first, to send their last WAL; `purge` removes all that Compose has made."""
         checks.check_spec(ClusterSpec(name))
         engine = Engine()
         with checks.alone_on(DOCKER.root(), name, self.lock_deadline_s):
             known = engine.containers(name)
             engine.end_programs(name)
             if known and not purge:
-                for server in _primaries_first([ContainerServer(engine, name, node) for node in known]):
+                servers = [ContainerServer(engine, name, node) for node in known]
+                for server in sorted(servers, key=lambda server: not server.is_primary_by_data()):
                     server.stop()
             elif purge and (known or engine.volumes(name)):
                 _remove(compose_cli.command(), self._environment(name, {}))
@@ -157,7 +147,7 @@ class ComposeProvider:
                 _port(container) or 0,
                 ContainerServer(engine, name, node),
                 secrets,
-                CONNECTION_OPTIONS,
+                checks.CONNECTION_OPTIONS,
                 peer=(node, _SERVER_PORT),
                 passfile=PASSFILE,
             )
@@ -167,12 +157,11 @@ class ComposeProvider:
         return Cluster(name, self.name, nodes, binaries=image, version=_version(nodes))
 
     def _environment(self, name: str, ports: Mapping[str, int]) -> dict[str, str]:
-        chosen = {f"LABKIT_PORT_{node.removeprefix('pg')}": str(port) for node, port in ports.items()}
         return {
             **programs.environment(),
             "LABKIT_CLUSTER": name,
             "LABKIT_PASSWORDS": str(passwords.path(name)),
-            **chosen,
+            **{f"LABKIT_PORT_{node.removeprefix('pg')}": str(port) for node, port in ports.items()},
         }
 
 
@@ -197,9 +186,8 @@ def _ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dict[str, 
             )
     else:
         missing = [node for node in spec.node_names if node not in known]
-        wanted = known | dict(
-            zip(missing, local_ports.free_ports(len(missing), 0, missing, list(known.values())), strict=True)
-        )
+        free = local_ports.free_ports(len(missing), 0, missing, list(known.values()))
+        wanted = known | dict(zip(missing, free, strict=True))
     for node in spec.node_names:
         if node not in containers or containers[node].status == "exited":
             local_ports.check_port(node, wanted[node])
@@ -235,18 +223,9 @@ def _give_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, s
         for name, old in before.items():
             _server(cluster.node(name)).write_settings(old)
         raise
-    for node in running:
-        with node.session() as connection:
-            sql.reload(connection)
-            restart = sql.needs_restart(connection, names)
-        if restart:
-            node.control.stop()
+    for node in checks.need_restart(running, names):
+        node.control.stop()
     return before
-
-
-def _primaries_first(servers: Sequence[ContainerServer]) -> list[ContainerServer]:
-    """They send their last WAL before they end."""
-    return sorted(servers, key=lambda server: not server.is_primary_by_data())
 
 
 def _version(nodes: Sequence[Node]) -> str:

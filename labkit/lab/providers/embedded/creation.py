@@ -9,6 +9,7 @@ from pathlib import Path
 from psycopg.conninfo import make_conninfo
 
 from labkit.errors import ClusterError
+from labkit.lab.providers.checks import CONNECTION_OPTIONS, check_replicas
 from labkit.lab.providers.embedded.state import ClusterState, NodeState
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.system import processes
@@ -17,7 +18,6 @@ from labkit.lab.system.binaries import Binaries
 from labkit.lab.system.local_ports import HOST
 from labkit.lab.system.owned_files import make_folder, write_secret
 from labkit.remedies import Remedy, advice, setting
-from labkit.units import count
 
 DEADLINE_S = 1800.0
 
@@ -73,8 +73,7 @@ def base_backup(
             user=user,
             passfile=str(node.passfile),
             application_name=node.name,
-            sslmode="disable",
-            gssencmode="disable",
+            **CONNECTION_OPTIONS,
         )
         command = [
             binaries.program("pg_basebackup"),
@@ -144,11 +143,7 @@ def check_same(recorded: ClusterState, spec: ClusterSpec, chosen: Binaries) -> N
                 node=node.name,
                 remedy=helps,
             )
-    if len(ready) > len(spec.node_names):
-        raise ClusterError(
-            f"cluster {recorded.name} has {count(len(ready) - 1, 'replica')}, but the request is for {spec.replicas}",
-            remedy=[advice(f"ask for {len(ready) - 1}"), advice("take another name"), recreate],
-        )
+    check_replicas(spec, len(ready), recreate)
     if spec.base_port and spec.base_port != recorded.base_port:
         raise ClusterError(
             f"cluster {recorded.name} listens on {', '.join(str(node.port) for node in ready)}, "

@@ -29,8 +29,6 @@ from labkit.remedies import Remedy, advice
 from labkit.units import count
 
 READY_DEADLINE_S = 60.0
-# Loopback needs no encryption, and asking a server about TLS and GSSAPI first costs two round trips per connection.
-CONNECTION_OPTIONS = {"sslmode": "disable", "gssencmode": "disable"}
 
 
 class EmbeddedProvider:
@@ -82,13 +80,11 @@ class EmbeddedProvider:
             except ClusterError:
                 if not purge:
                     raise
-                self._remove_unrecorded(name)
-                return
+                recorded = None
             if recorded is None:
                 if purge:
                     self._remove_unrecorded(name)
-                return
-            if purge or recorded.phase == "creating":
+            elif purge or recorded.phase == "creating":
                 # From here on it is not whole: if this is cut off, the next up or down goes on with it.
                 recorded.phase = "creating"
                 state.write(paths.clusters(), recorded)
@@ -297,8 +293,7 @@ class EmbeddedProvider:
         """
         before, after = recorded.settings, {key: str(value) for key, value in spec.settings.items()}
         differing = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
-        cluster = self._cluster(recorded, recorded.nodes)
-        checks.check_fixed(cluster, differing)
+        checks.check_fixed(self._cluster(recorded, recorded.nodes), differing)
         recorded.settings = after
         nodes = self._cluster(recorded, recorded.nodes).nodes
         try:
@@ -309,12 +304,7 @@ class EmbeddedProvider:
             for node in self._cluster(recorded, recorded.nodes).nodes:
                 server_of(node).write_settings()
             raise
-        restart = False
-        for node in nodes:
-            if node.control.running():
-                with node.session() as connection:
-                    sql.reload(connection)
-                    restart = restart or sql.needs_restart(connection, differing)
+        restart = checks.need_restart([node for node in nodes if node.control.running()], differing)
         state.write(paths.clusters(), recorded)
         if restart:
             self._stop(recorded)
@@ -332,7 +322,7 @@ class EmbeddedProvider:
                 node.port,
                 server := EmbeddedServer(node, recorded.binaries, user, recorded.settings),
                 passwords,
-                CONNECTION_OPTIONS,
+                checks.CONNECTION_OPTIONS,
                 passfile=str(node.passfile),
                 socket=server.socket if int(recorded.version.split(".")[0]) < 16 else None,
             )

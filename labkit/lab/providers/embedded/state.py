@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
@@ -105,20 +105,17 @@ def read_passwords(clusters: Path, name: str) -> dict[str, str]:
         raise _unreadable(file, error) from error
 
 
-def make_passwords(clusters: Path, name: str, roles: Iterator[str] | list[str]) -> dict[str, str]:
-    """New random passwords, in a file that only the lab's user can read."""
-    passwords = {role: secrets.token_urlsafe(24) for role in roles}
-    files.replace(folder(clusters, name) / "passwords.json", json.dumps(passwords, indent=1) + "\n", mode=0o600)
+def make_passwords(clusters: Path, name: str, roles: list[str], known: Mapping[str, str] = {}) -> dict[str, str]:
+    """New random passwords beside those that are `known`, in a file that only the lab's user can read."""
+    passwords = {**known, **{role: secrets.token_urlsafe(24) for role in roles if role not in known}}
+    if passwords != known:
+        files.replace(folder(clusters, name) / "passwords.json", json.dumps(passwords, indent=1) + "\n", mode=0o600)
     return passwords
 
 
 def more_passwords(clusters: Path, name: str, roles: list[str]) -> dict[str, str]:
     """The existing passwords, and new ones for `roles` that have none. Raises ClusterError if the file is damaged."""
-    known = read_passwords(clusters, name)
-    if missing := [role for role in roles if role not in known]:
-        known |= {role: secrets.token_urlsafe(24) for role in missing}
-        files.replace(folder(clusters, name) / "passwords.json", json.dumps(known, indent=1) + "\n", mode=0o600)
-    return known
+    return make_passwords(clusters, name, roles, read_passwords(clusters, name))
 
 
 def _unreadable(file: Path, error: Exception) -> ClusterError:
