@@ -13,7 +13,7 @@ import pandas as pd
 from labkit import paths
 from labkit.analysis.frames.rows import matching
 from labkit.analysis.statistics import intervals
-from labkit.analysis.words import interval, number, percent, rate, rate_with_limits, span, whole
+from labkit.analysis.words import interval, number, percent, rate, span, whole
 from labkit.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS, direct, several
 
 _OWN_WRITES = [f"own-writes-{name}" for name in ("on", "remote-write", "async", "off", "on-later", "off-later")]
@@ -56,7 +56,9 @@ def _share(blocks: pd.DataFrame, what: str, of: str = "") -> str:
     found, chances = blocks[what].tolist(), blocks[of or f"{what}_chances"].tolist()
     if not any(found):
         return f"0 of {sum(chances):,}"
-    return rate_with_limits(sum(found) / sum(chances), *intervals.share_of_rounds(found, chances))
+    value, (low, high) = sum(found) / sum(chances), intervals.share_of_rounds(found, chances)
+    low = 0.0 if low < value / 100 else low  # next to nothing
+    return rate(value) if pd.isna(low) else f"{rate(value)} ({rate(low).removesuffix(' %')} … {rate(high)})"
 
 
 def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -71,12 +71,6 @@ def rate(share: float) -> str:
     return f"{size:.{max(0, digits)}f} %"
 
 
-def rate_with_limits(value: float, low: float, high: float) -> str:
-    """A rate and its interval, if there is one: `2.3 % (2.2 … 2.4 %)`. A lower limit of next to nothing is 0."""
-    low = 0.0 if low < value / 100 else low
-    return rate(value) if math.isnan(low) else f"{rate(value)} ({rate(low).removesuffix(' %')} … {rate(high)})"
-
-
 def span(low: float, high: float) -> str:
     """Limits in the unit of what they belong to: 1.20 … 1.35; a dash if there is no interval."""
     return UNKNOWN if math.isnan(low) else f"{number(low)} … {number(high)}"

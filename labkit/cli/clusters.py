@@ -150,13 +150,7 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
 @click.option("--name", default=None, help="Name of the cluster.  [default: lab]")
 @click.option("--all", "every", is_flag=True, help="Every cluster.")
 @click.option("--of-runs", is_flag=True, help="Every cluster that a run made, and that only runs have used.")
-@click.option(
-    "--older-than",
-    "age",
-    metavar="AGE",
-    callback=ages.age,
-    help="Of these, only the stopped ones that were last used more than AGE ago: 90m, 12h, 30d, 8w.",
-)
+@ages.option("Of these, only the stopped ones that were last used more than AGE ago: 90m, 12h, 30d, 8w.")
 @click.option("--purge", is_flag=True, help="Delete the servers' data too.")
 @provider_option
 @as_json_option

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import os
 from collections.abc import Callable
@@ -20,14 +21,14 @@ Row = dict[str, Any]
 class KnownAnswers:
     """A context manager over cache/answers.json of the data folder, which may be deleted at any time.
 
-    `read` gives the row of a run's directory in a form. It is asked again when a file of that run or of labkit has
-    changed. Nothing is written into a run.
+    `read` gives the row of a run's directory in a form. It is asked again when a file of that run has changed, or
+    labkit's code is another. Nothing is written into a run.
     """
 
     def __init__(self, read: Callable[[str, Path], Row]) -> None:
         self._read = read
         self._file = paths.data() / "cache" / "answers.json"
-        self._code = _stamp(Path(labkit.__file__).parent, ".py")
+        self._code = _code()
         self._known: dict[tuple[str, str], tuple[str, Row]] = {}
         self._changed = False
 
@@ -57,12 +58,17 @@ class KnownAnswers:
             files.replace(self._file, json.dumps(kept), durable=False)
 
 
-def _stamp(folder: Path, ending: str = "") -> str:
-    """What changes when a file or folder with this ending is changed, added or removed."""
+def _code() -> str:
+    """By what the files hold: a checkout or an installation writes them anew without changing an answer."""
+    sources = sorted(Path(labkit.__file__).parent.rglob("*.py"))
+    return hashlib.sha256(b"\0".join(file.read_bytes() for file in sources)).hexdigest()
+
+
+def _stamp(folder: Path) -> str:
+    """What changes when a file or folder below it is changed, added or removed."""
     times = []
     for place, below, names in os.walk(folder):
         for name in (*below, *names):
-            if name.endswith(ending):
-                with contextlib.suppress(OSError):  # a run that is under way removes files of its own
-                    times.append(os.lstat(f"{place}/{name}").st_ctime_ns)
+            with contextlib.suppress(OSError):  # a run that is under way removes files of its own
+                times.append(os.lstat(f"{place}/{name}").st_ctime_ns)
     return f"{len(times)}:{sum(times)}"

@@ -118,14 +118,7 @@ def _when(moment: dt.datetime | None, *, brief: bool) -> str:
 
 
 @click.command("clean")
-@click.option(
-    "--older-than",
-    "age",
-    required=True,
-    metavar="AGE",
-    callback=ages.age,
-    help="In minutes, hours, days or weeks: 90m, 12h, 30d, 8w.",
-)
+@ages.option("In minutes, hours, days or weeks: 90m, 12h, 30d, 8w.", required=True)
 @click.option("--dry-run", is_flag=True, help="Only list what would be deleted.")
 @as_json_option
 def clean_command(age: dt.timedelta, dry_run: bool, as_json: bool) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -43,9 +43,9 @@ class Card:
     when: str
     state: str
     heading: str
-    parameters: dict[str, Any]
-    command: str
-    headline: list[dict[str, Any]]
+    parameters: dict[str, Any] = field(default_factory=dict)
+    command: str = ""
+    headline: list[dict[str, Any]] = field(default_factory=list)
     question: str = ""
     short: str = ""
     tag: str = ""
@@ -87,7 +87,7 @@ def _card(found: CollectedRun, notebook: Path | str, folder: Path) -> Card:
             return Card(**facts, **_reported(found, notebook, folder, facts["command"]))
         except LabkitError as error:  # a table was damaged after the run was drawn
             reason = error.reason
-    return Card(state=run.state, heading=printable(f"No report: {reason}."), headline=[], **facts)
+    return Card(state=run.state, heading=printable(f"No report: {reason}."), **facts)
 
 
 def _reported(found: CollectedRun, notebook: Path, folder: Path, command: str) -> dict[str, Any]:
@@ -121,9 +121,6 @@ def unreadable(found: Unreadable) -> Card:
         when="",
         state="unreadable",
         heading=printable(f"cannot be read: {found.reason.replace(f'{where}/', '')}"),
-        parameters={},
-        command="",
-        headline=[],
     )
 
 

@@ -10,18 +10,20 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import nbformat
 from nbconvert import MarkdownExporter
+from traitlets.config import Config
 
 from labkit.analysis.charts.markup import unstyled
+from labkit.analysis.report import figures, html_tables
 from labkit.analysis.statistics import compare
 from labkit.errors import LabkitError
 from labkit.experiments import catalogue
 from labkit.run.schema import Scalar
 from labkit.run.store import Run
 from labkit.site import sources
-from labkit.site.template import Template
 
 _TEMPLATE = Path(__file__).parent / "templates" / "lesson"
 
@@ -88,7 +90,9 @@ def write(notebook: Path, page: Path, shown: Sequence[ShownRun]) -> None:
         if "text/html" in data and (chart := unstyled(data["text/html"])) != data["text/html"]:
             data["text/html"] = _linked(chart, headings)
     page.parent.mkdir(parents=True, exist_ok=True)
-    page.write_text(_template().page(document, runs=shown), encoding="utf-8")
+    _exporter().register_filter("embedded", figures.embedding())  # it counts the figures of one page
+    text, _ = _exporter().from_notebook_node(document, resources={"runs": shown})
+    page.write_text(text, encoding="utf-8")
 
 
 def _linked(chart: str, headings: Sequence[str]) -> str:
@@ -103,9 +107,14 @@ def _linked(chart: str, headings: Sequence[str]) -> str:
 
 
 @cache
-def _template() -> Template:
-    settings = {
-        "MarkdownExporter": {"filters": {"raw_html": sources.raw_html}},
-        "ExtractOutputPreprocessor": {"enabled": False},  # figures are no files beside the page
+def _exporter() -> Any:
+    """One for all lessons: to make it, and to compile its template, takes longer than a page."""
+    filters = {
+        "raw_html": sources.raw_html,
+        "least_width": figures.least_width,
+        "table_width": html_tables.width,
+        "with_sentences": html_tables.with_sentences,
     }
-    return Template(MarkdownExporter, _TEMPLATE, settings)
+    inline = Config({"ExtractOutputPreprocessor": {"enabled": False}})  # figures are no files beside the page
+    where = {"template_name": _TEMPLATE.name, "extra_template_basedirs": [str(_TEMPLATE.parent)]}
+    return MarkdownExporter(config=inline, filters=filters, **where)  # type: ignore[no-untyped-call]

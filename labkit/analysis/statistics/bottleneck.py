@@ -46,13 +46,13 @@ from labkit.units import all_of
 UNKNOWN = "unknown"
 GAIN_THAT_MATTERS = SHARE_THAT_MATTERS
 """A share of throughput: a change that may have gained this much is not reported as useless."""
-LIMITS: Mapping[Intervention, str] = {
-    "connections doubled": "pool",
-    "users halved": "users",
-    "one load generator more": "client",
-    "CPU limit doubled": "servers",
+_TRIED: Mapping[Intervention, tuple[str, str]] = {
+    "connections doubled": ("pool", "twice the connections"),
+    "users halved": ("users", "half the users"),
+    "one load generator more": ("client", "one load generator more"),
+    "CPU limit doubled": ("servers", "twice the CPU limit"),
 }
-"""What was the limit if a change raised throughput."""
+"""What was the limit if a change raised throughput, and the change in words."""
 WORDS = {
     "offered": "the load that was offered",
     "pool": "the number of connections",
@@ -61,12 +61,6 @@ WORDS = {
     "servers": "the servers' CPU limit",
     "host": "the CPU of the machine",
     UNKNOWN: "unknown",
-}
-_CHANGED = {
-    "connections doubled": "twice the connections",
-    "users halved": "half the users",
-    "one load generator more": "one load generator more",
-    "CPU limit doubled": "twice the CPU limit",
 }
 _ORDER = list(get_args(Intervention))
 _COLUMNS = ["workload", "arm", "intervention", "before_per_s", "after_per_s", "relative", "low", "high", "n"]
@@ -207,13 +201,10 @@ class _Change:
 
 def _changes(short: Sequence[Any], wider: Sequence[Any]) -> list[_Change]:
     """Those of the short rounds and those of arms with more connections; twice as many are reported once."""
-    found = [
-        _Change(LIMITS["connections doubled"], _instead(row), row.relative, row.low, row.high, row.n, "measured")
-        for row in wider
-    ]
+    found = [_Change("pool", _instead(row), row.relative, row.low, row.high, row.n, "measured") for row in wider]
     measured = any(row.after == 2 * row.before for row in wider)
     return found + [
-        _Change(LIMITS[row.intervention], _CHANGED[row.intervention], row.relative, row.low, row.high, row.n)
+        _Change(*_TRIED[row.intervention], row.relative, row.low, row.high, row.n)
         for row in short
         if not (measured and row.intervention == "connections doubled")
     ]

@@ -49,10 +49,8 @@ def cold_table(run: Run) -> pd.DataFrame:
         (f"first {WARM_AFTER_S:g} s", latency[asked_s < WARM_AFTER_S]),
         ("after it", latency[asked_s >= WARM_AFTER_S]),
     ):
-        p50, p99, slowest = of_values(mine, 50, 99, 100).tolist()
-        rows[name] = {"requests": number(len(mine))} | {
-            label: number(value) for label, value in (("p50, ms", p50), ("p99, ms", p99), ("max, ms", slowest))
-        }
+        p50, p99, slowest = map(number, of_values(mine, 50, 99, 100).tolist())
+        rows[name] = {"requests": number(len(mine)), "p50, ms": p50, "p99, ms": p99, "max, ms": slowest}
     return pd.DataFrame.from_dict(rows, orient="index")
 
 

@@ -132,7 +132,7 @@ def _longest_phase(run: Run, answer: Sequence[str]) -> list[Point]:
 EXERCISES = (
     RunExercise(
         name="predict-the-outage",
-        set_in="00_start_here.ipynb",
+        lesson="00_start_here.ipynb",
         task="For how many milliseconds will no row be acknowledged after the primary is killed? Set "
         "`expect_outage_ms` before you run the notebook; within a factor of two is right.",
         experiment="failover",

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from labkit.analysis.words import number
 from labkit.checkers.points import Point
 from labkit.errors import BadInput, RunError
-from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.remedies import Remedy
 from labkit.run.store import Run, RunStore
 
@@ -32,12 +31,7 @@ class RunExercise:
     answer: tuple[str, ...] = ()
     parameters: tuple[str, ...] = ()
     caution: str = ""
-    set_in: str = ""
-
-    @property
-    def lesson(self) -> str:
-        """The notebook that sets it: its experiment's, unless `set_in` names another."""
-        return self.set_in or EXPERIMENTS[self.experiment].notebook
+    lesson: str = ""  # the notebook that sets it, where that is not the one of its experiment
 
     def judge_own(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[Point]]:
         """The run that is meant where none is named, and its points. Raises RunError if no run can be judged.

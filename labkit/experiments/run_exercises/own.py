@@ -121,7 +121,7 @@ def _repeated(run: Run, answer: Sequence[str]) -> list[Point]:
 EXERCISES = (
     RunExercise(
         name="change-one-thing",
-        set_in="16_compare_runs.ipynb",
+        lesson="16_compare_runs.ipynb",
         task="Show that one parameter makes a difference. Run read-scaling three times, change one parameter, run it "
         "three times again, and name both sides, each with its runs separated by commas.",
         experiment="read-scaling",
@@ -130,21 +130,21 @@ EXERCISES = (
     ),
     RunExercise(
         name="ask-your-own-question",
-        set_in="15_your_own_queries.ipynb",
+        lesson="15_your_own_queries.ipynb",
         task="What would replicas do for your queries? Write a script with one of them, and have read-scaling answer.",
         experiment="read-scaling",
         check=_own_question,
     ),
     RunExercise(
         name="look-at-the-answers",
-        set_in="15_your_own_queries.ipynb",
+        lesson="15_your_own_queries.ipynb",
         task="A server that fails quickly looks fast. Have your script say what a right answer is, and run it again.",
         experiment="read-scaling",
         check=_checked_answers,
     ),
     RunExercise(
         name="repeat-a-run",
-        set_in="16_compare_runs.ipynb",
+        lesson="16_compare_runs.ipynb",
         task="Make the same run of read-scaling twice. By how many percent do the requests per second of the primary "
         "alone differ? To half a percent is right; keep the number in mind when you compare others.",
         experiment="read-scaling",

@@ -20,10 +20,6 @@ END_S = 10.0
 _COMMIT = b"SELECT pg_logical_emit_message(true, 'labkit', 'exercise')"
 
 
-def _prepare(cluster: Cluster) -> None:
-    cluster.synchronous("off")
-
-
 def _check(cluster: Cluster, _: Sequence[str]) -> list[Point]:
     """Has the replicas hang in turns, then stops both, and commits: what settings say is not what they do."""
     primary = cluster.primary()
@@ -177,7 +173,7 @@ SURVIVE = Exercise(
     lesson="10_quorum_commit.ipynb",
     task="Commits wait for no replica: a row that was acknowledged is lost with its primary. Have every commit be on "
     "two servers before it is acknowledged, and have commits go on while any one of the two replicas is down or hangs.",
-    prepare=_prepare,
+    prepare=lambda cluster: cluster.synchronous("off"),
     check=_check,
 )
 VISIBLE = Exercise(
@@ -185,7 +181,7 @@ VISIBLE = Exercise(
     lesson="07_what_users_see.ipynb",
     task="Users save on the primary and read from either replica a moment later; some of them see what was there "
     "before. Have no commit be acknowledged before readers of every replica see it.",
-    prepare=_prepare,
+    prepare=lambda cluster: cluster.synchronous("off"),
     check=_seen_by_all,
     caution="Now no commit returns while a replica is down or hangs. Where writes must go on, send the reads that need "
     "the newest rows to the primary instead.",

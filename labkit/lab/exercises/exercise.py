@@ -52,7 +52,7 @@ class Exercise:
     name: str
     lesson: str
     task: str
-    prepare: Callable[[Cluster], None]
+    prepare: Callable[[Cluster], object]
     check: Callable[[Cluster, Sequence[str]], list[Point]]
     answer: tuple[str, ...] = field(default=())
     caution: str = ""

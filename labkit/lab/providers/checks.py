@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -79,6 +79,13 @@ def check_replicas(spec: ClusterSpec, nodes: int, fewer: Remedy) -> None:
             f"cluster {spec.name} has {count(nodes - 1, 'replica')}, but the request is for {spec.replicas}",
             remedy=[advice(f"ask for {nodes - 1}"), advice("take another name"), fewer],
         )
+
+
+def other_ports(spec: ClusterSpec, ports: Iterable[int], recreate: Remedy, effect: str = "") -> ClusterError:
+    """The error, not raised, for a cluster that does not listen from the base port that is asked for."""
+    has = f"cluster {spec.name} listens on {', '.join(map(str, ports))}"
+    reason = f"{has}, but the request is for base port {spec.base_port}{effect}"
+    return ClusterError(reason, remedy=[advice("leave it out"), recreate])
 
 
 def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:

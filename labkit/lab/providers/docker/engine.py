@@ -242,12 +242,10 @@ def _beside(container: Container, command: list[str], **how: Any) -> str:
 
 def exists(container: Container, path: str) -> bool:
     """Whether a file exists inside a container, running or not."""
-    with refusals():
-        try:
-            container.get_archive(path)
-        except NotFound:
-            return False
-    return True
+    with refusals(), contextlib.suppress(NotFound):
+        container.get_archive(path)
+        return True
+    return False
 
 
 def write(container: Container, folder: str, name: str, text: str, owner: int = 0) -> None:

@@ -21,7 +21,7 @@ from labkit.lab.providers.docker.container import PASSFILE, ContainerServer
 from labkit.lab.providers.docker.engine import Container, Engine
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.system import conf_files, local_ports, programs
-from labkit.remedies import Remedy, advice
+from labkit.remedies import Remedy
 
 IMAGE, DEFAULT_IMAGE = "LABKIT_PG_IMAGE", "postgres:18"
 READY_DEADLINE_S = 120.0
@@ -175,15 +175,8 @@ def _ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dict[str, 
     if spec.base_port:
         wanted = {node: spec.base_port + int(node.removeprefix("pg")) - 1 for node in spec.node_names}
         if moved := [node for node in known if known[node] != wanted[node]]:
-            raise ClusterError(
-                f"cluster {spec.name} listens on {', '.join(map(str, known.values()))}, "
-                "but the request is for base port "
-                f"{spec.base_port}, which would move {', '.join(moved)}",
-                remedy=[
-                    advice("leave it out"),
-                    Remedy("recreate", "starts over without its rows", name=spec.name, provider="docker"),
-                ],
-            )
+            recreate = Remedy("recreate", "starts over without its rows", name=spec.name, provider="docker")
+            raise checks.other_ports(spec, known.values(), recreate, f", which would move {', '.join(moved)}")
     else:
         missing = [node for node in spec.node_names if node not in known]
         free = local_ports.free_ports(len(missing), 0, missing, list(known.values()))

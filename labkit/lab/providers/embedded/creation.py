@@ -9,7 +9,7 @@ from pathlib import Path
 from psycopg.conninfo import make_conninfo
 
 from labkit.errors import ClusterError
-from labkit.lab.providers.checks import CONNECTION_OPTIONS, check_replicas
+from labkit.lab.providers.checks import CONNECTION_OPTIONS, check_replicas, other_ports
 from labkit.lab.providers.embedded.state import ClusterState, NodeState
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.system import processes
@@ -145,12 +145,7 @@ def check_same(recorded: ClusterState, spec: ClusterSpec, chosen: Binaries) -> N
             )
     check_replicas(spec, len(ready), recreate)
     if spec.base_port and spec.base_port != recorded.base_port:
-        raise ClusterError(
-            f"cluster {recorded.name} listens on {', '.join(str(node.port) for node in ready)}, "
-            "but the request is for base port "
-            f"{spec.base_port}",
-            remedy=[advice("leave it out"), recreate],
-        )
+        raise other_ports(spec, [node.port for node in ready], recreate)
 
 
 def _name(process: subprocess.Popen[str]) -> str:
