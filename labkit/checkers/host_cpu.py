@@ -10,6 +10,7 @@ Interrupts that a kernel charges to no process are among the others.
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -132,19 +133,13 @@ def pooled(accounts: Sequence[tuple[HostCpu, float]]) -> HostCpu:
 
     by_node = [each.servers for each, _ in accounts if each.servers is not None]
     names = dict.fromkeys(name for each in by_node for name in each)
-    blind = len(by_node) < len(accounts)
-    return HostCpu(
-        cores=accounts[0][0].cores,
-        servers=None if blind else {name: mean([each.get(name, 0.0) for each in by_node]) or 0.0 for name in names},
-        generator=mean([each.generator for each, _ in accounts]) or 0.0,
-        lab=mean([each.lab for each, _ in accounts]),
-        others=mean([each.others for each, _ in accounts]),
-        idle=mean([each.idle for each, _ in accounts]) or 0.0,
-        stolen=mean([each.stolen for each, _ in accounts]),
-        kernel=mean([each.kernel for each, _ in accounts]),
-        service=mean([each.service for each, _ in accounts]),
-        speed=mean([each.speed for each, _ in accounts]),
-    )
+    is_known = len(by_node) == len(accounts)
+    servers = {name: mean([each.get(name, 0.0) for each in by_node]) or 0.0 for name in names} if is_known else None
+    parts: dict[str, Any] = {
+        name: mean([getattr(each, name) for each, _ in accounts])
+        for name in HostCpu.model_fields.keys() - {"cores", "servers"}
+    }
+    return HostCpu(cores=accounts[0][0].cores, servers=servers, **parts)
 
 
 def disturbed(known: Sequence[tuple[Block, HostCpu]]) -> dict[int, bool | None]:

@@ -26,6 +26,13 @@ from labkit.run.store import Run, open_run
 from labkit.wording import printable
 
 
+def _report() -> Any:
+    """papermill and nbconvert take seconds to load: wrong names are refused before."""
+    from labkit.analysis.report import report
+
+    return report
+
+
 @click.command("report")
 @click.argument("run_name", metavar="RUN")
 @output_option("Write a copy of the report to this file.")
@@ -77,9 +84,7 @@ def compare_command(runs_a: str, runs_b: str, full: bool, as_json: bool) -> None
     for each_run in (*a, *b):
         _measured(each_run)
     answer = two_runs.answer(a, b)
-    from labkit.analysis.report import report  # takes seconds to load: wrong names are refused before
-
-    page = report.compared(a, b, answer)
+    page = _report().compared(a, b, answer)
     if as_json:
         ids = {name: [run.id for run in side] for name, side in (("a", a), ("b", b))}
         content: dict[str, Any] = {name: side if len(side) > 1 else side[0] for name, side in ids.items()}

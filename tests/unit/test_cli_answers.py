@@ -108,7 +108,9 @@ def test_a_drawn_range_keeps_off_the_line_of_no_change_if_it_excludes_that(spans
 def test_the_help_has_every_command_in_one_group_and_loads_none_of_them() -> None:
     grouped = [name for group in helps.GROUPS.values() for name in group]
     modules = {module for group in helps.GROUPS.values() for module, _ in group.values()}
-    offered = [command.name for module in modules for command in import_module(f"labkit.cli.{module}").commands]
+    defined = [each for module in modules for each in vars(import_module(f"labkit.cli.{module}")).values()]
+    below = [each for group in defined if isinstance(group, click.Group) for each in group.commands.values()]
+    offered = [each.name for each in defined if isinstance(each, click.Command) and each not in below]
     assert sorted(grouped) == sorted(offered) == main.list_commands(click.Context(main))
     script = "import sys; from labkit.cli import main; main(['--help'], standalone_mode=False); "
     script += "assert not {'numpy', 'psycopg', 'pydantic'} & set(sys.modules)"
