@@ -11,6 +11,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from fix_cluster import paused, taken_port
+from fix_load import a_spec
 
 from labkit.checkers.acknowledged import longest_outage, split_brain
 from labkit.errors import LoadError
@@ -21,19 +22,13 @@ from labkit.lab.load import writing
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.engine import run_load
 from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import Clients, LoadSpec, Target
+from labkit.lab.load.spec import Clients, Target
 from labkit.lab.load.writing import WriteLoad
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.run import ledger
 from labkit.run.store import Run, RunStore
 
 WRITERS = 6
-
-
-@pytest.fixture(scope="module")
-def generators() -> Iterator[Generators]:
-    with Generators() as made:
-        yield made
 
 
 @pytest.fixture
@@ -52,7 +47,7 @@ def begin(own_cluster: Cluster, run: Run, generators: Generators) -> Iterator[Be
 
         def made(**options: float) -> WriteLoad:
             clients = Clients(WRITERS, **options)
-            load = writing.begin_clients(own_cluster, run, generators, AppendRows(), clients, timeout_s=5)
+            load = writing.begin(own_cluster, run, generators, AppendRows(), writers=clients, timeout_s=5)
             ending.enter_context(load)
             load.wait_acknowledged(100, deadline_s=20)
             return load
@@ -133,17 +128,7 @@ def test_without_a_primary_it_is_said_what_every_host_answers(cluster: Cluster, 
     with taken_port() as deaf:
         replicas = [Target(node.name, node.conninfo("app"), 0) for node in cluster.replicas()]
         silent = Target("pg4", f"{replicas[0].conninfo} port={deaf}", 0)
-        spec = LoadSpec(
-            workload=AppendRows(),
-            targets=(*replicas, silent),
-            arrivals=Closed(2),
-            duration_s=1.0,
-            warmup_s=0.0,
-            timeout_s=5.0,
-            seed=1,
-            part=tmp_path / "ops" / "part.parquet",
-            clients=Clients(2, connect_timeout_s=0.2),
-        )
+        spec = a_spec(AppendRows(), [*replicas, silent], Closed(2), tmp_path, clients=Clients(2, connect_timeout_s=0.2))
         with pytest.raises(LoadError) as refused:
             run_load(spec)
     assert str(refused.value).count("session is read-only") >= 2

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -29,12 +28,6 @@ from labkit.run.store import Run, RunStore
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
     return RunStore(tmp_path / "runs").create("failover", {})
-
-
-@pytest.fixture(scope="module")
-def generators() -> Iterator[Generators]:
-    with Generators() as made:
-        yield made
 
 
 @pytest.mark.parametrize("fault", ["kill", "postmaster", "pause", "switchover", "isolate"])

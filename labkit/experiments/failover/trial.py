@@ -193,7 +193,7 @@ class TrialSteps:
     def close(self) -> None:
         """End the writers, and let go of the servers. Commits that wait for a replica then end without an outcome."""
         if self._load is not None:
-            writing.abandon(self._load, self.generators)
+            self._load.abandon()
         if self._failover is not None:
             self._failover.close()
 

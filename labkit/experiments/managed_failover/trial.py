@@ -50,12 +50,12 @@ class Observed(readback.TrialRecord):
         p, self.old = self.p, cluster.primary()
         self._table, self._version = workload.table, cluster.version
         with Claims(cluster.nodes, workload.table, self.run.epoch_ns) as self.claims:
-            self.load = writing.begin_clients(
+            self.load = writing.begin(
                 cluster,
                 self.run,
                 generators,
                 workload,
-                Clients(p.writers, p.lifetime_s),
+                writers=Clients(p.writers, p.lifetime_s),
                 think_s=p.think_s,
                 timeout_s=p.timeout_s,
                 seed=self.seed,
@@ -66,7 +66,7 @@ class Observed(readback.TrialRecord):
                 self.note(happened.Writing, node=self.old.name, writers=p.writers)
                 yield
             finally:
-                writing.abandon(self.load, generators)
+                self.load.abandon()
 
     def go_on(self, duration_s: float, show: Callable[[float], None] = lambda _: None) -> None:
         """Let time go by under load; `show` is told how much has. Raises LoadError if the load ends meanwhile."""

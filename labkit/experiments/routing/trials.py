@@ -95,10 +95,9 @@ def _try(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, what: Troub
         asked += [(route, way, rows) for route in routes if (way := ways.to_primary(route, p.pool)) is not None]
     specs = [_load(reads.run, way, load, first + i, what, p) for i, (_, way, load) in enumerate(asked)]
     loads = SideBySide(specs, stop_file.with_suffix(".begun"), stop_file)
-    future = reads.generators.begin_other(run_side_by_side, loads)
     with contextlib.ExitStack() as ends:
         ends.callback(loads.begun.unlink, missing_ok=True)
-        ends.enter_context(Background(future, stop_file, _ENDING_S))
+        future = ends.enter_context(Background(reads.generators, run_side_by_side, loads, _ENDING_S)).future
         wait_until(lambda: loads.begun.exists() or future.done(), _BEGUN_S, "the loads to begin")
         if future.done() and isinstance(why := future.exception(), LoadError):
             for spec in specs:

@@ -4,34 +4,33 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from concurrent.futures import BrokenExecutor, Future
-from dataclasses import dataclass
+from concurrent.futures import BrokenExecutor, wait
 from pathlib import Path
-from typing import Generic, Self, TypeVar
+from typing import Generic, Self
 
 from labkit.errors import ClusterError, LoadError
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import route
+from labkit.lab.load.shards import Generators, S, T
 
-T = TypeVar("T")
+_PATIENCE_S = 1.0  # with a load whose trial has ended early; a notebook server waits for little more
 
 
-@dataclass
 class Background(Generic[T]):
-    """What `Generators.begin` has begun; as a context manager it is always stopped at the end.
+    """`run(spec)` on one of the generators, from now on; as a context manager it is always stopped at the end.
 
-    Attributes:
-        ending_s: how long its last answers may take.
-        route: the file that names the node that it follows, if it follows one.
-        result: is there after `stop`.
+    `ending_s`: how long its last answers may take. `route`: the file that names the node that it follows, if any.
     """
 
-    future: Future[T]
-    stop_file: Path
-    ending_s: float
-    route: Path | None = None
-    result: T | None = None
+    def __init__(
+        self, generators: Generators, run: Callable[[S], T], spec: S, ending_s: float, route: Path | None = None
+    ) -> None:
+        assert spec.stop_file is not None
+        self.future, self.stop_file, self.route = generators.begin(run, spec), spec.stop_file, route
+        self._generators, self._ending_s = generators, ending_s
+        self.result: T | None = None
+        """Is there after `stop`."""
 
     def follow(self, node: Node) -> None:
         """Send the load to another node; it notices within 10 ms."""
@@ -54,13 +53,24 @@ class Background(Generic[T]):
         if self.result is None:
             self.stop_file.touch()
             try:
-                self.result = self.future.result(self.ending_s)
+                self.result = self.future.result(self._ending_s)
             except BrokenExecutor as error:
                 raise self._died() from error
             finally:
                 self.stop_file.unlink(missing_ok=True)
             self._ended()
         return self.result
+
+    def abandon(self) -> None:
+        """End a load whose trial ends early. Commits that wait for a replica then end without an outcome."""
+        if self.result is not None:
+            return
+        self.stop_file.touch()
+        if not wait([self.future], _PATIENCE_S).done:
+            self._generators.kill()
+        # What went wrong before must not be hidden by the load's own trouble, nor by what came of it.
+        with contextlib.suppress(LoadError, ClusterError):
+            self.stop()
 
     def _died(self) -> LoadError:
         return LoadError("the load generator died; its last operations are lost")

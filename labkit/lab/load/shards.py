@@ -163,12 +163,8 @@ class Generators:
             if self._together.broken:
                 self._together.reset()
 
-    def begin(self, spec: LoadSpec) -> concurrent.futures.Future[LoadFigures]:
-        """Run one load in the background; its stop file, or `close`, ends it."""
-        return self.begin_other(self._run_load, spec)
-
-    def begin_other(self, run: Callable[[S], T], spec: S) -> concurrent.futures.Future[T]:
-        """Run a load of another kind in the background, with the function `run`."""
+    def begin(self, run: Callable[[S], T], spec: S) -> Future[T]:
+        """Have `run` drive a load of any kind in the background; its stop file, or `close`, ends it."""
         future = self._executor.submit(run, spec)
         self._begun.append((future, spec))
         return future

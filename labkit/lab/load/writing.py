@@ -1,15 +1,13 @@
 """Write load in the background: writers append rows, and a ledger notes each.
 
-They write where a route sends them (`begin`), or find the primary themselves as users' clients do (`begin_clients`).
+They write where a route sends them, or find the primary themselves as users' clients do.
 """
 
 from __future__ import annotations
 
-import concurrent.futures
-import contextlib
 from dataclasses import replace
 
-from labkit.errors import ClusterError, LoadError
+from labkit.errors import LoadError
 from labkit.lab.cluster import marks
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
@@ -17,6 +15,7 @@ from labkit.lab.load import route
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.background import Background
 from labkit.lab.load.blocks import block_spec
+from labkit.lab.load.engine import run_load
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import Clients, LoadSpec, Target
 from labkit.lab.workloads.append_rows import AppendRows
@@ -30,15 +29,13 @@ LONGEST_S = 24 * 3600.0
 WARNINGS = "-c client_min_messages=warning"
 """Only a warning tells of a commit whose wait for a replica was cancelled, and a role may be set to get none."""
 _ENDING_S = 15.0
-_PATIENCE_S = 1.0  # with writers whose trial has ended early; a notebook server waits for little more
 
 
 class WriteLoad(Background[LoadFigures]):
     """Writers, who begin at once; `stop` settles their ledger into the run."""
 
     def __init__(self, run: Run, generators: Generators, spec: LoadSpec, serving: str | None) -> None:
-        assert spec.stop_file is not None
-        super().__init__(generators.begin(spec), spec.stop_file, spec.timeout_s + _ENDING_S, spec.route)
+        super().__init__(generators, run_load, spec, spec.timeout_s + _ENDING_S, spec.route)
         self.run, self.spec = run, spec
         self.serving = serving
         """The node that writers are sent to; None where they look for the primary themselves."""
@@ -87,58 +84,29 @@ def begin(
     generators: Generators,
     workload: AppendRows,
     *,
-    writers: int = 10,
-    timeout_s: float = 30.0,
-    seed: int = 0,
-    block: int = 0,
-    duration_s: float = LONGEST_S,
-) -> WriteLoad:
-    """Begin to write on the primary: each of `writers` waits for its answer before it writes again.
-
-    Connections to every node are opened at once, so that a change of route costs no connecting. The load ends with
-    `stop`, or after `duration_s`. Raises ClusterError.
-    """
-    primary = cluster.primary()
-    nodes = [node for node in cluster.nodes if node.control.running()]
-    targets = tuple(Target(node.name, node.own_conninfo("app"), writers) for node in nodes)
-    routed = layout.route(run.path, block)
-    routed.parent.mkdir(exist_ok=True)
-    route.point(routed, primary.name)
-    spec = block_spec(run, block, workload, targets, Closed(writers), duration_s, timeout_s, seed)
-    return WriteLoad(run, generators, replace(spec, ledger=layout.ledger(run.path, block), route=routed), primary.name)
-
-
-def begin_clients(
-    cluster: Cluster,
-    run: Run,
-    generators: Generators,
-    workload: AppendRows,
-    clients: Clients,
-    *,
+    writers: int | Clients = 10,
     think_s: float = 0.0,
     timeout_s: float = 30.0,
     seed: int = 0,
     block: int = 0,
     duration_s: float = LONGEST_S,
 ) -> WriteLoad:
-    """Begin to write as users do who know all nodes and look for the primary: a writer for each of their connections.
+    """Begin to write: each writer waits for its answer, and then for `think_s`, before it writes again.
 
-    Each waits `think_s` between an answer and its next transaction. The ledger notes which node took each. It ends
-    as `begin` does.
+    A number of `writers` is sent to the primary; connections to every node are opened at once, so that a change of
+    route costs no connecting. Clients know all nodes and look for the primary, a writer for each of their connections.
+    The load ends with `stop`, or after `duration_s`. Raises ClusterError.
     """
-    targets = tuple(Target(node.name, node.own_conninfo("app", options=WARNINGS), 0) for node in cluster.nodes)
-    writers = Closed(clients.connections, think_s)
-    spec = block_spec(run, block, workload, targets, writers, duration_s, timeout_s, seed)
-    return WriteLoad(run, generators, replace(spec, ledger=layout.ledger(run.path, block), clients=clients), None)
-
-
-def abandon(load: WriteLoad, generators: Generators) -> None:
-    """End a load whose trial ends early. Commits that wait for a replica then end without an outcome."""
-    if load.result is not None:
-        return
-    load.stop_file.touch()
-    if not concurrent.futures.wait([load.future], _PATIENCE_S).done:
-        generators.kill()
-    # What went wrong before must not be hidden by the load's own trouble, nor by what came of it.
-    with contextlib.suppress(LoadError, ClusterError):
-        load.stop()
+    clients = routed = serving = None
+    if isinstance(writers, Clients):
+        clients, writers = writers, writers.connections
+        targets = tuple(Target(node.name, node.own_conninfo("app", options=WARNINGS), 0) for node in cluster.nodes)
+    else:
+        serving, routed = cluster.primary().name, layout.route(run.path, block)
+        nodes = [node for node in cluster.nodes if node.control.running()]
+        targets = tuple(Target(node.name, node.own_conninfo("app"), writers) for node in nodes)
+        routed.parent.mkdir(exist_ok=True)
+        route.point(routed, serving)
+    spec = block_spec(run, block, workload, targets, Closed(writers, think_s), duration_s, timeout_s, seed)
+    spec = replace(spec, ledger=layout.ledger(run.path, block), route=routed, clients=clients)
+    return WriteLoad(run, generators, spec, serving)

@@ -52,7 +52,7 @@ def sessions(
     )
     route.point(spec.route, primary.name)
     try:
-        with Background(generators.begin_other(run_sessions, spec), spec.stop_file, _ENDING_S, spec.route) as load:
+        with Background(generators, run_sessions, spec, _ENDING_S, spec.route) as load:
             load.wait_until(spec.ready_file.exists, _READY_S, "the sessions to connect")
             yield load
     finally:
