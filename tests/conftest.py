@@ -1,8 +1,9 @@
 """Fixtures live in fix_*.py beside this file."""
 
+import gc
 import os
 import signal
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 
 import fix_programs
 import hypothesis
@@ -21,6 +22,17 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # the same examples; `--hypothesis-profile=default` draws others, and more.
 hypothesis.settings.register_profile("labkit", deadline=None, max_examples=25, derandomize=True)
 hypothesis.settings.load_profile("labkit")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """What is imported now stays: looking for garbage in it would take a third of the time."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
