@@ -112,6 +112,13 @@ def test_runs_are_one_value_each_however_many_rounds_they_have(runs_at: RunsAt) 
 SIDES = ((0, (490.0, 500.0, 510.0)), (1, (590.0, 600.0, 610.0)))
 
 
+def test_noise_between_runs_is_no_difference(runs_at: RunsAt) -> None:
+    """Rounds of a run agree with each other within 1 %, runs of equal parameters only within 40 %."""
+    found = two_runs.answer(runs_at((500.0, 325.0, 450.0), 3, 0), runs_at((350.0, 500.0, 400.0), 3, 10))
+    assert (found.says, {row.shows for row in found.rows}) == ("Cannot tell.", {"nothing"})
+    assert "lies between" in found.adds
+
+
 def test_sides_that_are_alike_show_no_difference_and_say_how_large_one_could_be(runs_at: RunsAt) -> None:
     found = two_runs.answer(*(runs_at(SIDES[0][1], 2, seed) for seed in (0, 10)), ["requests_per_s"])
     assert found.says == "No difference shown."

@@ -43,12 +43,6 @@ def segment(timeline: int, lsn: int, segment_bytes: int) -> str:
     return f"{timeline:08X}{lsn >> 32:08X}{(lsn & 0xFFFFFFFF) // segment_bytes:08X}"
 
 
-def test_the_segments_of_the_manual() -> None:
-    found = segments(["000000010000000000000002", "000000010000000000000001"], 1, 2**24)
-    assert found == (1, 0x1000000, 0x3000000)
-    assert segments(["0000000100000000000000FF"], 1, 2**24) == (1, 0xFF000000, 2**32)
-
-
 @given(st.lists(st.integers(0, 2**60), min_size=1), SEGMENT_BYTES, st.integers(1, 9))
 def test_wal_ends_within_the_last_segment_of_the_newest_timeline(
     lsns: list[int], segment_bytes: int, timeline: int

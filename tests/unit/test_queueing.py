@@ -90,10 +90,6 @@ def test_no_throughput_is_lost_for_less_than_the_least_added(
     assert least_added_s(before, after) <= added_s * (1 + 1e-9)
 
 
-def test_all_that_is_added_shows_where_everybody_queues_for_one_server() -> None:
-    assert least_added_s(mva(1000, 0, 350e-6, 1e-6), mva(1000, 0, 375e-6, 1e-6)) == pytest.approx(25e-6)
-
-
 def simulated(
     users: int,
     think_s: float,

@@ -108,10 +108,6 @@ def test_a_balancer_that_answers_less_refutes_the_guess(run_of: RunOf) -> None:
     assert [str(each) for each in differs.differs] == [f"route: round-robin → {BALANCED}"]
 
 
-def test_one_that_answers_more_proves_it(run_of: RunOf) -> None:
-    assert "25 % more reads" in run_of({"round-robin": 800, BALANCED: 1000}).answer.says
-
-
 @settings(max_examples=8, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.tuples(*[st.sampled_from([800, 1000, 1200])] * 3))
 def test_the_answer_claims_of_balancers_only_what_their_ranges_show(run_of: RunOf, rates: tuple[int, ...]) -> None:

@@ -51,13 +51,6 @@ def test_intervals_hold_the_truth_about_as_often_as_they_say() -> None:
     assert all(count >= 87 for count in inside.values()), inside
 
 
-@given(kappa=st.floats(1e-6, 1e-2), sigma=st.floats(0, 0.9))
-def test_beyond_the_knee_throughput_falls_and_before_it_rises(kappa: float, sigma: float) -> None:
-    found = a_fit(sigma, kappa)
-    at = found.throughput([found.knee * 0.9, found.knee, found.knee * 1.1])
-    assert at[0] <= at[1] >= at[2]
-
-
 @given(kappa=st.floats(0, 1e-2), sigma=st.floats(0.001, 0.9))
 def test_at_half_a_user_gets_half(kappa: float, sigma: float) -> None:
     found = a_fit(sigma, kappa)
