@@ -83,7 +83,7 @@ def test_the_figures_of_a_distribution_stand_above_it_and_its_ticks_apart(make_r
         assert ax.get_xlabel() == "latency, ms (log)"
 
 
-ALL = [getattr(plots, name) for name in plots.__all__ if isinstance(getattr(plots, name), plots.Panel)]
+ALL = [each for each in vars(plots).values() if isinstance(each, plots.Panel)]
 
 
 def frame_for(panel: plots.Panel, run: Run) -> pd.DataFrame:
