@@ -77,6 +77,10 @@ def up(
             f"cluster {name} has a manager already: {DECLARED[known.manager].title}",
             remedy=[advice("take another name"), Remedy("recreate", "deletes its rows", name=name, manager=manager)],
         )
+    if manager == "external":
+        from labkit.lab.managers import external, external_cluster
+
+        return external_cluster.ExternalCluster(external.attached(name))
     servers = state.read(paths.clusters(), name)
     spec = _as_it_is(name, known, servers)
     if preset is not None:

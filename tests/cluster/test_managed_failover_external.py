@@ -10,7 +10,7 @@ import pytest
 
 import labkit
 from labkit import paths
-from labkit.errors import BadInput, Declined, LabkitError
+from labkit.errors import BadInput, ClusterError, Declined, LabkitError
 from labkit.experiments.managed_failover import findings
 from labkit.lab.cluster import in_use, marks
 from labkit.lab.cluster.cluster import Cluster
@@ -151,3 +151,11 @@ def test_one_address_cannot_tell_two_primaries_apart(cluster: Cluster, monkeypat
     monkeypatch.setenv("LABKIT_ATTACH", f"postgresql://{cluster.primary().host}:{cluster.primary().port}/labkit")
     with pytest.raises(LabkitError, match="names one server"):
         watch()
+
+
+def test_up_gives_their_servers_and_changes_nothing(theirs: Cluster) -> None:
+    seen = labkit.up(manager="external")
+    assert [member.role for member in seen.members()] == ["primary", "replica", "replica"]
+    assert seen.primary().port == theirs.primary().port
+    with pytest.raises(ClusterError, match="belongs to others"):
+        seen.switchover()
