@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pandas as pd
 import pytest
@@ -15,11 +16,14 @@ from labkit.lab import dataset
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load.arrivals import Closed
+from labkit.lab.load.arrivals import Arrivals, Closed
 from labkit.lab.load.engine import run_load
-from labkit.lab.load.spec import LoadResult, LoadSpec, Target
+from labkit.lab.load.shards import Generators
+from labkit.lab.load.spec import LoadSpec, Target
+from labkit.lab.routing import ThroughService
 from labkit.lab.workloads.get_user import GetUser
 from labkit.run.parts import Tables
+from labkit.run.schema import LoadFigures
 
 DATA = dataset.DatasetSpec(5_000, "ru_RU")
 
@@ -34,17 +38,25 @@ def seeded(cluster: Cluster) -> Cluster:
 
 @pytest.fixture
 def load(seeded: Cluster, tmp_path: Path) -> LoadSpec:
-    return LoadSpec(
-        workload=GetUser(DATA),
-        targets=targets([seeded.primary()]),
-        arrivals=Closed(20),
-        duration_s=0.5,
-        warmup_s=0.2,
-        timeout_s=5.0,
-        seed=1,
-        part=tmp_path / "run" / "ops" / "part.parquet",
-        epoch_ns=time.monotonic_ns(),
-    )
+    return a_spec(GetUser(DATA), targets([seeded.primary()]), Closed(20), tmp_path / "run", warmup_s=0.2)
+
+
+@pytest.fixture(scope="module")
+def generators() -> Iterator[Generators]:
+    with Generators() as started:
+        yield started
+
+
+def a_spec(workload: Any, to: Iterable[Target], when: Arrivals, folder: Path, **changes: Any) -> LoadSpec:
+    """A load of half a second, whose tables go into `folder`."""
+    part = folder / "ops" / "part.parquet"
+    return replace(LoadSpec(workload, tuple(to), when, 0.5, 0.0, 5.0, 1, part, epoch_ns=time.monotonic_ns()), **changes)
+
+
+def load_on(url: str, workload: Any, folder: Path, users: int = 5, **changes: Any) -> LoadSpec:
+    """Users who ask a service for half a second, on a connection each; its tables go into `folder`."""
+    changes = {"timeout_s": 20, "beside": folder / "timings" / "part.parquet"} | changes
+    return a_spec(workload, ThroughService(url, users).targets, Closed(users), folder, **changes)
 
 
 def targets(nodes: Iterable[Node], connections: int = 4) -> tuple[Target, ...]:
@@ -57,16 +69,16 @@ def with_connections(spec: LoadSpec, connections: int) -> tuple[Target, ...]:
     return tuple(replace(target, connections=connections) for target in spec.targets)
 
 
-def drive(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> tuple[LoadResult, pd.DataFrame]:
+def drive(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> tuple[LoadFigures, pd.DataFrame]:
     """Run it here and read its records; once it is connected, `meet` says when to begin."""
     result = run_load(spec, meet)
     return result, Tables(spec.part.parent.parent).table("ops")
 
 
-def in_background(spec: LoadSpec) -> Callable[[], tuple[LoadResult, pd.DataFrame]]:
+def in_background(spec: LoadSpec) -> Callable[[], tuple[LoadFigures, pd.DataFrame]]:
     """Begin it in a thread, connected when this returns; the function that waits for its end, and fails after a minute,
     because the load hangs."""
-    done: list[tuple[LoadResult, pd.DataFrame]] = []
+    done: list[tuple[LoadFigures, pd.DataFrame]] = []
     begun = threading.Event()
 
     def meet() -> int:
@@ -77,7 +89,7 @@ def in_background(spec: LoadSpec) -> Callable[[], tuple[LoadResult, pd.DataFrame
     thread.start()
     wait_until(lambda: begun.is_set() or not thread.is_alive(), 30, "the load to be connected")
 
-    def ended() -> tuple[LoadResult, pd.DataFrame]:
+    def ended() -> tuple[LoadFigures, pd.DataFrame]:
         thread.join(timeout=60)
         assert done, "the load hangs, or ended with an error"
         return done[0]

@@ -39,6 +39,11 @@ class Words(Table):
         return str(self.to_html(classes="words"))
 
 
+def instead(what: str, why: str) -> Words:
+    """The table that stands for one without rows: what it would show, and why it does not."""
+    return Words({"": [why]}, index=[what])
+
+
 def whole(value: float | None) -> str:
     """No decimals, thousands apart; a dash for what is unknown."""
     return UNKNOWN if value is None or math.isnan(value) else f"{value:,.0f}"
@@ -64,12 +69,6 @@ def rate(share: float) -> str:
     size = 100 * share
     digits = 1 - math.floor(math.log10(size)) if size > 0 else 0
     return f"{size:.{max(0, digits)}f} %"
-
-
-def rate_with_limits(value: float, low: float, high: float) -> str:
-    """A rate and its interval, if there is one: `2.3 % (2.2 … 2.4 %)`. A lower limit of next to nothing is 0."""
-    low = 0.0 if low < value / 100 else low
-    return rate(value) if math.isnan(low) else f"{rate(value)} ({rate(low).removesuffix(' %')} … {rate(high)})"
 
 
 def span(low: float, high: float) -> str:

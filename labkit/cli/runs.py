@@ -170,6 +170,3 @@ def import_command(
     for name in (name for name, test in tests.items() if isinstance(test, k6.Iterations)):
         said = "its figures count iterations. It has no latency, because an iteration includes the script's sleep"
         click.echo(f"{name} has no HTTP requests: {said}.", err=True)
-
-
-commands: list[click.Command] = [report_command, compare_command, export_command, import_command]

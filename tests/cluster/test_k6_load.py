@@ -7,11 +7,10 @@ from collections.abc import Iterator
 from concurrent.futures import BrokenExecutor
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import psutil
 import pytest
-from fix_load import DATA
+from fix_load import DATA, a_spec
 from fix_programs import needs
 
 from labkit.analysis import frames
@@ -19,7 +18,7 @@ from labkit.errors import BadInput, LoadError
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import k6
 from labkit.lab.load.arrivals import Closed, Open
-from labkit.lab.load.blocks import Blocks
+from labkit.lab.load.blocks import Blocks, Planned
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import LoadSpec
 from labkit.lab.load.targets import Target
@@ -32,7 +31,6 @@ from labkit.run.schema import Cell
 from labkit.run.store import RunStore
 
 pytestmark = needs("k6")
-TERMS = SimpleNamespace(warmup_s=0.3, timeout_s=5.0, seed=1)
 
 
 @pytest.fixture(scope="module")
@@ -45,9 +43,9 @@ def test_a_block_of_k6_stands_in_the_same_tables(service: Service, generators: G
     run = RunStore(tmp_path).create("read-scaling", {})
     through = ThroughService(service.url, 10, behind=("pg2", "pg3"))
     with Progress("measuring", 2, "s") as bar:
-        blocks = Blocks(run, generators, bar, TERMS)
+        blocks = Blocks(run, generators, bar, warmup_s=0.3, timeout_s=5.0, seed=1, live=None)
         for load in (GetUser(DATA), SearchUsers(DATA, hit_ratio=0.5)):
-            block = blocks.drive(load, through, Closed(10), 0.7, Cell(workload=load.name, arm="k6", round=0))
+            block = blocks.drive(Planned(Cell(workload=load.name, arm="k6", round=0), load, through, Closed(10), 0.7))
             assert block.sqlstates == {}
             assert block.generator_cpu_percent > 0
     run.mark("complete")
@@ -61,16 +59,8 @@ def test_a_block_of_k6_stands_in_the_same_tables(service: Service, generators: G
 @pytest.fixture
 def spec(tmp_path: Path) -> LoadSpec:
     """A load that goes on until it is stopped, on an address where nothing answers."""
-    return LoadSpec(
-        workload=GetUser(DATA),
-        targets=(Target("service", "http://127.0.0.1:9", 2),),
-        arrivals=Closed(2, think_s=0.1),
-        duration_s=60,
-        warmup_s=0,
-        timeout_s=5,
-        seed=1,
-        part=tmp_path / "ops.parquet",
-    )
+    nowhere = Target("service", "http://127.0.0.1:9", 2)
+    return a_spec(GetUser(DATA), [nowhere], Closed(2, think_s=0.1), tmp_path, duration_s=60)
 
 
 def test_what_k6_cannot_be_asked_is_refused_and_so_is_its_absence(
@@ -102,7 +92,7 @@ def test_failed_requests_are_counted_and_a_stop_file_ends_it(spec: LoadSpec, tmp
 
 
 def test_k6_ends_with_the_process_that_drives_it(spec: LoadSpec, generators: Generators) -> None:
-    load, (driver,) = generators.begin(spec), generators.pids
+    load, (driver,) = generators.begin(k6.run_load, spec), generators.pids
     wait_until(lambda: bool(psutil.Process(driver).children()), 20, "k6 to start")
     (test,) = psutil.Process(driver).children()
     generators.kill()

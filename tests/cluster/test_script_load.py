@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-from fix_load import drive, in_background, targets
+from fix_load import a_spec, drive, in_background, targets
 
 from labkit.errors import BadInput, LoadError
 from labkit.experiments import own_queries
@@ -21,13 +21,14 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import records
 from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.spec import LoadResult, LoadSpec
+from labkit.lab.load.spec import LoadSpec
 from labkit.lab.providers.attach.provider import AttachedNode
 from labkit.lab.workloads.script import asking
 from labkit.lab.workloads.script.mix import definitions
 from labkit.lab.workloads.script.reading import read
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.run.parts import Tables
+from labkit.run.schema import LoadFigures
 
 KNOWN = {"scale": 1, "default_seed": 1, "random_seed": 1, "most": 10}
 
@@ -48,19 +49,11 @@ def accounts(cluster: Cluster) -> Iterator[Node]:
 def load(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> LoadSpec:
     """Four users run the scripts for half a second."""
     scripts = tuple(read(text, f"{i}.sql", KNOWN) for i, text in enumerate(texts, 1))
-    return LoadSpec(
-        workload=Scripted("mine", scripts, weights, tuple(KNOWN.items()), writing=(True,) * len(scripts)),
-        targets=targets([node]),
-        arrivals=Closed(4, think_s=0.002),
-        duration_s=0.4,
-        warmup_s=0.1,
-        timeout_s=5.0,
-        seed=1,
-        part=tmp_path / "run" / "ops" / "part.parquet",
-    )
+    mix = Scripted("mine", scripts, weights, tuple(KNOWN.items()), writing=(True,) * len(scripts))
+    return a_spec(mix, targets([node]), Closed(4, think_s=0.002), tmp_path / "run", duration_s=0.4, warmup_s=0.1)
 
 
-def run(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> tuple[LoadResult, pd.DataFrame]:
+def run(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> tuple[LoadFigures, pd.DataFrame]:
     return drive(load(tmp_path, node, *texts, weights=weights))
 
 

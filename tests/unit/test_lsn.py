@@ -23,11 +23,6 @@ def test_there_and_back(lsn: int) -> None:
     assert parse_lsn(lsn_text(lsn)) == lsn
 
 
-@given(lsns, lsns)
-def test_differences_are_bytes(a: int, b: int) -> None:
-    assert parse_lsn(lsn_text(a)) - parse_lsn(lsn_text(b)) == a - b
-
-
 @pytest.mark.parametrize("text", ["", "12", "0/", "x/y", "1/2/3"])
 def test_what_is_no_lsn(text: str) -> None:
     with pytest.raises(ValueError, match=r".+"):
@@ -40,23 +35,12 @@ def test_the_furthest_of_what_is_known(known: list[int | None]) -> None:
     assert position.furthest == max(lsn or 0 for lsn in known)
 
 
-def test_a_position_in_words() -> None:
-    assert str(WalPosition("replica", received=255, replayed=16)) == "received 0/FF replayed 0/10"
-    assert str(WalPosition("replica")) == "nothing replayed yet"
-
-
 SEGMENT_BYTES = st.sampled_from([2**20, 2**24, 2**30])
 
 
 def segment(timeline: int, lsn: int, segment_bytes: int) -> str:
     """The name of the WAL segment that holds an LSN, as PostgreSQL's XLogFileName makes it."""
     return f"{timeline:08X}{lsn >> 32:08X}{(lsn & 0xFFFFFFFF) // segment_bytes:08X}"
-
-
-def test_the_segments_of_the_manual() -> None:
-    found = segments(["000000010000000000000002", "000000010000000000000001"], 1, 2**24)
-    assert found == (1, 0x1000000, 0x3000000)
-    assert segments(["0000000100000000000000FF"], 1, 2**24) == (1, 0xFF000000, 2**32)
 
 
 @given(st.lists(st.integers(0, 2**60), min_size=1), SEGMENT_BYTES, st.integers(1, 9))

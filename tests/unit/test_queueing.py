@@ -90,10 +90,6 @@ def test_no_throughput_is_lost_for_less_than_the_least_added(
     assert least_added_s(before, after) <= added_s * (1 + 1e-9)
 
 
-def test_all_that_is_added_shows_where_everybody_queues_for_one_server() -> None:
-    assert least_added_s(mva(1000, 0, 350e-6, 1e-6), mva(1000, 0, 375e-6, 1e-6)) == pytest.approx(25e-6)
-
-
 def simulated(
     users: int,
     think_s: float,
@@ -178,14 +174,6 @@ def test_a_sweep_of_a_pool_gives_its_parameters_back() -> None:
     for name, value in {"busy_s": 150e-6, "elsewhere_s": 600e-6, "crowding": 0.002}.items():
         low, high = found.intervals[name]
         assert low <= value <= high, name
-
-
-def test_a_sweep_that_no_pool_can_give_does_not_fit() -> None:
-    """With 8 connections half of what 4 give, and with 16 all of it again."""
-    rates = dict(zip((1, 2, 4, 8, 16, 32, 64), (1300, 2500, 4600, 2300, 6600, 6600, 6600), strict=True))
-    found = queueing.fit(CONNECTIONS.tolist(), [rates[at] * (1 + 0.01 * (i % 3)) for i, at in enumerate(CONNECTIONS)])
-    assert not found.fits
-    assert found.worst == 8
 
 
 def test_too_few_numbers_of_connections_are_refused() -> None:

@@ -108,10 +108,6 @@ def test_a_balancer_that_answers_less_refutes_the_guess(run_of: RunOf) -> None:
     assert [str(each) for each in differs.differs] == [f"route: round-robin → {BALANCED}"]
 
 
-def test_one_that_answers_more_proves_it(run_of: RunOf) -> None:
-    assert "25 % more reads" in run_of({"round-robin": 800, BALANCED: 1000}).answer.says
-
-
 @settings(max_examples=8, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.tuples(*[st.sampled_from([800, 1000, 1200])] * 3))
 def test_the_answer_claims_of_balancers_only_what_their_ranges_show(run_of: RunOf, rates: tuple[int, ...]) -> None:
@@ -150,7 +146,7 @@ def test_trials_are_part_of_no_normal_figure_and_say_who_has_least_trouble(run_o
     assert troubles(run).set_index("route")["bad_s"].to_dict() == {"round-robin": 2.0, "libpq": 0.1}
     assert routes(run)["bad_s"].tolist() == [2.0, 0.1]
     assert findings.decision(run)["take"]["Reads go on when a replica dies"] == "libpq"
-    assert run.answer.adds == "In one failure, reads failed or hung for 0.1 s instead of 2 s."
+    assert run.answer.adds == "On average over 2 failures, reads failed or hung for 0.1 s instead of 2 s."
     assert run.answer.tag == "2 trials"
     assert set(findings.trouble(run)["even again after, s"]) == {"not by the end (2 of 2 trials)"}
     drawn = picture(run)

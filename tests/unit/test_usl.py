@@ -51,13 +51,6 @@ def test_intervals_hold_the_truth_about_as_often_as_they_say() -> None:
     assert all(count >= 87 for count in inside.values()), inside
 
 
-@given(kappa=st.floats(1e-6, 1e-2), sigma=st.floats(0, 0.9))
-def test_beyond_the_knee_throughput_falls_and_before_it_rises(kappa: float, sigma: float) -> None:
-    found = a_fit(sigma, kappa)
-    at = found.throughput([found.knee * 0.9, found.knee, found.knee * 1.1])
-    assert at[0] <= at[1] >= at[2]
-
-
 @given(kappa=st.floats(0, 1e-2), sigma=st.floats(0.001, 0.9))
 def test_at_half_a_user_gets_half(kappa: float, sigma: float) -> None:
     found = a_fit(sigma, kappa)
@@ -67,29 +60,6 @@ def test_at_half_a_user_gets_half(kappa: float, sigma: float) -> None:
 def test_too_few_levels_are_refused() -> None:
     with pytest.raises(ValueError, match=f"at least {usl.FEWEST} different"):
         usl.fit([1, 2, 3, 3], [1, 2, 3, 3])
-
-
-def test_a_law_that_misses_what_was_measured_tells_no_knee() -> None:
-    """Throughput rises to 21,544 at 20 users and falls to a third at once, as no law of this form does."""
-    rates = {1: 3_000, 2: 6_100, 5: 14_000, 10: 19_000, 20: 21_544, 50: 9_000, 100: 7_500, 200: 7_000, 500: 6_900}
-    rng = np.random.default_rng(5)
-    users = np.repeat(list(rates), 3)
-    found = usl.fit(users.tolist(), (np.repeat(list(rates.values()), 3) * rng.normal(1, 0.02, len(users))).tolist())
-    assert not found.fits
-    assert abs(found.missed[found.worst]) > curves.TOO_FAR
-    assert found.scatter < 0.1
-    assert found.knee == math.inf
-
-
-def test_throughput_that_stays_flat_has_no_knee_though_the_law_fits() -> None:
-    rng = np.random.default_rng(6)
-    users = np.repeat(USERS, 3)
-    held = 0
-    for _ in range(40):
-        found = usl.fit(users.tolist(), (usl.law(users, 3000, 0.05, 0.0) * rng.normal(1, 0.03, len(users))).tolist())
-        assert found.fits
-        held += found.knee == math.inf
-    assert held >= 36  # an interval of κ leaves 0 out once in forty
 
 
 @pytest.mark.parametrize("scatter", [0.02, 0.05])

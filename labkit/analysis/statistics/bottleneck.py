@@ -34,7 +34,7 @@ from labkit.analysis.frames.diagnosis import busy_percent
 from labkit.analysis.frames.host_cpu import account_of
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.recorded import MeasuredBlock, counted, short, short_rounds
-from labkit.analysis.frames.rows import each, matching
+from labkit.analysis.frames.rows import each, grouped, matching
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.words import cores, count, interval, number, percent
 from labkit.checkers import offered
@@ -46,13 +46,13 @@ from labkit.units import all_of
 UNKNOWN = "unknown"
 GAIN_THAT_MATTERS = SHARE_THAT_MATTERS
 """A share of throughput: a change that may have gained this much is not reported as useless."""
-LIMITS: Mapping[Intervention, str] = {
-    "connections doubled": "pool",
-    "users halved": "users",
-    "one load generator more": "client",
-    "CPU limit doubled": "servers",
+_TRIED: Mapping[Intervention, tuple[str, str]] = {
+    "connections doubled": ("pool", "twice the connections"),
+    "users halved": ("users", "half the users"),
+    "one load generator more": ("client", "one load generator more"),
+    "CPU limit doubled": ("servers", "twice the CPU limit"),
 }
-"""What was the limit if a change raised throughput."""
+"""What was the limit if a change raised throughput, and the change in words."""
 WORDS = {
     "offered": "the load that was offered",
     "pool": "the number of connections",
@@ -61,12 +61,6 @@ WORDS = {
     "servers": "the servers' CPU limit",
     "host": "the CPU of the machine",
     UNKNOWN: "unknown",
-}
-_CHANGED = {
-    "connections doubled": "twice the connections",
-    "users halved": "half the users",
-    "one load generator more": "one load generator more",
-    "CPU limit doubled": "twice the CPU limit",
 }
 _ORDER = list(get_args(Intervention))
 _COLUMNS = ["workload", "arm", "intervention", "before_per_s", "after_per_s", "relative", "low", "high", "n"]
@@ -83,7 +77,7 @@ def interventions(run: Run) -> pd.DataFrame:
     block answered nothing. n: int, rounds that have both.
     """
     rows = []
-    for (workload, arm), blocks in _by_cell(short_rounds(run)).items():
+    for (workload, arm), blocks in grouped(short_rounds(run), lambda block: _cell(block.facts)).items():
         by_change: dict[str, dict[int, MeasuredBlock]] = {}
         for block in blocks:
             by_change.setdefault(str(block.facts.intervention), {})[block.facts.round] = block
@@ -113,7 +107,7 @@ def more_connections(run: Run) -> pd.DataFrame:
     """
     blocks = counted(run)
     in_rounds = len({(block.workload, block.arm, block.round) for block in blocks}) == len(blocks)
-    pools = {(block.workload, block.arm): sum(block.connections.values()) for block in blocks}
+    pools = {_cell(block): sum(block.connections.values()) for block in blocks}
     alone = {
         (pair.against, pair.arm)
         for pair in compare.comparisons(run)
@@ -144,7 +138,7 @@ def bottleneck(run: Run) -> pd.DataFrame:
     everything was, see `busy_percent`, which alone does not show what the limit was.
     """
     tried, in_arms = interventions(run), more_connections(run)
-    tried_in, measured_in = _by_cell(short(run)), _by_cell(counted(run))
+    tried_in, measured_in = grouped(short(run), _cell), grouped(counted(run), _cell)
     rows = []
     for (workload, arm), blocks in measured_in.items():
         mine = tried_in.get((workload, arm), [])
@@ -161,12 +155,8 @@ def bottleneck(run: Run) -> pd.DataFrame:
     return found.merge(busy_percent(run), how="left", on=["workload", "arm"])
 
 
-def _by_cell(blocks: Sequence[Any]) -> dict[tuple[str, str], list[Any]]:
-    found: dict[tuple[str, str], list[Any]] = {}
-    for block in blocks:
-        facts = block.facts if isinstance(block, MeasuredBlock) else block
-        found.setdefault((facts.workload, facts.arm), []).append(block)
-    return found
+def _cell(block: LoadBlock) -> tuple[str, str]:
+    return block.workload, block.arm
 
 
 def _alike(measured: Sequence[LoadBlock], short: Sequence[LoadBlock]) -> list[LoadBlock]:
@@ -211,13 +201,10 @@ class _Change:
 
 def _changes(short: Sequence[Any], wider: Sequence[Any]) -> list[_Change]:
     """Those of the short rounds and those of arms with more connections; twice as many are reported once."""
-    found = [
-        _Change(LIMITS["connections doubled"], _instead(row), row.relative, row.low, row.high, row.n, "measured")
-        for row in wider
-    ]
+    found = [_Change("pool", _instead(row), row.relative, row.low, row.high, row.n, "measured") for row in wider]
     measured = any(row.after == 2 * row.before for row in wider)
     return found + [
-        _Change(LIMITS[row.intervention], _CHANGED[row.intervention], row.relative, row.low, row.high, row.n)
+        _Change(*_TRIED[row.intervention], row.relative, row.low, row.high, row.n)
         for row in short
         if not (measured and row.intervention == "connections doubled")
     ]

@@ -6,9 +6,10 @@ import math
 from dataclasses import dataclass
 
 from labkit.analysis.answers import changes, digits, doubts, loads
+from labkit.analysis.answers.changes import MOST_ROWS
 from labkit.analysis.charts import Bar, Bars, Below, Beside, Chart, Tone
 from labkit.analysis.frames import searches
-from labkit.analysis.frames.rows import each
+from labkit.analysis.frames.rows import each, grouped
 from labkit.analysis.report.tables import original_differences
 from labkit.analysis.statistics.bottleneck import UNKNOWN, WORDS, bottleneck
 from labkit.analysis.words import arm_words, capital
@@ -19,7 +20,6 @@ from labkit.run.store import Run
 from labkit.units import count
 
 _QUESTION = "When do more nodes answer more reads than the primary alone?"
-_MOST_ROWS = 6
 _TONES: dict[str, Tone] = {"better": "blue", "worse": "red", "nothing": "grey"}
 
 
@@ -72,7 +72,7 @@ def answer(run: Run) -> Answer:
         adds=adds,
         short=short,
         setup=loads.setup(run),
-        rows=tuple(_row(case, several) for case in (cases if len(cases) <= _MOST_ROWS else widest)[:_MOST_ROWS]),
+        rows=tuple(_row(case, several) for case in (cases if len(cases) <= MOST_ROWS else widest)[:MOST_ROWS]),
         sides=(arm_words(PRIMARY_ONLY), "this arm"),
         doubts=(*doubts.confounded(run), *doubts.of_the_load(run)),
         next=(_how_sure(told), _limits(run, told), *_original(run, cases)),
@@ -85,15 +85,9 @@ def picture(run: Run) -> Chart | None:
     if not cases:
         return None
     most = 1 + max(max(0.0, case.row.change or 0.0, case.row.high or 0.0) for case in cases)
-    panels: dict[str, dict[str, list[_Case]]] = {}
-    for case in cases:
-        panels.setdefault(case.workload, {}).setdefault(case.budget, []).append(case)
-    return Below(
-        [
-            Beside([_panel(mine, most, named=len(panels) > 1) for mine in budgets.values()])
-            for budgets in panels.values()
-        ]
-    )
+    loads = grouped(cases, lambda case: case.workload)
+    rows = (grouped(mine, lambda case: case.budget).values() for mine in loads.values())
+    return Below([Beside([_panel(mine, most, named=len(loads) > 1) for mine in row]) for row in rows])
 
 
 def _cases(run: Run) -> list[_Case]:

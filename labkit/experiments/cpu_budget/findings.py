@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 import pandas as pd
 
@@ -70,10 +68,7 @@ def table(run: Run) -> pd.DataFrame:
         }
         for row in each(speedup(run))
     }
-    found = pd.DataFrame.from_dict(rows, orient="index")
-    found.index = pd.MultiIndex.from_tuples(found.index)
-    return found
+    return pd.DataFrame.from_dict(rows, orient="index")
 
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)

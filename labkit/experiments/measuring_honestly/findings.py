@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 import pandas as pd
 
@@ -51,10 +49,8 @@ def cold_table(run: Run) -> pd.DataFrame:
         (f"first {WARM_AFTER_S:g} s", latency[asked_s < WARM_AFTER_S]),
         ("after it", latency[asked_s >= WARM_AFTER_S]),
     ):
-        p50, p99, slowest = of_values(mine, 50, 99, 100).tolist()
-        rows[name] = {"requests": number(len(mine))} | {
-            label: number(value) for label, value in (("p50, ms", p50), ("p99, ms", p99), ("max, ms", slowest))
-        }
+        p50, p99, slowest = map(number, of_values(mine, 50, 99, 100).tolist())
+        rows[name] = {"requests": number(len(mine)), "p50, ms": p50, "p99, ms": p99, "max, ms": slowest}
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
@@ -148,5 +144,4 @@ def self_comparisons(run: Run, metric: str = "requests_per_s") -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["comparison", "metric", *compare.FIELDS, "differs"])
 
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)

@@ -10,6 +10,7 @@ from labkit import interrupts
 from labkit.checkers import consistency
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments import own_queries
+from labkit.experiments.paired import in_round
 from labkit.experiments.read_consistency.parameters import CONTROL, ReadConsistency
 from labkit.experiments.read_consistency.scenarios import DEADLINE_S, Scenario
 from labkit.experiments.room import check_sessions
@@ -33,6 +34,7 @@ from labkit.run.store import Run
 
 _WAITS_FOR_LSN = 19
 """The first version of PostgreSQL that has WAIT FOR LSN."""
+_OF_THE_LOAD = ("from_ns", "warm_until_ns", "to_ns", "sqlstates", "problems", "generator_cpu_percent")
 
 
 def read_consistency(parameters: ReadConsistency) -> Run:
@@ -46,13 +48,10 @@ def read_consistency(parameters: ReadConsistency) -> Run:
         return recorded(p)
     _check_servers(p)
     plan = [
-        (r, scenario, policy)
-        for r in range(p.rounds)
-        for scenario in p.scenarios
-        for policy in (p.policies if r % 2 == 0 else p.policies[::-1])
+        (r, scenario, policy) for r in range(p.rounds) for scenario in p.scenarios for policy in in_round(r, p.policies)
     ]
     with on_cluster(p) as (run, cluster), _table(p, cluster), Generators() as generators:
-        check_sessions(p.sessions, p.to_each_node, cluster, p.provider)
+        check_sessions(p, cluster)
         scripts = own_queries.for_sessions(p, run, cluster) if p.own else None
         run.update(planned=Counter(f"{policy} {scenario}" for _, scenario, policy in plan))
         with accounted(run, cluster, generators.pids), Progress("measuring", len(plan), "blocks") as bar:
@@ -79,19 +78,7 @@ def _drive(
     registers.prepare(cluster, p.registers + p.sessions, DEADLINE_S)
     primary, replicas = cluster.primary().name, [node.name for node in cluster.replicas()]
     observed = {CONTROL: [primary, primary], "sticky-replica": replicas}.get(policy, [primary, *replicas])
-    asked = SessionWork(
-        sessions=p.sessions,
-        think_s=p.think_s,
-        registers=p.registers,
-        reloads=p.reloads,
-        levels=p.levels,
-        after_write_s=p.after_write_s,
-        wait_s=p.wait_s,
-        warmup_s=p.warmup_s,
-        timeout_s=p.timeout_s,
-        seed=p.seed + r,  # the policies of a round are asked the same
-        scripts=scripts,
-    )
+    asked = SessionWork.of(p, p.seed + r, scripts)  # the policies of a round are asked the same
     started = _started(cluster) if scenario == "steady" else {}
     with sessions(cluster, run, generators, policy, asked, number, observed) as load:
         happens = Scenario(scenario, cluster, run.now_ns, load.follow)
@@ -123,14 +110,9 @@ def _drive(
         observers=len(observed),
         registers=p.registers,
         bound_ms=p.bound_ms,
-        from_ns=result.from_ns,
-        warm_until_ns=result.warm_until_ns,
-        to_ns=result.to_ns,
         disturbances=happens.disturbances,
         gone=gone,
-        sqlstates=result.sqlstates,
-        problems=result.problems,
-        generator_cpu_percent=result.cpu_percent,
+        **{name: result[name] for name in _OF_THE_LOAD},
         **judged.as_json(),
     )
 

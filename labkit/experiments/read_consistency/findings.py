@@ -2,23 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 import pandas as pd
 
 from labkit import renamed
 from labkit.analysis.frames.rows import each
 from labkit.experiments.read_consistency.promises import ANOMALIES
-from labkit.experiments.read_consistency.rates import (
-    anomalies,
-    blocks,
-    costs,
-    failure,
-    first_scenario,
-    gone,
-    pauses,
-)
+from labkit.experiments.read_consistency.rates import anomalies, blocks, costs, failure, first_scenario, gone, pauses
 from labkit.experiments.read_consistency.tables import table as table
 from labkit.experiments.read_consistency.witnesses import witness as witness
 from labkit.names import PRIMARY_ONLY
@@ -59,5 +49,4 @@ def _failed(run: Run) -> list[str]:
     return [*lost, *filter(None, map(failure, blocks(run)))]
 
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)

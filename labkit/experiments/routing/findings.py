@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pandas as pd
 
@@ -44,9 +44,7 @@ def table(run: Run) -> pd.DataFrame:
         }
         for row in each(costs(run))
     }
-    found = pd.DataFrame.from_dict(rows, orient="index")
-    found.index = pd.MultiIndex.from_tuples(found.index)
-    return found
+    return pd.DataFrame.from_dict(rows, orient="index")
 
 
 def trouble(run: Run) -> pd.DataFrame:
@@ -65,9 +63,7 @@ def trouble(run: Run) -> pd.DataFrame:
     }
     if not rows:
         return Words({"": ["none was tried"]}, index=["failures"])
-    found = pd.DataFrame.from_dict(rows, orient="index")
-    found.index = pd.MultiIndex.from_tuples(found.index)
-    return found
+    return pd.DataFrame.from_dict(rows, orient="index")
 
 
 def _even_again(row: Any) -> str:
@@ -82,5 +78,4 @@ def decision(run: Run) -> pd.DataFrame:
     return Words(pd.DataFrame.from_dict(made or {"nothing to choose": {"take": UNKNOWN}}, orient="index"))
 
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)

@@ -6,6 +6,7 @@ Through a failover there are writes too, on the routes that lead to the primary.
 from __future__ import annotations
 
 import contextlib
+import functools
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -87,17 +88,16 @@ class _NotBegun(Exception):
 def _try(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, what: Trouble, number: int, p: Routing) -> None:
     run, first = reads.run, len(reads.run.blocks)
     stop_file = layout.stop(run.path)
-    reading = reads.load(p.asked[0], hit_ratio=p.hit_ratio)
+    reading = reads.loads[p.asked[0]]
     asked: list[tuple[ReadRoute, Serves, Workload]] = [(route, ways.to(route, p.pool), reading) for route in routes]
     if what in FAILOVERS:
         writing.prepare(ways.cluster, rows := AppendRows())
         asked += [(route, way, rows) for route in routes if (way := ways.to_primary(route, p.pool)) is not None]
     specs = [_load(reads.run, way, load, first + i, what, p) for i, (_, way, load) in enumerate(asked)]
     loads = SideBySide(specs, stop_file.with_suffix(".begun"), stop_file)
-    future = reads.generators.begin_other(run_side_by_side, loads)
     with contextlib.ExitStack() as ends:
         ends.callback(loads.begun.unlink, missing_ok=True)
-        ends.enter_context(Background(future, stop_file, _ENDING_S))
+        future = ends.enter_context(Background(reads.generators, run_side_by_side, loads, _ENDING_S)).future
         wait_until(lambda: loads.begun.exists() or future.done(), _BEGUN_S, "the loads to begin")
         if future.done() and isinstance(why := future.exception(), LoadError):
             for spec in specs:
@@ -150,31 +150,18 @@ def _judged(run: Run, block: LoadBlock, happened: Happened, replicas: int) -> Th
 
 
 @contextlib.contextmanager
-def _killed(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[Happened]:
-    """Its server is killed, and started again."""
+def _gone(cluster: Cluster, node: Node, run: Run, p: Routing, *, paused: bool = False) -> Iterator[Happened]:
+    """Its server is killed and started again, or paused: then connections stay open, and nothing answers."""
     control = _killable(node)
+    stop, go_on = (control.pause, control.resume) if paused else (control.kill, node.control.start)
     happened = Happened(node.name, run.now_ns())
-    control.kill()
+    stop()
     try:
         time.sleep(p.trouble_s)
     finally:
-        node.control.start()
-    node.wait_ready(_WHOLE_S)
-    happened.back_ns = run.now_ns()
-    yield happened
-    cluster.wait_streaming(_WHOLE_S)
-
-
-@contextlib.contextmanager
-def _paused(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[Happened]:
-    """Its processes stand still: connections stay open, new ones are taken by the kernel, and nothing answers."""
-    control = _killable(node)
-    happened = Happened(node.name, run.now_ns())
-    control.pause()
-    try:
-        time.sleep(p.trouble_s)
-    finally:
-        control.resume()
+        go_on()
+    if not paused:
+        node.wait_ready(_WHOLE_S)
     happened.back_ns = run.now_ns()
     yield happened
     cluster.wait_streaming(_WHOLE_S)
@@ -239,8 +226,8 @@ def _killable(node: Node) -> Killable:
 
 
 _HAPPENS: dict[Trouble, Callable[[Cluster, Node, Run, Routing], contextlib.AbstractContextManager[Happened]]] = {
-    "killed": _killed,
-    "paused": _paused,
+    "killed": _gone,
+    "paused": functools.partial(_gone, paused=True),
     "behind": _behind,
     "failover": _failover,
     "patroni-failover": _failover,

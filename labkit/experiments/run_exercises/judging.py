@@ -25,13 +25,13 @@ class RunExercise:
     """
 
     name: str
-    lesson: str
     task: str
     experiment: str
     check: Check
     answer: tuple[str, ...] = ()
     parameters: tuple[str, ...] = ()
     caution: str = ""
+    lesson: str = ""  # the notebook that sets it, where that is not the one of its experiment
 
     def judge_own(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[Point]]:
         """The run that is meant where none is named, and its points. Raises RunError if no run can be judged.

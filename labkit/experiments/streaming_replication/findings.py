@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -109,9 +109,7 @@ def table(run: Run) -> pd.DataFrame:
         }
         for row in each(differences(run))
     }
-    found = pd.DataFrame.from_dict(rows, orient="index")
-    found.index = pd.MultiIndex.from_tuples(found.index)
-    return found
+    return pd.DataFrame.from_dict(rows, orient="index")
 
 
 def topology(run: Run, when: str = "before") -> pd.DataFrame:
@@ -177,5 +175,4 @@ def validity(run: Run) -> list[str]:
     return [] if last == "lost" else [f"the slot was never lost, its status stayed {last}"]
 
 
-if not TYPE_CHECKING:
-    __getattr__ = renamed.names(__name__)
+renamed.names(__name__)

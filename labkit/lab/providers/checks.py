@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,8 +15,8 @@ from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node, named_by
 from labkit.lab.providers import names
 from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.remedies import advice, setting
-from labkit.units import MIB
+from labkit.remedies import Remedy, advice, setting
+from labkit.units import MIB, count
 
 if TYPE_CHECKING:
     from labkit.lab.cluster.cluster import Cluster
@@ -33,7 +33,8 @@ NODE_FACTS = (
 )
 """Settings that are given on each node's command line; an experiment cannot name them."""
 
-
+CONNECTION_OPTIONS = {"sslmode": "disable", "gssencmode": "disable"}
+"""What stays on one machine needs no encryption, and asking a server about it costs two round trips per connection."""
 FREE_DISK = (advice("free some"), setting("LABKIT_DATA", "a folder on a larger disk"))
 
 
@@ -69,6 +70,22 @@ FIXED_SETTINGS = (
     "max_prepared_transactions",
     "max_locks_per_transaction",
 )
+
+
+def check_replicas(spec: ClusterSpec, nodes: int, fewer: Remedy) -> None:
+    """Raises ClusterError if the cluster has more nodes than are asked for; `fewer` takes some away."""
+    if nodes > len(spec.node_names):
+        raise ClusterError(
+            f"cluster {spec.name} has {count(nodes - 1, 'replica')}, but the request is for {spec.replicas}",
+            remedy=[advice(f"ask for {nodes - 1}"), advice("take another name"), fewer],
+        )
+
+
+def other_ports(spec: ClusterSpec, ports: Iterable[int], recreate: Remedy, effect: str = "") -> ClusterError:
+    """The error, not raised, for a cluster that does not listen from the base port that is asked for."""
+    has = f"cluster {spec.name} listens on {', '.join(map(str, ports))}"
+    reason = f"{has}, but the request is for base port {spec.base_port}{effect}"
+    return ClusterError(reason, remedy=[advice("leave it out"), recreate])
 
 
 def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:
@@ -134,6 +151,16 @@ def check_fixed(cluster: Cluster, differing: Collection[str]) -> None:
             f"{', '.join(fixed)} cannot change in cluster {cluster.name}, whose replicas depend on it",
             remedy=cluster.remedy("recreate", "with the new value"),
         )
+
+
+def need_restart(nodes: Sequence[Node], differing: Collection[str]) -> list[Node]:
+    """Have running servers read their settings again; returns those that use the changed ones only after a restart."""
+    found = []
+    for node in nodes:
+        with node.session() as connection:
+            sql.reload(connection)
+            found += [node] if sql.needs_restart(connection, differing) else []
+    return found
 
 
 def alone_on(folder: Path, cluster: str, deadline_s: float) -> contextlib.AbstractContextManager[None]:

@@ -12,10 +12,10 @@ from labkit.lab.load.background import Background
 from labkit.lab.load.sessions.generator import run_sessions
 from labkit.lab.load.sessions.spec import SessionsSpec, SessionWork
 from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import LoadResult
 from labkit.lab.load.targets import Target
 from labkit.names import ReadPolicy
 from labkit.run import layout
+from labkit.run.schema import LoadFigures
 from labkit.run.store import Run
 
 _READY_S = 60.0
@@ -31,7 +31,7 @@ def sessions(
     asked: SessionWork,
     block: int,
     observed: Sequence[str],
-) -> Iterator[Background[LoadResult]]:
+) -> Iterator[Background[LoadFigures]]:
     """Sessions that read by this policy while the with-block runs. Raises ClusterError, LoadError."""
     primary = cluster.primary()
     nodes = [primary, *(node for node in cluster.replicas() if node is not primary)]
@@ -52,7 +52,7 @@ def sessions(
     )
     route.point(spec.route, primary.name)
     try:
-        with Background(generators.begin_other(run_sessions, spec), spec.stop_file, _ENDING_S, spec.route) as load:
+        with Background(generators, run_sessions, spec, _ENDING_S, spec.route) as load:
             load.wait_until(spec.ready_file.exists, _READY_S, "the sessions to connect")
             yield load
     finally:
