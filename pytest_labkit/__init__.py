@@ -18,6 +18,13 @@ if TYPE_CHECKING:
     from labkit import TemporaryCluster
 
 
+_CLUSTER: pytest.StashKey[TemporaryCluster] = pytest.StashKey()
+_USED = pytest.StashKey[bool]()
+"""Whether a test has had `postgres_cluster` since the last reset."""
+_CLEAN = pytest.StashKey[bool]()
+"""Whether the test that runs now began with a clean cluster, or with none."""
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("labkit_replicas", "how many replicas postgres_cluster has (default: 2)", default="2")
     parser.addini("labkit_settings", "PostgreSQL's settings for postgres_cluster, NAME = VALUE", type="linelist")
@@ -31,14 +38,27 @@ def postgres_session_cluster(pytestconfig: pytest.Config) -> Iterator[TemporaryC
     replicas, settings = _asked(pytestconfig)
     with labkit.cluster(replicas, settings=settings) as cluster:
         cluster.snapshot()
+        pytestconfig.stash[_CLUSTER] = cluster
         yield cluster
+        del pytestconfig.stash[_CLUSTER]
 
 
 @pytest.fixture
-def postgres_cluster(postgres_session_cluster: TemporaryCluster) -> TemporaryCluster:
+def postgres_cluster(postgres_session_cluster: TemporaryCluster, pytestconfig: pytest.Config) -> TemporaryCluster:
     """A PostgreSQL primary and its replicas, clean for this test: kill them, cut their links, fail over."""
-    postgres_session_cluster.reset()
+    if not pytestconfig.stash[_CLEAN]:  # it is asked for by `getfixturevalue`
+        postgres_session_cluster.reset()
+    pytestconfig.stash[_USED] = True
     return postgres_session_cluster
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Reset before any fixture of the test: a reset ends their connections, and they must not meet old faults."""
+    stash = item.config.stash
+    stash[_CLEAN] = _CLUSTER not in stash
+    if _CLUSTER in stash and (stash.get(_USED, False) or "postgres_cluster" in getattr(item, "fixturenames", ())):
+        stash[_CLUSTER].reset()
+        stash[_USED], stash[_CLEAN] = False, True
 
 
 def _asked(config: pytest.Config) -> tuple[int, dict[str, str]]:

@@ -15,11 +15,11 @@ _WORD = re.compile(rf"[\w-]{{{_LEAST},}}", re.ASCII)
 
 def hide(report: pytest.TestReport, passwords: Collection[str]) -> None:
     """Write *** for each password in the traceback and in the captured output."""
-    known = "\n".join(passwords)
+    known, whole = "\n".join(passwords), re.compile("|".join(map(re.escape, passwords)))
 
     def without(value: Any) -> Any:
         if isinstance(value, str):
-            return _WORD.sub(lambda word: "***" if word[0] in known else word[0], value)
+            return _WORD.sub(lambda word: "***" if word[0] in known else word[0], whole.sub("***", value))
         if type(value) in (list, tuple):
             return type(value)(map(without, value))
         if type(value).__module__.startswith("_pytest._code"):  # the parts of a traceback

@@ -200,7 +200,7 @@ class Cluster(renamed.Members):
         with self.primary().session() as connection:
             target = sql.flush_wal(connection)
         give_up = time.monotonic() + deadline_s
-        for node in self.replicas():
+        for node in self._catching_up():
             with node.session() as connection:
 
                 def caught_up(connection: Connection = connection) -> bool:
@@ -215,6 +215,10 @@ class Cluster(renamed.Members):
                     if why := stalls.why_behind(connection, target, 0.0):
                         error.reason += f": {why}"
                     raise
+
+    def _catching_up(self) -> list[Node]:
+        """The replicas that `wait_for_catchup` waits for."""
+        return self.replicas()
 
     def _check_catches_up(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:
         """Raises ClusterError if it is of no use to wait. Here it is: labkit, or a manager, may be about to mend it."""

@@ -235,8 +235,14 @@ def _rewind(new: Node, control: Repairable) -> None:
         "pg_rewind",
         f"--target-pgdata={control.data}",
         f"--source-server={make_conninfo('', **source)}",
+        *_unsynced(new),
         password=password,
     )
+
+
+def _unsynced(new: Node) -> list[str]:
+    """Where the servers do not wait for the disk, their programs need not."""
+    return ["--no-sync"] if new.settings(["fsync"])["fsync"] == "off" else []
 
 
 def _copy(new: Node, old: Node, control: Repairable) -> None:
@@ -255,6 +261,7 @@ def _copy(new: Node, old: Node, control: Repairable) -> None:
         "--wal-method=stream",
         "--checkpoint=fast",
         "--no-password",
+        *_unsynced(new),
         password=str(conninfo_to_dict(new.conninfo("replication"))["password"]),
     )
 

@@ -11,11 +11,12 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit import paths
 from labkit.errors import BadInput, ClusterError
-from labkit.lab.cluster import sql
+from labkit.lab.cluster import sql, stalls
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node, User, role_or_none, why_detached
 from labkit.lab.cluster.url import Url
 from labkit.lab.failover import FailoverSteps, Policy, Refused, note, rejoining, switchover
+from labkit.lab.failover.rules import commits_in_words
 from labkit.lab.managers import links
 from labkit.lab.managers.own_steps.returning import bring_back
 from labkit.lab.temporary import servers
@@ -34,6 +35,9 @@ class TemporaryCluster(Cluster):
 
     Nothing happens by itself: the test kills, freezes or cuts off a node, and the test calls `failover` and `rejoin`.
     Methods take a node or its name. They return when the change is in force, and raise ClusterError if it is not.
+
+    Attributes:
+        lost_commits: how many commits the last failover has lost; None if they could not be counted.
     """
 
     def __init__(self, made: Cluster, folder: Path, port: int) -> None:
@@ -41,6 +45,7 @@ class TemporaryCluster(Cluster):
         self._ports = {node.name: node.port for node in made.nodes}
         self._links = links.up(folder, self._ports, primary=port)
         self._snapshot: KeptFolders | None = None
+        self.lost_commits: int | None = 0
         nodes: list[Node] = [TemporaryNode(node, self._links.peer(node.name)) for node in made.nodes]
         super().__init__(made.name, made.provider, nodes, binaries=made.binaries, version=made.version)
 
@@ -70,23 +75,27 @@ class TemporaryCluster(Cluster):
             self._links.slow(found.name, delay_ms)
 
     def mend(self, node: Node | str) -> None:
-        """End the cut and the delay of this node. Those of other nodes stay."""
+        """End the cut and the delay of this node; what is on its way still comes late. Those of other nodes stay."""
         with self._doing("mend", node) as found:
             self._links.mend(found.name)
 
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
         """Until the replicas have replayed all that is committed now; not those that are down, frozen or cut off.
 
-        Raises WaitTimeout; ClusterError at once if the primary is cut off, or a replica does not follow it.
+        Raises WaitTimeout; ClusterError if the primary is cut off, or a replica was left behind by a failover.
         """
-        primary, reached, cut = self.primary(), self.without(""), self._links.are_cut()
-        if primary.name in cut:
-            raise self._is_cut(primary, "no replica catches up")
-        reached.nodes = [node for node in self.nodes if node.name not in cut]
-        for node in reached.replicas():
-            if reason := why_detached(node, self.without(primary.name).nodes):
-                raise ClusterError(reason, node=node.name, remedy=self._rejoins(node))
-        reached.wait_for_catchup(deadline_s)
+        with self._here():
+            if (primary := self.primary()).name in self._links.are_cut():
+                raise self._is_cut(primary, "no replica catches up")
+            super().wait_for_catchup(deadline_s)
+
+    def _catching_up(self) -> list[Node]:
+        return [node for node in self.replicas() if node.name not in self._links.are_cut()]
+
+    def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
+        reason = why_detached(node, self.without(self.primary().name).nodes)
+        if reason and stalls.why_behind(connection, target, deadline_s):  # it may stream from another replica
+            raise ClusterError(reason, node=node.name, remedy=self._rejoins(node))
 
     # --- who is primary ---------------------------------------------------------------------------------------------
 
@@ -99,24 +108,33 @@ class TemporaryCluster(Cluster):
         start as a replica. A replica that is down, frozen or cut off is left behind until its `rejoin`. `old` names the
         old primary where a replica was promoted by hand.
 
-        Raises Refused, with nothing changed, if commits would be lost, unless `accept_data_loss`.
+        Commits that waited for no replica may be lost, as in production: `lost_commits` counts them. Raises Refused,
+        with nothing changed, if synchronous commits may be lost, another replica has more than `to`, or more than
+        16 MiB of WAL are missing; `accept_data_loss` promotes all the same.
         """
         successor, failed = self._name(to), self._name(old)
         policy = Policy(accept_data_loss=accept_data_loss, priorities=switchover.only(self, successor))
-        with paths.data_in(self._data), self._cut_ones_silent():
+        with self._here(), self._cut_ones_silent():
             if not failed and note.read(self) is None and "primary" in self.roles().values():
                 helps = [advice("kill it, freeze it or cut it off first"), advice("`cluster.switchover()` replaces it")]
                 serving = next(name for name, role in self.roles().items() if role == "primary")
                 raise ClusterError(
                     "it is primary and answers: there is nothing to fail over", node=serving, remedy=helps
                 )
+            if successor in self._links.are_cut():
+                raise self._is_cut(self.node(successor), "no replica could follow it")
+            if successor:
+                self.node(successor).role()  # raises if it does not answer
             with contextlib.closing(FailoverSteps(self, failed or None, policy, log=_say)) as steps:
                 if steps.serves_again():
                     steps.give_up()
                     raise ClusterError("it answers as primary again: the failover is given up", node=steps.old.name)
                 new = steps.run()
-        if steps.decision and steps.decision.loss:
-            _logger.warning("the failover to %s has lost %s", new.name, steps.decision.loss)
+        assert steps.decision is not None
+        loss, unproven = steps.decision.loss, bool(steps.decision.refusals)
+        self.lost_commits = loss.commits if loss else None if unproven else 0
+        if self.lost_commits != 0:
+            _logger.warning("the failover to %s has lost %s", new.name, commits_in_words(self.lost_commits))
         for reason in steps.left_behind.values():
             _logger.warning("%s", reason)
         return new
@@ -129,7 +147,7 @@ class TemporaryCluster(Cluster):
         successor, old = self._name(to), self.primary()
         self._check_reached("there is no switchover")
         switchover.check_successor(self, old, successor)
-        with paths.data_in(self._data):
+        with self._here():
             try:
                 new = switchover.switch_over(self, old, successor, Policy.deadline_s, _say)
             except Refused:
@@ -138,10 +156,11 @@ class TemporaryCluster(Cluster):
         self.rejoin(old)
         return new
 
-    def rejoin(self, node: Node | str) -> None:
+    def rejoin(self, node: Node | str) -> str:
         """Make a node a replica of the primary again, whatever was done to it, and wait until it streams.
 
-        It is mended, resumed and started as needed. Commits that only it has are thrown away.
+        It is mended, resumed and started as needed. Commits that only it has are thrown away. Returns what was done, in
+        words, with the number of those commits.
         """
         with self._doing("rejoin", node) as found, note.alone_on(self):
             primary = rejoining.source(self, found)
@@ -152,9 +171,11 @@ class TemporaryCluster(Cluster):
                 found.resume()
                 if role_or_none(found) is None:  # it refuses connections, and would be waited for
                     found.kill()
-            _logger.info("%s: %s", found.name, bring_back(self, found, primary) or "it follows already")
+            done = bring_back(self, found, primary) or "it follows again"
             with found.session() as connection:
                 found.wait_following(primary, connection)
+        _logger.info("%s: %s", found.name, done)
+        return done
 
     # --- back to the beginning --------------------------------------------------------------------------------------
 
@@ -163,8 +184,8 @@ class TemporaryCluster(Cluster):
 
         Raises ClusterError, with nothing changed, unless every node runs and follows the primary.
         """
-        self._check_reached("there is no snapshot")
         primary = self.primary()
+        self._check_reached("there is no snapshot")
         with primary.session() as connection:
             following = sql.followers(connection, 0)
         for node in self.nodes:
@@ -172,6 +193,7 @@ class TemporaryCluster(Cluster):
                 reason = f"it does not follow {primary.name}, so there is no snapshot"
                 raise ClusterError(reason, node=node.name, remedy=self._rejoins(node))
         self._snapshot = None
+        _logger.info("taking a snapshot of cluster %s", self.name)
         try:
             self._snapshot = servers.copied(self, self._folder)
         finally:
@@ -181,11 +203,12 @@ class TemporaryCluster(Cluster):
         """Put the cluster back as it was at the last `snapshot`, whatever was done. URLs stay; connections end."""
         if self._snapshot is None:
             raise ClusterError("there is no snapshot to go back to", remedy=advice("`cluster.snapshot()` takes one"))
-        with paths.data_in(self._data):
+        with self._here():
             servers.end(self, self._folder)
             self._links = links.up(self._folder, self._ports, primary=self._port)
             servers.restore(self, self._snapshot)
             servers.start(self)
+        self.lost_commits = 0
 
     # --- parts ------------------------------------------------------------------------------------------------------
 
@@ -209,10 +232,18 @@ class TemporaryCluster(Cluster):
         return node.name
 
     @contextlib.contextmanager
+    def _here(self) -> Iterator[None]:
+        """Work in the cluster's data folder: the test may have changed its own folder, or its environment."""
+        if not self._folder.exists():
+            raise ClusterError(f"cluster {self.name} is gone: its with-block has ended")
+        with paths.data_in(self._data):
+            yield
+
+    @contextlib.contextmanager
     def _doing(self, what: str, node: Node | str) -> Iterator[Node]:
         found = self.node(self._name(node))
         _logger.info("%s: %s", found.name, what)
-        with paths.data_in(self._data):  # the test may have changed its folder or its environment
+        with self._here():
             yield found
 
     def _is_cut(self, node: Node, so: str) -> ClusterError:

@@ -1,0 +1,134 @@
+"""Other projects' pytest with labkit's plugin, and what a temporary cluster leaves behind: nothing."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+from fix_cluster import data_in, folder_for_servers, in_memory
+
+import labkit
+from labkit import paths
+from labkit.lab import lending
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.system import processes
+
+# Of the plugins that lie around, only xdist and labkit's are wanted.
+PYTEST = [sys.executable, "-m", "pytest", "-q", *(f"-pno:{name}" for name in ("schemathesis", "faker", "locust"))]
+FAILING = """
+import os, sys, psycopg, pytest
+
+def test_little_is_loaded(postgres_cluster):
+    assert not {"pandas", "matplotlib"} & sys.modules.keys()
+    assert len(postgres_cluster.nodes) == 1
+    assert postgres_cluster.primary().settings(["work_mem"]) == {"work_mem": "5MB"}
+    with open("passwords", "w") as file:
+        print(*(url.django()["PASSWORD"] for url in (postgres_cluster.url, postgres_cluster.admin_url)), file=file)
+
+def test_a_driver_fails(postgres_cluster):
+    print(postgres_cluster.url)
+    postgres_cluster.primary().kill()
+    psycopg.connect(str(postgres_cluster.url))
+
+@pytest.fixture(scope="session")
+def late(postgres_session_cluster):
+    with psycopg.connect(postgres_session_cluster.url) as connection:
+        yield connection
+
+def test_fixtures_come_after_the_reset(late, postgres_cluster):
+    late.execute("SELECT")
+    late.close()
+
+def test_labkit_fails(postgres_cluster):
+    os.environ["LABKIT_DATA"] = os.getcwd()
+    postgres_cluster.primary().kill()
+    postgres_cluster.nodes[0].role()
+"""
+WAITING = """
+import labkit
+with labkit.cluster(replicas=0) as cluster:
+    cluster.primary().freeze()
+    print("ready", flush=True)
+    input()
+"""
+
+
+def left_in(data: Path) -> list[object]:
+    """The servers that run in a data folder, and all that lies among its clusters."""
+    return [*processes.within(data), *(data / "clusters").iterdir()]
+
+
+@pytest.fixture
+def empty_data() -> Iterator[Path]:
+    with folder_for_servers(in_memory()) as folder, data_in(folder):
+        yield folder
+
+
+def run_pytest(folder: Path, *arguments: str) -> str:
+    return subprocess.run([*PYTEST, *arguments], cwd=folder, capture_output=True, text=True, timeout=200).stdout
+
+
+def test_a_project_that_uses_no_fixture_loads_nothing_of_labkit(tmp_path: Path) -> None:
+    (tmp_path / "test_it.py").write_text(
+        "import sys\ndef test_it():\n"
+        "    assert {'pytest_labkit', 'labkit', 'psycopg', 'pandas'} & sys.modules.keys() == {'pytest_labkit'}\n"
+        "def test_options(postgres_cluster): pass\n"
+    )
+    said = run_pytest(tmp_path, "-o", "labkit_replicas=two", "-o", "labkit_settings=work_mem")
+    assert "1 passed, 1 error" in said, said
+    assert "'two' is not a whole number" in said
+    assert "'work_mem' is not NAME = VALUE" in said
+
+
+def test_failures_show_no_password_and_nothing_stays(tmp_path: Path, empty_data: Path) -> None:
+    (tmp_path / "test_it.py").write_text(FAILING)
+    options = ["-o", "labkit_replicas=0", "-o", "labkit_settings=work_mem = '5MB'"]
+    said = run_pytest(tmp_path, *options, "--showlocals", "--junitxml=report.xml")
+    assert "2 failed, 2 passed" in said, said
+    assert "labkit_app:***@" in said
+    said += (tmp_path / "report.xml").read_text()
+    for password in (tmp_path / "passwords").read_text().split():
+        assert not re.search(f"{password[:8]}|{password[-8:]}", said)
+    assert left_in(empty_data) == []
+    assert not (tmp_path / "clusters").exists()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("workers", ["0", "2"])
+def test_the_example_project_passes(tmp_path: Path, empty_data: Path, workers: str) -> None:
+    said = run_pytest(shutil.copytree(paths.home() / "examples" / "shop", tmp_path / "shop"), "-n", workers)
+    assert re.search(r"^5 passed in", said, re.MULTILINE), said
+    assert left_in(empty_data) == []
+
+
+@pytest.mark.parametrize("with_its_guard", [False, True])
+def test_nothing_stays_of_a_process_that_is_killed(empty_data: Path, with_its_guard: bool) -> None:
+    with subprocess.Popen([sys.executable, "-c", WAITING], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as user:
+        assert user.stdout is not None
+        assert user.stdout.readline() == b"ready\n"
+        started = psutil.Process(user.pid).children()
+        with lending.temporary("embedded", lending.unique_name()):  # one beside it takes nothing away
+            assert all(process.is_running() for process in started)
+        if with_its_guard:
+            (guard,) = (process for process in started if "labkit-guard" in process.cmdline())
+            os.kill(guard.pid, signal.SIGKILL)
+        user.kill()
+    if with_its_guard:
+        with lending.temporary("embedded", lending.unique_name()):  # the next one clears it away
+            pass
+    wait_until(lambda: not left_in(empty_data), 60, "the cluster to be gone")
+
+
+def test_bad_input_is_said_at_once_and_nothing_is_made(empty_data: Path) -> None:
+    with pytest.raises(labkit.BadInput) as raised, labkit.cluster(9, settings={"port": "1"}):
+        pass
+    assert len(raised.value.problems) == 2
+    assert list(empty_data.iterdir()) == []

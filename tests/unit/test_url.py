@@ -1,0 +1,26 @@
+"""URLs say what the connection string says, and show no password."""
+
+from __future__ import annotations
+
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+
+from labkit.lab.cluster.url import Url
+from labkit.lab.providers.attach.node import AttachedNode
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "::1", "/run/Sockets"])
+def test_libpq_and_django_get_what_was_given(host: str) -> None:
+    given = {"host": host, "port": "5", "user": "a b", "password": "s3cr:@/%t", "dbname": "d/b", "options": "-c a=b"}
+    url = Url.of(given)
+    assert conninfo_to_dict(url) == given
+    entry = url.django()
+    assert [entry[key] for key in ("HOST", "PORT", "USER", "PASSWORD", "NAME")] == list(given.values())[:5]
+    assert entry["OPTIONS"] == {"options": "-c a=b"}
+    assert "s3cr" not in repr([url, url.sqlalchemy(), entry])
+
+
+def test_an_attached_server_keeps_its_owners_options() -> None:
+    url = AttachedNode("pg1", "host=127.0.0.1 dbname=shop sslmode=require sslpassword=s3cret").url
+    assert conninfo_to_dict(url).items() >= {"dbname": "shop", "sslmode": "require", "sslpassword": "s3cret"}.items()
+    assert "s3cret" not in repr(url)
