@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,10 +21,11 @@ from labkit.lab.managers.own_steps.returning import bring_back
 from labkit.lab.temporary import servers
 from labkit.lab.temporary.node import TemporaryNode, is_frozen
 from labkit.lab.temporary.snapshot import KeptFolders
+from labkit.lab.temporary.trash import Trash
+from labkit.progress import log
 from labkit.remedies import Argument, Remedy, Verb, advice
 from labkit.run.event_types import event
 
-_logger = logging.getLogger(__name__)
 _CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
 """A command -> what a test calls in its place."""
 
@@ -40,8 +40,8 @@ class TemporaryCluster(Cluster):
         lost_commits: how many commits the last failover has lost; None if they could not be counted.
     """
 
-    def __init__(self, made: Cluster, folder: Path, port: int) -> None:
-        self._folder, self._port, self._data = folder, port, paths.data()
+    def __init__(self, made: Cluster, folder: Path, port: int, trash: Trash) -> None:
+        self._folder, self._port, self._trash, self._data = folder, port, trash, paths.data()
         self._ports = {node.name: node.port for node in made.nodes}
         self._links = links.up(folder, self._ports, primary=port)
         self._snapshot: KeptFolders | None = None
@@ -134,9 +134,9 @@ class TemporaryCluster(Cluster):
         loss, unproven = steps.decision.loss, bool(steps.decision.refusals)
         self.lost_commits = loss.commits if loss else None if unproven else 0
         if self.lost_commits != 0:
-            _logger.warning("the failover to %s has lost %s", new.name, commits_in_words(self.lost_commits))
+            log.warning("the failover to %s has lost %s", new.name, commits_in_words(self.lost_commits))
         for reason in steps.left_behind.values():
-            _logger.warning("%s", reason)
+            log.warning("%s", reason)
         return new
 
     def switchover(self, to: Node | str | None = None) -> Node:
@@ -174,7 +174,7 @@ class TemporaryCluster(Cluster):
             done = bring_back(self, found, primary) or "it follows again"
             with found.session() as connection:
                 found.wait_following(primary, connection)
-        _logger.info("%s: %s", found.name, done)
+        log.info("%s: %s", found.name, done)
         return done
 
     # --- back to the beginning --------------------------------------------------------------------------------------
@@ -193,7 +193,7 @@ class TemporaryCluster(Cluster):
                 reason = f"it does not follow {primary.name}, so there is no snapshot"
                 raise ClusterError(reason, node=node.name, remedy=self._rejoins(node))
         self._snapshot = None
-        _logger.info("taking a snapshot of cluster %s", self.name)
+        log.info("taking a snapshot of cluster %s", self.name)
         try:
             self._snapshot = servers.copied(self, self._folder)
         finally:
@@ -206,8 +206,7 @@ class TemporaryCluster(Cluster):
         with self._here():
             servers.end(self, self._folder)
             self._links = links.up(self._folder, self._ports, primary=self._port)
-            servers.restore(self, self._snapshot)
-            servers.start(self)
+            servers.restore(self, self._snapshot, self._trash)
         self.lost_commits = 0
 
     # --- parts ------------------------------------------------------------------------------------------------------
@@ -242,7 +241,7 @@ class TemporaryCluster(Cluster):
     @contextlib.contextmanager
     def _doing(self, what: str, node: Node | str) -> Iterator[Node]:
         found = self.node(self._name(node))
-        _logger.info("%s: %s", found.name, what)
+        log.info("%s: %s", found.name, what)
         with self._here():
             yield found
 
@@ -275,4 +274,4 @@ class TemporaryCluster(Cluster):
 
 def _say(kind: str, **details: object) -> None:
     if "took_ms" in details:
-        _logger.info("%s: %s", kind, event(kind, **details).says())
+        log.info("%s: %s", kind, event(kind, **details).says())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Iterator, Mapping
 
 from psycopg.sql import SQL, Identifier
@@ -19,8 +18,9 @@ from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.temporary import ports
 from labkit.lab.temporary.cluster import TemporaryCluster
+from labkit.lab.temporary.trash import Trash
+from labkit.progress import log
 
-_logger = logging.getLogger(__name__)
 SETTINGS = {
     "synchronous_commit": "on",  # PostgreSQL's default: a server that is killed has all that it acknowledged
     "fsync": "off",  # matters only if the machine fails, and then the test is over
@@ -47,12 +47,14 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
     name, chosen = lending.unique_name(), SETTINGS | dict(settings or {})
     checks.check_spec(ClusterSpec(name, replicas, settings=chosen))
     with ports.held(replicas + 2) as held, lending.temporary(EMBEDDED.name, name):
-        _logger.info("making cluster %s", name)
+        log.info("making cluster %s", name)
         made = EmbeddedProvider().up(ClusterSpec(name, replicas, held[1], chosen))
         passwords.update(state.read_passwords(paths.clusters(), name).values())
-        ready = TemporaryCluster(made, server_of(made.nodes[0]).state.folder.parent, held[0])
-        _open(ready)
-        yield ready
+        folder = server_of(made.nodes[0]).state.folder.parent
+        with contextlib.closing(Trash(folder / "trash")) as trash:
+            ready = TemporaryCluster(made, folder, held[0], trash)
+            _open(ready)
+            yield ready
 
 
 def _open(made: TemporaryCluster) -> None:

@@ -14,6 +14,7 @@ from labkit.lab.providers.embedded.provider import READY_DEADLINE_S
 from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.system import account, processes, shared_memory
 from labkit.lab.temporary.snapshot import KeptFolders
+from labkit.lab.temporary.trash import Trash
 
 
 def copied(cluster: Cluster, folder: Path) -> KeptFolders:
@@ -37,13 +38,17 @@ def end(cluster: Cluster, folder: Path) -> None:
         shared_memory.release(server.state.data)
 
 
-def restore(cluster: Cluster, snapshot: KeptFolders) -> None:
-    """Give servers that have ended the files of the snapshot, and forget their failovers. Raises ClusterError."""
-    with _on_disk("restored"):
-        snapshot.restore()
+def restore(cluster: Cluster, snapshot: KeptFolders, trash: Trash) -> None:
+    """Give servers that have ended the files of the snapshot, forget their failovers, and start them.
+
+    Raises ClusterError, WaitTimeout.
+    """
     note.remove(cluster)
     for node in cluster.nodes:
         note.remove_return(cluster, node.name)
+    with _on_disk("restored"), trash.bag() as bag:
+        snapshot.restore(bag)
+        start(cluster)
 
 
 def start(cluster: Cluster) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import stat
+import uuid
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -29,10 +30,10 @@ class KeptFolders:
         for folder, copy in self._copies.items():
             shutil.copytree(folder, copy, symlinks=True, copy_function=self._keep)
 
-    def restore(self) -> None:
-        """Make the folders what they were. Raises OSError."""
+    def restore(self, bag: Path) -> None:
+        """Make the folders what they were; what does not belong there is moved into `bag`. Raises OSError."""
         for folder, copy in self._copies.items():
-            self._restore(str(copy), str(folder))
+            self._restore(str(copy), str(folder), bag)
 
     def _keep(self, file: str, copy: str) -> None:
         shutil.copy(file, copy)
@@ -43,7 +44,7 @@ class KeptFolders:
         self._unchanged[file] = _marks(os.lstat(file))
 
     # Text in the place of Path, which would double the time for the 4,000 files of three servers.
-    def _restore(self, copy: str, folder: str) -> None:
+    def _restore(self, copy: str, folder: str, bag: Path) -> None:
         Path(folder).mkdir(exist_ok=True)
         shutil.copymode(copy, folder)
         self._owner.give(Path(folder))
@@ -51,17 +52,14 @@ class KeptFolders:
             kept, there = {each.name: each for each in copies}, list(entries)
         for entry in there:
             found, wanted = entry.stat(follow_symlinks=False), kept.get(entry.name)
-            if not stat.S_ISDIR(found.st_mode):
-                if self._unchanged.get(entry.path) == _marks(found):
-                    del kept[entry.name]
-                else:
-                    Path(entry).unlink()
-            elif wanted is None or not wanted.is_dir(follow_symlinks=False):
-                shutil.rmtree(entry)
+            if self._unchanged.get(entry.path) == _marks(found):
+                del kept[entry.name]
+            elif not (stat.S_ISDIR(found.st_mode) and wanted and wanted.is_dir(follow_symlinks=False)):
+                Path(entry).rename(bag / uuid.uuid4().hex)
         for name, wanted in kept.items():
             path = f"{folder}/{name}"
             if wanted.is_dir(follow_symlinks=False):
-                self._restore(wanted.path, path)
+                self._restore(wanted.path, path, bag)
                 continue
             shutil.copy(wanted, path, follow_symlinks=False)
             if not wanted.is_symlink():

@@ -28,8 +28,13 @@ def write_passfile(node: NodeState, account: Account, user: str, password: str) 
         write_secret(node.passfile, f"*:*:*:{user}:{password}", account)
 
 
-def initdb(node: NodeState, binaries: Binaries, account: Account, admin: str, password: str) -> None:
-    """An empty database cluster with data checksums and SCRAM for every role. Raises ClusterError."""
+def initdb(
+    node: NodeState, binaries: Binaries, account: Account, admin: str, password: str, *, sync: bool = True
+) -> None:
+    """An empty database cluster with data checksums and SCRAM for every role. Raises ClusterError.
+
+    `sync`: wait until its files are on the disk.
+    """
     make_folder(node.folder, account)
     secret = node.folder / "initdb.password"
     try:
@@ -45,6 +50,7 @@ def initdb(node: NodeState, binaries: Binaries, account: Account, admin: str, pa
             # Bytes decide the order: the same in every version and on every system, and LIKE 'prefix%' can use a
             # plain index. Other locales depend on what the operating system has.
             "--locale=C",
+            *([] if sync else ["--no-sync"]),
         ]
         with account.named() as variables:
             finish([(node.name, begin(command, account, node.folder, variables))])
@@ -60,6 +66,8 @@ def base_backup(
     binaries: Binaries,
     account: Account,
     source_host: str = HOST,
+    *,
+    sync: bool = True,
 ) -> None:
     """Copy a running server into each node, at the same time; each through its own slot. Raises ClusterError."""
     running = []
@@ -85,6 +93,7 @@ def base_backup(
             "--wal-method=stream",
             "--checkpoint=fast",
             "--no-password",
+            *([] if sync else ["--no-sync"]),
         ]
         running.append((node.name, begin(command, account, node.folder)))
     finish(running)

@@ -169,7 +169,7 @@ class EmbeddedProvider:
             owned_files.remove(servers)  # of a cluster whose record was lost
             passwords = state.make_passwords(clusters, spec.name, list(USERS.values()))
             first = made.nodes[0]
-            creation.initdb(first, chosen, user, USERS["admin"], passwords[USERS["admin"]])
+            creation.initdb(first, chosen, user, USERS["admin"], passwords[USERS["admin"]], sync=made.syncs)
             cluster = self._cluster(made, made.nodes)
             primary = cluster.node(first.name)
             primary.control.start()
@@ -207,7 +207,16 @@ class EmbeddedProvider:
                     # Before any copy begins: the checkpoint of one may recycle the WAL of another.
                     sql.create_slot(connection, node.name)
             password = state.read_passwords(paths.clusters(), recorded.name)[USERS["replication"]]
-            creation.base_backup(nodes, primary.port, USERS["replication"], password, chosen, user, primary.upstream[0])
+            creation.base_backup(
+                nodes,
+                primary.port,
+                USERS["replication"],
+                password,
+                chosen,
+                user,
+                primary.upstream[0],
+                sync=recorded.syncs,
+            )
             for node in nodes:
                 cluster.node(node.name).control.start()
         for node in nodes:

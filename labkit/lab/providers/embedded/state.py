@@ -59,6 +59,11 @@ class ClusterState:
     nodes: list[NodeState] = field(default_factory=list)
     extension: str = ""
 
+    @property
+    def syncs(self) -> bool:
+        """Whether its servers wait for the disk. Where they do not, the programs that make them need not."""
+        return self.settings.get("fsync") != "off"
+
 
 def folder(clusters: Path, name: str) -> Path:
     return clusters / name
