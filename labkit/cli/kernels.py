@@ -28,5 +28,7 @@ class PrivateKernel(ServerKernelManager):  # type: ignore[misc]
     def format_kernel_cmd(self, extra_arguments: list[str] | None = None) -> list[str]:
         """The command of a kernel; one of this Python says in a sentence that a cell was run too early."""
         command: list[str] = super().format_kernel_cmd(extra_arguments)
-        ours = command[0] == sys.executable and "ipykernel_launcher" in command
-        return [*command, "--ext", "labkit.tracebacks"] if ours else command
+        if "ipykernel_launcher" not in command:
+            return command
+        command.append("--HistoryManager.hist_file=:memory:")  # IPython's file of all executed cells is open to others
+        return [*command, "--ext", "labkit.tracebacks"] if command[0] == sys.executable else command

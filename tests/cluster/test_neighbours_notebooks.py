@@ -69,6 +69,8 @@ def test_a_kernel_works_and_the_neighbour_cannot_connect_to_it(kernel: Path, stu
     assert student.python(CONNECT, output).returncode == 0
     assert "PermissionError" in neighbour.python(CONNECT, output).stderr
     assert Path(output).parent.stat().st_mode & 0o777 == 0o700
+    assert list(student.home.glob(".ipython/profile_*"))
+    assert not list(student.home.glob(".ipython/*/history*")), "the cells' code is in no file"
 
 
 @pytest.mark.usefixtures("kernel")
