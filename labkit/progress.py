@@ -26,6 +26,7 @@ def notice(text: str) -> None:
     """Say something that has to be seen at once."""
     for bar in _shown:
         bar.clear()
+    _in_job_log(text)
     print(text, flush=True)
 
 
@@ -152,13 +153,18 @@ class _Written:
             self._say(f"100 %, took {_span(took_s)}")
 
     def _say(self, text: str) -> None:
-        line = f"{self._label}: {text}\n"
-        if _kernel():
-            # A kernel's stream leads into the cell; its descriptor to the standard error of papermill, the job's log.
-            with contextlib.suppress(io.UnsupportedOperation):
-                os.write(sys.stderr.fileno(), line.encode())
-                return
-        print(line, end="", file=sys.stderr, flush=True)
+        if not _in_job_log(line := f"{self._label}: {text}"):
+            print(line, file=sys.stderr, flush=True)
+
+
+def _in_job_log(line: str) -> bool:
+    """Write a line to the standard error of papermill; False if this is no kernel of a batch."""
+    if _kernel() and not _watched():
+        # A kernel's stream leads into the cell; its descriptor to the job's log.
+        with contextlib.suppress(io.UnsupportedOperation):
+            os.write(sys.stderr.fileno(), f"{line}\n".encode())
+            return True
+    return False
 
 
 def _span(seconds: float) -> str:

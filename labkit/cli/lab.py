@@ -34,10 +34,15 @@ def lab(words: tuple[str, ...], copy_only: bool) -> None:
     if chosen is not None and chosen.exists() and not chosen.is_dir():
         raise BadInput(f"{chosen} is a file; give a folder to work in")
     place = chosen or paths.workplace()
+    data_before = paths.data()
     made = copy_missing(place)
     own = place / paths.OWN_NOTEBOOKS
     click.echo(f"Your notebooks: {own} ({made} copied now; what you changed stays as it is)")
     click.echo(f"Begin with {course.LESSONS[0]}")
+    if data_before != paths.data() and any((data_before / "runs").glob("*/*/run.json")):
+        click.echo(
+            f"New runs go to {paths.data()}. For your earlier ones, set LABKIT_DATA={shlex.quote(str(data_before))}"
+        )
     if copy_only:
         return
     # A kernel's folder is that of its notebook: without this, an installed labkit would write its data there.

@@ -99,6 +99,18 @@ def test_where_jupyter_runs_already_only_copies_are_made(tmp_path: Path, monkeyp
     assert paths.data() == tmp_path / "data"
 
 
+def test_copies_that_move_the_data_folder_say_where_earlier_runs_are(tmp_path: Path, monkeypatch) -> None:
+    earlier = tmp_path / "shared" / "labkit"
+    (earlier / "runs" / "failover" / "one").mkdir(parents=True)
+    (earlier / "runs" / "failover" / "one" / "run.json").touch()
+    monkeypatch.delenv("LABKIT_DATA", raising=False)
+    monkeypatch.setenv("XDG_DATA_HOME", str(earlier.parent))
+    monkeypatch.chdir(tmp_path)
+    (installed := tmp_path / "_project").symlink_to(paths.home())
+    monkeypatch.setattr(paths, "home", lambda: installed)
+    assert f"set LABKIT_DATA={earlier}" in invoke("lab", "--copy-only").output
+
+
 class Jupyter:
     """A running JupyterLab, asked as its pages ask it."""
 

@@ -4,6 +4,7 @@ import io
 import subprocess
 import sys
 
+import nbformat
 import pytest
 import tqdm.auto
 import tqdm.notebook
@@ -90,3 +91,12 @@ def test_a_file_gets_a_few_plain_lines_of_the_outermost_work_that_takes_long(mon
             bar.update(done)
     said = [line.split(",")[0].removeprefix("measuring: ") for line in log.getvalue().splitlines()]
     assert said == ["about 4 min", "25 %", "50 %", "75 %", "100 %"]
+
+
+def test_a_notice_in_a_batch_reaches_the_job_s_log_and_the_notebook(tmp_path) -> None:
+    cell = nbformat.v4.new_code_cell("from labkit.progress import notice\nnotice('waiting for the cluster')")
+    nbformat.write(nbformat.v4.new_notebook(cells=[cell]), job := tmp_path / "job.ipynb")
+    words = [sys.executable, "-m", "papermill", job, job, "-k", "python3", "-l", "python"]
+    log = subprocess.run(words, capture_output=True, text=True, timeout=120, check=True).stderr
+    assert log.count("waiting for the cluster\n") == 1
+    assert "waiting for the cluster" in nbformat.read(job, 4).cells[0].outputs[0].text
