@@ -93,7 +93,8 @@ def test_a_file_gets_a_few_plain_lines_of_the_outermost_work_that_takes_long(mon
     assert said == ["about 4 min", "25 %", "50 %", "75 %", "100 %"]
 
 
-def test_a_notice_in_a_batch_reaches_the_job_s_log_and_the_notebook(tmp_path) -> None:
+def test_a_notice_in_a_batch_reaches_the_job_s_log_and_the_notebook(tmp_path, monkeypatch) -> None:
+    monkeypatch.delenv("PYTEST_CURRENT_TEST")  # with it, ipykernel's streams have no descriptor
     cell = nbformat.v4.new_code_cell("from labkit.progress import notice\nnotice('waiting for the cluster')")
     nbformat.write(nbformat.v4.new_notebook(cells=[cell]), job := tmp_path / "job.ipynb")
     words = [sys.executable, "-m", "papermill", job, job, "-k", "python3", "-l", "python"]
