@@ -78,7 +78,8 @@ def _found(module: str, name: str) -> tuple[str | None, str]:
             return f"labkit.{home}", today
     if not name.startswith("_"):
         for home in homes:
-            if name in vars(importlib.import_module(home)):
+            there = vars(importlib.import_module(home))
+            if name in there or name in there.get("__all__", ()):  # some are loaded on first use
                 return home, name
     return None, name
 

@@ -27,8 +27,6 @@ answered rightly; the others are counted as errors.
     reference()        the original report's figures in the shape of headline
 """
 
-# mypy: implicit-reexport
-# ruff: noqa: F401
 from labkit import renamed
 from labkit.analysis.frames.by_script import scripts
 from labkit.analysis.frames.diagnosis import littles_law, piled_up, utilisation, validity, validity_problems
@@ -37,5 +35,30 @@ from labkit.analysis.frames.original import reference
 from labkit.analysis.frames.requests import ecdf, errors, headline, is_open, per_second, rounds
 from labkit.analysis.frames.samples import disk_space, not_measured, resources
 from labkit.analysis.frames.single_blocks import blocks
+
+__all__ = [
+    "blocks",
+    "disk_space",
+    "disturbances",
+    "disturbed_blocks",
+    "ecdf",
+    "errors",
+    "headline",
+    "host_cpu",
+    "is_open",
+    "littles_law",
+    "not_measured",
+    "per_second",
+    "piled_up",
+    "reference",
+    "resources",
+    "rounds",
+    "scripts",
+    "unaccounted",
+    "uneven_speed",
+    "utilisation",
+    "validity",
+    "validity_problems",
+]
 
 renamed.names(__name__)

@@ -9,8 +9,6 @@ A sheet shows itself as SVG in a notebook; `sheet.savefig("x.png", dpi=200)` wor
 Nothing here touches pyplot or changes matplotlib's settings for others.
 """
 
-# mypy: implicit-reexport
-# ruff: noqa: F401
 from labkit import renamed
 from labkit.analysis.plots.grid import Panel, beside
 from labkit.analysis.plots.panels import (
@@ -43,5 +41,39 @@ from labkit.analysis.plots.panels import (
 )
 from labkit.analysis.plots.style import Sheet
 from labkit.analysis.plots.summary import differences, headline
+
+__all__ = [
+    "ACQUIRE",
+    "ACTIVE",
+    "CACHED",
+    "CONNECTIONS",
+    "CPU",
+    "CPU_OF_LIMIT",
+    "ECDF",
+    "ERRORS",
+    "HOST_CACHED",
+    "HOST_CPU",
+    "HOST_MEMORY",
+    "HOST_RECEIVED",
+    "HOST_SENT",
+    "LAG_BYTES",
+    "LAG_S",
+    "LATENCY",
+    "LOAD",
+    "MEMORY",
+    "ORIGINAL",
+    "READ",
+    "RECEIVED",
+    "SENT",
+    "SERVICE",
+    "THROTTLED",
+    "THROUGHPUT",
+    "WRITTEN",
+    "Panel",
+    "Sheet",
+    "beside",
+    "differences",
+    "headline",
+]
 
 renamed.names(__name__)
