@@ -1,0 +1,14 @@
+"""For type checkers alone. Both report an `ignore` that is not needed."""
+
+from typing import assert_type
+
+import labkit
+
+assert_type(labkit.ReadScaling(vus=50, arms="primary-only,replicas").vus, int)
+assert_type(labkit.Failover(mode="ANY 1").writers, int)
+assert_type(labkit.__version__, str)
+labkit.Failover(mod="ANY 1")  # type: ignore[call-arg]
+
+
+def kill(node: labkit.Node) -> None:
+    node.control.kill()

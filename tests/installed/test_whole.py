@@ -1,0 +1,51 @@
+"""The programs that anybody would write, with labkit installed from its wheel. `.ci/installed` runs these."""
+
+from __future__ import annotations
+
+import os
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import labkit
+from labkit import paths
+
+PROGRAMS = Path(__file__).with_name("programs")
+
+
+@pytest.fixture(autouse=True)
+def own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LABKIT_DATA", os.fspath(tmp_path))
+
+
+def test_the_wheel_has_its_types_and_what_a_checkout_links_to() -> None:
+    assert paths.home().name == "_project"
+    assert Path(labkit.__file__).with_name("py.typed").exists()
+    notebook, preset = paths.notebooks() / "failover.ipynb", paths.configs() / "experiments/sample/failover.yaml"
+    assert notebook.read_bytes() == (paths.notebooks() / "11_failover.ipynb").read_bytes()
+    assert labkit.Failover.load(preset) != labkit.Failover()
+
+
+def test_a_run_from_standard_input_passes_and_is_the_latest(capsys: pytest.CaptureFixture[str]) -> None:
+    subprocess.run([sys.executable, "-"], input=(PROGRAMS / "run_and_assert.py").read_bytes(), timeout=200, check=True)
+    assert labkit.open_run("latest").path.is_relative_to(paths.runs())
+    runpy.run_path(str(PROGRAMS / "own_figure.py"))
+    runpy.run_path(str(PROGRAMS / "every_request.py"))
+    assert "pg1" in capsys.readouterr().out
+
+
+def test_two_runs_are_compared(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two samples, of which the second is clearly faster."""
+    monkeypatch.setattr(sys, "argv", ["two_runs.py", "777bd0", "bda1f1"])
+    runpy.run_path(str(PROGRAMS / "two_runs.py"))
+
+
+def test_the_service_answers() -> None:
+    """It alone uses asyncpg, Starlette, uvicorn, httptools and Prometheus' client."""
+    small = {"users": 500, "vus": 4, "connections": 2, "duration_s": 1, "rounds": 1, "warmup_s": 0.1}
+    no_more = {"pool_sizes": "2", "policies": "round-robin", "step_s": 0.5, "step_rounds": 1, "repeat_disturbed": 0}
+    run = labkit.run("service", workloads="get-user", replicas=1, **small, **no_more)
+    assert set(run.requests().outcome) == {"ok"}

@@ -1,0 +1,35 @@
+"""The programs of users pass both type checkers at their strictest."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from labkit import paths
+
+PROGRAMS = paths.home() / "tests" / "installed" / "programs"
+
+pytestmark = pytest.mark.long
+
+
+def check(folder: Path, *words: str | Path) -> None:
+    done = subprocess.run([sys.executable, "-m", *words], cwd=folder, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_mypy() -> None:
+    """In the checkout, whose settings are strict, and whose cache `make check` has filled."""
+    check(paths.home(), "mypy", PROGRAMS)
+
+
+def test_pyright(tmp_path: Path) -> None:
+    """Outside the checkout: to pyright, labkit is then a library, of which only the public names may be used."""
+    shutil.copytree(PROGRAMS, tmp_path, dirs_exist_ok=True)
+    settings = {"typeCheckingMode": "strict", "reportUnnecessaryTypeIgnoreComment": "error"}
+    (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings), encoding="utf-8")
+    check(tmp_path, "pyright", "--outputjson", "--pythonpath", sys.executable)  # with JSON it looks for no update
