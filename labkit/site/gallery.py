@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -142,7 +143,7 @@ def write(page: Path, cards: list[Card], own: str) -> None:
     environment.filters |= {"raw_html": sources.raw_html, "with_code": with_code}
     # All of it ASCII, as MyST breaks lines at several other characters, and without `<`, which may end a script.
     plain = [{name: value for name, value in vars(each).items() if name != "picture"} for each in cards]
-    data = to_json(plain, ensure_ascii=True, inf_nan_mode="strings").decode()
+    data = json.dumps(json.loads(to_json(plain, inf_nan_mode="strings")), separators=(",", ":"))
     names = {
         name: list(dict.fromkeys(sorted(getattr(each, name) for each in cards)))
         for name in ("experiment", "machine", "host")

@@ -22,23 +22,23 @@ from labkit.cli import main
 def command(*words):
     assert not main(list(words), standalone_mode=False), words
 
-command("runs", "-n", "2")
+command("runs", "-n", "1")
+command("report", "bda1f1", "-o", "report.html")
 command("audit", "422c93")
-command("export", "bda1f1", "--format", "hlog")
+command("export", "bda1f1", "--format", "hlog", "-o", "latencies.hlog")
 assert labkit.open_run("bda1f1").requests().size and labkit.compare("bda1f1", "777bd0").size
-assert "confirmed rows" in labkit.open_run("3c6e03").report().read_text(encoding="utf-8")
+assert "confirmed rows" in labkit.open_run("latest").report().read_text(encoding="utf-8")
 assert not {"psycopg", "docker", "faker", "IPython", "nbformat", "papermill"} & sys.modules.keys()
 labkit.run("failover")
 """
 
 
 def test_windows_reads_and_analyses_and_says_that_it_drives_nothing(tmp_path: Path) -> None:
-    for name in ("failover", "read-scaling"):
-        shutil.copytree(paths.sample_runs() / name, tmp_path / "runs" / name)
+    shutil.copytree(paths.sample_runs() / "failover", tmp_path / "runs" / "failover")
     (tmp_path / "program.py").write_text(PROGRAM, encoding="utf-8")
-    words = [sys.executable, "-X", "warn_default_encoding", as_on_windows.__file__, str(tmp_path / "program.py")]
+    words = [sys.executable, "-X", "warn_default_encoding", as_on_windows.__file__, "program.py"]
     environment = os.environ | {"LABKIT_DATA": str(tmp_path)}
-    done = subprocess.run(words, env=environment, capture_output=True, encoding="utf-8", timeout=200, check=False)
+    done = subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, encoding="utf-8", timeout=200)
     assert done.returncode == 2, done.stderr
     assert "need Linux or macOS" in done.stderr.splitlines()[-1]
     assert "\N{MINUS SIGN}" in done.stdout
