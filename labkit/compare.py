@@ -11,7 +11,9 @@ _STATISTICS = "labkit.analysis.statistics.compare"  # by its name: `import labki
 
 
 def __dir__() -> list[str]:
-    return [name for name in dir(importlib.import_module(_STATISTICS)) if not name.startswith("_")]
+    public = {name: value for name, value in vars(importlib.import_module(_STATISTICS)).items() if name[0] != "_"}
+    globals().update(public)  # `inspect.getattr_static` finds what is listed
+    return list(public)
 
 
 def __getattr__(name: str) -> Any:
