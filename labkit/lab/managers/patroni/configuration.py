@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from socket import SOMAXCONN
 from typing import Any
 
 import yaml
@@ -64,6 +65,7 @@ def of_node(
             "listen": f"{HOST}:{rest_port}",
             "connect_address": f"{rest[0]}:{rest[1]}",
             "authentication": {"username": REST_USER, "password": passwords[REST_USER]},
+            "request_queue_size": SOMAXCONN,  # beyond its own 5, a caller waits a second for TCP to try again
         },
         "etcd3": {"hosts": list(etcd), "username": etcd_user, "password": passwords["etcd"], **tls},
         "postgresql": {

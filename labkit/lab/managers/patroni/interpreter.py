@@ -41,6 +41,15 @@ import psutil, psycopg
 assert find_spec("etcd"), "it has no python-etcd"
 print(__version__)
 """
+# Patroni's API has a pool of five threads, each of which waits for its caller for ever, and no setting for a timeout.
+# Five silent sockets would hide a node from balancers, and from the other members when they choose a primary.
+_START = """
+from socketserver import ThreadingMixIn
+from patroni import __main__, api
+api.RestApiServer.process_request = ThreadingMixIn.process_request
+api.RestApiHandler.timeout = 5
+__main__.main()
+"""
 
 
 @dataclass(frozen=True)
@@ -53,7 +62,7 @@ class Interpreter:
 
     @property
     def command(self) -> list[str]:
-        return [self.program, "-P", "-m", "patroni"]
+        return [self.program, "-P", "-c", _START]
 
     @property
     def environment(self) -> Mapping[str, str]:
