@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import re
 import signal
+import socket
 import ssl
 import subprocess
 import sys
@@ -35,11 +37,11 @@ from psycopg.conninfo import conninfo_to_dict
 from labkit import paths
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.lab import clusters
-from labkit.lab.cluster import synchronize
+from labkit.lab.cluster import sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover.candidates import SurveyedReplica, decide
-from labkit.lab.managers import record
+from labkit.lab.managers import giving_back, record
 from labkit.lab.managers.fault import ManagedFault
 from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.patroni import http, parts
@@ -149,6 +151,16 @@ def test_other_users_of_the_machine_cannot_change_it(managed: PatroniCluster) ->
     with pytest.raises(http.HttpRefusal, match="401"):
         http.ask(known.ports["pg1.rest"], "/config", {"ttl": 60}, method="PATCH")
     assert server_of(managed.nodes[0]).state.folder.stat().st_mode & 0o077 == 0
+
+
+def test_silent_callers_hide_no_node_from_balancers_and_members(cluster: PatroniCluster) -> None:
+    port = cluster.rest[cluster.primary().name]
+    with contextlib.ExitStack() as stack:
+        silent = [stack.enter_context(socket.create_connection(("127.0.0.1", port), 30)) for _ in range(100)]
+        for path in ("/primary", "/patroni"):
+            assert http.ask(port, path, timeout_s=20)["role"] == "primary"
+        silent[-1].sendall(b"GET /primary HTTP/1.0\r\n\r\n")
+        assert silent[-1].recv(100).startswith(b"HTTP/1.0 200"), "the answers did not wait until these were dropped"
 
 
 def test_others_attach_its_servers_by_the_address_of_one_api(cluster: PatroniCluster) -> None:
@@ -332,5 +344,46 @@ def test_a_cluster_that_it_cannot_run_is_given_back(prepared: Prepared, monkeypa
         assert [lag.state for lag in again.lag()] == ["streaming"]
         with again.primary().session() as connection:
             assert synchronize.current(connection) == Replication("ANY", 1, "remote_apply")
+    finally:
+        embedded.down(name, purge=True)
+
+
+@pytest.mark.parametrize("last", ["pg1", "pg2"])
+def test_the_server_that_took_writes_last_is_given_back_as_primary(
+    prepared: Prepared, monkeypatch: pytest.MonkeyPatch, last: str
+) -> None:
+    """Interrupted while all are standbys, as Patroni starts them: at first, or after it has promoted another."""
+    name, embedded = f"patroni-{last}", EmbeddedProvider()
+    prepared.copy(paths.clusters(), name, replicas=1)
+
+    def interrupted(_manager: PatroniManager, made: Cluster, _known: record.ManagerRecord) -> None:
+        for node in made.nodes:
+            giving_back.keep_settings(node, "patroni")
+            node.configure({"synchronous_standby_names": None, "synchronous_commit": None})
+        with made.node("pg2").session() as connection:
+            sql.create_slot(connection, "pg1")
+            if last == "pg2":
+                made.node("pg1").control.stop()
+                connection.execute("SELECT pg_promote()")
+        with made.node(last).session() as connection:
+            connection.execute("CREATE TABLE latest AS SELECT 1")
+        for node in made.nodes:
+            node.control.stop()
+            server_of(node).put("standby.signal", "")
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(PatroniManager, "take_over", interrupted)
+    try:
+        embedded.up(ClusterSpec(name, 1)).synchronous("ANY", 1, "remote_apply")
+        with pytest.raises(KeyboardInterrupt):
+            PatroniManager().up(ManagedSpec(name, 1))
+        again = clusters.up(name, 1)
+        assert (record.read(name), again.primary().name) == (None, last)
+        with again.primary().session() as connection:
+            assert synchronize.current(connection) == Replication("ANY", 1, "remote_apply")
+            connection.execute("INSERT INTO latest VALUES (2)")
+        with again.replicas()[0].session() as connection:
+            assert connection.execute("SELECT count(*) FROM latest").fetchone() == (2,)
+            assert sql.slots(connection) == []
     finally:
         embedded.down(name, purge=True)

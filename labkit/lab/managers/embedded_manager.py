@@ -6,14 +6,11 @@ import sys
 from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from pathlib import Path
 from typing import Generic, TypeVar
 
-from labkit import files, paths
+from labkit import interrupts, paths
 from labkit.errors import ClusterError
-from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
 from labkit.lab.managers import record
 from labkit.lab.managers.declared import DECLARED, DeclaredManager
 from labkit.lab.managers.managed_cluster import ManagedCluster, ManagedSpec
@@ -21,14 +18,12 @@ from labkit.lab.managers.record import ManagerRecord
 from labkit.lab.providers import checks
 from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.system import binaries
 from labkit.remedies import Remedy, advice
 from labkit.units import count
 
 C = TypeVar("C", bound=ManagedCluster, covariant=True)
-_SETTINGS = "postgresql.auto.conf"
 _KNOWS_REQUIRE_AUTH = 16
 
 
@@ -108,7 +103,7 @@ class EmbeddedManager(ABC, Generic[C]):
                 if there is None:
                     embedded.down(name, purge=True)
                 elif (known := record.read(name)) and not known.ready:
-                    with _alone(name):
+                    with interrupts.shielded(), _alone(name):
                         self.give_back(made, known)
                 raise
 
@@ -146,31 +141,3 @@ class EmbeddedManager(ABC, Generic[C]):
 def _alone(name: str) -> AbstractContextManager[None]:
     """Under a cluster's own name, `down` waits until this has ended, and then finds everything that was started."""
     return checks.alone_on(paths.clusters(), name, EmbeddedProvider.lock_deadline_s)
-
-
-def keep_settings(node: Node, manager: str) -> None:
-    """Save what ALTER SYSTEM has set on a node, before any of it is changed."""
-    text = (server_of(node).state.data / _SETTINGS).read_text(encoding="utf-8")
-    files.replace(_kept(node, manager), text, mode=0o600)
-
-
-def restore(name: str, manager: str) -> None:
-    """Give the stopped servers their settings and slots again, and forget the manager. They are left stopped."""
-    found = EmbeddedProvider().find(name)
-    assert found is not None
-    for node in found.nodes:
-        if (kept := _kept(node, manager)).exists():
-            server_of(node).put(_SETTINGS, kept.read_text(encoding="utf-8"))
-            kept.unlink()
-    record.forget(name)
-    primary = next(node for node in found.nodes if server_of(node).is_primary_by_data)
-    primary.control.start()
-    primary.wait_ready()
-    with primary.session() as connection:
-        for other in found.without(primary.name).nodes:
-            sql.create_slot(connection, other.name)  # a manager has slots of its own, and these are dropped for them
-    primary.control.stop()
-
-
-def _kept(node: Node, manager: str) -> Path:
-    return server_of(node).state.folder / f"before-{manager}.conf"

@@ -12,7 +12,7 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.managers import links, record
 from labkit.lab.managers.declared import FASTEST, PATRONI
-from labkit.lab.managers.embedded_manager import keep_settings, restore
+from labkit.lab.managers.giving_back import keep_settings, restore
 from labkit.lab.managers.patroni import configuration, etcd, interpreter
 from labkit.lab.managers.patroni.cluster import PatroniCluster
 from labkit.lab.managers.patroni.etcd import Etcd

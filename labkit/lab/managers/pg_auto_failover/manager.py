@@ -20,7 +20,8 @@ from labkit.lab.cluster.node import USERS
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers import links, record, requirements
 from labkit.lab.managers.declared import PG_AUTO_FAILOVER
-from labkit.lab.managers.embedded_manager import EmbeddedManager, keep_settings, restore
+from labkit.lab.managers.embedded_manager import EmbeddedManager
+from labkit.lab.managers.giving_back import keep_settings, restore
 from labkit.lab.managers.links import Relays
 from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.pg_auto_failover.cluster import PgAutoFailoverCluster

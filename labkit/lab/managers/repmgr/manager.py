@@ -8,7 +8,6 @@ Whatever is so already is left alone: taking over, and `up` of a cluster that is
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -23,6 +22,7 @@ from labkit.lab.cluster.node import USERS, Node
 from labkit.lab.managers import links, record, requirements
 from labkit.lab.managers.declared import REPMGR
 from labkit.lab.managers.embedded_manager import EmbeddedManager
+from labkit.lab.managers.giving_back import newest_timeline
 from labkit.lab.managers.managed_cluster import ManagedSpec
 from labkit.lab.managers.record import ManagerRecord
 from labkit.lab.managers.repmgr.cluster import RepmgrCluster
@@ -75,12 +75,18 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
     def give_back(self, made: Cluster, known: ManagerRecord) -> None:  # noqa: ARG002
         """Have the cluster run as it did before repmgr was there."""
         agents.end_all(record.servers(made.name).servers)
-        record.forget(made.name)
         there = EmbeddedProvider().find(made.name)
         assert there is not None
+        stopped = [
+            node for node in there.nodes if not node.control.running() and not server_of(node).is_primary_by_data
+        ]
+        for node in stopped:  # it would go on looking for repmgr's slot, behind a relay that is gone
+            node.control.start()
+            node.wait_ready(READY_DEADLINE_S)
         primary = there.primary()
         for replica in there.replicas():
             replica.repoint(primary)
+        record.forget(made.name)  # not before: if this is cut off, the next `up` has to start the relays again
         with primary.session(dbname="postgres") as connection:
             connection.execute(f"DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE)")
             for number in range(1, len(there.nodes) + 1):
@@ -129,11 +135,9 @@ def _start(there: RepmgrCluster) -> None:
 
 def _old_primaries(there: RepmgrCluster) -> list[str]:
     """The nodes that would be, or are, a primary beside one with a newer timeline."""
-    timelines = {}
-    for name, at in there.programs.items():
-        if at.server.is_primary_by_data:
-            segments = [file for file in at.server.names("pg_wal") if re.fullmatch("[0-9A-F]{24}", file)]
-            timelines[name] = max(int(file[:8], 16) for file in segments)
+    timelines = {
+        name: newest_timeline(at.server) for name, at in there.programs.items() if at.server.is_primary_by_data
+    }
     newest = max(timelines.values(), default=0)
     return [name for name, timeline in timelines.items() if timeline < newest]
 
