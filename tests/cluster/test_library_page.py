@@ -1,0 +1,29 @@
+"""The examples of docs/library.md, as one program from standard input; the first drives a real failover."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from labkit import paths
+
+
+@pytest.mark.usefixtures("provider")
+def test_the_examples_run_and_the_logger_says_each_step(tmp_path: Path) -> None:
+    page = (paths.home() / "docs" / "library.md").read_text(encoding="utf-8")
+    examples = re.findall(r"(?ms)^```python\n(.*?)^```", page)
+    program = "\n".join(sorted(examples, key=lambda example: "logging" not in example))
+    drawing = os.environ | {"MPLBACKEND": "Agg"}
+    ended = subprocess.run(
+        [sys.executable, "-"], input=program, capture_output=True, text=True, cwd=tmp_path, env=drawing, timeout=240
+    )
+    assert ended.returncode == 0, ended.stderr
+    assert re.match(r"failover/\S+: No confirmed row is lost", ended.stdout)
+    steps = ("started", "servers are up", "is lost", "is chosen", "audit passed", "block 0 has ended", "complete")
+    assert re.search(".*".join(steps), ended.stderr, re.DOTALL), ended.stderr
+    assert "Logging error" not in ended.stderr
