@@ -20,11 +20,11 @@ def facts(record: RunRecord[Any], noted: Facts) -> None:
 
 def event(record: RunRecord[Any], noted: Event) -> None:
     """What an event says, or else its kind."""
-    log.info("%s: %s", record.experiment, _Said(noted))
+    log.info("%s: %s", record.experiment, _Worded(noted))
 
 
 @dataclass(frozen=True)
-class _Said:
+class _Worded:
     """Worded only if somebody listens: the steps of a failover are timed."""
 
     event: Event
