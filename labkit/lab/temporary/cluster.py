@@ -9,11 +9,13 @@ from pathlib import Path
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit import paths
-from labkit.errors import BadInput, ClusterError
-from labkit.lab.cluster import sql, stalls
+from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node, User, role_or_none, why_detached
+from labkit.lab.cluster.stalls import SOON_S
 from labkit.lab.cluster.url import Url
+from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import FailoverSteps, Policy, Refused, note, rejoining, switchover
 from labkit.lab.failover.rules import commits_in_words
 from labkit.lab.managers import links
@@ -93,9 +95,14 @@ class TemporaryCluster(Cluster):
         return [node for node in self.replicas() if node.name not in self._links.are_cut()]
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
-        reason = why_detached(node, self.without(self.primary().name).nodes)
-        if reason and stalls.why_behind(connection, target, deadline_s):  # it may stream from another replica
-            raise ClusterError(reason, node=node.name, remedy=self._rejoins(node))
+        if reason := why_detached(node, self.without(self.primary().name).nodes):
+            # It may stream from another replica. Its own word does not tell: it notices a lost sender only later.
+            try:
+                wait_until(
+                    lambda: (sql.wal_position(connection).replayed or 0) >= target, min(deadline_s, SOON_S), "replay"
+                )
+            except WaitTimeout:
+                raise ClusterError(reason, node=node.name, remedy=self._rejoins(node)) from None
 
     # --- who is primary ---------------------------------------------------------------------------------------------
 
