@@ -12,6 +12,7 @@ from labkit.lab import clusters
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.powers import Isolatable, Killable
 from labkit.lab.managers.managed_cluster import ManagedCluster
+from labkit.lab.temporary.cluster import TemporaryCluster
 
 MENDED_S = 30.0
 _BROKEN: WeakKeyDictionary[Cluster, str] = WeakKeyDictionary()
@@ -42,6 +43,7 @@ def mended(request: pytest.FixtureRequest) -> Iterator[None]:
     """Only fixtures of a wider scope are set up before this one, so the clusters that it finds are shared."""
     given = request.node.funcargs.values()
     shared = [each for each in given if isinstance(each, Cluster) and each.provider != "attach"]
+    shared = [each for each in shared if not isinstance(each, TemporaryCluster)]  # its `reset` mends it
     for cluster in shared:
         if cluster in _BROKEN:
             pytest.fail(_BROKEN[cluster], pytrace=False)
