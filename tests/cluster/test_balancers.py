@@ -48,7 +48,7 @@ from labkit.lab.routing.balancers.runner import Running
 
 NAMES = tuple(BALANCERS)
 pytestmark = needs(*NAMES)
-KNOW_ROLES = ("haproxy", "envoy", "pgpool")
+KNOW_ROLES = tuple(name for name, declared in BALANCERS.items() if declared.health_checks != "none")
 NEAR_BYTES = 100_000
 CLIENTS = 20
 
