@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import Any
 
-from labkit import renamed
+from labkit import frozen_time, renamed
 
 _STATISTICS = "labkit.analysis.statistics.compare"  # by its name: `import labkit` loads no pandas
 
 
 def __dir__() -> list[str]:
+    """Tools look up all names of every module, and must not load pandas by that."""
+    is_harmless = _STATISTICS in sys.modules or ("pandas" in sys.modules and not frozen_time.in_force())
+    return _public() if is_harmless else []
+
+
+def _public() -> list[str]:
     public = {name: value for name, value in vars(importlib.import_module(_STATISTICS)).items() if name[0] != "_"}
     globals().update(public)  # `inspect.getattr_static` finds what is listed
     return list(public)
@@ -18,7 +25,7 @@ def __dir__() -> list[str]:
 
 def __getattr__(name: str) -> Any:
     if name == "__all__":
-        return __dir__()
+        return _public()
     if name.startswith("_"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(_STATISTICS), name)

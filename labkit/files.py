@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
+from labkit import forks
 from labkit.errors import BadInput, LabkitError
 from labkit.remedies import setting
 
@@ -94,7 +95,8 @@ def locked(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float 
             time.sleep(_BETWEEN_TRIES_S)
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
-        yield
+        with forks.not_inherited(descriptor):
+            yield
     finally:
         os.close(descriptor)
 

@@ -64,6 +64,9 @@ class _Function(types.ModuleType):
     def __reduce__(self) -> tuple[Any, ...]:
         return importlib.import_module, (self.__name__,)  # so that a pool of processes can call it
 
+    def __dir__(self) -> list[str]:
+        return [name for name in super().__dir__() if name != "__doc__"]  # to look that up loads the function
+
     __doc__ = property(lambda self: self.__wrapped__.__doc__)
 
 

@@ -6,8 +6,10 @@ a fixture is used.
 
 from __future__ import annotations
 
+import inspect
 import sys
-from collections.abc import Generator, Iterator
+import warnings
+from collections.abc import Collection, Generator, Iterator
 from typing import TYPE_CHECKING
 
 import pytest
@@ -23,6 +25,8 @@ _USED = pytest.StashKey[bool]()
 """Whether a test has had `postgres_cluster` since the last reset."""
 _CLEAN = pytest.StashKey[bool]()
 """Whether the test that runs now began with a clean cluster, or with none."""
+_TAKER = pytest.StashKey[object]()
+"""The session, module, class or test for which code runs now: a snapshot lasts as long as that does."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -34,11 +38,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def postgres_session_cluster(pytestconfig: pytest.Config) -> Iterator[TemporaryCluster]:
     """The cluster of `postgres_cluster`, for fixtures of a wider scope. Its `snapshot()` keeps what they have made."""
     import labkit
+    from pytest_labkit.reports import hide_in_logs
 
     replicas, settings = _asked(pytestconfig)
     with labkit.cluster(replicas, settings=settings) as cluster:
         cluster.snapshot()
         pytestconfig.stash[_CLUSTER] = cluster
+        hide_in_logs(pytestconfig, _passwords())
         yield cluster
         del pytestconfig.stash[_CLUSTER]
 
@@ -56,9 +62,38 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Reset before any fixture of the test: a reset ends their connections, and they must not meet old faults."""
     stash = item.config.stash
     stash[_CLEAN] = _CLUSTER not in stash
-    if _CLUSTER in stash and (stash.get(_USED, False) or "postgres_cluster" in getattr(item, "fixturenames", ())):
-        stash[_CLUSTER].reset()
-        stash[_USED], stash[_CLEAN] = False, True
+    _take_for(item.config, item)
+    asks = _asks(item)
+    if _CLUSTER in stash:
+        outlived = stash[_CLUSTER]._snapshots.keep_only([None, *item.listchain()[:-1]])
+        if outlived or asks or stash.get(_USED, False):
+            stash[_CLUSTER].reset()
+            stash[_CLEAN] = True
+    stash[_USED] = asks
+
+
+def _asks(item: pytest.Item) -> bool:
+    """Whether the test gets a cluster. One that only a fixture of a wider scope has does not count: with `autouse`,
+    every test of the project would wait for a reset."""
+    names = getattr(item, "fixturenames", ())
+    if "postgres_session_cluster" in names and isinstance(item, pytest.Function):
+        return "postgres_cluster" in names or "postgres_session_cluster" in inspect.signature(item.function).parameters
+    return "postgres_cluster" in names
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, object, None]:
+    """A fixture's snapshot belongs to its scope."""
+    before = request.config.stash.get(_TAKER, None)
+    _take_for(request.config, None if request.scope == "session" else request.node)
+    yield
+    _take_for(request.config, before)
+
+
+def _take_for(config: pytest.Config, taker: object) -> None:
+    config.stash[_TAKER] = taker
+    if _CLUSTER in config.stash:
+        config.stash[_CLUSTER]._snapshots.taker = taker
 
 
 def _asked(config: pytest.Config) -> tuple[int, dict[str, str]]:
@@ -77,7 +112,21 @@ def _asked(config: pytest.Config) -> tuple[int, dict[str, str]]:
 def pytest_runtest_makereport() -> Generator[None, pluggy.Result[pytest.TestReport], None]:
     """Take the passwords of temporary clusters out of a report: pytest shows the arguments of a driver's functions."""
     outcome = yield
-    if passwords := getattr(sys.modules.get("labkit.lab.temporary.making"), "passwords", None):
+    if passwords := _passwords():
         from pytest_labkit.reports import hide
 
         hide(outcome.get_result(), passwords)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_warning_recorded(warning_message: warnings.WarningMessage) -> None:
+    """Take them out of the summary of warnings."""
+    if passwords := _passwords():
+        from pytest_labkit.reports import without
+
+        if (hidden := without(said := str(warning_message.message), passwords)) != said:
+            warning_message.message = hidden
+
+
+def _passwords() -> Collection[str]:
+    return getattr(sys.modules.get("labkit.lab.temporary.making"), "passwords", ())

@@ -14,6 +14,7 @@ from importlib.machinery import ModuleSpec
 from typing import Any
 
 import labkit
+from labkit import frozen_time
 from labkit.earlier.members import MEMBERS
 from labkit.earlier.places import MODULES, NAMES, PUBLIC
 from labkit.renamed import also_a_function
@@ -34,7 +35,7 @@ class _Loader(Loader):
         module.__doc__ = f"The names of {', '.join(_homes(module.__name__))}, as an earlier release had them."
         vars(module).update(
             __getattr__=functools.partial(attribute, module.__name__),
-            __dir__=functools.partial(_listed, module.__name__),
+            __dir__=lambda: [] if frozen_time.in_force() else _listed(module.__name__),
         )
         # Python is about to bind the module to its name, which today may be that of a function: `labkit.cluster`.
         name = module.__name__.removeprefix("labkit.")

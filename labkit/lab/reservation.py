@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
 
-from labkit import files, paths
+from labkit import files, forks, paths
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.lab import folders, providers
 from labkit.lab.providers import names
@@ -97,7 +97,9 @@ def will_take_down(provider: ProviderName, run: str, *clusters: str, purge: bool
         try:
             for cluster in clusters:
                 note(provider, cluster, "run", run)
-            yield
+            assert guard.stdin is not None
+            with forks.not_inherited(guard.stdin.fileno()):
+                yield
         finally:
             for cluster in clusters:
                 forget(provider, cluster, "run")

@@ -24,7 +24,7 @@ from labkit.lab.system import processes
 # Of the plugins that lie around, only xdist and labkit's are wanted.
 PYTEST = [sys.executable, "-m", "pytest", "-q", *(f"-pno:{name}" for name in ("schemathesis", "faker", "locust"))]
 FAILING = """
-import os, sys, psycopg, pytest
+import logging, os, sys, warnings, freezegun, labkit, psycopg, pytest
 
 def test_little_is_loaded(postgres_cluster):
     assert not {"pandas", "matplotlib"} & sys.modules.keys()
@@ -32,6 +32,41 @@ def test_little_is_loaded(postgres_cluster):
     assert postgres_cluster.primary().settings(["work_mem"]) == {"work_mem": "5MB"}
     with open("passwords", "w") as file:
         print(*(url.django()["PASSWORD"] for url in (postgres_cluster.url, postgres_cluster.admin_url)), file=file)
+
+@freezegun.freeze_time("2020-01-01")
+def test_deadlines_pass_while_time_is_frozen(postgres_cluster):
+    with pytest.raises(labkit.ClusterError, match="timed out"):
+        postgres_cluster.primary().wait_ready(0.05, database="missing")
+    assert "pandas" not in sys.modules
+
+def test_the_application_tells_its_url(postgres_cluster):
+    warnings.warn(f"no {postgres_cluster.url}")
+    logging.warning("no %s", postgres_cluster.url)
+    pytest.xfail(f"no {postgres_cluster.url}")
+
+def tables(cluster, new=None):
+    with psycopg.connect(cluster.url, autocommit=True) as connection:
+        found = {name for name, in connection.execute("SELECT relname FROM pg_stat_user_tables")}
+        if new:
+            connection.execute(f"CREATE TABLE {new} ()")
+    if new:
+        cluster.snapshot()
+    return found
+
+@pytest.fixture(scope="class")
+def seeded(postgres_session_cluster):
+    tables(postgres_session_cluster, "of_the_class")
+
+class TestSnapshots:
+    def test_one_of_its_own(self, seeded, postgres_cluster):
+        assert tables(postgres_cluster, "of_a_test") == {"of_the_class"}
+
+    def test_that_has_ended(self, seeded, postgres_session_cluster):
+        assert tables(postgres_session_cluster) == {"of_the_class"}
+        postgres_session_cluster.primary().kill()
+
+def test_that_of_the_class_has_ended(postgres_session_cluster):
+    assert tables(postgres_session_cluster) == set()
 
 def test_a_driver_fails(postgres_cluster):
     print(postgres_cluster.url)
@@ -53,9 +88,12 @@ def test_labkit_fails(postgres_cluster):
     postgres_cluster.nodes[0].role()
 """
 WAITING = """
-import labkit
+import os, labkit
 with labkit.cluster(replicas=0) as cluster:
     cluster.primary().freeze()
+    if not os.fork():  # it outlives its parent, until the test closes their input
+        os.read(0, 1)
+        os._exit(0)
     print("ready", flush=True)
     input()
 """
@@ -91,8 +129,8 @@ def test_a_project_that_uses_no_fixture_loads_nothing_of_labkit(tmp_path: Path) 
 def test_failures_show_no_password_and_nothing_stays(tmp_path: Path, empty_data: Path) -> None:
     (tmp_path / "test_it.py").write_text(FAILING)
     options = ["-o", "labkit_replicas=0", "-o", "labkit_settings=work_mem = '5MB'"]
-    said = run_pytest(tmp_path, *options, "--showlocals", "--junitxml=report.xml")
-    assert "2 failed, 2 passed" in said, said
+    said = run_pytest(tmp_path, *options, "--showlocals", "--junitxml=report.xml", "-rx", "--log-cli-level=WARNING")
+    assert "2 failed, 6 passed, 1 xfailed" in said, said
     assert "labkit_app:***@" in said
     said += (tmp_path / "report.xml").read_text()
     for password in (tmp_path / "passwords").read_text().split():
@@ -121,10 +159,11 @@ def test_nothing_stays_of_a_process_that_is_killed(empty_data: Path, with_its_gu
             (guard,) = (process for process in started if "labkit-guard" in process.cmdline())
             os.kill(guard.pid, signal.SIGKILL)
         user.kill()
-    if with_its_guard:
-        with lending.temporary("embedded", lending.unique_name()):  # the next one clears it away
-            pass
-    wait_until(lambda: not left_in(empty_data), 60, "the cluster to be gone")
+        user.wait()
+        if with_its_guard:
+            with lending.temporary("embedded", lending.unique_name()):  # the next one clears it away
+                pass
+        wait_until(lambda: not left_in(empty_data), 60, "the cluster to be gone")
 
 
 def test_bad_input_is_said_at_once_and_nothing_is_made(empty_data: Path) -> None:

@@ -66,6 +66,14 @@ def test_fail_if_raises_where_it_is_given_in_the_call() -> None:
         labkit.run("read-consistency", **disturbed)
 
 
+@pytest.mark.parametrize(
+    "looks", ["[*map(inspect.getmembers, (labkit, labkit.compare, labkit.run))]", "freezegun.freeze_time().start()"]
+)
+def test_to_look_up_what_is_listed_loads_no_pandas(looks: str) -> None:
+    program = f"import inspect, sys, freezegun, labkit; {looks}; assert 'pandas' not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
 def test_few_names_are_shown_and_all_are_there() -> None:
     assert len(dir(labkit)) < 30
     assert set(dir(labkit)) < set(labkit.__all__)

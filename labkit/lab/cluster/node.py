@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Literal
 
@@ -10,7 +11,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit.errors import ClusterError
-from labkit.lab.cluster import promotion, sql, standstill
+from labkit.lab.cluster import environment, promotion, sql, standstill
 from labkit.lab.cluster.following import Following
 from labkit.lab.cluster.powers import NodeControl, Repairable
 from labkit.lab.cluster.sql import Connection, Role, WalPosition
@@ -26,11 +27,14 @@ USERS: Mapping[User, str] = {"app": "labkit_app", "admin": "labkit_admin", "repl
 
 DATABASE = "labkit"
 SCRAM = "scram-sha-256"
+_CONNECT_S = 5
 _OWN_OPTIONS = ("application_name", "connect_timeout")
 
 
 class Node:
     """One server. `control` starts and stops it; ask it for more powers with isinstance (powers.py)."""
+
+    _heeds_service = False
 
     def __init__(
         self,
@@ -104,8 +108,10 @@ class Node:
         self.control.resume()
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
-        """`conninfo` for labkit's own connections: whoever has taken the port of a dead server gets no password."""
-        return self.conninfo(user, **{"require_auth": SCRAM} | options)
+        """`conninfo` for labkit's own connections: whoever has taken the port of a dead server gets no password,
+        and the PG* variables of this process have no say."""
+        own = self.conninfo(user, **{"require_auth": SCRAM} | options)
+        return make_conninfo("", **environment.overruled() | conninfo_to_dict(own))
 
     def conninfo(self, user: User = "admin", **options: str | int) -> str:
         """A connection string that any libpq takes, for `user`, with its password; `options` are more keywords."""
@@ -116,7 +122,7 @@ class Node:
             "user": USERS[user],
             "password": self._passwords[USERS[user]],
             "application_name": "labkit",
-            "connect_timeout": 5,
+            "connect_timeout": _CONNECT_S,
         }
         return make_conninfo(**(keywords | self._options | options))
 
@@ -127,11 +133,16 @@ class Node:
         it cannot be reached or refuses.
         """
         try:
-            if kwargs.keys() == {"connect_timeout"} and 0 < kwargs["connect_timeout"] < 2:
-                return sql.connect_within(self.own_conninfo(user), kwargs["connect_timeout"])
-            return psycopg.connect(self.own_conninfo(user), **({"autocommit": True} | kwargs))
+            return self._open(self.own_conninfo(user), **kwargs)
         except psycopg.OperationalError as error:
             raise ClusterError(f"no connection to port {self.port}: {error}".rstrip(), node=self.name) from error
+
+    def _open(self, conninfo: str, **kwargs: Any) -> Connection:
+        patience_s = kwargs.get("connect_timeout", _CONNECT_S)
+        hide_service = environment.SERVICE in os.environ and not self._heeds_service
+        if kwargs.keys() <= {"connect_timeout"} and patience_s > 0 and (patience_s < 2 or hide_service):
+            return sql.connect_within(conninfo, patience_s, hide_service=hide_service)
+        return psycopg.connect(conninfo, **({"autocommit": True} | kwargs))
 
     @contextlib.contextmanager
     def session(self, **kwargs: Any) -> Iterator[Connection]:
@@ -182,7 +193,7 @@ class Node:
                     "the server ended while it was starting", node=self.name, log_tail=self.control.log_tail()
                 )
             try:
-                with psycopg.connect(self.own_conninfo(connect_timeout=2, dbname=database)) as connection:
+                with self._open(self.own_conninfo(dbname=database), connect_timeout=2) as connection:
                     connection.execute("SELECT 1")
             except psycopg.OperationalError:
                 return False

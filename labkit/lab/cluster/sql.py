@@ -18,6 +18,7 @@ from psycopg.sql import SQL, Identifier
 from psycopg.sql import Literal as Quoted
 
 from labkit.errors import ClusterError
+from labkit.lab.cluster import environment
 from labkit.lsn import lsn_text, parse_lsn
 from labkit.remedies import Remedy
 
@@ -310,9 +311,10 @@ def answer(connection: Connection, question: bytes, patience_s: float) -> str:
     raise ClusterError(f"timed out after {patience_s:g} s waiting for an answer")
 
 
-def connect_within(conninfo: str, patience_s: float) -> Connection:
+def connect_within(conninfo: str, patience_s: float, *, hide_service: bool = False) -> Connection:
     """A connection in autocommit mode. Raises as psycopg.connect, which waits two seconds at least, and whole ones."""
-    pgconn, give_up = pq.PGconn.connect_start(conninfo.encode()), time.monotonic() + patience_s
+    with environment.without_service() if hide_service else contextlib.nullcontext():
+        pgconn, give_up = pq.PGconn.connect_start(conninfo.encode()), time.monotonic() + patience_s
     state: int = pq.PollingStatus.WRITING
     with contextlib.ExitStack() as failed:
         failed.callback(pgconn.finish)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from psycopg.conninfo import conninfo_to_dict
 
-from labkit import paths
+from labkit import frozen_time, paths
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
@@ -22,7 +22,7 @@ from labkit.lab.managers import links
 from labkit.lab.managers.own_steps.returning import bring_back
 from labkit.lab.temporary import servers
 from labkit.lab.temporary.node import TemporaryNode, is_frozen
-from labkit.lab.temporary.snapshot import KeptFolders
+from labkit.lab.temporary.snapshot import Snapshots
 from labkit.lab.temporary.trash import Trash
 from labkit.progress import log
 from labkit.remedies import Argument, Remedy, Verb, advice
@@ -46,7 +46,7 @@ class TemporaryCluster(Cluster):
         self._folder, self._port, self._trash, self._data = folder, port, trash, paths.data()
         self._ports = {node.name: node.port for node in made.nodes}
         self._links = links.up(folder, self._ports, primary=port)
-        self._snapshot: KeptFolders | None = None
+        self._snapshots = Snapshots(folder / "snapshots", trash)
         self.lost_commits: int | None = 0
         nodes: list[Node] = [TemporaryNode(node, self._links.peer(node.name)) for node in made.nodes]
         super().__init__(made.name, made.provider, nodes, binaries=made.binaries, version=made.version)
@@ -199,21 +199,20 @@ class TemporaryCluster(Cluster):
             if node is not primary and node.name not in following:
                 reason = f"it does not follow {primary.name}, so there is no snapshot"
                 raise ClusterError(reason, node=node.name, remedy=self._rejoins(node))
-        self._snapshot = None
         log.info("taking a snapshot of cluster %s", self.name)
         try:
-            self._snapshot = servers.copied(self, self._folder)
+            servers.copy(self, self._snapshots)
         finally:
             servers.start(self)
 
     def reset(self) -> None:
         """Put the cluster back as it was at the last `snapshot`, whatever was done. URLs stay; connections end."""
-        if self._snapshot is None:
+        if (snapshot := self._snapshots.last) is None:
             raise ClusterError("there is no snapshot to go back to", remedy=advice("`cluster.snapshot()` takes one"))
         with self._here():
             servers.end(self, self._folder)
             self._links = links.up(self._folder, self._ports, primary=self._port)
-            servers.restore(self, self._snapshot, self._trash)
+            servers.restore(self, snapshot, self._trash)
         self.lost_commits = 0
 
     # --- parts ------------------------------------------------------------------------------------------------------
@@ -227,7 +226,7 @@ class TemporaryCluster(Cluster):
         return self.remedy("rejoin", "brings it back", node=node.name)
 
     def _url(self, user: User) -> Url:
-        return Url.of(conninfo_to_dict(self.nodes[0].url_for(user)) | {"port": self._port})
+        return Url.of(conninfo_to_dict(self.nodes[0].url_for(user)) | {"host": self.nodes[0].host, "port": self._port})
 
     def _name(self, node: Node | str | None) -> str:
         """Empty for None. Raises BadInput for a node of another cluster, ClusterError for an unknown name."""
@@ -242,6 +241,7 @@ class TemporaryCluster(Cluster):
         """Work in the cluster's data folder: the test may have changed its own folder, or its environment."""
         if not self._folder.exists():
             raise ClusterError(f"cluster {self.name} is gone: its with-block has ended")
+        frozen_time.exempt()
         with paths.data_in(self._data):
             yield
 

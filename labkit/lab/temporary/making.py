@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 
 from psycopg.sql import SQL, Identifier
 
-from labkit import paths
+from labkit import frozen_time, paths
 from labkit.lab import lending
 from labkit.lab.cluster.node import DATABASE, USERS
 from labkit.lab.providers import checks
@@ -46,6 +46,7 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
     """
     name, chosen = lending.unique_name(), SETTINGS | dict(settings or {})
     checks.check_spec(ClusterSpec(name, replicas, settings=chosen))
+    frozen_time.exempt()
     with ports.held(replicas + 2) as held, lending.temporary(EMBEDDED.name, name):
         log.info("making cluster %s", name)
         made = EmbeddedProvider().up(ClusterSpec(name, replicas, held[1], chosen))
@@ -54,7 +55,10 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
         with contextlib.closing(Trash(folder / "trash")) as trash:
             ready = TemporaryCluster(made, folder, held[0], trash)
             _open(ready)
-            yield ready
+            try:
+                yield ready
+            finally:
+                frozen_time.exempt()
 
 
 def _open(made: TemporaryCluster) -> None:

@@ -6,10 +6,13 @@ import contextlib
 from typing import Any
 
 import psutil
+from psycopg.conninfo import conninfo_to_dict
 
+from labkit import frozen_time
 from labkit.errors import ClusterError
 from labkit.lab.cluster.node import Node, User
 from labkit.lab.cluster.sql import Connection
+from labkit.lab.cluster.url import Url
 from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.system import processes
 from labkit.remedies import advice
@@ -23,8 +26,27 @@ class TemporaryNode(Node):
             found.name, found.host, found.port, found.control, found._passwords, found._options, peer, found.passfile
         )
 
+    def url_for(self, user: User) -> Url:
+        """As `Node.url_for`, through the node's relay: that keeps its port while the server is down, when another user
+        could listen on the server's and ask for passwords."""
+        host, port = self.peer
+        return Url.of(conninfo_to_dict(super().url_for(user)) | {"host": host, "port": port})
+
+    def kill(self) -> None:
+        frozen_time.exempt()
+        super().kill()
+
+    def stop(self) -> None:
+        frozen_time.exempt()
+        super().stop()
+
+    def start(self, deadline_s: float = 60.0) -> None:
+        frozen_time.exempt()
+        super().start(deadline_s)
+
     def connect(self, user: User = "admin", **kwargs: Any) -> Connection:
         """As `Node.connect`; raises ClusterError at once if the node is frozen."""
+        frozen_time.exempt()
         if is_frozen(self):
             raise ClusterError("it is frozen", node=self.name, remedy=advice("its `resume()` lets it go on"))
         return super().connect(user, **kwargs)

@@ -13,18 +13,18 @@ from labkit.lab.providers import checks
 from labkit.lab.providers.embedded.provider import READY_DEADLINE_S
 from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.system import account, processes, shared_memory
-from labkit.lab.temporary.snapshot import KeptFolders
+from labkit.lab.temporary.snapshot import KeptFolders, Snapshots
 from labkit.lab.temporary.trash import Trash
 
 
-def copied(cluster: Cluster, folder: Path) -> KeptFolders:
-    """Stop the servers, whose folders are in `folder`, and copy them. Raises ClusterError, WaitTimeout."""
+def copy(cluster: Cluster, snapshots: Snapshots) -> None:
+    """Stop the servers, and copy their folders. Raises ClusterError, WaitTimeout."""
     servers = sorted(map(server_of, cluster.nodes), key=lambda server: not server.is_primary_by_data)
     for server in servers:  # the primary first: it sends its last WAL before it ends
         server.stop("fast")
         server.state.log.unlink()
     with _on_disk("copied"):
-        return KeptFolders([server.state.folder for server in servers], folder / "snapshot", account.choose())
+        snapshots.take([server.state.folder for server in servers], account.choose())
 
 
 def end(cluster: Cluster, folder: Path) -> None:

@@ -6,26 +6,25 @@ import os
 import shutil
 import stat
 import uuid
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from labkit.lab.system.account import Account
+from labkit.lab.temporary.trash import Trash
 
 _LONG_AGO = (1, 1)
 """The time that files are given. With it a write shows, however coarse the clock of the file system is."""
 
 
 class KeptFolders:
-    """The `folders` as they are now, kept in `place`, which is replaced. Nothing may work in them while they are copied
+    """The `folders` as they are now, kept in the new folder `place`. Nothing may work in them while they are copied
     or restored. Raises OSError."""
 
     def __init__(self, folders: Sequence[Path], place: Path, owner: Account) -> None:
-        self._owner = owner
+        self.place, self._owner = place, owner
         self._copies = {folder: place / folder.name for folder in folders}
         self._unchanged: dict[str, tuple[int, ...]] = {}
         """File -> its marks when it was last equal to its copy."""
-        if place.exists():
-            shutil.rmtree(place)
         place.mkdir(mode=0o700)
         for folder, copy in self._copies.items():
             shutil.copytree(folder, copy, symlinks=True, copy_function=self._keep)
@@ -65,6 +64,40 @@ class KeptFolders:
             if not wanted.is_symlink():
                 self._owner.give(Path(path))
                 self._note(path)
+
+
+class Snapshots:
+    """The snapshots of a cluster, kept in `folder`: the last that each taker has taken."""
+
+    def __init__(self, folder: Path, trash: Trash) -> None:
+        self.taker: object = None
+        """Whose the next snapshot is. The pytest plugin names the session, module, class or test."""
+        self._folder, self._trash = folder, trash
+        self._kept: dict[object, KeptFolders] = {}
+
+    @property
+    def last(self) -> KeptFolders | None:
+        return next(reversed(self._kept.values()), None)
+
+    def take(self, folders: Sequence[Path], owner: Account) -> None:
+        """Raises OSError, and the earlier ones stay."""
+        self._folder.mkdir(mode=0o700, exist_ok=True)
+        place = self._folder / uuid.uuid4().hex
+        try:
+            taken = KeptFolders(folders, place, owner)
+        except OSError:
+            shutil.rmtree(place, ignore_errors=True)
+            raise
+        self.keep_only(self._kept.keys() - {self.taker})
+        self._kept[self.taker] = taken
+
+    def keep_only(self, takers: Collection[object]) -> bool:
+        """Delete those of all other takers; whether there were any."""
+        others = [taker for taker in self._kept if taker not in takers]
+        for taker in others:
+            with self._trash.bag() as bag:
+                self._kept.pop(taker).place.rename(bag / "snapshot")
+        return bool(others)
 
 
 def _marks(found: os.stat_result) -> tuple[int, ...]:

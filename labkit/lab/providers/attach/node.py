@@ -23,6 +23,7 @@ class AttachedNode(Node):
     """A server known by its connection string, used by every role that labkit would otherwise have."""
 
     is_lowered = False
+    _heeds_service = True
 
     def __init__(self, name: str, dsn: str) -> None:
         keywords = conninfo_to_dict(dsn)

@@ -1,0 +1,29 @@
+"""A temporary cluster beside the application's variables, and beside other programs that want its ports."""
+
+from __future__ import annotations
+
+import socket
+
+import pytest
+from fix_cluster import data_in, folder_for_servers, in_memory
+
+import labkit
+
+VARIABLES = {
+    "PGTARGETSESSIONATTRS": "read-write",
+    "PGOPTIONS": "-c default_transaction_read_only=on",
+    "PGSSLMODE": "require",
+    "PGHOSTADDR": "no address",
+}
+
+
+def test_a_dead_node_keeps_its_url_and_a_failover_heeds_no_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in VARIABLES.items():
+        monkeypatch.setenv(name, value)
+    with folder_for_servers(in_memory()) as folder, data_in(folder), labkit.cluster(replicas=1) as cluster:
+        (old := cluster.primary()).kill()
+        for url in (old.url.django(), old.url_for("admin").django()):
+            with pytest.raises(OSError, match="in use"):
+                socket.create_server((url["HOST"], int(url["PORT"]))).close()
+        monkeypatch.setenv("PGSERVICE", "undefined")
+        assert cluster.failover().settings(["transaction_read_only"]) == {"transaction_read_only": "off"}
