@@ -99,6 +99,8 @@ def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) 
             f"only {only.node} has {only}: none was acknowledged, unless its session had a lower synchronous_commit "
             "or its wait was cancelled"
         )
+    if taking.weakened:
+        click.echo(taking.weakened)
     back = cluster.remedy("rejoin", f"makes {lost.name} its replica", node=lost.name)
     click.echo(f"{new.name} is the primary; {wording.suggest([back])}")
 

@@ -19,10 +19,12 @@ from fix_cluster import data_in, folder_for_servers, in_memory, lose_disk, serve
 
 import labkit
 from labkit import BadInput, ClusterError, Node, Refused, TemporaryCluster
+from labkit.lab.cluster import synchronize
 from labkit.lab.failover import FailoverSteps, faults, note
 from labkit.lab.managers import links
 
 ORDER, ORDERS, WHO = "INSERT INTO orders VALUES (1)", "TABLE orders", "SHOW cluster_name"
+WAITS = "SHOW synchronous_standby_names"
 WHOLE = {"pg1": "primary", "pg2": "replica", "pg3": "replica"}
 DJANGO = """
 import json, sys, django
@@ -154,6 +156,67 @@ def test_a_switchover_loses_nothing_and_leaves_the_cluster_whole(temporary: Temp
     assert temporary.switchover("pg3") is temporary.primary() is temporary.node("pg3")
     assert ask(temporary.url, ORDERS) == [1]
     assert [lag.state for lag in temporary.lag()] == ["streaming", "streaming"]
+
+
+def test_commits_from_before_synchronous_are_kept_too(temporary: TemporaryCluster) -> None:
+    temporary.delay("pg1", 700)
+    ask(temporary.url, ORDER)
+    temporary.synchronous("ANY", 1)
+    temporary.cut("pg1")
+    temporary.failover()
+    assert (ask(temporary.url, ORDERS), temporary.lost_commits) == ([1], 0)
+
+
+@pytest.mark.parametrize("cut_short", [False, True])
+def test_commits_from_before_a_rejoin_are_kept_or_the_failover_is_refused(
+    temporary: TemporaryCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, cut_short: bool
+) -> None:
+    def after_a_late_commit(*arguments: Any) -> None:
+        if cut_short:
+            temporary.cut("pg2")
+        else:
+            temporary.delay("pg2", 300)
+        ask(temporary.url, f"SET synchronous_commit = local; {ORDER}")
+        if cut_short:
+            raise InterruptedError
+        wait_kept(*arguments)
+
+    temporary.synchronous("ANY", 2)
+    temporary.primary().kill()
+    temporary.failover("pg2", accept_data_loss=True)
+    assert "replication is now ANY 1 instead of ANY 2" in caplog.text
+    wait_kept = synchronize.wait_kept
+    monkeypatch.setattr(synchronize, "wait_kept", after_a_late_commit)
+    with contextlib.suppress(InterruptedError):
+        temporary.rejoin("pg1")
+    temporary.cut("pg2")
+    if cut_short:
+        with pytest.raises(Refused, match="may have waited for no replica"):
+            temporary.failover()
+    else:
+        temporary.failover()
+        assert (ask(temporary.url, ORDERS), temporary.lost_commits) == ([1], 0)
+
+
+def test_commits_wait_for_the_old_primary_throughout_a_switchover(
+    temporary: TemporaryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    temporary.synchronous("ANY", 2)
+    with monkeypatch.context() as patched:
+        patched.setattr(temporary, "rejoin", lambda _: "")
+        temporary.switchover()
+    assert ask(temporary.url, WAITS)[0].startswith("ANY 2")
+    temporary.rejoin("pg1")
+    ask(temporary.url, ORDER)
+
+
+def test_the_last_call_of_synchronous_outlasts_rejoins(temporary: TemporaryCluster) -> None:
+    temporary.synchronous("ANY", 1)
+    temporary.primary().kill()
+    temporary.failover()
+    temporary.synchronous("off")
+    temporary.rejoin("pg1")
+    assert [ask(node.url, WAITS) for node in temporary.nodes] == [[""]] * 3
 
 
 def test_the_url_follows_a_promotion_by_hand_and_a_restart(temporary: TemporaryCluster) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from labkit import renamed
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.lab.cluster import sql, stalls, standstill, synchronize
+from labkit.lab.cluster import missed, sql, stalls, standstill, synchronize
 from labkit.lab.cluster.node import Node, replay_is_paused, role_or_none, why_detached, why_never
 from labkit.lab.cluster.sql import Connection, Role
 from labkit.lab.cluster.waiting import wait_until
@@ -139,11 +139,15 @@ class Cluster(renamed.Members):
     ) -> dict[str, str]:
         """Have commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
 
-        Applied by reload, on every node that runs. Returns replica -> sync_state as the primary shows it. Raises
-        BadInput (k greater than the replicas that run), ClusterError, WaitTimeout if the primary does not act on it in
-        time; the previous settings are then restored.
+        Applied by reload, on every node that runs; a rejoin of another does not bring back what that one had. Returns
+        once earlier commits are on k replicas too: replica -> sync_state as the primary shows it. Raises BadInput (k
+        greater than the replicas that run), ClusterError, WaitTimeout if that takes too long; the previous settings are
+        then restored.
         """
-        return synchronize.apply(self.nodes, self.primary(), Replication(mode, k, level), deadline_s)
+        primary, wanted = self.primary(), Replication(mode, k, level)
+        states = synchronize.apply(self.nodes, primary, wanted, deadline_s)
+        missed.record(self, wanted, told={primary.name, *states})
+        return states
 
     def wait_streaming(self, deadline_s: float = 60.0) -> None:
         """Until every other node streams from the primary for good.

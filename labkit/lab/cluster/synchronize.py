@@ -11,7 +11,9 @@ from labkit.errors import WaitTimeout
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.waiting import wait_until
+from labkit.lsn import parse_lsn
 from labkit.replication import Replication
+from labkit.units import count
 
 _ANNOUNCED = re.compile(r'standby "([^"]+)" is now a (?:synchronous standby with priority \d+|candidate for quorum.*)')
 
@@ -21,8 +23,9 @@ def apply(nodes: Sequence[Node], primary: Node, wanted: Replication, deadline_s:
 
     Each node lists the others; on a replica the setting sleeps until it is promoted. Verified on the primary: the
     setting, pg_stat_replication.sync_state of every replica that answers, and in its log that each replica which became
-    synchronous was announced. Returns replica -> sync_state, of those that answer. Raises BadInput if fewer than k do,
-    ClusterError, and WaitTimeout if the primary does not act on it in time; the previous settings are then restored.
+    synchronous was announced. Earlier commits are then on k replicas as well. Returns replica -> sync_state, of those
+    that answer. Raises BadInput if fewer than k do, ClusterError, and WaitTimeout if the primary does not act on it in
+    time; the previous settings are then restored.
     """
     # One that hangs runs, but can neither be set nor answer for a commit.
     running = [node for node in nodes if node is primary or role_or_none(node) is not None]
@@ -45,6 +48,7 @@ def apply(nodes: Sequence[Node], primary: Node, wanted: Replication, deadline_s:
             }
 
         wait_until(agreed, give_up - time.monotonic(), f"replicas to stream with sync_state {expected}", primary)
+        wait_kept(primary, connection, wanted, max(0.0, give_up - time.monotonic()))
     fresh = {n for n, state in expected.items() if state in _COUNTING and before.get(n) not in _COUNTING}
     # The announcement comes with the replica's next report, within wal_receiver_status_interval. A replica that was
     # synchronous at its last report, and is again at its next, is not announced again: any earlier line will do.
@@ -56,6 +60,35 @@ def apply(nodes: Sequence[Node], primary: Node, wanted: Replication, deadline_s:
         interval_s=0.05,
     )
     return expected
+
+
+def wait_kept(primary: Node, connection: sql.Connection, promise: Replication, deadline_s: float) -> None:
+    """Until `promise`, which the primary was told, holds for all its commits, those from before it too.
+
+    A failover takes the setting as proof that every acknowledged commit is on so many replicas. Raises WaitTimeout.
+    """
+    if not promise.promises:
+        return
+    give_up = time.monotonic() + deadline_s
+
+    def in_force() -> bool:
+        counting = sum(row["sync_state"] in _COUNTING for row in sql.replication(connection))
+        return counting >= promise.k and current(connection) == promise
+
+    wait_until(in_force, deadline_s, f"commits to wait for {promise}", primary)
+    earlier = sql.flush_wal(connection)
+
+    def arrived() -> bool:
+        flushed = [parse_lsn(row["flush_lsn"]) for row in sql.replication(connection) if _is_listed(row)]
+        return sum(lsn >= earlier for lsn in flushed) >= promise.k
+
+    what = f"earlier commits to reach {count(promise.k, 'replica')}"
+    wait_until(arrived, max(0.0, give_up - time.monotonic()), what, primary)
+
+
+def _is_listed(row: Mapping[str, object]) -> bool:
+    """Whether a row of pg_stat_replication is of a replica that commits can wait for, and that has reported."""
+    return bool(row["sync_priority"] and row["flush_lsn"])
 
 
 @contextlib.contextmanager

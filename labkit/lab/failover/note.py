@@ -13,6 +13,7 @@ from pathlib import Path
 
 from labkit import files
 from labkit.errors import ClusterError
+from labkit.lab.cluster import missed
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.providers.declared import DECLARED
 from labkit.remedies import advice
@@ -37,7 +38,8 @@ class Return:
 
     `replication` is what commits waited for before the failover, as far as that was asked; `begun`: a rejoin has;
     `replacing`: its data is being replaced, and of no use if that ends early; `kept`: where a copy of the old data is;
-    `stray`: its WAL has a different history from the primary's.
+    `stray`: its WAL has a different history from the primary's; `raising`: commits were told to wait for it, and it may
+    still lack earlier ones.
     """
 
     replication: Replication | None = None
@@ -45,11 +47,13 @@ class Return:
     replacing: bool = False
     kept: str | None = None
     stray: bool = False
+    raising: bool = False
 
 
 def promise(cluster: Cluster, node: str, replication: Replication) -> None:
     """Note what commits waited for while `node` was the primary: a failover lowers it."""
     write_return(cluster, node, replace(returning(cluster, node), replication=replication))
+    missed.forget(cluster, node)
 
 
 def returning(cluster: Cluster, node: str) -> Return:
@@ -70,6 +74,7 @@ def write_return(cluster: Cluster, node: str, facts: Return) -> None:
 
 def remove_return(cluster: Cluster, node: str) -> None:
     _return_file(cluster, node).unlink(missing_ok=True)
+    missed.forget(cluster, node)
 
 
 def _return_file(cluster: Cluster, node: str) -> Path:

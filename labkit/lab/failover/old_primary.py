@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from labkit import replication
-from labkit.lab.cluster import history, sql, synchronize
+from labkit.lab.cluster import history, missed, sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.failover import candidates, note, offline_state, rules, strays
@@ -53,16 +53,23 @@ class OldPrimary:
         the WAL of the one that has the newest timeline, and the most on it.
         labkit gives all nodes the same, but one that was down at that time has kept what it had before.
         While one is silent, or still out since an earlier failover, it may have promised less than all say.
+        Until a rejoin that raises the promise has ended, earlier commits may be on no replica.
         """
         self._last_words = self.node.control.log_tail(1)
         silent = [cluster.node(s.name) for s in survivors if not s.answers]
-        lowered = any(note.returning(cluster, s.name).replication is not None for s in survivors)
+        returns = [note.returning(cluster, s.name) for s in survivors]
+        lowered = any(each.replication is not None for each in returns)
         if self.watched and self.promised is not None:
             found = [self.promised]
         else:
             own = offline_state.promised(self.node) or (Replication("off") if lowered or silent else None)
-            found = [*map(synchronize.current, sessions.values()), *([own] if own is not None else [])]
-            self.promised = replication.strictest(found)
+            theirs = {name: synchronize.current(session) for name, session in sessions.items()}
+            its = [own] if own is not None else []
+            found = [*theirs.values(), *its]
+            told = [missed.by(cluster, name) or setting for name, setting in theirs.items()]
+            self.promised = replication.strictest([*told, *its])
+        if any(each.raising for each in returns):
+            found.append(Replication("off"))
         if self._timeline is None:
             self._timeline = offline_state.timeline(self.node)
         if self.watched and rules.is_on_one_of(survivors, rules.weakest(found)):

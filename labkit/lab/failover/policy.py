@@ -19,6 +19,7 @@ class Policy:
         hold_writes: the new primary acknowledges nothing until a replica follows it, if the old one waited for one.
             Without it writes go on sooner, and for that moment are on one server only.
         deadline_s: of each step.
+        old_returns: the old primary is brought back at once, as in a switchover: commits wait for it if they need it.
     """
 
     max_lag_bytes: int = 16 * MIB
@@ -26,3 +27,4 @@ class Policy:
     priorities: Mapping[str, int] = field(default_factory=dict)
     hold_writes: bool = True
     deadline_s: float = 30.0
+    old_returns: bool = False

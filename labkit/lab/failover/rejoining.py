@@ -15,7 +15,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit import replication
 from labkit.errors import ClusterError
-from labkit.lab.cluster import history, sql, standstill, synchronize
+from labkit.lab.cluster import history, missed, sql, standstill, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Isolatable, Repairable
@@ -43,7 +43,7 @@ def rejoin(
     pg_rewind takes back what the old primary alone had (`discarded` says how much). Where it cannot, or the new
     primary no longer has the WAL that is needed then, a base backup replaces everything. `keep` names a folder to be
     made, for a copy of the data as it was. Once the node streams, commits wait as `replication` says, but for no more
-    replicas than stream.
+    replicas than stream; it returns when these have all earlier commits too.
 
     Raises ClusterError, WaitTimeout.
     """
@@ -56,7 +56,8 @@ def rejoin(
             raise ClusterError("its old data is gone: a rejoin was cut off", node=old.name, remedy=helps)
         control.copy_to(keep)
     kept = str(keep) if keep else begun.kept
-    begun = replace(begun, replication=replication or begun.replication, begun=True, kept=kept)
+    wanted = replication or missed.by(cluster, old.name) or begun.replication
+    begun = replace(begun, replication=wanted, begun=True, kept=kept)
     note.write_return(cluster, old.name, begun)
     with new.session() as connection:
         since = sql.flush_wal(connection)
@@ -86,7 +87,7 @@ def rejoin(
         _copy(new, old, control)
         _follow(old, new, control, deadline_s, usable)
     if begun.replication is not None:
-        promise_again(cluster, new, begun.replication, since)
+        promise_again(cluster, new, begun.replication, since, old, deadline_s)
     note.remove_return(cluster, old.name)
     failed_over = note.read(cluster)
     if failed_over and failed_over.old == old.name and not cluster.detached_replicas():
@@ -142,31 +143,41 @@ def promised(cluster: Cluster, old: Node, new: Node) -> Replication:
     """What commits waited for before the failover, which lowered it to the replicas that were left.
 
     The strictest of what the nodes that answer are set to, of what the files of `old` say, and of what a rejoin that
-    was cut off had found there. Raises ClusterError, BadInput.
+    was cut off had found there. For a node that has missed a later setting, that one counts. Raises ClusterError,
+    BadInput.
     """
     found = []
     for node in (new, *(node for node in cluster.replicas() if node is not old)):
         with node.session() as connection:
-            found.append(synchronize.current(connection))
-    noted = note.returning(cluster, old.name).replication
-    found += [each for each in (offline_state.promised(old), noted) if each is not None]
+            found.append((node is not new and missed.by(cluster, node.name)) or synchronize.current(connection))
+    if later := missed.by(cluster, old.name):
+        found.append(later)
+    else:
+        noted = note.returning(cluster, old.name).replication
+        found += [each for each in (offline_state.promised(old), noted) if each is not None]
     return replication.strictest(found)  # the new primary's among equals
 
 
-def promise_again(cluster: Cluster, new: Node, wanted: Replication, since: int) -> None:
+def promise_again(
+    cluster: Cluster, new: Node, wanted: Replication, since: int, back: Node | None = None, deadline_s: float = 120.0
+) -> None:
     """Have commits wait as `wanted`, for no more replicas than stream from `new` and have what it had at `since`.
 
-    The others keep what is wanted: it is what the next failover, or rejoin, asks them for. Raises ClusterError.
+    The others keep what is wanted: it is what the next failover, or rejoin, asks them for. `back` is the node that has
+    come back. Returns when earlier commits are on as many replicas. Raises ClusterError, WaitTimeout.
     """
     roles = cluster.roles()
     there = [node for node in cluster.nodes if roles[node.name] is not None]  # one that hangs can be told nothing
     with new.session() as source:
         streaming = sql.followers(source, since)
         counted = [node.name for node in there if node.name in streaming and _confirms(node, wanted, new, source)]
-    for node in there:
-        others = rules.listed([other.name for other in cluster.nodes if other is not node], counted)
-        here = rules.promised_again(wanted, len(counted)) if node is new else wanted
-        node.configure(synchronize.settings(here, others))
+        now = rules.promised_again(wanted, len(counted))
+        if back is not None and now.promises > synchronize.current(source).promises:
+            note.write_return(cluster, back.name, replace(note.returning(cluster, back.name), raising=True))
+        for node in there:
+            others = rules.listed([other.name for other in cluster.nodes if other is not node], counted)
+            node.configure(synchronize.settings(now if node is new else wanted, others))
+        synchronize.wait_kept(new, source, now, deadline_s)
 
 
 def _confirms(replica: Node, wanted: Replication, new: Node, source: sql.Connection) -> bool:
@@ -185,7 +196,7 @@ def promise_kept(cluster: Cluster, old: Node, new: Node) -> Iterator[None]:
     with new.session() as connection:
         since = sql.flush_wal(connection)
     yield
-    promise_again(cluster, new, before, since)
+    promise_again(cluster, new, before, since, old)
     note.remove_return(cluster, old.name)
 
 

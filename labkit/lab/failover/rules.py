@@ -205,6 +205,13 @@ def promised_again(strictest: Replication, followers: int) -> Replication:
     return replace(strictest, mode=strictest.mode if k else "off", k=k)
 
 
+def weakened(before: Replication, now: Replication) -> str:
+    """That commits wait for fewer replicas than before, in words; empty if they do not."""
+    if now.promises >= before.promises:
+        return ""
+    return f"replication is now {now} instead of {before}, as too few replicas follow; a rejoin raises it again"
+
+
 def listed(replicas: Iterable[str], followers: Sequence[str]) -> list[str]:
     """Those that follow come first: FIRST waits for the first that are connected, whether they keep up or not."""
     return sorted(replicas, key=lambda name: name not in followers)

@@ -40,6 +40,7 @@ from labkit.lab.failover.followers import Followers
 from labkit.lab.failover.note import Note
 from labkit.lab.failover.old_primary import OldPrimary
 from labkit.lab.failover.policy import Policy
+from labkit.lab.failover.refused import Refused as Refused
 from labkit.lab.failover.rules import Rule
 from labkit.remedies import Remedy, advice
 from labkit.replication import Replication
@@ -50,18 +51,6 @@ from labkit.run.steps import Step
 Log = Callable[..., None]
 T = TypeVar("T")
 _SPARE_S = 60.0  # beyond the deadline of a step's waits: only a server that hangs takes it
-
-
-class Refused(ClusterError):
-    """A failover that would lose data, or cannot be done: nothing was promoted. `decision` is the table it rests on."""
-
-    def __init__(
-        self, reasons: list[str], decision: Decision | None, *, overridable: bool, remedies: Sequence[Remedy] = ()
-    ) -> None:
-        self.reasons, self.decision = reasons, decision
-        override = Remedy("again", "promotes all the same", accept_data_loss=True)
-        helps = [*remedies, override] if overridable else remedies
-        super().__init__("nothing was promoted: " + "; ".join(reasons), remedy=helps)
 
 
 class FailoverSteps:
@@ -100,6 +89,8 @@ class FailoverSteps:
         self._followers = Followers(cluster, self._sessions)
         self.left_behind = self._followers.left_behind
         """Survivors that cannot follow the new primary now -> why, and what helps."""
+        self.weakened = ""
+        """In words, if commits wait for fewer replicas afterwards than they were to."""
         self._log = log
         self._held = contextlib.ExitStack()
         try:
@@ -238,8 +229,10 @@ class FailoverSteps:
             followers = self._followers.counted
             # What it had been told as a replica would count again after a demotion, and on copies of it.
             sql.configure(self._session(new), dict.fromkeys(("primary_conninfo", "primary_slot_name", survivors.DELAY)))
+            quorum = self._quorum(held=True)
             if not self.policy.hold_writes or len(followers) < held:
-                sql.configure(self._session(new), synchronize.settings(self._quorum(held=True), self._standbys()))
+                sql.configure(self._session(new), synchronize.settings(quorum, self._standbys()))
+            self.weakened = rules.weakened(self._wanted(), quorum)
             details |= {"followers": followers, "left_behind": self._followers.reasons()}
         note.remove(self.cluster)
         return followers
@@ -363,7 +356,8 @@ class FailoverSteps:
 
     def _quorum(self, *, held: bool) -> Replication:
         """What the new primary's commits wait for; nothing if they are not `held`."""
-        return rules.promised_again(self._wanted(), len(self._followers.counted) + self._is_back() if held else 0)
+        followers = len(self._followers.counted) + (self.policy.old_returns or self._is_back()) if held else 0
+        return rules.promised_again(self._wanted(), followers)
 
     def _is_back(self) -> bool:
         """Whether the old primary follows the new one already, since a failover that was cut off at its end."""

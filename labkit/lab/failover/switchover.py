@@ -28,9 +28,10 @@ def check_successor(cluster: Cluster, old: Node, to: str) -> None:
 def switch_over(cluster: Cluster, old: Node, to: str, deadline_s: float, log: Log | None = None) -> Node:
     """Stop `old` and promote `to`, or the best of the replicas; returns which. `old` stays down, also after an error.
 
+    Commits wait for as many replicas as before: where that takes `old`, until the caller has brought it back.
     Raises Refused, ClusterError, WaitTimeout.
     """
     old.control.stop("fast")
-    policy = Policy(priorities=only(cluster, to), deadline_s=deadline_s)
+    policy = Policy(priorities=only(cluster, to), deadline_s=deadline_s, old_returns=True)
     with contextlib.closing(FailoverSteps(cluster, old, policy, log=log)) as steps:
         return steps.run()

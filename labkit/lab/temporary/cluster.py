@@ -26,6 +26,7 @@ from labkit.lab.temporary.snapshot import KeptFolders
 from labkit.lab.temporary.trash import Trash
 from labkit.progress import log
 from labkit.remedies import Argument, Remedy, Verb, advice
+from labkit.replication import Level, Mode
 from labkit.run.event_types import event
 
 _CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
@@ -63,6 +64,17 @@ class TemporaryCluster(Cluster):
     def admin_url(self) -> Url:
         """The same for a superuser."""
         return self._url("admin")
+
+    def synchronous(
+        self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 15.0
+    ) -> dict[str, str]:
+        """Have commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
+
+        Returns once earlier commits are on k replicas too: replica -> sync_state. Raises BadInput if fewer than k run;
+        WaitTimeout, and the previous settings are then restored.
+        """
+        with self._here():
+            return super().synchronous(mode, k, level, deadline_s)
 
     # --- the network between the nodes ------------------------------------------------------------------------------
 
@@ -118,6 +130,8 @@ class TemporaryCluster(Cluster):
         Commits that waited for no replica may be lost, as in production: `lost_commits` counts them. Raises Refused,
         with nothing changed, if synchronous commits may be lost, another replica has more than `to`, or more than
         16 MiB of WAL are missing; `accept_data_loss` promotes all the same.
+
+        Afterwards commits wait for no more replicas than follow, with a warning if that is fewer, until `rejoin`.
         """
         successor, failed = self._name(to), self._name(old)
         policy = Policy(accept_data_loss=accept_data_loss, priorities=switchover.only(self, successor))
@@ -144,12 +158,15 @@ class TemporaryCluster(Cluster):
             log.warning("the failover to %s has lost %s", new.name, commits_in_words(self.lost_commits))
         for reason in steps.left_behind.values():
             log.warning("%s", reason)
+        if steps.weakened:
+            log.warning("%s", steps.weakened)
         return new
 
     def switchover(self, to: Node | str | None = None) -> Node:
         """Make `to`, or any replica, the primary without losing a commit; returns it. The old primary follows it.
 
-        Connections to the old primary end. Raises ClusterError, with nothing changed, if a node is frozen or cut off.
+        Connections to the old primary end. Synchronous commits stay so throughout. Raises ClusterError, with nothing
+        changed, if a node is frozen or cut off.
         """
         successor, old = self._name(to), self.primary()
         self._check_reached("there is no switchover")
