@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections.abc import Callable
+from pathlib import Path
 
 import pandas as pd
 
+from labkit import paths
 from labkit.analysis import frames
 from labkit.analysis.frames import any_blocks, single_requests
+from labkit.analysis.frames.requests import steps
 from labkit.checkers import evidence
 from labkit.errors import LabkitError, RunDamaged, RunUnreadable
 from labkit.experiments import catalogue
 from labkit.run import layout
 from labkit.run.schema import LoadBlock, ManagedBlock, TrialBlock
 from labkit.run.schema.answer import Answer
+from labkit.run.schema.base import VerdictText
 from labkit.run.store import Run
 from labkit.units import count
 
@@ -45,10 +50,11 @@ def problem(run: Run) -> str | None:
         invalid = answer(run).problems
     except LabkitError as error:
         invalid = (error.reason,)
-    return "; ".join([*_losses(run), *invalid]) or None
+    return "; ".join([*losses(run), *invalid]) or None
 
 
-def _losses(run: Run) -> list[str]:
+def losses(run: Run) -> list[str]:
+    """That acknowledged rows were lost, as part of a sentence; empty if none was."""
     trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedBlock)]
     lost = [trial.counts.lost for trial in trials if trial.counts is not None and trial.counts.lost]
     if not lost:
@@ -66,8 +72,38 @@ def text(run: Run) -> str:
     return f"{run.id}: {said}" + (f"\nNot passed: {why}" if (why := problem(run)) else "")
 
 
+def report(run: Run, path: str | Path | None) -> Path:
+    """See `Run.report`."""
+    if path is not None:
+        return catalogue.report_at(run, Path(path).expanduser())
+    derived = run.path / layout.DERIVED
+    installed = run.path.resolve().is_relative_to(Path(paths.__file__).resolve().parent)
+    if installed or not os.access(derived if derived.exists() else run.path, os.W_OK):
+        return catalogue.report_at(run, paths.data() / "reports" / f"{run.id}{layout.PAGE_SUFFIX}")
+    return catalogue.report(run)
+
+
 def table(run: Run) -> pd.DataFrame:
-    """The figures of a run's report, one row per workload and arm."""
+    """The figures of a run's report, one row per workload and arm, of a sweep per step; warns if there is none."""
+    found = _figures(run, steps) if any_blocks.is_sweep(run) else _reported(run)
+    if found.empty:
+        warnings.warn(f"{run.id} has no figures: {problem(run)}", stacklevel=4)
+    if "vus" not in found:
+        users = any_blocks.blocks(run).groupby(["workload", "arm"])["vus"].first().to_dict()
+        found["vus"] = [users.get(key, float("nan")) for key in zip(found["workload"], found["arm"], strict=True)]
+    if "verdict" in found:  # pandas' own type for text would make "false" true
+        found["verdict"] = pd.Series([VerdictText(word) for word in found["verdict"]], found.index, dtype=object)
+    return found.assign(passed=_passed(run, found))
+
+
+def _passed(run: Run, rows: pd.DataFrame) -> pd.Series[bool] | bool:
+    """Where lost rows are all that is wrong, the arms that lost none pass."""
+    if "losing" in rows and rows["losing"].any() and problem(run) == "".join(losses(run)):
+        return rows["losing"] == 0
+    return problem(run) is None
+
+
+def _reported(run: Run) -> pd.DataFrame:
     return _figures(run, lambda run: catalogue.experiment(run.experiment).findings.headline(run))
 
 
@@ -81,9 +117,8 @@ def _figures(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFram
         raise
     except RunUnreadable as error:
         warnings.warn(f"{error.reason}; only the figures in its run.json are known", stacklevel=2)
-        found = (
-            any_blocks.blocks(run).groupby(["workload", "arm"], sort=False)[any_blocks.FIGURES].median().reset_index()
-        )
+        keys = ["workload", "arm", *["vus"] * (figures_of is steps)]
+        found = any_blocks.blocks(run).groupby(keys, sort=False)[any_blocks.FIGURES].median().reset_index()
     return pd.DataFrame(columns=_HEADLINE) if found.empty else found
 
 
@@ -91,9 +126,10 @@ def headline(run: Run) -> pd.DataFrame:
     """The main figures of a run of any experiment, one row per workload and arm; no row if nothing was measured.
 
     workload, arm: str. requests_per_s, p99_ms: float. The other columns depend on the experiment; `frames.headline`
-    lists those of a read load. It is `run.table()`, except that of max-throughput it pools all rates that were tried.
+    lists those of a read load. Unlike `run.table()` it pools all rates of max-throughput and all steps of a sweep.
     """
-    return _figures(run, frames.headline) if any(isinstance(block, LoadBlock) for block in run.blocks) else table(run)
+    is_load = any(isinstance(block, LoadBlock) for block in run.blocks)
+    return _figures(run, frames.headline) if is_load else _reported(run)
 
 
 def requests(run: Run) -> pd.DataFrame:

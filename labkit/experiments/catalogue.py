@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import importlib
 import shlex
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar, cast, get_args
@@ -167,3 +168,24 @@ def report(run: Run) -> Path:
             run.keep_summary(in_short.unknown(run, error.reason))
             run.page.unlink(missing_ok=True)  # one from before would still claim what it showed
         raise
+
+
+def report_at(run: Run, html: Path) -> Path:
+    """The page of `report` in a file of one's choice; nothing is written into the run's directory.
+
+    Raises BadInput if that file cannot be written, and what `report` raises.
+    """
+    from labkit.analysis.report import report as pages
+
+    if nothing := evidence.nothing_finished(run):
+        raise nothing
+    if html.is_dir():
+        raise BadInput(f"path: {html} is a directory; name a file, such as {html / 'report.html'}")
+    with tempfile.TemporaryDirectory() as folder:
+        notebook = experiment(run.experiment).notebook_path
+        executed = pages.execute(notebook, {"run_id": run}, output=Path(folder) / notebook.name)
+        try:
+            page = pages.export_run(executed.path, html, run, summary(run), picture(run), command(run))
+        except OSError as error:
+            raise BadInput(f"path: {html} cannot be written ({error.strerror}); name another file") from error
+    return collected.LinkedPath(page)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from labkit.run.schema.answer import Answer
+from labkit.run.schema.blocks import AuditedBlock
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -37,9 +38,22 @@ class Answered:
         """Why it did not pass; None if it did."""
         return cast("str | None", _experiments("asked").problem(self))
 
-    def report(self) -> Path:
-        """Write its report as one HTML page, and return its path. Raises RunUnreadable if nothing was measured."""
-        return cast(Path, _experiments("catalogue").report(self))
+    @property
+    def trials(self) -> list[AuditedBlock]:
+        """Its blocks as trials, each with `verdict`, `counts`, `rto_ms` and `fault_ns`.
+
+        Raises RunUnreadable unless it is a run of failover, durability-matrix or managed-failover.
+        """
+        return cast("list[AuditedBlock]", cast(Any, self).blocks_of(AuditedBlock))
+
+    def report(self, path: str | Path | None = None) -> Path:
+        """Write its report as one HTML page, and return its path.
+
+        Without a `path` the page lies in the run's directory. If that cannot be written, or is a sample of an installed
+        labkit, it lies in `reports/` of the data folder. Raises RunUnreadable if nothing was measured, and BadInput if
+        the page cannot be written.
+        """
+        return cast(Path, _experiments("asked").report(self, path))
 
     def requests(self) -> pd.DataFrame:
         """One row per measured request: the warm-up and rounds that were measured again are left out.
@@ -48,11 +62,13 @@ class Answered:
         NaN if its end was not recorded. outcome: category, `ok`, `fail` or `unknown`; of a write also
         `ok-with-warning`. second: float, when it was asked for, with the rounds of an arm joined end to end.
         phase: category, what else distinguishes the blocks of an arm, such as a scenario; mostly empty.
+        vus, offered_per_s: float, the users or the rate of a read load; else NaN. in_table: bool, whether `table()`
+        counts it.
 
-        The latencies of a report are those of the rows whose outcome is `ok`. Where writers are measured, a request is
-        a transaction. In a failover the phase is `before the fault` or `after the fault`, and the report's latencies
-        are those before it. For a run without single requests the frame is empty, and a warning says what the run
-        has. Raises RunUnreadable if a file is damaged.
+        The latencies of a report are those of the rows `in_table` whose outcome is `ok`. Where writers are measured, a
+        request is a transaction. In a failover the phase is `before the fault` or `after the fault`. For a run without
+        single requests the frame is empty, and a warning says what the run has.
+        Raises RunUnreadable if a file is damaged.
         """
         return cast("pd.DataFrame", _experiments("asked").requests(self))
 

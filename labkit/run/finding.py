@@ -13,14 +13,16 @@ from labkit.run import layout, store
 from labkit.run.store import Run, RunStore, read_run
 
 
-def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
-    """A recorded run: by id, a unique part of it, its directory, `latest` or `<experiment>/latest`.
+def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -> Run:
+    """A recorded run: by id, a unique part of it, its directory, `latest` or `<experiment>/latest`. A Run is itself.
 
     `latest` is the newest run that can be read and has measured something; the logger warns if a newer one is passed
     over. If there is no such run, it is the newest. With an `experiment`, only its runs count.
 
     Looks among your runs first, then among the samples that come with labkit. Raises RunNotFound, RunUnreadable.
     """
+    if isinstance(name, Run):
+        return name
     of, _, last = str(name).rpartition("/")
     own = RunStore(paths.runs())
     newest_first = own.ids(of or experiment)[::-1] if last == layout.LATEST else []

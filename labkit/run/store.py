@@ -235,6 +235,8 @@ class Run(Answered, renamed.Members):
     ) -> pd.DataFrame:
         """The figures of its report, a row per workload and arm: requests_per_s, p99_ms and the experiment's own.
 
+        vus: float, the users of a read load; a sweep has a row for each. passed: bool, `passed` for that row.
+
         With a name it is a raw table as data/README.md describes it, warm-up included, or one block's part of it; text
         columns are categories. Raises RunUnreadable.
         """

@@ -43,6 +43,11 @@ def test_two_runs_are_compared(monkeypatch: pytest.MonkeyPatch) -> None:
     runpy.run_path(str(PROGRAMS / "two_runs.py"))
 
 
+def test_the_report_of_a_sample_is_not_written_into_the_package(tmp_path: Path) -> None:
+    run = labkit.open_run("7cfc1c")
+    assert run.report().is_relative_to(tmp_path)
+
+
 def test_the_service_answers() -> None:
     """It alone uses asyncpg, Starlette, uvicorn, httptools and Prometheus' client."""
     small = {"users": 500, "vus": 4, "connections": 2, "duration_s": 1, "rounds": 1, "warmup_s": 0.1}

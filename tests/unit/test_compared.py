@@ -14,19 +14,23 @@ from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.run.store import Run
 
+pytestmark = pytest.mark.filterwarnings("ignore:With fewer than three runs", "ignore:No change is ruled out")
 ONE = {"workloads": ("get-user",), "block_s": 1.0, "warmup_s": 0.2}
 
 
 def test_two_runs_are_compared_by_their_rounds(make_run: Callable[..., Run]) -> None:
     before, same, slower = (make_run(**ONE, rounds=6, rate=rate, seed=n) for n, rate in enumerate((4000, 4000, 2000)))
     assert labkit.compare(before, same).loc["p50_ms", "relative_high"].max() < 0.1
-    found = labkit.compare(before, slower).loc["p50_ms"]
+    with pytest.warns(UserWarning, match="no 95 % interval") as told:
+        found = labkit.compare(before, slower).loc["p50_ms"]
+    assert [warning.filename for warning in told] == [__file__]
     assert found["before"].tolist() == before.table()["p50_ms"].tolist()
     assert found["after"].tolist() == slower.table()["p50_ms"].tolist()
     assert ((found["relative_low"] > 0.8) & (found["relative_high"] < 1.2)).all()
     assert {*found["unit"], *found["n"]} == {"round", 6}
 
 
+@pytest.mark.filterwarnings("error::UserWarning")
 def test_three_runs_a_side_have_the_intervals_of_the_command(make_run: Callable[..., Run]) -> None:
     before, after = ([make_run(**ONE, rounds=1, rate=rate + n, seed=rate + n) for n in range(3)] for rate in (300, 400))
     found, known = labkit.compare(before, after).loc["p99_ms"], statistics.runs(before, after, ["p99_ms"])
@@ -50,6 +54,32 @@ def test_a_run_of_any_experiment_does_not_differ_from_itself(experiment: str) ->
     assert ((found["relative_low"] <= 0) & (found["relative_high"] >= 0)).all()
     if experiment in ("durability-matrix", "managed-failover", "quorum-commit", "read-consistency"):
         assert found["n"].min() >= 3, "each arm of the report has its trials or rounds"
+
+
+def test_runs_that_are_not_valid_or_not_complete_are_refused(make_run: Callable[..., Run]) -> None:
+    failing, cut = make_run(**ONE, failures={("get-user", "primary-only"): 200}), make_run(**ONE, seed=2)
+    cut.mark("failed", "interrupted")
+    with pytest.raises(BadInput, match=r"(?s)is not valid: .*were errors.*is not complete: .*interrupted"):
+        labkit.compare(failing, cut)
+
+
+def test_an_arm_that_a_side_lacks_is_named(make_run: Callable[..., Run]) -> None:
+    before, after = make_run(**ONE, rate=200), make_run(**ONE, rate=200, arms=("primary-only",))
+    with pytest.warns(UserWarning, match=f"{after.id} is not compared in what it lacks: get-user, replicas"):
+        assert set(labkit.compare(before, after)["arm"]) == {"primary-only"}
+
+
+def test_the_rounds_of_a_disturbed_run_rule_nothing_out() -> None:
+    with pytest.warns(UserWarning, match="other programs disturbed read-consistency"):
+        assert set(labkit.compare("5679e8", "5679e8")["relative_high"]) == {np.inf}
+
+
+def test_a_sweep_is_compared_step_by_step() -> None:
+    run = labkit.open_run("969ed9")
+    found = labkit.compare(run, run).loc["p99_ms"]
+    assert found[["vus", "after"]].to_numpy().tolist() == run.table()[["vus", "p99_ms"]].to_numpy().tolist()
+    assert set(found["n"]) == {3}
+    assert np.isfinite(found["relative_high"]).all()
 
 
 def test_all_that_keeps_runs_from_being_compared_is_said_at_once(recorded_run: Run) -> None:

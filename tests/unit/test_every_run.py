@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import pickle
 import shutil
 import warnings
@@ -18,7 +19,7 @@ from fix_runs import SECOND, Recipe, build
 import labkit
 from labkit import paths
 from labkit.checkers import audit
-from labkit.errors import RunDamaged, RunUnreadable
+from labkit.errors import BadInput, RunDamaged, RunUnreadable
 from labkit.run.schema import CostBlock, TrialBlock
 from labkit.run.store import Run, RunStore, read_run
 
@@ -43,7 +44,7 @@ def test_every_run_answers_and_its_requests_give_the_figures_of_its_report(path:
         table, headline, requests, seconds = run.table(), labkit.headline(run), run.requests(), run.per_second()
     assert run.answer.heading in labkit.verdicts(run)
     assert str(run).startswith(f"{run.id}: {run.answer.heading}")
-    assert run.passed == (run.problem is None)
+    assert run.passed == (run.problem is None) == table["passed"].all()
     for figures in (table, headline):
         assert len(figures[["workload", "arm", "requests_per_s", "p99_ms"]])
     assert list(requests)[:6] == ["workload", "arm", "node", "round", "latency_ms", "outcome"]
@@ -57,12 +58,33 @@ def test_every_run_answers_and_its_requests_give_the_figures_of_its_report(path:
         return
     assert not told
     assert set(seconds["arm"]) == set(headline["arm"])
-    counted = requests[requests["phase"] != "after the fault"]
-    right = counted[counted["outcome"] == "ok"].groupby(["workload", "arm"], observed=True)["latency_ms"]
+    counted, keys = requests[requests["in_table"]], ["workload", "arm", "vus"]
+    right = counted[counted["outcome"] == "ok"].groupby(keys, observed=True, dropna=False)["latency_ms"]
+    both = table.merge(right.quantile(0.99).reset_index(), on=keys, how="outer")
+    assert both["latency_ms"].tolist() == pytest.approx(both["p99_ms"].tolist(), rel=1e-6)
     reported = headline.set_index(["workload", "arm"])
-    assert right.quantile(0.99).to_dict() == pytest.approx(reported["p99_ms"].to_dict(), rel=1e-6)
     if "requests" in reported:
-        assert counted.groupby(["workload", "arm"], observed=True).size().to_dict() == reported["requests"].to_dict()
+        assert requests.groupby(["workload", "arm"], observed=True).size().to_dict() == reported["requests"].to_dict()
+
+
+def test_a_sweep_has_a_row_for_each_step_and_a_matrix_says_which_arms_passed() -> None:
+    assert labkit.open_run("969ed9").table()["vus"].tolist() == [1, 2, 4, 16] * 2
+    cells = labkit.open_run(labkit.open_run("9ba61c")).table()
+    assert cells["passed"].tolist() == (cells["losing"] == 0).tolist()
+
+
+def test_a_report_goes_where_it_can_be_written(
+    own_runs: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = own_runs.root / "promotion-crash" / "20300101T000000Z-000000"
+    run = labkit.open_run(shutil.copytree(labkit.open_run("7cfc1c").path, path, ignore=lambda *_: ["derived"]))
+    assert run.report(tmp_path / "mine.html").read_text(encoding="utf-8").count(run.id)
+    with pytest.raises(BadInput, match="is a directory"):
+        run.report(tmp_path)
+    may = os.access  # no mode keeps root from writing
+    monkeypatch.setattr(os, "access", lambda where, *how, **more: where != run.path and may(where, *how, **more))
+    assert run.report() == tmp_path / "reports" / f"{run.id}.html"
+    assert not (path / "derived").exists()
 
 
 def test_failed_requests_are_rows_and_the_run_does_not_pass(make_run: Callable[..., Run]) -> None:
@@ -89,7 +111,9 @@ def test_lost_rows_fail_every_assertion_and_the_verdict_is_still_its_word() -> N
     assert (lost.passed, lost.problem) == (False, "7,448 acknowledged rows are lost (async/on kill-all-behind)")
     assert not lost.answer.problems
     for run, word in ((kept, "true"), (lost, "false")):
-        (trial,) = run.blocks_of(TrialBlock)
+        (trial,) = run.trials
+        assert run.table()["verdict"].all() == (word == "true")
+        assert (run.table()["verdict"] == word).all()
         copied = pickle.loads(pickle.dumps(trial))
         for verdict in (trial.verdict, trial["verdict"], copied.verdict, audit.of_run(run, 0).verdict):
             assert (verdict, bool(verdict), json.dumps(verdict)) == (word, word == "true", f'"{word}"')
@@ -103,7 +127,8 @@ def test_a_run_that_crashed_at_once_says_so(own_runs: RunStore, experiment: str)
     run.mark("failed", "disk full")
     assert (run.passed, run.problem, run.answer.says) == (False, "disk full", "Nothing was measured.")
     assert "disk full" in labkit.verdicts(run)[0]
-    assert run.table().empty
+    with pytest.warns(UserWarning, match="has no figures: disk full"):
+        assert run.table().empty
     assert labkit.headline(run)["p99_ms"].empty
     for asked in (run.requests, run.per_second):
         with pytest.warns(UserWarning, match="no finished block .disk full"):

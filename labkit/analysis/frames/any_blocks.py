@@ -13,6 +13,7 @@ from labkit.run.schema import Block, ConsistencyBlock, CostBlock, LessonBlock, L
 from labkit.run.store import Run
 
 _COLUMNS = ["block", "workload", "arm", "round", "phase", "from_ns", "to_ns", "fault_ns"]
+_ASKED = ["vus", "offered_per_s"]
 FIGURES = ["requests_per_s", "p50_ms", "p99_ms", "rto_ms"]
 
 
@@ -22,19 +23,28 @@ def blocks(run: Run) -> pd.DataFrame:
     workload, arm: str, as the experiment's headline has them. round: int; of trials, which one of its arm. phase: str.
     from_ns, to_ns: the time without the warm-up. begins_s: where that begins when the blocks of an arm are joined.
     fault_ns: NaN without a fault. `FIGURES`: float, NaN where run.json does not hold them, as for a read load.
+    vus: float, the users of a read load: of a sweep the step's, else the mean of the arm. offered_per_s: float.
     """
     rows = [row | {"block": block.block} for block in run.blocks if block.has_figures and (row := _row(run, block))]
-    found = pd.DataFrame(rows, columns=[*_COLUMNS, *FIGURES]).set_index("block")
+    found = pd.DataFrame(rows, columns=[*_COLUMNS, *_ASKED, *FIGURES]).set_index("block")
+    found = found.astype(dict.fromkeys(["fault_ns", *_ASKED, *FIGURES], float))
+    if not is_sweep(run):
+        found["vus"] = found.groupby(["workload", "arm"])["vus"].transform("mean")
     if rows and isinstance(run.blocks[0], ManagedBlock):
         arms = {row.block: f"{row.arm} {row.fault} {row.mode}/{row.level}" for row in each(managed.trials(run))}
         found["arm"] = found.index.map(arms)
     seconds = (found["to_ns"] - found["from_ns"]).astype(float) / 1e9
     of_arm = seconds.groupby([found["workload"], found["arm"]])
-    return found.astype(dict.fromkeys(["fault_ns", *FIGURES], float)).assign(
+    return found.assign(
         round=found["round"].astype(float).where(found["round"].notna(), of_arm.cumcount().astype(float)).astype(int),
         phase=found["phase"].astype(object).where(found["phase"].notna(), ""),
         begins_s=of_arm.cumsum() - seconds,
     )
+
+
+def is_sweep(run: Run) -> bool:
+    """Whether each arm is measured in steps of users, whose figures must not be pooled."""
+    return run.experiment == "concurrency-sweep"
 
 
 def _row(run: Run, block: Block) -> dict[str, Any]:
@@ -43,8 +53,9 @@ def _row(run: Run, block: Block) -> dict[str, Any]:
         return {}
     row: dict[str, Any] = dict(zip(("from_ns", "to_ns"), block.measured_ns, strict=True))
     if isinstance(block, LoadBlock | LessonBlock):
-        phase = block.phase if isinstance(block, LoadBlock) else ""
-        return row | {"workload": block.workload, "arm": block.arm, "round": block.round, "phase": phase}
+        if isinstance(block, LoadBlock):
+            row |= {"phase": block.phase, "vus": block.vus, "offered_per_s": block.offered_per_s}
+        return row | {"workload": block.workload, "arm": block.arm, "round": block.round}
     if isinstance(block, ConsistencyBlock):
         row |= {"workload": block.workload, "arm": block.policy, "round": block.round, "phase": block.scenario}
         return row | {"requests_per_s": block.reads_per_s, "p50_ms": block.read_p50_ms, "p99_ms": block.read_p99_ms}

@@ -12,6 +12,7 @@ import pandas as pd
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.recorded import Column, MeasuredBlock, Rows, counted, groups, measured, widths
 from labkit.analysis.frames.recorded import percentiles as of_blocks
+from labkit.analysis.frames.rows import grouped
 from labkit.percentiles import percentiles
 from labkit.run.schema import DROPPED
 from labkit.run.store import Run
@@ -31,6 +32,16 @@ def headline(run: Run) -> pd.DataFrame:
     offered_per_s: float, the rate at which an open workload asked; NaN for a closed one.
     """
     return pd.DataFrame([{"workload": w, "arm": a, **figures(blocks)} for w, a, blocks in groups(run)])
+
+
+@once_a_run
+def steps(run: Run) -> pd.DataFrame:
+    """`headline` with one row per workload, arm and number of users. Adds vus: float."""
+    return pd.DataFrame(
+        {"workload": workload, "arm": arm, "vus": vus, **figures(step)}
+        for workload, arm, blocks in groups(run)
+        for vus, step in sorted(grouped(blocks, lambda block: block.facts.vus or 0.0).items())
+    )
 
 
 @once_a_run

@@ -34,6 +34,9 @@ _COLUMNS = {
     "second": "float64",
     "phase": _TEXT,
     "block": "int32",
+    "vus": "float64",
+    "offered_per_s": "float64",
+    "in_table": "bool",
 }
 _PER_SECOND = [
     "workload",
@@ -55,15 +58,26 @@ def requests(run: Run) -> pd.DataFrame:
     if rows is None:
         return pd.DataFrame(columns=list(_COLUMNS)).astype(_COLUMNS)
     labels = blocks.astype({"workload": _TEXT, "arm": _TEXT, "phase": _TEXT})
-    of = labels[["workload", "arm", "round", "phase", "from_ns", "begins_s"]].loc[rows["block"]].set_axis(rows.index)
+    copied = ["workload", "arm", "round", "phase", "vus", "offered_per_s"]
+    of = labels[[*copied, "from_ns", "begins_s"]].loc[rows["block"]].set_axis(rows.index)
     found = rows.assign(
-        **{name: of[name] for name in ("workload", "arm", "round", "phase") if name not in rows},
+        **{name: of[name] for name in copied if name not in rows},
+        in_table=lambda labelled: _in_table(run, labelled, blocks),
         latency_ms=rows["latency_ns"] / 1e6,
         second=of["begins_s"] + (rows["start_ns"] - of["from_ns"]) / 1e9,
     )
     found = found[list(_COLUMNS)].astype(_COLUMNS).reset_index(drop=True)
     used = {name: found[name].cat.remove_unused_categories() for name, kind in _COLUMNS.items() if kind == _TEXT}
     return found.assign(**used)
+
+
+def _in_table(run: Run, rows: pd.DataFrame, blocks: pd.DataFrame) -> Any:
+    """Which requests the figures of `run.table()` are made of."""
+    if run.experiment == "max-throughput":  # older runs noted the rate with a rounding error
+        return np.isclose(rows["offered_per_s"], run.record.found_per_s or np.nan, rtol=1e-9, atol=0.0)
+    if isinstance(run.blocks[0], ConsistencyBlock):
+        return (rows["phase"] == blocks["phase"].iloc[0]) & (rows["workload"] != _COMMIT)
+    return rows["phase"] != AFTER
 
 
 def why_none(run: Run) -> str:

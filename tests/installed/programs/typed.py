@@ -12,3 +12,8 @@ labkit.Failover(mod="ANY 1")  # type: ignore[call-arg]
 
 def kill(node: labkit.Node) -> None:
     node.control.kill()
+
+
+def audited(run: labkit.Run) -> None:
+    assert run.trials[0].verdict
+    assert_type(labkit.open_run(run).trials[0].rto_ms, float | None)
