@@ -140,7 +140,8 @@ class Node:
     def _open(self, conninfo: str, **kwargs: Any) -> Connection:
         patience_s = kwargs.get("connect_timeout", _CONNECT_S)
         hide_service = environment.SERVICE in os.environ and not self._heeds_service
-        if kwargs.keys() <= {"connect_timeout"} and patience_s > 0 and (patience_s < 2 or hide_service):
+        if kwargs.keys() <= {"connect_timeout", "dbname"} and patience_s > 0 and (patience_s < 2 or hide_service):
+            conninfo = make_conninfo(conninfo, dbname=kwargs.get("dbname"))
             return sql.connect_within(conninfo, patience_s, hide_service=hide_service)
         return psycopg.connect(conninfo, **({"autocommit": True} | kwargs))
 
