@@ -14,8 +14,6 @@ Names are loaded on first use, so that a load generator's process does not impor
 from labkit import missing as missing  # first: it says what helps where one of the others is not installed
 
 # isort: split
-import sys
-
 import lazy_loader
 
 from labkit import compare as compare  # a module that is also a function, as `run` is
@@ -28,19 +26,12 @@ __getattr__, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
 _SHOWN = (
     *("run", "open_run", "runs", "compare", "Run", "Answer"),
     *("cluster", "TemporaryCluster", "up", "down", "Cluster", "Node", "command"),
-    *("LabkitError", "BadInput"),
-)
-_WITH_PANDAS = (
     *("from_notebook", "sides_of", "FailoverDrill", "verdicts", "collect"),
     *("over_time", "changes_chart", "throughput_chart", "frames", "tables", "plots"),
+    *("LabkitError", "BadInput"),
 )
 
 
 def __dir__() -> list[str]:
-    """The names to begin with. The others of `__all__` work as well.
-
-    Tools look up all names of every module. They must not load pandas by that, nor anything while time is frozen.
-    """
-    if frozen_time.in_force():
-        return sorted(globals().keys() & _SHOWN)
-    return sorted(_SHOWN + _WITH_PANDAS if "pandas" in sys.modules else _SHOWN)
+    """The names to begin with; the others of `__all__` work as well. While time is frozen, the loaded ones."""
+    return sorted(globals().keys() & _SHOWN if frozen_time.in_force() else _SHOWN)

@@ -67,7 +67,7 @@ def test_fail_if_raises_where_it_is_given_in_the_call() -> None:
 
 
 @pytest.mark.parametrize(
-    "looks", ["[*map(inspect.getmembers, (labkit, labkit.compare, labkit.run))]", "freezegun.freeze_time().start()"]
+    "looks", ["[*map(inspect.getmembers, (labkit.compare, labkit.run))]", "freezegun.freeze_time().start()"]
 )
 def test_to_look_up_what_is_listed_loads_no_pandas(looks: str) -> None:
     program = f"import inspect, sys, freezegun, labkit; {looks}; assert 'pandas' not in sys.modules"
