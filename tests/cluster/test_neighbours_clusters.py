@@ -68,7 +68,8 @@ def test_a_student_s_killed_server_leaves_its_port_to_a_neighbour_and_no_memory(
         return set(re.findall(r"/dev/shm/PostgreSQL\.\d+", mapped))
 
     port = up()
-    assert student.labkit("psql", "pg1", "-c", "CREATE TABLE mine AS SELECT 4711").returncode == 0
+    durable = "SET synchronous_commit = on; CREATE TABLE mine AS SELECT 4711"
+    assert student.labkit("psql", "pg1", "-c", durable).returncode == 0
     files = kill()
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-uc", LISTEN, str(port)], **neighbour.options() | pipes) as listener:

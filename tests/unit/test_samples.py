@@ -41,7 +41,7 @@ def test_nothing_disturbed_a_sample(path: Path) -> None:
 def test_no_record_names_a_folder_of_the_machine(make_run: Callable[..., Run]) -> None:
     run = make_run(rounds=1)
     run.mark("failed", f"{paths.clusters()}/lab is gone, says {sys.prefix}/bin/x of {Path.home()}/y.sql")
-    published = [*paths.sample_runs().rglob("*.json*"), *paths.reference().iterdir()]
+    published = [*paths.sample_runs().glob("*/*/*.json*"), *paths.reference().iterdir()]  # not derived/
     for text in (run.problem, *(file.read_text(encoding="utf-8") for file in published)):
         assert re.findall(r"""[ "',]/(?!usr/)\w+/\S*""", f" {text}") == []
 
