@@ -179,6 +179,7 @@ NAMES = {
     "frames.trials.trials": "analysis.frames.blocks",
     "interchange.trials": "analysis.export.trials_csv",
     "lab.down": "lab.clusters.down",
+    "lab.load.spec.LoadResult": "run.schema.LoadFigures",
     "lab.open_run": "run.store.open_run",
     "lab.runs": "run.store.runs",
     "lab.up": "lab.clusters.up",

@@ -92,7 +92,7 @@ def test_failed_requests_are_counted_and_a_stop_file_ends_it(spec: LoadSpec, tmp
 
 
 def test_k6_ends_with_the_process_that_drives_it(spec: LoadSpec, generators: Generators) -> None:
-    load, (driver,) = generators.begin(k6.run_load, spec), generators.pids
+    load, (driver,) = generators.begin_other(k6.run_load, spec), generators.pids
     wait_until(lambda: bool(psutil.Process(driver).children()), 20, "k6 to start")
     (test,) = psutil.Process(driver).children()
     generators.kill()

@@ -50,3 +50,4 @@ def test_managers_are_spared_what_they_have_no_part_for() -> None:
         "repmgr": {"store-gone"},
     }
     assert "in the database itself" in str(ManagedFault("store-gone").why_not("repmgr"))
+    assert all(ManagedFault.parse(name).why_not("external") for name in KINDS)

@@ -27,7 +27,7 @@ class Background(Generic[T]):
         self, generators: Generators, run: Callable[[S], T], spec: S, ending_s: float, route: Path | None = None
     ) -> None:
         assert spec.stop_file is not None
-        self.future, self.stop_file, self.route = generators.begin(run, spec), spec.stop_file, route
+        self.future, self.stop_file, self.route = generators.begin_other(run, spec), spec.stop_file, route
         self._generators, self._ending_s = generators, ending_s
         self.result: T | None = None
         """Is there after `stop`."""

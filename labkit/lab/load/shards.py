@@ -161,8 +161,12 @@ class Generators:
             if self._together.broken:
                 self._together.reset()
 
-    def begin(self, run: Callable[[S], T], spec: S) -> Future[T]:
-        """Have `run` drive a load of any kind in the background; its stop file, or `close`, ends it."""
+    def begin(self, spec: LoadSpec) -> Future[LoadFigures]:
+        """Run one load in the background; its stop file, or `close`, ends it."""
+        return self.begin_other(self._run_load, spec)
+
+    def begin_other(self, run: Callable[[S], T], spec: S) -> Future[T]:
+        """The same with a load of any kind, which `run` drives."""
         future = self._executor.submit(run, spec)
         self._begun.append((future, spec))
         return future

@@ -11,6 +11,7 @@ from typing import Literal
 
 import numpy as np
 
+from labkit import renamed
 from labkit.errors import LoadError
 from labkit.lab.load.arrivals import Arrivals
 from labkit.lab.load.targets import Target as Target
@@ -156,3 +157,6 @@ def merge(shards: Sequence[LoadFigures]) -> LoadFigures:
         clock_bound_ns=max(shard.clock_bound_ns for shard in shards),
         reported=first.reported,  # only of a load that one program generates alone
     )
+
+
+renamed.names(__name__)

@@ -282,7 +282,13 @@ REPMGR = DeclaredManager(
     lacks={"store": "repmgr keeps what it knows in the database itself"},
     grows=True,
 )
-EXTERNAL = DeclaredManager("external", "the servers' own manager", "unknown", {DEFAULT: Preset()})
+EXTERNAL = DeclaredManager(
+    "external",
+    "the servers' own manager",
+    "unknown",
+    {DEFAULT: Preset()},
+    lacks=dict.fromkeys(get_args(Part), "labkit does nothing to somebody else's servers"),
+)
 
 DECLARED = {each.name: each for each in (LABKIT, PATRONI, PG_AUTO_FAILOVER, REPMGR, EXTERNAL)}
 assert tuple(DECLARED) == get_args(names.Manager)

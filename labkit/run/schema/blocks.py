@@ -103,6 +103,11 @@ class LoadFigures(Record):
         """Seconds of the measured part."""
         return (self.to_ns - self.warm_until_ns) / 1e9
 
+    @property
+    def cpu_percent(self) -> float:
+        """`generator_cpu_percent`, as earlier releases called it in the result of a load."""
+        return self.generator_cpu_percent
+
 
 class Asked(Record):
     """What was asked of the servers: users, or requests per second; means over the measured part, the other is None."""
