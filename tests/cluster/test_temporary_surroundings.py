@@ -27,3 +27,10 @@ def test_a_dead_node_keeps_its_url_and_a_failover_heeds_no_variable(monkeypatch:
                 socket.create_server((url["HOST"], int(url["PORT"]))).close()
         monkeypatch.setenv("PGSERVICE", "undefined")
         assert cluster.failover().settings(["transaction_read_only"]) == {"transaction_read_only": "off"}
+
+
+def test_the_load_heeds_pgoptions_and_the_administrator_does_not(cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PGOPTIONS", "-c work_mem=77MB")
+    for user in ("app", "admin"):
+        with cluster.primary().connect(user) as connection:
+            assert (connection.execute("SHOW work_mem").fetchone() == ("77MB",)) == (user == "app")

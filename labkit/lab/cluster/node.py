@@ -109,9 +109,11 @@ class Node:
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
         """`conninfo` for labkit's own connections: whoever has taken the port of a dead server gets no password,
-        and the PG* variables of this process have no say."""
-        own = self.conninfo(user, **{"require_auth": SCRAM} | options)
-        return make_conninfo("", **environment.overruled() | conninfo_to_dict(own))
+        and the PG* variables of this process have no say. The load alone takes its settings from PGOPTIONS."""
+        own, overruled = self.conninfo(user, **{"require_auth": SCRAM} | options), environment.overruled()
+        if user == "app":
+            overruled.pop("options", None)
+        return make_conninfo("", **overruled | conninfo_to_dict(own))
 
     def conninfo(self, user: User = "admin", **options: str | int) -> str:
         """A connection string that any libpq takes, for `user`, with its password; `options` are more keywords."""
