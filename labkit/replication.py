@@ -98,8 +98,8 @@ class Replication(str):
             return dict.fromkeys(replicas, "quorum")
         return {name: "sync" if place < self.k else "potential" for place, name in enumerate(replicas)}
 
-    def check(self, replicas: int, down: Sequence[str] = ()) -> None:
-        """Raises BadInput naming all that is impossible with that many replicas; `down` are those not running."""
+    def check(self, replicas: int, down: Sequence[str] = (), cut: Sequence[str] = ()) -> None:
+        """Raises BadInput naming all that is impossible with that many replicas, beside those `down` or `cut` off."""
         problems = []
         if self.mode not in MODES:
             problems.append(f"mode: {self.mode!r} is not among {', '.join(MODES)}")
@@ -113,6 +113,9 @@ class Replication(str):
             known = count(replicas, "replica there is", "replicas there are")
             there = count(replicas, "replica that runs", "replicas that run") if down else known
             more = f"start {', '.join(down)}" if down else "add replicas"
+            if cut:
+                there = f"{count(replicas, 'replica')} that the primary reaches"
+                more = f"end the cut between it and {', '.join(cut)}"
             asks = f"{self.mode} {self.k} asks for more than the {there}"
             problems.append(f"k: {asks}; no commit would end. Lower k, or {more}")
         if problems:

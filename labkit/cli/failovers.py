@@ -83,6 +83,7 @@ def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) 
             "left_behind": left_behind,
             "lost": decision.loss and asdict(decision.loss),
             "unconfirmed": decision.unconfirmed and asdict(decision.unconfirmed),
+            "weakened": taking.weakened or None,
         }
         tell(as_json, content)
         return

@@ -248,6 +248,7 @@ def test_nothing_waits_for_a_replica_that_applies_later(own_cluster: Cluster) ->
     assert done.exit_code == 0, done.output
     assert time.monotonic() - began < 15
     assert "recovery_min_apply_delay" in json.loads(done.stdout)["left_behind"]["pg3"]
+    assert "now async instead of ANY 1" in json.loads(done.stdout)["weakened"]
     with pg2.connect(options="-c statement_timeout=5000") as connection:
         connection.execute("INSERT INTO kept VALUES (6)")
     assert rows(pg2) == 7

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import asyncpg
 import psycopg
@@ -19,7 +20,9 @@ from fix_cluster import data_in, folder_for_servers, in_memory, lose_disk, serve
 
 import labkit
 from labkit import BadInput, ClusterError, Node, Refused, TemporaryCluster
+from labkit.errors import WaitTimeout
 from labkit.lab.cluster import synchronize
+from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import FailoverSteps, faults, note
 from labkit.lab.managers import links
 
@@ -208,6 +211,56 @@ def test_commits_wait_for_the_old_primary_throughout_a_switchover(
     assert ask(temporary.url, WAITS)[0].startswith("ANY 2")
     temporary.rejoin("pg1")
     ask(temporary.url, ORDER)
+
+
+def test_a_switchover_that_would_lower_the_promise_is_refused(temporary: TemporaryCluster) -> None:
+    temporary.synchronous("ANY", 2)
+    temporary.node("pg3").stop()
+    with pytest.raises(ClusterError, match=r"would lower ANY 2.*cluster\.rejoin\('pg3'\)"):
+        temporary.switchover()
+    assert ask(temporary.url, WHO) + ask(temporary.url, WAITS) == ["pg1", "ANY 2 (pg2, pg3)"]
+
+
+def test_a_rejoin_counts_no_replica_that_is_cut_off_and_is_undone_on_a_timeout(
+    temporary: TemporaryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    temporary.synchronous("ANY", 2)
+    temporary.primary().kill()
+    temporary.failover("pg2", accept_data_loss=True)
+    temporary.cut("pg3")
+    temporary.rejoin("pg1")
+    assert ask(temporary.url, WAITS) == ["ANY 1 (pg1, pg3)"]
+    ask(temporary.url, ORDER)
+    with monkeypatch.context() as patched:
+        patched.setattr(synchronize, "wait_kept", Mock(side_effect=WaitTimeout("too slow")))
+        with pytest.raises(WaitTimeout, match="were restored"):
+            temporary.rejoin("pg3")
+    wait_until(lambda: ask(temporary.url, WAITS) == ["ANY 1 (pg1, pg3)"], 20, "the reload")
+    assert not note.returning(temporary, "pg3").raising
+    temporary.rejoin("pg3")
+    assert ask(temporary.url, WAITS) == ["ANY 2 (pg1, pg3)"]
+
+
+def test_synchronous_counts_no_replica_that_is_cut_off(temporary: TemporaryCluster) -> None:
+    temporary.cut("pg2")
+    assert temporary.synchronous("ANY", 1) == {"pg3": "quorum"}
+    assert temporary.synchronous("FIRST", 1) == {"pg3": "sync"}
+    ask(temporary.url, ORDER)
+    with pytest.raises(BadInput, match="end the cut between it and pg2"):
+        temporary.synchronous("ANY", 2)
+
+
+def test_an_interrupted_synchronous_proves_nothing(
+    temporary: TemporaryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(synchronize, "wait_kept", Mock(side_effect=InterruptedError))
+    for _ in range(2):  # the second finds the primary set already
+        with pytest.raises(InterruptedError):
+            temporary.synchronous("ANY", 1)
+    (old := temporary.primary()).kill()
+    lose_disk(old)
+    with pytest.raises(Refused, match="waited for no replica"):
+        temporary.failover()
 
 
 def test_the_last_call_of_synchronous_outlasts_rejoins(temporary: TemporaryCluster) -> None:

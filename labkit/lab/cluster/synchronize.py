@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from labkit.errors import WaitTimeout
 from labkit.lab.cluster import sql
@@ -18,26 +18,39 @@ from labkit.units import count
 _ANNOUNCED = re.compile(r'standby "([^"]+)" is now a (?:synchronous standby with priority \d+|candidate for quorum.*)')
 
 
-def apply(nodes: Sequence[Node], primary: Node, wanted: Replication, deadline_s: float = 15.0) -> dict[str, str]:
+def apply(
+    nodes: Sequence[Node], primary: Node, wanted: Replication, deadline_s: float = 15.0, cut: Collection[str] = ()
+) -> dict[str, str]:
     """Set it on every node, so that it outlives a failover, and wait until the primary acts on it.
 
     Each node lists the others; on a replica the setting sleeps until it is promoted. Verified on the primary: the
     setting, pg_stat_replication.sync_state of every replica that answers, and in its log that each replica which became
     synchronous was announced. Earlier commits are then on k replicas as well. Returns replica -> sync_state, of those
     that answer. Raises BadInput if fewer than k do, ClusterError, and WaitTimeout if the primary does not act on it in
-    time; the previous settings are then restored.
+    time; the previous settings are then restored. Replicas that are `cut` off from the primary are set too, but they
+    are listed last, and are neither counted nor waited for.
     """
     # One that hangs runs, but can neither be set nor answer for a commit.
     running = [node for node in nodes if node is primary or role_or_none(node) is not None]
-    names = [node.name for node in running if node is not primary]
-    wanted.check(len(names), [node.name for node in nodes if node not in running])
+    replicas = [node for node in running if node is not primary]
+    names = [node.name for node in replicas if node.name not in cut]
+    wanted.check(len(names), [node.name for node in nodes if node not in running], sorted(cut))
     expected = wanted.sync_states(names)
     give_up = time.monotonic() + deadline_s
-    with primary.session() as connection, _undone_on_timeout(running):
+    listed = sorted((node.name for node in nodes), key=lambda name: name in cut)
+
+    def tell(node: Node, promise: Replication) -> None:
+        node.configure(settings(promise, [name for name in listed if name != node.name]))
+
+    with primary.session() as connection, undone_on_timeout(running) as previous:
         before = {row["application_name"]: row["sync_state"] for row in sql.replication(connection)}
         since = sql.wal_position(connection).flushed or 0
-        for node in running:
-            node.configure(settings(wanted, [other.name for other in nodes if other is not node]))
+        # A failover takes a replica's setting as proof: it is lowered before the primary's, and raised after the wait.
+        kept = min(wanted, previous[primary.name], key=lambda promise: promise.promises)
+        for node in replicas:
+            if previous[node.name].promises > kept.promises:
+                tell(node, kept)
+        tell(primary, wanted)
 
         def agreed() -> bool:
             following = sql.followers(connection, since) & expected.keys()
@@ -49,16 +62,18 @@ def apply(nodes: Sequence[Node], primary: Node, wanted: Replication, deadline_s:
 
         wait_until(agreed, give_up - time.monotonic(), f"replicas to stream with sync_state {expected}", primary)
         wait_kept(primary, connection, wanted, max(0.0, give_up - time.monotonic()))
-    fresh = {n for n, state in expected.items() if state in _COUNTING and before.get(n) not in _COUNTING}
-    # The announcement comes with the replica's next report, within wal_receiver_status_interval. A replica that was
-    # synchronous at its last report, and is again at its next, is not announced again: any earlier line will do.
-    wait_until(
-        lambda: fresh <= set(announced(primary)),
-        max(0.0, give_up - time.monotonic()),
-        f"the log's announcement of {', '.join(sorted(fresh))} as synchronous",
-        primary,
-        interval_s=0.05,
-    )
+        for node in replicas:
+            tell(node, wanted)
+        fresh = {n for n, state in expected.items() if state in _COUNTING and before.get(n) not in _COUNTING}
+        # The announcement comes with the replica's next report, within wal_receiver_status_interval. A replica that was
+        # synchronous at its last report, and is again at its next, is not announced again: any earlier line will do.
+        wait_until(
+            lambda: fresh <= set(announced(primary)),
+            max(0.0, give_up - time.monotonic()),
+            f"the log's announcement of {', '.join(sorted(fresh))} as synchronous",
+            primary,
+            interval_s=0.05,
+        )
     return expected
 
 
@@ -92,11 +107,11 @@ def _is_listed(row: Mapping[str, object]) -> bool:
 
 
 @contextlib.contextmanager
-def _undone_on_timeout(nodes: Sequence[Node]) -> Iterator[None]:
-    """Commits must not go on waiting for replicas that do not come."""
-    before = {node.name: node.settings(["synchronous_standby_names", "synchronous_commit"]) for node in nodes}
+def undone_on_timeout(nodes: Sequence[Node]) -> Iterator[dict[str, Replication]]:
+    """Commits must not go on waiting for replicas that do not come. Yields what each node is set to before."""
+    before = {node.name: node.settings(_SETTINGS) for node in nodes}
     try:
-        yield
+        yield {name: _meaning(found) for name, found in before.items()}
     except WaitTimeout as error:
         for node in nodes:
             node.configure(before[node.name])
@@ -105,6 +120,7 @@ def _undone_on_timeout(nodes: Sequence[Node]) -> Iterator[None]:
 
 
 _COUNTING = ("sync", "quorum")
+_SETTINGS = ("synchronous_standby_names", "synchronous_commit")
 
 
 def settings(wanted: Replication, others: Sequence[str]) -> Mapping[str, str | None]:
@@ -119,5 +135,8 @@ def announced(node: Node) -> list[str]:
 
 def current(connection: sql.Connection) -> Replication:
     """What a server is set to. Raises BadInput for what PostgreSQL would not take."""
-    found = sql.settings(connection, ["synchronous_standby_names", "synchronous_commit"])
+    return _meaning(sql.settings(connection, _SETTINGS))
+
+
+def _meaning(found: Mapping[str, str]) -> Replication:
     return Replication.from_setting(found["synchronous_standby_names"], found["synchronous_commit"])

@@ -14,7 +14,7 @@ from pathlib import Path
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit import replication
-from labkit.errors import ClusterError
+from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster import history, missed, sql, standstill, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
@@ -164,20 +164,45 @@ def promise_again(
     """Have commits wait as `wanted`, for no more replicas than stream from `new` and have what it had at `since`.
 
     The others keep what is wanted: it is what the next failover, or rejoin, asks them for. `back` is the node that has
-    come back. Returns when earlier commits are on as many replicas. Raises ClusterError, WaitTimeout.
+    come back. Returns when earlier commits are on as many replicas. Raises ClusterError; WaitTimeout, and commits then
+    wait as they did before.
     """
     roles = cluster.roles()
     there = [node for node in cluster.nodes if roles[node.name] is not None]  # one that hangs can be told nothing
     with new.session() as source:
-        streaming = sql.followers(source, since)
+        streaming = sql.followers(source, since) - cluster.cut_from(new)
         counted = [node.name for node in there if node.name in streaming and _confirms(node, wanted, new, source)]
         now = rules.promised_again(wanted, len(counted))
-        if back is not None and now.promises > synchronize.current(source).promises:
-            note.write_return(cluster, back.name, replace(note.returning(cluster, back.name), raising=True))
-        for node in there:
-            others = rules.listed([other.name for other in cluster.nodes if other is not node], counted)
-            node.configure(synchronize.settings(now if node is new else wanted, others))
-        synchronize.wait_kept(new, source, now, deadline_s)
+        raises = now.promises > synchronize.current(source).promises
+        with _raising(cluster, back if raises else None), synchronize.undone_on_timeout([new]):
+            for node in there:
+                others = rules.listed([other.name for other in cluster.nodes if other is not node], counted)
+                node.configure(synchronize.settings(now if node is new else wanted, others))
+            synchronize.wait_kept(new, source, now, deadline_s)
+
+
+@contextlib.contextmanager
+def _raising(cluster: Cluster, back: Node | None) -> Iterator[None]:
+    """Note that commits are told to wait for `back`, if there is one. A timeout takes back the setting and the note."""
+    if back is None:
+        yield
+        return
+    before = note.returning(cluster, back.name)
+    note.write_return(cluster, back.name, replace(before, raising=True))
+    try:
+        yield
+    except WaitTimeout:
+        note.write_return(cluster, back.name, before)
+        raise
+
+
+def raise_promise(cluster: Cluster, back: Node, new: Node) -> None:
+    """Count a replica that follows again by itself, if commits wait for fewer than they are to. Raises as rejoin."""
+    with new.session() as connection:
+        now = synchronize.current(connection)
+    if promised(cluster, back, new).promises > now.promises:
+        with promise_kept(cluster, back, new), back.session() as session:
+            back.wait_following(new, session)
 
 
 def _confirms(replica: Node, wanted: Replication, new: Node, source: sql.Connection) -> bool:

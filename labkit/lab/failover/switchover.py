@@ -9,6 +9,7 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.failover.policy import Policy
 from labkit.lab.failover.steps import FailoverSteps, Log
+from labkit.progress import log as logger
 from labkit.remedies import advice
 
 
@@ -28,10 +29,14 @@ def check_successor(cluster: Cluster, old: Node, to: str) -> None:
 def switch_over(cluster: Cluster, old: Node, to: str, deadline_s: float, log: Log | None = None) -> Node:
     """Stop `old` and promote `to`, or the best of the replicas; returns which. `old` stays down, also after an error.
 
-    Commits wait for as many replicas as before: where that takes `old`, until the caller has brought it back.
+    Commits wait for as many replicas as before: where that takes `old`, until the caller has brought it back. Where
+    too few follow even so, they wait for fewer, with a warning.
     Raises Refused, ClusterError, WaitTimeout.
     """
     old.control.stop("fast")
     policy = Policy(priorities=only(cluster, to), deadline_s=deadline_s, old_returns=True)
     with contextlib.closing(FailoverSteps(cluster, old, policy, log=log)) as steps:
-        return steps.run()
+        new = steps.run()
+    if steps.weakened:
+        logger.warning("%s", steps.weakened)
+    return new

@@ -10,7 +10,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit import frozen_time, paths
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.lab.cluster import sql
+from labkit.lab.cluster import sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node, User, role_or_none, why_detached
 from labkit.lab.cluster.stalls import SOON_S
@@ -28,6 +28,7 @@ from labkit.progress import log
 from labkit.remedies import Argument, Remedy, Verb, advice
 from labkit.replication import Level, Mode
 from labkit.run.event_types import event
+from labkit.units import count
 
 _CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
 """A command -> what a test calls in its place."""
@@ -70,8 +71,8 @@ class TemporaryCluster(Cluster):
     ) -> dict[str, str]:
         """Have commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
 
-        Returns once earlier commits are on k replicas too: replica -> sync_state. Raises BadInput if fewer than k run;
-        WaitTimeout, and the previous settings are then restored.
+        Returns once earlier commits are on k replicas too: replica -> sync_state. Raises BadInput if fewer than k run
+        and are not cut off; WaitTimeout, and the previous settings are then restored.
         """
         with self._here():
             return super().synchronous(mode, k, level, deadline_s)
@@ -92,6 +93,11 @@ class TemporaryCluster(Cluster):
         """End the cut and the delay of this node; what is on its way still comes late. Those of other nodes stay."""
         with self._doing("mend", node) as found:
             self._links.mend(found.name)
+
+    def cut_from(self, primary: Node) -> set[str]:
+        """The names of the nodes that a `cut` separates from `primary`."""
+        cut = self._links.are_cut()
+        return {node.name for node in self.nodes if node is not primary and (node.name in cut or primary.name in cut)}
 
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
         """Until the replicas have replayed all that is committed now; not those that are down, frozen or cut off.
@@ -166,11 +172,12 @@ class TemporaryCluster(Cluster):
         """Make `to`, or any replica, the primary without losing a commit; returns it. The old primary follows it.
 
         Connections to the old primary end. Synchronous commits stay so throughout. Raises ClusterError, with nothing
-        changed, if a node is frozen or cut off.
+        changed, if a node is frozen or cut off, or if fewer replicas stream than commits wait for.
         """
         successor, old = self._name(to), self.primary()
         self._check_reached("there is no switchover")
         switchover.check_successor(self, old, successor)
+        self._check_promise_stays(old)
         with self._here():
             try:
                 new = switchover.switch_over(self, old, successor, Policy.deadline_s, _say)
@@ -198,6 +205,7 @@ class TemporaryCluster(Cluster):
             done = bring_back(self, found, primary) or "it follows again"
             with found.session() as connection:
                 found.wait_following(primary, connection)
+            rejoining.raise_promise(self, found, primary)
         log.info("%s: %s", found.name, done)
         return done
 
@@ -280,6 +288,16 @@ class TemporaryCluster(Cluster):
                 raise self._is_cut(node, so)
             if is_frozen(node):
                 raise ClusterError(f"it is frozen, so {so}", node=node.name, remedy=advice("its `resume()` ends that"))
+
+    def _check_promise_stays(self, primary: Node) -> None:
+        """Raises ClusterError if a switchover would have commits wait for fewer replicas."""
+        with primary.session() as connection:
+            promise, streaming = synchronize.current(connection), sql.followers(connection, 0)
+        away = [n for n in self.nodes if n is not primary and not (n.name in streaming and n.control.running())]
+        if (left := len(self.nodes) - 1 - len(away)) < promise.promises:
+            reason = f"a switchover would lower {promise}: {count(left, 'replica')} would follow the new primary"
+            helps = [*map(self._rejoins, away), advice("`cluster.synchronous()` asks for fewer")]
+            raise ClusterError(reason, remedy=helps)
 
     @contextlib.contextmanager
     def _cut_ones_silent(self) -> Iterator[None]:
