@@ -1,0 +1,58 @@
+"""The one picture of a cluster: typed frames, and the component that draws them live, in reports and in notebooks."""
+
+from labkit.picture.component import Reel, replay_html, script
+from labkit.picture.frame import (
+    Doing,
+    Frame,
+    Happening,
+    Lease,
+    Listing,
+    Notch,
+    Offer,
+    Phrase,
+    Piece,
+    Price,
+    Quest,
+    Readers,
+    ServerView,
+    Sign,
+    Switch,
+    Tone,
+    Writers,
+    bad,
+    good,
+    spoken,
+    strong,
+)
+from labkit.picture.packing import to_json
+from labkit.picture.words import counted, price_words
+
+__all__ = [
+    "Doing",
+    "Frame",
+    "Happening",
+    "Lease",
+    "Listing",
+    "Notch",
+    "Offer",
+    "Phrase",
+    "Piece",
+    "Price",
+    "Quest",
+    "Readers",
+    "Reel",
+    "ServerView",
+    "Sign",
+    "Switch",
+    "Tone",
+    "Writers",
+    "bad",
+    "counted",
+    "good",
+    "price_words",
+    "replay_html",
+    "script",
+    "spoken",
+    "strong",
+    "to_json",
+]

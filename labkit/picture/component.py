@@ -1,0 +1,69 @@
+"""The component that draws frames, for a page, a widget or a report.
+
+    const picture = labkitPicture.mount(element, {act})
+
+`act(verb, argument)` is called on a click. If it gives a promise of a string, or fails, that is shown as a refusal.
+
+    picture.add(frames)          what `to_json()` gave, parsed or not; frames that it has already are skipped
+    picture.status(kind, words)  "live", "lost" (the connection) or "ended"; the words are optional
+    picture.destroy()
+
+It draws in a shadow root and brings its style with it: a page needs no CSS, and its policy need allow only the script.
+With `fill: true` it takes the height of the window. `lessonHref(link)` may turn a quest's link into an address or null.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from html import escape
+from pathlib import Path
+
+from labkit.picture.frame import Frame
+from labkit.picture.packing import to_json
+
+_HERE = Path(__file__).parent
+_PARTS = ("mount",)
+
+
+@cache
+def script() -> str:
+    """JavaScript that sets `labkitPicture` and starts the replays above it. It may run twice, and in a module."""
+    style = (_HERE / "picture.css").read_text(encoding="utf-8")
+    parts = "\n".join((_HERE / "js" / f"{name}.js").read_text(encoding="utf-8") for name in _PARTS)
+    return f'(() => {{\n"use strict";\nconst STYLE = {json.dumps(style)};\n{parts}}})();\n'
+
+
+@dataclass(frozen=True, slots=True)
+class Reel:
+    """The frames of one replay."""
+
+    label: str
+    frames: Sequence[Frame]
+    start_s: float | None = None
+    """The moment at which it opens, and which paper shows. Without it, the first."""
+    note: str = ""
+    """Below the strip: how the figures are known."""
+
+
+def replay_html(reels: Sequence[Reel], *, with_script: bool = True) -> str:
+    """A replay that needs no network; of several reels the reader chooses one.
+
+    A page with a policy for scripts leaves the script out, and has `script()` once, below all its replays.
+    """
+    if not reels or not all(reel.frames for reel in reels):
+        raise ValueError("a replay needs at least one reel, and each reel at least one frame")
+    return (
+        f"<div data-labkit-replay><p>The replay needs JavaScript.</p>{''.join(map(_stored, reels))}</div>"
+        + f"<script>{script()}</script>" * with_script
+    )
+
+
+def _stored(reel: Reel) -> str:
+    start_s = reel.frames[0].time_s if reel.start_s is None else reel.start_s
+    return (
+        f'<script type="application/json" data-label="{escape(reel.label)}" data-note="{escape(reel.note)}"'
+        f' data-start-s="{start_s:.3f}">{to_json(reel.frames)}</script>'
+    )

@@ -1,0 +1,58 @@
+"""The words on a server, the same in the playground and in a replay."""
+
+from __future__ import annotations
+
+from labkit.picture.frame import Frame, Phrase, Price, ServerView, bad, good
+
+
+def counted(number: int, noun: str) -> str:
+    """Such as "1 order" or "2,998 orders"."""
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def price_words(price: Price, noun: str) -> str:
+    """Such as "26 orders lost"."""
+    if price.at_least and price.at_most is not None:
+        if price.at_most <= price.rows:
+            return price_words(Price(price.rows), noun)
+        return f"{f'{price.rows:,} to' if price.rows else 'up to'} {counted(price.at_most, noun)} lost"
+    if not price.rows:
+        return "no loss known" if price.at_least else "nothing lost"
+    return f"{'at least ' * price.at_least}{counted(price.rows, noun)} lost"
+
+
+def forecast(server: ServerView, noun: str) -> Phrase:
+    """What it would cost if a server took over, where no button says so."""
+    if server.price is None or server.offers:
+        return ()
+    said = price_words(server.price, noun)
+    return "If it took over now: ", bad(said) if server.price.rows else said if server.price.at_least else good(said)
+
+
+def caption(server: ServerView, frame: Frame) -> str:
+    """What a server is at the moment."""
+    role = "primary" if server.role == "primary" else "copy"
+    if server.state in ("dead", "starting"):
+        return server.state
+    troubles = ["frozen"] * (server.state == "frozen") + ["cut off"] * server.cut_off
+    if troubles:
+        return ", ".join([role, *troubles])
+    if server.role == "replica":
+        return role if server.follows else "follows nobody"
+    rivals = [each for each in frame.servers if each.role == "primary" and each.state == "up"]
+    return f"primary: takes every {frame.noun}" if len(rivals) == 1 else f"one of {len(rivals)} primaries"
+
+
+def holdings(server: ServerView, noun: str) -> Phrase:
+    """What a server has of the confirmed rows."""
+    if server.alone:
+        return bad(counted(server.alone, noun)), " only here"
+    if server.lacks:
+        at_least = "at least " if server.price and server.price.at_least else ""
+        arriving = server.state == "up" and server.follows and server.wire == "whole" and not server.cut_off
+        return at_least, bad(counted(server.lacks, noun)), " on the way" if arriving else " missing"
+    if server.role == "primary" and server.has is not None:
+        return (f"{counted(server.has, noun)} confirmed",)
+    if server.lacks is None or (server.price and server.price.at_least):
+        return ("what it lacks is not known",)
+    return (f"has every {noun}",)
