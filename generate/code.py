@@ -39,7 +39,8 @@ def _reading_modules() -> str:
     graph = grimp.build_graph("labkit", cache_dir=None)
     driving = {module for each in experiments() for module in graph.find_upstream_modules(f"{each.package}.drive")}
     own = {module for each in experiments() for module in graph.find_descendants(each.package)}
-    others = [name for name in own - driving if not name.endswith((".drive", ".answer", ".findings", ".figures"))]
+    named = (".drive", ".scene", ".answer", ".findings", ".figures")
+    others = [name for name in own - driving if not name.endswith(named)]
     return "\n".join(f'"{name}",' for name in sorted(others))
 
 

@@ -20,7 +20,7 @@ _CLASS = np.log(1.02)
 
 
 class LiveWriter:
-    """Writes {"second", "ok", "errors", "classes"} for each second in which something was answered."""
+    """Writes a line for each second, with the fields of `Second`."""
 
     def __init__(self, path: Path | None, recorder: Recorder) -> None:
         self._path, self._recorder = path, recorder
@@ -32,7 +32,8 @@ class LiveWriter:
             return
         fresh = self._recorder.fresh()
         if self._next_ns:
-            right = fresh["latency_ns"][fresh["ended"] == RIGHTLY]
+            answers = fresh[fresh["ended"] == RIGHTLY]
+            right = answers["latency_ns"]
             number = (np.log(np.maximum(right, 1)) / _CLASS).astype(np.int64)
             classes, counts = np.unique(number, return_counts=True)
             line = {
@@ -40,6 +41,9 @@ class LiveWriter:
                 "ok": len(right),
                 "errors": len(fresh) - len(right),
                 "classes": dict(zip(map(str, classes.tolist()), counts.tolist(), strict=True)),
+                "latency_ns": int(right.sum()),
+                "wait_ns": int(answers["wait_ns"].sum()),
+                "nodes": np.bincount(answers["node"]).tolist(),
             }
             with self._path.open("a", encoding="utf-8") as file:
                 file.write(json.dumps(line) + "\n")
@@ -53,6 +57,15 @@ class Second:
     ok: int = 0
     errors: int = 0
     classes: Counter[int] = field(default_factory=Counter)
+    latency_ns: int = 0
+    """Of all right answers together; `wait_ns` of it went into waiting for a connection."""
+    wait_ns: int = 0
+    nodes: Counter[int] = field(default_factory=Counter)
+    """Right answers by the number of the target that gave them."""
+
+    def slower_than(self, latency_ms: float) -> int:
+        """How many right answers took longer."""
+        return sum(count for number, count in self.classes.items() if np.exp(_CLASS * number) > 1e6 * latency_ms)
 
     def percentile_ms(self, q: float) -> float:
         """The latency that the share q of the right answers did not exceed; NaN if there was none."""
@@ -87,4 +100,7 @@ class LiveReader:
                 second.ok += figures["ok"]
                 second.errors += figures["errors"]
                 second.classes.update({int(number): count for number, count in figures["classes"].items()})
+                second.latency_ns += figures["latency_ns"]
+                second.wait_ns += figures["wait_ns"]
+                second.nodes.update(dict(enumerate(figures["nodes"])))
         return dict(sorted(self._seconds.items()))
