@@ -9,9 +9,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal, get_args
 
-Table = Literal["ops", "timings", "scripts", "writes", "survivors", "ghosts", "sessions", "snapshots", "samples"]
+Table = Literal[
+    "ops", "timings", "scripts", "writes", "survivors", "ghosts", "positions", "sessions", "snapshots", "samples"
+]
 """The tables of a run. Each is a folder of parts, and a word, so that a type checker catches an unknown one."""
-OF_BLOCKS: tuple[Table, ...] = ("ops", "timings", "scripts", "writes", "survivors", "ghosts", "sessions", "snapshots")
+OF_BLOCKS: tuple[Table, ...] = tuple(table for table in get_args(Table) if table != "samples")
 """The tables whose parts belong to one block each."""
 
 View = Literal["promoted", "other", "old"]

@@ -20,6 +20,8 @@ import pyarrow.parquet as pq
 
 from labkit.errors import RunDamaged, RunUnreadable
 from labkit.run import digests, foreign, layout, unknown_run
+from labkit.run.columns import SCHEMAS as SCHEMAS
+from labkit.run.columns import TEXT
 from labkit.run.layout import Table, View
 from labkit.run.schema import RunRecord
 
@@ -28,94 +30,6 @@ if TYPE_CHECKING:
 
 # Its own allocator keeps what was freed: 80 MiB after five million requests that were read piece by piece.
 pa.set_memory_pool(pa.system_memory_pool())
-
-_TEXT = pa.dictionary(pa.int32(), pa.string())
-
-SCHEMAS: dict[Table, pa.Schema] = {
-    "ops": pa.schema(
-        {
-            "block": pa.int32(),  # number of the block in run.json
-            "node": _TEXT,
-            "start_ns": pa.int64(),  # since the run's epoch: when the user wanted to send (open loop: was due to)
-            "wait_ns": pa.int64(),  # from start until a connection was free and the request left
-            "latency_ns": pa.int64(),  # from start until the answer was read, so wait is part of it
-            "outcome": _TEXT,  # ok, fail, unknown
-            "sqlstate": _TEXT,  # "" when ok
-            "rows": pa.int32(),
-        }
-    ),
-    "timings": pa.schema(  # of requests to a service: all but latency_ns add up to it
-        {
-            "block": pa.int32(),
-            "start_ns": pa.int64(),  # as in ops
-            "latency_ns": pa.int64(),
-            "wait_ns": pa.int64(),
-            "way_in_ns": pa.int64(),  # from leaving until the service's application was called
-            "handler_ns": pa.int64(),  # in the application, without what follows
-            "pool_ns": pa.int64(),  # waiting for a connection to a node
-            "query_ns": pa.int64(),  # waiting for the node
-            "way_out_ns": pa.int64(),  # from the application's answer until it was read
-        }
-    ),
-    "scripts": pa.schema(  # of a load of several, the rows of ops again; script: "" if the request was never sent
-        {"block": pa.int32(), "script": _TEXT, "start_ns": pa.int64(), "latency_ns": pa.int64(), "outcome": _TEXT}
-    ),
-    "writes": pa.schema(
-        {
-            "block": pa.int32(),
-            "key": pa.int64(),  # of the transaction's first row; the others follow
-            "rows": pa.int32(),
-            "node": _TEXT,  # where it was sent
-            "intent_ns": pa.int64(),  # since the run's epoch: just before it was sent
-            "done_ns": pa.int64(),  # when it ended for its writer; -1 if the lab was killed before
-            "outcome": _TEXT,  # ok, ok-with-warning, fail, unknown
-            "sqlstate": _TEXT,
-        }
-    ),
-    "survivors": pa.schema(
-        {
-            "block": pa.int32(),
-            "node": _TEXT,
-            "view": _TEXT,  # promoted: the new primary; other: what the other replica had; old: the dead primary's own
-            "key": pa.int64(),
-            "xid": pa.int64(),  # the transaction that wrote the row
-        }
-    ),
-    "ghosts": pa.schema(  # rows that only the dead primary had
-        {
-            "block": pa.int32(),
-            "key": pa.int64(),
-            "xid": pa.int64(),
-            "commit_lsn": pa.int64(),  # -1 where its WAL holds no commit of that transaction
-            "commit_utc": _TEXT,
-        }
-    ),
-    "sessions": pa.schema(  # one row per operation of a session on one register
-        {
-            "block": pa.int32(),
-            "session": pa.int32(),
-            "op": _TEXT,  # write, read
-            "key": pa.int32(),  # of the register
-            "version": pa.int64(),  # that was written or seen, counted from 1; 0: the register was not there
-            "node": _TEXT,  # where it was sent
-            "start_ns": pa.int64(),  # since the run's epoch: just before it was sent
-            "end_ns": pa.int64(),  # its answer was read; always after start_ns
-            "outcome": _TEXT,  # ok, fail, unknown
-            "reply_to": pa.int64(),  # of a write that answers register key - 1: the version seen there; else 0
-        }
-    ),
-    "snapshots": pa.schema(  # one row per statement of an observer that read all shared registers
-        {
-            "block": pa.int32(),
-            "observer": pa.int32(),
-            "node": _TEXT,
-            "start_ns": pa.int64(),
-            "end_ns": pa.int64(),
-            "versions": pa.list_(pa.int32()),  # of the registers 0, 1, …; 0: it was not there
-        }
-    ),
-    "samples": pa.schema({"t_ns": pa.int64(), "node": _TEXT, "metric": _TEXT, "value": pa.float64()}),
-}
 
 
 @dataclass(frozen=True)
@@ -306,7 +220,7 @@ def _column(values: Any, kind: pa.DataType) -> pa.Array:
     """What `PartWriter.write` is given for a column, as Arrow has it."""
     if isinstance(values, tuple):
         return _texts(*values)
-    if kind == _TEXT:
+    if kind == TEXT:
         places: dict[str, int] = {}
         return _texts([places.setdefault(word, len(places)) for word in values], places)
     if isinstance(values, np.ndarray) and values.ndim == 2:
@@ -359,7 +273,7 @@ class PartWriter:
             self._partial,
             self._schema,
             compression="zstd",
-            use_dictionary=[f.name for f in self._schema if f.type == _TEXT],
+            use_dictionary=[f.name for f in self._schema if f.type == TEXT],
             column_encoding={f.name: "DELTA_BINARY_PACKED" for f in self._schema if pa.types.is_integer(f.type)},
             write_statistics=False,
             write_page_checksum=True,

@@ -23,6 +23,7 @@ from labkit.lab.failover.watching import Watch
 from labkit.lab.load import writing
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.writing import WriteLoad
+from labkit.lab.sampling.positions import PositionRecorder
 from labkit.lab.sampling.sampler import Sampler
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.replication import Replication
@@ -75,6 +76,7 @@ class TrialSteps:
         self._load: WriteLoad | None = None
         self._failover: FailoverSteps | None = None
         self._noted = readback.TrialRecord(run, trial.block, trial.replication, str(trial.fault), trial.seed)
+        self._positions = PositionRecorder(cluster.nodes, run, trial.block)
 
     def take(self, step: Step, **how: Any) -> None:
         """Take a step, by the method of its name here, or else of the failover.
@@ -90,6 +92,7 @@ class TrialSteps:
         trial = self.trial
         if self._load is None:
             workload = AppendRows(trial.p.rows_per_tx, trial.p.payload_bytes)
+            self._positions.start()
             self._noted.prepare(self.cluster, workload, _DEADLINE_S)
             self._load = writing.begin(
                 self.cluster,
@@ -171,8 +174,11 @@ class TrialSteps:
 
     def rejoin(self) -> None:
         """Ghost forensics, then the old primary as a replica; nothing if the trial does not ask for it."""
-        if not self.trial.rejoin:
-            return
+        if self.trial.rejoin:
+            self._bring_back()
+        self._positions.close()  # the last step: the trial is noted next, with the digests of its parts
+
+    def _bring_back(self) -> None:
         decision = self.failover.decision
         assert self.facts is not None
         assert decision is not None
@@ -192,10 +198,11 @@ class TrialSteps:
 
     def close(self) -> None:
         """End the writers, and let go of the servers. Commits that wait for a replica then end without an outcome."""
-        if self._load is not None:
-            self._load.abandon()
-        if self._failover is not None:
-            self._failover.close()
+        with contextlib.closing(self._positions):
+            if self._load is not None:
+                self._load.abandon()
+            if self._failover is not None:
+                self._failover.close()
 
     def __enter__(self) -> Self:
         return self

@@ -19,6 +19,7 @@ from labkit.lab.load.spec import Clients
 from labkit.lab.managers.claims import Claims
 from labkit.lab.managers.declared import DECLARED
 from labkit.lab.managers.managed_cluster import ManagedCluster, streaming_from
+from labkit.lab.sampling.positions import PositionRecorder
 from labkit.lab.sampling.sampler import Sampler
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.replication import Replication
@@ -49,7 +50,10 @@ class Observed(readback.TrialRecord):
         """The writers begin, on a table that is there already; at the end of the with-block none is left."""
         p, self.old = self.p, cluster.primary()
         self._table, self._version = workload.table, cluster.version
-        with Claims(cluster.nodes, workload.table, self.run.epoch_ns) as self.claims:
+        with (
+            PositionRecorder(cluster.nodes, self.run, self.block),
+            Claims(cluster.nodes, workload.table, self.run.epoch_ns) as self.claims,
+        ):
             self.load = writing.begin(
                 cluster,
                 self.run,

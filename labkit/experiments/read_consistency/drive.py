@@ -24,6 +24,7 @@ from labkit.lab.load.sessions.driving import sessions
 from labkit.lab.load.sessions.spec import SessionWork
 from labkit.lab.load.shards import Generators
 from labkit.lab.providers.declared import DECLARED, EMBEDDED
+from labkit.lab.sampling.positions import PositionRecorder
 from labkit.lab.system import binaries
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.names import REGISTERS, ReadPolicy, ReadScenario
@@ -80,7 +81,8 @@ def _drive(
     observed = {CONTROL: [primary, primary], "sticky-replica": replicas}.get(policy, [primary, *replicas])
     asked = SessionWork.of(p, p.seed + r, scripts)  # the policies of a round are asked the same
     started = _started(cluster) if scenario == "steady" else {}
-    with sessions(cluster, run, generators, policy, asked, number, observed) as load:
+    positions = PositionRecorder(cluster.nodes, run, number) if scenario == "failover" else contextlib.nullcontext()
+    with positions, sessions(cluster, run, generators, policy, asked, number, observed) as load:
         happens = Scenario(scenario, cluster, run.now_ns, load.follow)
         happens.play(p.warmup_s + p.block_s)
     happens.repair()

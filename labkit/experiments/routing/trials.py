@@ -34,6 +34,7 @@ from labkit.lab.load.side_by_side import SideBySide, run_side_by_side
 from labkit.lab.load.spec import LoadSpec
 from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.lab.routing.routes import ReadRoute
+from labkit.lab.sampling.positions import PositionRecorder
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.lab.workloads.base import Workload
 from labkit.names import Trouble
@@ -104,6 +105,8 @@ def _try(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, what: Troub
                 for part in (spec.part, layout.partial(spec.part)):
                     part.unlink(missing_ok=True)
             raise _NotBegun(why)
+        if what in FAILOVERS:
+            ends.enter_context(PositionRecorder(ways.cluster.nodes, run, first))
         began_s = time.monotonic()
         _sleep_until(began_s + p.before_s)
         with _HAPPENS[what](ways.cluster, ways.replicas[-1], run, p) as happened:

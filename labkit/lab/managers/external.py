@@ -19,7 +19,7 @@ from labkit.progress import notice
 from labkit.remedies import advice
 
 TABLE = "labkit_written"
-_WATCHERS = 3  # connections to a server: for its claims, its first commit, and to read rows back
+_WATCHERS = 4  # connections to a server: for its claims, its positions, its first commit, and to read rows back
 _TIMELINE = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
 _END_WRITERS = f"""
 SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
