@@ -9,13 +9,16 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
-import pandas as pd
 
 from labkit.checkers.audit import Keys, keys_of
 from labkit.percentiles import percentile
 from labkit.run.schema import Acknowledged, Outage, SplitBrain
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 PAUSE_NS = 1_000_000_000
 """A node that acknowledges nothing for longer may have stepped down and been promoted again: it begins a new span."""

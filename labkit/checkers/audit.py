@@ -20,10 +20,9 @@ twice, and writers never use one twice. Nothing read back is never "0 lost".
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import pandas as pd
 
 from labkit.replication import Replication
 from labkit.run import ledger
@@ -32,6 +31,9 @@ from labkit.run.schema import LAB_KILLED, ManagedBlock, TrialBlock, Verdict
 from labkit.run.schema.base import VerdictText
 from labkit.run.store import Run
 from labkit.units import count
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 Keys = np.ndarray[Any, np.dtype[np.int64]]
 WRONG = ("lost", "contradicted", "duplicated", "unexpected")
@@ -80,18 +82,8 @@ def judge(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None
     acknowledged = keys_of(writes[ok])
     failed = keys_of(writes[writes["outcome"] == "fail"])
     unknown = keys_of(writes[~ok & (writes["outcome"] != "fail")])
-    there, copies = np.unique(present if present is not None else _none(), return_counts=True)
     attempted, entries = np.unique(_spread(writes), return_counts=True)
-    classes: dict[str, Any] = {
-        "kept": np.intersect1d(acknowledged, there),
-        "lost": np.setdiff1d(acknowledged, there),
-        "recovered": np.intersect1d(unknown, there),
-        "gone": np.setdiff1d(unknown, there),
-        "contradicted": np.intersect1d(failed, there),
-        "refused": np.setdiff1d(failed, there),
-        "duplicated": there[copies > 1],
-        "unexpected": np.setdiff1d(there, attempted),
-    }
+    classes: dict[str, Any] = sort_out(acknowledged, failed, unknown, present if present is not None else _none())
     late = int((writes.loc[ok, "done_ns"] > read_ns).sum()) if read_ns is not None else 0
     if present is None:
         return unread(f"nothing was read back, of {count(int(writes.loc[ok, 'rows'].sum()), 'acknowledged row')}")
@@ -110,6 +102,21 @@ def judge(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None
     if len(acknowledged) > 1:
         reason = f"all {count(len(acknowledged), 'acknowledged row')} are there"
     return Audit("true", reason, **classes)
+
+
+def sort_out(acknowledged: Keys, failed: Keys, unknown: Keys, present: Keys) -> dict[str, Keys]:
+    """Class -> its keys, from the keys of each outcome and those that were read back."""
+    there, copies = np.unique(present, return_counts=True)
+    return {
+        "kept": np.intersect1d(acknowledged, there),
+        "lost": np.setdiff1d(acknowledged, there),
+        "recovered": np.intersect1d(unknown, there),
+        "gone": np.setdiff1d(unknown, there),
+        "contradicted": np.intersect1d(failed, there),
+        "refused": np.setdiff1d(failed, there),
+        "duplicated": there[copies > 1],
+        "unexpected": np.setdiff1d(there, np.concatenate([acknowledged, failed, unknown])),
+    }
 
 
 def unread(reason: str) -> Audit:
@@ -154,6 +161,8 @@ def present_keys(run: Run, view: View, block: int | None = None) -> Keys | None:
 def lost_rows(run: Run, found: Audit, block: int | None = None) -> pd.DataFrame:
     """One row per lost key: key, node, intent_ms and acknowledged_ms since the run began, and where the dead primary's
     own rows were read: xid, commit_lsn, commit_utc."""
+    import pandas as pd  # the playground, which only sorts keys, starts without it
+
     writes = ledger.written(run, block)
     writes = writes[writes["outcome"] == "ok"]
     keys = _spread(writes)

@@ -14,7 +14,7 @@ import struct
 import threading
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -34,17 +34,21 @@ _RECORD = struct.Struct("<qqi5sBB")
 _DTYPE = np.dtype(
     [("key", "<i8"), ("t_ns", "<i8"), ("rows", "<i4"), ("sqlstate", "S5"), ("node", "u1"), ("kind", "u1")]
 )
-_INTENT = 255
+INTENT = 255
 _MAGIC = b"labkit ledger 1\n"
 
 
 class Ledger:
-    """Appends to a ledger file; times are ns since the run's epoch. Closing it forces it to the disk."""
+    """Appends to a ledger file; times are ns since the run's epoch. Closing it forces it to the disk.
 
-    def __init__(self, path: Path, nodes: Sequence[str], epoch_ns: int) -> None:
+    After `most_transactions`, if given, an empty file takes its place: only a `LedgerTail` sees all of such a ledger.
+    """
+
+    def __init__(self, path: Path, nodes: Sequence[str], epoch_ns: int, most_transactions: int | None = None) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
-        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o644)
-        os.write(self._file, _MAGIC + json.dumps(list(nodes)).encode() + b"\n")
+        self._path, self._header = path, _MAGIC + json.dumps(list(nodes)).encode() + b"\n"
+        self._file = self._begin(path)
+        self._most, self._transactions = most_transactions, 0
         self._epoch_ns = epoch_ns
         self._closing = threading.Event()
         # In a thread: while fsync waits for the disk, the load goes on.
@@ -53,7 +57,10 @@ class Ledger:
 
     def intend(self, key: int, rows: int, node: int, now: int) -> None:
         """Note that `rows` rows from `key` on are about to be sent to a node, in one transaction."""
-        os.write(self._file, _RECORD.pack(key, now - self._epoch_ns, rows, b"", node, _INTENT))
+        if self._transactions == self._most:
+            self._begin_again()
+        self._transactions += 1
+        os.write(self._file, _RECORD.pack(key, now - self._epoch_ns, rows, b"", node, INTENT))
 
     def settle(self, key: int, rows: int, node: int, now: int, outcome: int, sqlstate: str = "") -> None:
         """Note how that transaction ended."""
@@ -65,11 +72,77 @@ class Ledger:
             self._syncing.join()
             os.close(self._file)
 
+    def _begin(self, path: Path) -> int:
+        file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o644)
+        os.write(file, self._header)
+        return file
+
+    def _begin_again(self) -> None:
+        beside = self._path.with_name(f"{self._path.name}.next")
+        file = self._begin(beside)
+        beside.replace(self._path)
+        os.dup2(file, self._file, inheritable=False)  # the number stays valid for the thread that syncs
+        os.close(file)
+        self._transactions = 0
+
     def _sync(self) -> None:
         ending = False
         while not ending:
             ending = self._closing.wait(SYNC_EVERY_S)
             os.fsync(self._file)
+
+
+class Entry(NamedTuple):
+    """One record of a ledger. `kind` is INTENT, or how the transaction ended."""
+
+    key: int
+    t_ns: int
+    rows: int
+    node: str
+    kind: int
+
+
+class LedgerTail:
+    """Follows a ledger while it is written, by this process or another. The file need not be there yet."""
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._unread = path, b""
+        self._file: int | None = None
+        self._nodes: list[str] | None = None
+
+    def fresh(self) -> list[Entry]:
+        """The whole records since the last call, in their order. Raises RunUnreadable."""
+        try:
+            newest = self._path.stat().st_ino  # before reading: nothing is added to a file that was replaced
+            if self._file is None:
+                self._file = os.open(self._path, os.O_RDONLY)
+                newest = os.fstat(self._file).st_ino
+        except FileNotFoundError:
+            return [] if self._file is None else self._read(self._file)
+        found = self._read(self._file)
+        if os.fstat(self._file).st_ino != newest:
+            self.close()
+            found += self.fresh()
+        return found
+
+    def close(self) -> None:
+        if self._file is not None:
+            os.close(self._file)
+        self._file, self._nodes, self._unread = None, None, b""
+
+    def _read(self, file: int) -> list[Entry]:
+        while more := os.read(file, 2**16):
+            self._unread += more
+        if self._nodes is None:
+            if self._unread[: len(_MAGIC)] != _MAGIC[: len(self._unread)]:
+                raise RunUnreadable(f"{self._path} is not a ledger")
+            names, ended, rest = self._unread[len(_MAGIC) :].partition(b"\n")
+            if not ended:
+                return []
+            self._nodes, self._unread = json.loads(names), rest
+        whole = len(self._unread) - len(self._unread) % _RECORD.size
+        records, self._unread = _RECORD.iter_unpack(self._unread[:whole]), self._unread[whole:]
+        return [Entry(key, t_ns, rows, self._nodes[node], kind) for key, t_ns, rows, _, node, kind in records]
 
 
 def read(path: Path) -> tuple[dict[str, Any], int]:
@@ -79,10 +152,10 @@ def read(path: Path) -> tuple[dict[str, Any], int]:
     as a defect for the audit to find. A record that was cut off in the middle is left out. Raises RunUnreadable.
     """
     records, nodes = _records(path)
-    endings = records[records["kind"] != _INTENT]
+    endings = records[records["kind"] != INTENT]
     by_key = np.argsort(endings["key"], kind="stable")
     endings = endings[by_key]
-    intents = records[records["kind"] == _INTENT]
+    intents = records[records["kind"] == INTENT]
     surplus = endings[_occurrence(endings["key"]) >= _times(intents["key"], endings["key"])]
     intents = np.concatenate([intents, surplus])
     place = np.searchsorted(endings["key"], intents["key"]) + _occurrence(intents["key"])

@@ -42,11 +42,12 @@ _BINARY = 1
 
 def run_load(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> LoadFigures:
     """Run one load from connect to the last answer; once connected, `meet` says when to begin. Raises LoadError."""
-    with recording(spec) as recorder, contextlib.closing(_Engine(spec, recorder)) as engine, records.uncollected():
-        return engine.run(meet)
+    parent = os.getppid()
+    with recording(spec) as recorder, contextlib.closing(LoadEngine(spec, recorder)) as engine, records.uncollected():
+        return engine.run(meet, lambda: os.getppid() != parent or bool(spec.stop_file and spec.stop_file.exists()))
 
 
-class _Engine:
+class LoadEngine:
     def __init__(self, spec: LoadSpec, recorder: Recorder) -> None:
         self._spec, self._recorder, self._live = spec, recorder, LiveWriter(spec.live_file, recorder)
         self._by_fd: dict[int, Slot] = {}
@@ -68,7 +69,6 @@ class _Engine:
         self._sqlstates: Counter[str] = Counter()
         self._problems: dict[str, str] = {}
         self._stopped = False
-        self._parent = os.getppid()
         self._next_stop_check = 0
         self._late_ns = 0
         self._arrivals: Iterator[float] = iter(())
@@ -80,9 +80,9 @@ class _Engine:
 
     # -- the course of a load ---------------------------------------------------------------------------------
 
-    def run(self, meet: Callable[[], int]) -> LoadFigures:
+    def run(self, meet: Callable[[], int], is_to_stop: Callable[[], bool]) -> LoadFigures:
         open_all(self._pools, self._poller, self._by_fd)
-        spec = self._spec
+        spec, self._is_to_stop = self._spec, is_to_stop
         next(self._parameters)  # whatever the workload prepares on first use is not part of the load
         start_ns = max(spec.start_ns, meet())
         while (early := start_ns - time.monotonic_ns()) > 0:
@@ -396,5 +396,4 @@ class _Engine:
         if seldom:
             self._next_stop_check = now + 100_000_000
             self._live.tick(now)
-            stop = self._spec.stop_file
-            self._stopped |= os.getppid() != self._parent or (stop is not None and stop.exists())
+            self._stopped |= self._is_to_stop()

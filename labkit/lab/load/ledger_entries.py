@@ -41,7 +41,8 @@ def intents(spec: LoadSpec) -> Intents | None:
         return None
     if not isinstance(spec.workload, AppendRows):
         raise BadInput(f"a ledger needs rows whose keys the client makes; workload {spec.workload.name} has none")
-    return Intents(Ledger(spec.ledger, [t.name for t in spec.targets], spec.epoch_ns), spec.workload.rows_per_tx)
+    ledger = Ledger(spec.ledger, [t.name for t in spec.targets], spec.epoch_ns, spec.ledger_transactions)
+    return Intents(ledger, spec.workload.rows_per_tx)
 
 
 def _key(slot: Slot) -> int:

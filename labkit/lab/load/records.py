@@ -66,14 +66,15 @@ class Recorder:
 
     def __init__(
         self,
-        writer: PartWriter,
+        writer: PartWriter | None,
         block: int,
         nodes: Sequence[str],
         *,
         keep_fresh: bool = False,
         scripts: tuple[PartWriter, Sequence[str]] | None = None,
     ) -> None:
-        """`scripts`: the names of a load's scripts, and what writes which of them each request was."""
+        """Without a `writer` the records are thrown away. `scripts`: the names of a load's scripts, and what writes
+        which of them each request was."""
         self.buffer = bytearray(_CAPACITY * self.size)
         self.limit = len(self.buffer)
         self.offset = 0
@@ -135,7 +136,8 @@ class Recorder:
             "sqlstate": (states[ended], words),
             "rows": view["rows"],
         }
-        self._writer.write(columns)
+        if self._writer is not None:
+            self._writer.write(columns)
         if self._scripts is not None:
             writer, names = self._scripts
             writer.write(columns | {"script": (view["script"].astype(np.int32), names)})

@@ -59,6 +59,7 @@ class LoadSpec:
         stop_file: the load ends early when this file appears.
         live_file: gets a line about every second, see `labkit.lab.load.live`.
         ledger: for writes: the file that holds each transaction's intent before it is sent, and its outcome after.
+        ledger_transactions: after so many the ledger begins again; None: never.
         checked_share: over HTTP: the share of the answers whose JSON is parsed and compared; others are judged by their
             status and their look.
         beside: the file of what is recorded beside `part`, if anything is. Over HTTP: where the time of those requests
@@ -87,6 +88,7 @@ class LoadSpec:
     clients: Clients | None = None
     checked_share: float = 0.05
     beside: Path | None = None
+    ledger_transactions: int | None = None
 
     @property
     def connections(self) -> int:
