@@ -135,7 +135,7 @@ class Cluster(renamed.Members):
         return found
 
     def synchronous(
-        self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 15.0
+        self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 15.0, *, wait: bool = True
     ) -> dict[str, str]:
         """Have commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
 
@@ -143,8 +143,14 @@ class Cluster(renamed.Members):
         once earlier commits are on k replicas too: replica -> sync_state as the primary shows it. Raises BadInput (k
         greater than the replicas that run), ClusterError, WaitTimeout if that takes too long; the previous settings are
         then restored.
+
+        Without `wait` it returns nothing and at once, and stays in force if too few replicas are there: commits hang.
         """
-        primary, wanted = self.primary(), Replication(mode, k, level)
+        wanted = Replication(mode, k, level)
+        if not wait:
+            missed.record(self, wanted, told=synchronize.tell_at_once(self.nodes, wanted))
+            return {}
+        primary = self.primary()
         states = synchronize.apply(self.nodes, primary, wanted, deadline_s, self.cut_from(primary))
         missed.record(self, wanted, told={primary.name, *states})
         return states

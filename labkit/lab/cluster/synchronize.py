@@ -77,6 +77,22 @@ def apply(
     return expected
 
 
+def tell_at_once(nodes: Sequence[Node], wanted: Replication) -> set[str]:
+    """Set it on every primary that answers, whether or not replicas are there for its commits; the nodes that have it.
+
+    Replicas are only lowered to it: a failover takes their setting as proof, and nothing is proven here. Raises
+    BadInput, ClusterError.
+    """
+    wanted.check(len(nodes) - 1)
+    roles, told = {node: role_or_none(node) for node in nodes}, set()
+    for node in sorted((node for node in nodes if roles[node]), key=lambda node: roles[node] == "primary"):
+        with node.session() as connection:
+            if roles[node] == "primary" or current(connection).promises >= wanted.promises:
+                sql.configure(connection, settings(wanted, [other.name for other in nodes if other is not node]))
+                told.add(node.name)
+    return told
+
+
 def wait_kept(primary: Node, connection: sql.Connection, promise: Replication, deadline_s: float) -> None:
     """Until `promise`, which the primary was told, holds for all its commits, those from before it too.
 

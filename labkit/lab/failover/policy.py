@@ -20,6 +20,7 @@ class Policy:
             Without it writes go on sooner, and for that moment are on one server only.
         deadline_s: of each step.
         old_returns: the old primary is brought back at once, as in a switchover: commits wait for it if they need it.
+        fences: without it the old primary is left as it is, and is a second primary as soon as it answers again.
     """
 
     max_lag_bytes: int = 16 * MIB
@@ -28,3 +29,4 @@ class Policy:
     hold_writes: bool = True
     deadline_s: float = 30.0
     old_returns: bool = False
+    fences: bool = True

@@ -163,6 +163,9 @@ class FailoverSteps:
         now, or if what was decided does not hold any more.
         """
         with self._step(steps.FENCE) as details:
+            if not self.policy.fences:
+                details["unfenced"] = [f"{self.old.name} is not fenced, as was asked"]
+                return
             silent = [self.cluster.node(s.name) for s in self._survivors if not s.answers]
             told = self._note_on_disk.promoting
             suspects = [node for node in silent if fencing.could_be_primary(node, was_told=node.name == told)]

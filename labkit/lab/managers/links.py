@@ -89,6 +89,11 @@ class Relays:
         delay_ms, lost = ({name: by[name] for name in by if name != node} for by in (rules.delay_ms, rules.lost))
         self._apply(Rules(cut=tuple(name for name in rules.cut if name != node), delay_ms=delay_ms, lost=lost))
 
+    def reconnect(self, node: str) -> None:
+        """End the cut of a node; its delay stays."""
+        rules = self._rules()
+        self._apply(replace(rules, cut=tuple(name for name in rules.cut if name != node)))
+
     def are_cut(self) -> set[str]:
         """The nodes that are cut off."""
         return set(self._rules().cut)

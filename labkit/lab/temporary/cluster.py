@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from psycopg.conninfo import conninfo_to_dict
@@ -57,6 +57,11 @@ class TemporaryCluster(Cluster):
         return f"TemporaryCluster({self.name!r}, {self.nodes!r})"
 
     @property
+    def relays(self) -> links.Relays:
+        """The network between the nodes."""
+        return self._links
+
+    @property
     def url(self) -> Url:
         """The application's URL for the whole cluster: each new connection goes to the node that is primary then."""
         return self._url("app")
@@ -67,15 +72,17 @@ class TemporaryCluster(Cluster):
         return self._url("admin")
 
     def synchronous(
-        self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 15.0
+        self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 15.0, *, wait: bool = True
     ) -> dict[str, str]:
         """Have commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
 
         Returns once earlier commits are on k replicas too: replica -> sync_state. Raises BadInput if fewer than k run
         and are not cut off; WaitTimeout, and the previous settings are then restored.
+
+        Without `wait` it returns nothing and at once, and stays in force if too few replicas are there: commits hang.
         """
         with self._here():
-            return super().synchronous(mode, k, level, deadline_s)
+            return super().synchronous(mode, k, level, deadline_s, wait=wait)
 
     # --- the network between the nodes ------------------------------------------------------------------------------
 
@@ -125,7 +132,13 @@ class TemporaryCluster(Cluster):
     # --- who is primary ---------------------------------------------------------------------------------------------
 
     def failover(
-        self, to: Node | str | None = None, *, accept_data_loss: bool = False, old: Node | str | None = None
+        self,
+        to: Node | str | None = None,
+        *,
+        accept_data_loss: bool = False,
+        old: Node | str | None = None,
+        fence: bool = True,
+        on_promoted: Callable[[Node], None] | None = None,
     ) -> Node:
         """Replace a primary that is down, frozen or cut off; returns the new one, which the other replicas follow.
 
@@ -138,9 +151,12 @@ class TemporaryCluster(Cluster):
         16 MiB of WAL are missing; `accept_data_loss` promotes all the same.
 
         Afterwards commits wait for no more replicas than follow, with a warning if that is fewer, until `rejoin`.
+
+        Without `fence` the old primary is left as it is: once it answers there are two primaries, until the `rejoin` of
+        one. `on_promoted` is called with the new primary as soon as it takes writes, before the replicas follow it.
         """
         successor, failed = self._name(to), self._name(old)
-        policy = Policy(accept_data_loss=accept_data_loss, priorities=switchover.only(self, successor))
+        policy = Policy(accept_data_loss=accept_data_loss, priorities=switchover.only(self, successor), fences=fence)
         with self._here(), self._cut_ones_silent():
             if not failed and note.read(self) is None and "primary" in self.roles().values():
                 helps = [advice("kill it, freeze it or cut it off first"), advice("`cluster.switchover()` replaces it")]
@@ -156,7 +172,7 @@ class TemporaryCluster(Cluster):
                 if steps.serves_again():
                     steps.give_up()
                     raise ClusterError("it answers as primary again: the failover is given up", node=steps.old.name)
-                new = steps.run()
+                new = steps.run(on_promoted)
         assert steps.decision is not None
         loss, unproven = steps.decision.loss, bool(steps.decision.refusals)
         self.lost_commits = loss.commits if loss else None if unproven else 0
