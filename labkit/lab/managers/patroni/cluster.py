@@ -137,7 +137,7 @@ class PatroniCluster(ManagedCluster):
         self.agents[node].start_again()
 
     def synchronous(
-        self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 60.0
+        self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 60.0, *, wait: bool = True
     ) -> dict[str, str]:
         """Have commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
 
@@ -145,8 +145,15 @@ class PatroniCluster(ManagedCluster):
         otherwise commits would wait for no replica as soon as none is synchronous. Returns replica -> sync_state as the
         primary shows it, once Patroni would promote only a replica that has every such commit. Raises BadInput (k
         greater than the replicas that run), ClusterError, WaitTimeout; the previous settings are then restored.
+
+        Without `wait` it returns nothing as soon as Patroni is told, also if too few replicas are there.
         """
-        wanted, primary = Replication(mode, k, level), self.primary()
+        wanted = Replication(mode, k, level)
+        if not wait:
+            wanted.check(len(self.nodes) - 1)
+            self._configure(configuration.synchronous(wanted))
+            return {}
+        primary = self.primary()
         others = [node for node in self.nodes if node is not primary]
         running = [node.name for node in others if role_or_none(node) is not None]
         wanted.check(len(running), [node.name for node in others if node.name not in running])

@@ -125,12 +125,16 @@ class PgAutoFailoverCluster(ManagedCluster):
         return self.agents[self._behind[0]].log_tail() if self._behind else ""
 
     def synchronous(
-        self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 60.0
+        self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 60.0, *, wait: bool = True
     ) -> dict[str, str]:
         """As `Cluster.synchronous`, but the monitor is told, and has the primary do it.
 
         It knows ANY k only, and wants one replica more than commits wait for. Raises BadInput for anything else.
         """
+        if not wait:
+            raise BadInput(
+                "wait: the monitor changes it in steps, which must be waited for", subject="synchronous replication"
+            )
         wanted = Replication(mode, k, level)
         primary = self.primary()
         others = [node.name for node in self.nodes if node is not primary]
