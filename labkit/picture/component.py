@@ -25,7 +25,7 @@ from labkit.picture.frame import Frame
 from labkit.picture.packing import to_json
 
 _HERE = Path(__file__).parent
-_PARTS = ("mount",)
+_PARTS = ("dom", "film", "cards", "panels", "wires", "scene", "strip", "hands", "surroundings", "picture", "mount")
 
 
 @cache
@@ -38,7 +38,7 @@ def script() -> str:
 
 @dataclass(frozen=True, slots=True)
 class Reel:
-    """The frames of one replay."""
+    """The frames of one replay. A single frame is a still, without the strip of time."""
 
     label: str
     frames: Sequence[Frame]

@@ -39,7 +39,7 @@ def _server(server: ServerView, frame: Frame) -> dict[str, object]:
         "replayed_lsn": None,
         "unreplayed_bytes": max(0, (server.wal_lsn or 0) - (server.replayed_lsn or 0)) if known else None,
         "caption": server.caption or words.caption(server, frame),
-        "holds": _plain(server.holds or words.holdings(server, frame.noun)),
+        "holds": _plain(server.holds or words.holdings(server, frame)),
         "forecast": _plain(words.forecast(server, frame.noun)),
     }
 

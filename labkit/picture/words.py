@@ -37,19 +37,25 @@ def caption(server: ServerView, frame: Frame) -> str:
     troubles = ["frozen"] * (server.state == "frozen") + ["cut off"] * server.cut_off
     if troubles:
         return ", ".join([role, *troubles])
+    rivals = [each.name for each in frame.servers if each.role == "primary" and each.state == "up"]
     if server.role == "replica":
-        return role if server.follows else "follows nobody"
-    rivals = [each for each in frame.servers if each.role == "primary" and each.state == "up"]
+        if not server.follows:
+            return "follows nobody"
+        if len(rivals) > 1:
+            return f"copy of {server.follows}"
+        return f"still follows {server.follows}" if rivals and server.follows not in rivals else role
     return f"primary: takes every {frame.noun}" if len(rivals) == 1 else f"one of {len(rivals)} primaries"
 
 
-def holdings(server: ServerView, noun: str) -> Phrase:
+def holdings(server: ServerView, frame: Frame) -> Phrase:
     """What a server has of the confirmed rows."""
+    noun = frame.noun
     if server.alone:
         return bad(counted(server.alone, noun)), " only here"
     if server.lacks:
         at_least = "at least " if server.price and server.price.at_least else ""
-        arriving = server.state == "up" and server.follows and server.wire == "whole" and not server.cut_off
+        ends = [each for each in frame.servers if each.name in (server.name, server.follows)]
+        arriving = server.wire == "whole" and [each.state == "up" and not each.cut_off for each in ends] == [True, True]
         return at_least, bad(counted(server.lacks, noun)), " on the way" if arriving else " missing"
     if server.role == "primary" and server.has is not None:
         return (f"{counted(server.has, noun)} confirmed",)

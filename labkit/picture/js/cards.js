@@ -1,0 +1,89 @@
+// A server: what it is, what it has, and what can be done to it.
+
+const CELLS = 20;
+
+/** A few rows are a cell each; thousands must fit, too. */
+const cellsFor = (rows) => Math.min(CELLS - 1, rows <= 4 ? rows : Math.round(4 + 1.3 * Math.log2(rows / 4)));
+
+/** The servers in the primaries' place: those that live, or else the last that was one. */
+function leaders(servers) {
+  const primaries = servers.filter((server) => server.role === "primary");
+  const living = primaries.filter((server) => server.state === "up" || server.state === "frozen");
+  if (living.length) return living;
+  const followed = (server) => servers.filter((other) => other.follows === server.name).length;
+  const newest = (a, b) => (b.timeline ?? 0) - (a.timeline ?? 0) || followed(b) - followed(a);
+  return (primaries.length ? primaries : servers.filter(followed)).sort(newest).slice(0, 1);
+}
+
+function newCard(name) {
+  const parts = {
+    caption: make("span.caption"),
+    bar: make("div.bar", { "aria-hidden": true }, ...Array.from({ length: CELLS }, () => make("i"))),
+    holds: make("p.holds"),
+    detail: make("p.detail"),
+    forecast: make("p.forecast"),
+    offers: make("div.offers"),
+  };
+  const { caption, ...lines } = parts;
+  const attributes = { role: "group", "aria-label": name, tabindex: -1, "data-server": name };
+  const card = make("div.card", attributes, make("p.title", {}, make("b.name", {}, name), " ", caption), ...Object.values(lines));
+  return Object.assign(card, { parts });
+}
+
+function drawCard(card, server, { leads, rivals, busy }) {
+  const { caption, bar, holds, detail, forecast, offers } = card.parts;
+  const role = server.role === "primary" && leads ? (rivals ? "rival" : "primary") : "copy";
+  set(card, { "data-state": server.state, "data-role": role, "data-cut": server.cut_off || null, "data-busy": busy || null });
+  if (card.drawn === server) return;
+  card.drawn = server;
+  write(caption, server.caption);
+  drawBar(bar, server);
+  say(holds, server.holds);
+  write(detail, details(server));
+  show(forecast, server.forecast.length);
+  say(forecast, server.forecast);
+  show(offers, server.offers.length);
+  each(offers, server.offers, (offer) => offer.verb, (offer) => newOffer(offer, server.name), drawOffer);
+}
+
+function drawBar(bar, server) {
+  const alone = cellsFor(server.alone);
+  const lacking = Math.min(cellsFor(server.lacks ?? 0), alone ? 6 : CELLS);
+  const there = CELLS - lacking;
+  const known = server.has !== null || server.lacks !== null;
+  const kind = (at) => (!known ? "unknown" : at >= there ? "lacking" : at >= Math.max(2, there - alone) && alone ? "alone" : null);
+  [...bar.children].forEach((cell, at) => set(cell, { class: kind(at) }));
+}
+
+function details(server) {
+  const bytes = server.unreplayed_bytes;
+  const size = bytes < 1e3 ? `${bytes} B` : bytes < 1e6 ? `${figure(bytes / 1e3)} kB` : `${figure(bytes / 1e6)} MB`;
+  return [
+    server.wal_lsn && `WAL ${server.wal_lsn}`,
+    server.timeline && `timeline ${server.timeline}`,
+    server.role === "replica" && bytes ? `${size} to replay` : server.state !== "dead" && server.pid && `pid ${server.pid}`,
+  ].filter(Boolean).join(" · ");
+}
+
+function newOffer(offer, name) {
+  const words = make("span.words", {}, newSign(), make("span"));
+  return make("button.offer", { type: "button", "data-verb": offer.verb, "data-argument": name }, words, make("span.note"));
+}
+
+function drawOffer(button, offer) {
+  const [words, note] = button.children;
+  const name = button.dataset.argument;
+  set(button, {
+    "data-tone": offer.tone,
+    "data-wide": offer.wide || null,
+    "data-urged": offer.urged || null,
+    // Without the note, which a screen reader would say again at each change. The card says it, too.
+    "aria-label": offer.words.includes(name) ? offer.words : `${offer.words}: ${name}`,
+    "aria-description": [offer.note, offer.explanation].filter(Boolean).join(". ") || null,
+    title: offer.explanation || null,
+  });
+  sign(words.firstChild, offer.wide || offer.sign === "plug" || offer.sign === "crown" ? offer.sign : "");
+  write(words.lastChild, offer.words);
+  show(note, offer.note);
+  write(note, offer.note);
+}

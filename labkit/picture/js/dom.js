@@ -1,0 +1,109 @@
+// Elements are made once and changed only where they differ, so focus, selection and clicks outlive a redraw.
+
+const SVG = "http://www.w3.org/2000/svg";
+
+/** `make("div.card", {role: "group"}, child, "text")`; the names of SVG begin with "svg:". */
+function make(what, attributes = {}, ...children) {
+  const [name, ...classes] = what.split(".");
+  const node = name.startsWith("svg:") ? document.createElementNS(SVG, name.slice(4)) : document.createElement(name);
+  node.classList.add(...classes);
+  set(node, attributes);
+  node.append(...children);
+  return node;
+}
+
+/** Sets attributes; null removes one. */
+function set(node, attributes) {
+  for (const [name, value] of Object.entries(attributes)) {
+    if (value === null || value === undefined) node.removeAttribute(name);
+    else if (node.getAttribute(name) !== String(value)) node.setAttribute(name, value);
+  }
+}
+
+function show(node, shown) {
+  node.toggleAttribute("hidden", !shown);
+  return Boolean(shown);
+}
+
+function write(node, text) {
+  if (node.textContent === text) return;
+  if (node.childNodes.length === 1) node.firstChild.data = text;
+  else node.textContent = text;
+}
+
+/** Gives `parent` one child for each item. A child lives as long as its key does. */
+function each(parent, items, key, create, update) {
+  const before = parent.kept ?? new Map();
+  const now = (parent.kept = new Map());
+  items.forEach((item, at) => {
+    const name = key(item, at);
+    if (!now.has(name)) now.set(name, [before.get(name)?.[0] ?? create(item), item]);
+  });
+  for (const [name, [child]] of before) if (!now.has(name)) child.remove();
+  const entries = [...now.values()];
+  arrange(parent, entries.map(([child]) => child));
+  for (const [child, item] of entries) update(child, item);
+}
+
+function arrange(parent, children) {
+  children.forEach((child, at) => {
+    if (parent.children[at] !== child) parent.insertBefore(child, parent.children[at] ?? null);
+  });
+}
+
+const textOf = (piece) => piece.text ?? piece;
+const spoken = (phrase) => phrase.map(textOf).join("");
+
+function say(node, phrase) {
+  if (node.said === phrase) return;
+  node.said = phrase;
+  each(node, phrase, (_, at) => at, () => make("span"), (span, piece) => {
+    set(span, { class: piece.tone });
+    write(span, textOf(piece));
+  });
+}
+
+const NUMBERS = new Intl.NumberFormat("en-US");
+const figure = (number) => NUMBERS.format(Math.round(number));
+const within = (low, value, high) => Math.max(low, Math.min(value, high));
+
+/** Where an element stands in another, whatever is scrolled or gliding. */
+function boxOf(node, outer) {
+  let [left, top] = [0, 0];
+  for (let at = node; at && at !== outer; at = at.offsetParent) {
+    left += at.offsetLeft;
+    top += at.offsetTop;
+  }
+  const [width, height] = [node.offsetWidth, node.offsetHeight];
+  return { left, top, width, height, right: left + width, bottom: top + height, x: left + width / 2, y: top + height / 2 };
+}
+
+// Drawn, because fonts differ in which symbols they have. Those that begin with "F" are filled.
+const SIGNS = {
+  plug: "FM14 1 4 14h6l-1 9 11-14h-7z",
+  kill: "M5 5l14 14M19 5 5 19",
+  freeze: "M12 2v20M3.3 7l17.4 10M3.3 17 20.7 7",
+  cut: "M8.5 8.5 21 20M8.5 15.5 21 4M9 6a3 3 0 1 0 0 .1M9 18a3 3 0 1 0 0 .1",
+  start: "M12 3v9M6.5 6.5a8 8 0 1 0 11 0",
+  crown: "FM2 6l5.5 5L12 4l4.5 7L22 6l-2 14H4z",
+  copy: "M9 9h11v11H9zM15 4H4v11",
+  switch: "M4 8h15l-4-4M20 16H5l4 4",
+  fence: "M6 3v18M12 3v18M18 3v18M2 9h20M2 16h20",
+  order: "FM4.5 8H8V6a4 4 0 0 1 8 0v2h3.5L21 23H3zM10 8h4V6a2 2 0 0 0-4 0z",
+  row: "FM3 17 15 5l4 4L7 21H3zM16.5 3.5 18 2l4 4-1.5 1.5z",
+  eye: "FM0 12Q5 4 12 4t12 8q-5 8-12 8T0 12zM12 7a5 5 0 1 0 .01 0zM12 9.5a2.5 2.5 0 1 0 .01 0z",
+  play: "FM6 3l15 9-15 9z",
+  pause: "FM5 4h5v16H5zM14 4h5v16h-5z",
+  dot: "FM12 5a7 7 0 1 0 .01 0z",
+  open: "M12 4a8 8 0 1 0 .01 0z",
+  done: "M4 13l5 6L20 5",
+};
+
+const newSign = (name = "") => sign(make("svg:svg.sign", { viewBox: "0 0 24 24", "aria-hidden": true }, make("svg:path")), name);
+
+function sign(node, name) {
+  const path = SIGNS[name] ?? "";
+  show(node, path);
+  set(node.firstChild, { d: path.replace("F", ""), class: path.startsWith("F") ? "filled" : null });
+  return node;
+}

@@ -1,0 +1,139 @@
+"""Frames of a made-up playground, for tests of the picture that need no server."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from labkit.picture import (
+    Frame,
+    Happening,
+    Lease,
+    Listing,
+    Notch,
+    Offer,
+    Price,
+    Quest,
+    Readers,
+    ServerView,
+    Switch,
+    Writers,
+    bad,
+    price_words,
+    strong,
+)
+
+UNPLUG = Offer("unplug", "Pull the plug", "plug")
+HARMS = (UNPLUG, Offer("kill", "kill -9"), Offer("freeze", "freeze"), Offer("cut", "cut off"))
+REJOIN = Offer("rejoin", "Bring it back as a copy", "copy", tone="good", wide=True, urged=True)
+ORDERS = tuple(f"{name} bought a winter coat for €147" for name in ("Nia", "Goran", "Fatma", "Ada", "Omar") * 4)
+_QUESTS = ("Lose an order", "Kill the primary and lose nothing, across a continent", "Make every customer wait")
+_MORAL = "The primary confirmed orders that no copy had yet. The copy that took over had never heard of them."
+
+
+def _switch(name: str, words: str, *notches: str) -> Switch:
+    return Switch(name, words, tuple(Notch(each, each) for each in notches), notches[0])
+
+
+def _quests(done: int) -> tuple[Quest, ...]:
+    return tuple(
+        Quest(f"q{at}", words, at < done, _MORAL, "Lesson 11", "11_failover.ipynb") for at, words in enumerate(_QUESTS)
+    )
+
+
+def _copy(name: str, lacks: int, follows: str = "pg1") -> ServerView:
+    lsn = 0x5091830
+    return ServerView(
+        name, "replica", "up", False, 1, lsn, lsn, 10783, follows, lacks=lacks, price=Price(lacks), offers=HARMS
+    )
+
+
+def running(time_s: float, copies: int = 2) -> Frame:
+    """pg1 takes orders; its copies are some orders behind."""
+    confirmed, wobble = round(180 * time_s), round(time_s * 10) % 5
+    offers = (replace(UNPLUG, tone="bad", urged=True), *HARMS[1:])
+    primary = ServerView("pg1", "primary", timeline=1, wal_lsn=0x5091830 + confirmed, has=confirmed, offers=offers)
+    others = tuple(_copy(f"pg{2 + at}", 26 - 2 * at + wobble) for at in range(copies))
+    return Frame(
+        time_s,
+        ("pg1 takes the orders. pg2 and pg3 copy them.",),
+        ("What if pg1 dies right now? ", strong("Pull its plug.")),
+        (primary, *others),
+        Writers(confirmed, 178 + wobble, ("pg1",), 4.2),
+        Readers(tuple(each.name for each in others), 0.15),
+        switches=(
+            _switch(
+                "confirm", "An order is confirmed when it is on", "the primary", "+ any one copy", "+ the first copy"
+            ),
+            _switch("distance", "The copies are in", "the same room", "the same country", "another continent"),
+            _switch("readers", "Readers ask", "the copies", "the primary"),
+        ),
+        quests=_quests(0),
+    )
+
+
+def dead(time_s: float, copies: int = 2) -> Frame:
+    """pg1 has died at second 10. pg2 lacks 26 orders, pg3 24."""
+    frame = running(10.0, copies)
+    primary, *others = frame.servers
+
+    def offered(copy: ServerView) -> ServerView:
+        note = price_words(Price(copy.lacks or 0), "order")
+        return replace(copy, offers=(Offer("promote", f"{copy.name} takes over", "crown", note, "bad", wide=True),))
+
+    return replace(
+        frame,
+        time_s=time_s,
+        story=(bad("pg1 is dead. Nobody can order."),),
+        hint=("Which copy takes over? What is still on the wire would be lost.",),
+        servers=(replace(primary, state="dead", offers=(Offer("start", "Start it again"),)), *map(offered, others)),
+        writers=Writers(1800, 0, ("pg1",)),
+        marks=(Happening(10.0, "plug", "pg1 loses its power"),),
+    )
+
+
+def taken_over(time_s: float) -> Frame:
+    """pg2 has taken over at second 14."""
+    frame = running(time_s)
+    first = replace(frame.servers[0], state="dead", lacks=694, offers=(REJOIN,))
+    return replace(
+        frame,
+        story=("pg2 took over in 1.0 s. ", bad("26 confirmed orders are gone.")),
+        hint=("Could that be prevented?",),
+        servers=(first, replace(frame.servers[0], name="pg2", timeline=2), _copy("pg3", 0, "pg2")),
+        writers=Writers(3705, 170, ("pg2",), 6.0),
+        readers=Readers(("pg3",), 0.0),
+        quests=_quests(1),
+        audit=(Listing("Confirmed, and gone", 26, ORDERS),),
+        marks=(Happening(14.0, "crown", "pg2 takes over"),),
+    )
+
+
+def split(time_s: float) -> Frame:
+    """pg1 and pg2 both take orders."""
+    frame = taken_over(time_s)
+    _, second, third = frame.servers
+    return replace(
+        frame,
+        story=(bad("Two primaries take orders."), " Neither knows what the other one sells."),
+        servers=(replace(second, name="pg1", alone=212, offers=(*HARMS, REJOIN)), replace(second, alone=95), third),
+        writers=Writers(3705, 170, ("pg1", "pg2"), 6.0),
+        audit=(Listing("Only on pg1", 212, ORDERS), Listing("Only on pg2", 95, ORDERS)),
+    )
+
+
+def managed(time_s: float) -> Frame:
+    """pg1 is dead, and its lease runs out at second 18."""
+    frame = dead(time_s)
+    servers = (frame.servers[0], *(replace(each, offers=HARMS) for each in frame.servers[1:]))
+    return replace(frame, servers=servers, lease=Lease("Patroni", "pg1", max(0.0, 18 - time_s), 10))
+
+
+def failover() -> list[Frame]:
+    """Twenty seconds, ten frames in each."""
+    return [(running if at < 100 else dead if at < 140 else taken_over)(at / 10) for at in range(200)]
+
+
+def recorded(frame: Frame) -> Frame:
+    """Without what only a live playground has."""
+    servers = tuple(replace(each, offers=()) for each in frame.servers)
+    return replace(frame, servers=servers, readers=None, switches=(), quests=(), noun="row")
