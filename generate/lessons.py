@@ -1,5 +1,5 @@
-"""What is generated of a notebook: the links to the lessons around it, its exercises, and the map of all lessons;
-of an experiment's notebook also the question and the parameter cell."""
+"""What is generated of a notebook: the links to the lessons around it, its parameters, and the map of all lessons;
+of an experiment's notebook also the question."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ from typing import Any
 from generate import pages
 from generate.declared import experiments, lessons
 from generate.marks import filled
-from generate.parameter_cells import parameter_cell
+from generate.parameter_cells import list_of_all, parameter_cell, shown_cell
 from labkit import paths
 from labkit.experiments import course
-from labkit.experiments.run_exercises import RUN_EXERCISES
-from labkit.lab.exercises import EXERCISES
+from labkit.experiments.teaching.declared import declared, is_declared
 
 PARTS: Mapping[str, str] = {
     "01": "Reads",
@@ -30,8 +29,6 @@ PARTS: Mapping[str, str] = {
 }
 """The parts of the course, by the number of the lesson with which each begins."""
 
-_AFTERWARDS = "Afterwards, do it yourself, in a terminal:"
-
 
 def written(lesson: str) -> str:
     """The notebook as it must be, in the JSON that Jupyter writes."""
@@ -41,11 +38,15 @@ def written(lesson: str) -> str:
         source, tags = "".join(cell["source"]), cell["metadata"].get("tags", [])
         if experiment and number == 0:
             source = "\n".join([f"# {experiment.question}", *source.split("\n")[1:]])
+        elif "shown" in tags:
+            source = shown_cell(declared(lesson))
+        elif "parameters" in tags and cell["cell_type"] == "markdown":
+            source = list_of_all(declared(lesson))
         elif experiment and "parameters" in tags:
             source = parameter_cell(experiment.parameters)
         elif "course" in tags:
-            own = [part for part in source.split("\n\n") if not re.match(rf"\*(Before|After) this|{_AFTERWARDS}", part)]
-            source = "\n\n".join([_way(lesson), *own, *_exercises(lesson)])
+            own = [part for part in source.split("\n\n") if not re.match(r"\*(Before|After) this", part)]
+            source = "\n\n".join([_way(lesson), *filter(None, own)])
         elif cell["cell_type"] == "markdown":
             source = filled(source, {**pages.TEXTS, "map": _map})
         cell["source"] = source.splitlines(keepends=True)
@@ -60,16 +61,12 @@ def _way(lesson: str) -> str:
     return " · ".join([*said, *([f"[All lessons]({every[0]})"] if place else [])])
 
 
-def _exercises(lesson: str) -> list[str]:
-    own = [name for name, each in EXERCISES.items() if each.lesson == lesson]
-    own += [name for name, each in RUN_EXERCISES.items() if each.lesson == lesson]
-    named = [f"`labkit exercise {name}`" for name in own]
-    return [f"{_AFTERWARDS} {', '.join(named)}."] if named else []
-
-
 def _map() -> str:
-    rows = [(PARTS.get(lesson.split("_")[0], ""), _link(lesson), course.takes(lesson)) for lesson in lessons()[1:]]
-    return pages.table(("part", "question", "takes about"), rows).replace("|---", "|:--")
+    rows = [
+        (PARTS.get(each.split("_")[0], ""), _link(each), f"{declared(each).quick_s} s" if is_declared(each) else "")
+        for each in lessons()[1:]
+    ]
+    return pages.table(("part", "question", "runs for"), rows).replace("|---", "|:--")
 
 
 def _link(lesson: str) -> str:

@@ -1,20 +1,45 @@
-"""The parameter cell of an experiment: every parameter with its default, its meaning, and what can be chosen."""
+"""The parameters of a lesson: the few in its cell, and the list of all, with default, meaning and choices."""
 
 from __future__ import annotations
 
+import html
 import json
+from collections.abc import Mapping
 from typing import get_origin
 
 from generate.pages import listed
 from labkit.errors import BadInput
 from labkit.experiments.parameters import Parameters
+from labkit.experiments.teaching.declared import Lesson
 
 
-def parameter_cell(kind: type[Parameters]) -> str:
+def shown_cell(lesson: Lesson) -> str:
+    said = {name: comment or _meaning(lesson.parameters, name) for name, comment in lesson.shown.items()}
+    said["quick"] = f"the short version, about {lesson.quick_s} s; False: the full one"
+    return "\n".join(f"{name} = {_literal(value)}  # {said[name]}" for name, value in lesson.cell().items())
+
+
+def list_of_all(lesson: Lesson) -> str:
+    """Markdown that is folded to one line. It has the tag `parameters`: papermill reads its names line by line, warns
+    of none of them, and sets them after it. The last line has an `=`, or papermill would add it to the last default."""
+    lines = ["quick = False  # the short version", *parameter_cell(lesson.parameters, lesson.defaults).splitlines()]
     return "\n".join(
-        f"{row['name']} = {_literal(row['default'])}  # {row['meaning']}{_choices(kind, row['name'])}"
-        for row in kind.table()
+        [
+            f"<details><summary>All {len(lines)} parameters: any of them can be added to the cell above</summary><pre>",
+            *(html.escape(line, quote=False) for line in lines),
+            "</pre>These are the defaults of the full version. What you set wins over <code>quick = True</code>."
+            "</details>",
+        ]
     )
+
+
+def parameter_cell(kind: type[Parameters], own: Mapping[str, object] | None = None) -> str:
+    defaults = {row["name"]: row["default"] for row in kind.table()} | dict(own or {})
+    return "\n".join(f"{name} = {_literal(value)}  # {_meaning(kind, name)}" for name, value in defaults.items())
+
+
+def _meaning(kind: type[Parameters], name: str) -> str:
+    return f"{kind.model_fields[name].description}{_choices(kind, name)}"
 
 
 def _literal(value: object) -> str:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import html
 import io
 import logging
 import os
 import sys
 import time
+from collections.abc import Iterator
+from contextvars import ContextVar
 from typing import Any, Self
 
 log = logging.getLogger("labkit")
@@ -18,7 +21,9 @@ _SECONDS = "{desc}: {percentage:3.0f}%|{bar}| {n:.0f} of {total:.0f} s"
 """A bar whose unit is time needs neither a rate nor a second clock."""
 _BETWEEN_LINES_S = 10.0
 _LONGEST_SILENCE_S = 300.0
-_shown: list[_Drawn | _Written] = []
+_BETWEEN_UPDATES_S = 0.5
+_IN_REPORT = ContextVar("in_report", default=False)
+_shown: list[_Drawn | _Written | _InNotebook] = []
 """One piece of work is shown at a time, the outermost."""
 
 
@@ -30,22 +35,66 @@ def notice(text: str) -> None:
     print(text, flush=True)
 
 
+def watched() -> bool:
+    """Whether a person works in this notebook. papermill and nbconvert tell their kernel that nobody can type."""
+    return _typing() and not in_report()
+
+
+def in_report() -> bool:
+    """Whether labkit itself executes a cell now, as it does for a report."""
+    return _IN_REPORT.get()
+
+
+@contextlib.contextmanager
+def reporting() -> Iterator[None]:
+    """Meanwhile `in_report` holds."""
+    token = _IN_REPORT.set(True)
+    try:
+        yield
+    finally:
+        _IN_REPORT.reset(token)
+
+
+@contextlib.contextmanager
+def waiting(label: str, about_s: float) -> Iterator[None]:
+    """Tell a person in a notebook what is waited for, and about how long: `creating three servers (5 s)`."""
+    if not _typing():
+        yield
+        return
+    outer = next((each for each in _shown if isinstance(each, _InNotebook)), None)
+    if outer is not None:
+        outer.meanwhile(f"{label} ({_span(about_s)})")
+        try:
+            yield
+        finally:
+            outer.meanwhile("")
+        return
+    with Progress(label, 0, "", about_s=about_s):
+        yield
+
+
 class Progress:
     """Show how far a piece of work is, once it has lasted two seconds; a context manager.
 
     `total` is in `unit`s; where more is done than was foreseen, that is shown as the total. A terminal and a notebook
-    get a bar. A file, a pipe and papermill's log get a line at its start, after each quarter, and at its end.
+    get a bar. A file, a pipe and papermill's log get a line at its start, after each quarter, and at its end. Work
+    that is counted in seconds, or says `about_s` how long it takes, is announced in a notebook at once.
     """
 
-    def __init__(self, label: str, total: float, unit: str) -> None:
+    def __init__(self, label: str, total: float, unit: str, *, about_s: float = 0) -> None:
         self.label, self.total, self.unit = label, total, unit
+        self._about_s = total if unit == "s" else about_s
         self._done: float = 0
-        self._shows: _Drawn | _Written | None = None
+        self._shows: _Drawn | _Written | _InNotebook | None = None
 
     def __enter__(self) -> Self:
         if not _shown:
             log.info("%s: %s %s to go", self.label, f"{self.total:,.0f}", self.unit)
-            self._shows = (_Drawn if _watched() else _Written)(self.label, self.total, self.unit)
+            if _typing():
+                self._shows = _InNotebook(self.label, self._about_s)
+            else:
+                drawn = not _kernel() and sys.stderr.isatty()
+                self._shows = (_Drawn if drawn else _Written)(self.label, self.total, self.unit)
             _shown.append(self._shows)
         return self
 
@@ -79,17 +128,60 @@ def _kernel() -> Any:
     return getattr(sys.modules["IPython"].get_ipython(), "kernel", None) if "IPython" in sys.modules else None
 
 
-def _watched() -> bool:
-    """Whether somebody sees a bar. papermill and nbconvert tell their kernel that nobody is there to type."""
-    kernel = _kernel()
-    return bool(kernel.get_parent().get("content", {}).get("allow_stdin")) if kernel else sys.stderr.isatty()
+def _typing() -> bool:
+    """Whether this is a kernel at which somebody can type. A widget's message does not say so, but comes from one."""
+    asked = kernel.get_parent() if (kernel := _kernel()) else {}
+    return bool(asked.get("content", {}).get("allow_stdin")) or asked.get("msg_type") == "comm_msg"
+
+
+class _InNotebook:
+    """A piece of work as one line of a cell, which stays when it is done."""
+
+    def __init__(self, label: str, about_s: float) -> None:
+        self._label = f"{label} ({_span(about_s)})" if about_s else label
+        self._plain, self._below, self._bar = label, "", "<progress></progress>"
+        self._began = self._drawn_at = time.monotonic()
+        self._handle: Any = None
+        if about_s:
+            self._draw()
+
+    def show(self, done: float, total: float) -> None:
+        self._bar = f'<progress value="{done:.1f}" max="{total or 1:.1f}"></progress>'
+        if time.monotonic() - self._drawn_at >= (_BETWEEN_UPDATES_S if self._handle else DELAY_S):
+            self._draw()
+
+    def meanwhile(self, text: str) -> None:
+        self._below = text
+        self._draw()
+
+    def clear(self) -> None:
+        pass
+
+    def close(self, _: float, *, ended: bool) -> None:
+        if self._handle is not None:
+            took = _span(time.monotonic() - self._began)
+            said = f"✓ {self._plain} took {took}" if ended else f"✗ {self._plain} stopped after {took}"
+            self._put(said, f'<span style="opacity:.65">{html.escape(said)}</span>')
+
+    def _draw(self) -> None:
+        now = f" now: {html.escape(self._below)}" * bool(self._below)
+        self._put(self._label, f"<b>{html.escape(self._label)}</b> {self._bar}{now}")
+
+    def _put(self, plain: str, marked: str) -> None:
+        from IPython.display import display
+
+        self._drawn_at, data = time.monotonic(), {"text/plain": plain, "text/html": marked}
+        if self._handle is None:
+            self._handle = display(data, raw=True, display_id=True)  # type: ignore[no-untyped-call]
+        else:
+            self._handle.update(data, raw=True)
 
 
 class _Drawn:
-    """A piece of work on a terminal or in a notebook."""
+    """A piece of work on a terminal."""
 
     def __init__(self, label: str, total: float, unit: str) -> None:
-        from tqdm.auto import tqdm  # loaded with the first bar: a load generator needs none
+        from tqdm import tqdm  # loaded with the first bar: a load generator needs none
 
         self._bar = tqdm(
             total=total,
@@ -104,8 +196,6 @@ class _Drawn:
 
     def show(self, done: float, total: float) -> None:
         self._bar.total = total
-        if widget := getattr(self._bar, "container", None):
-            widget.children[1].max = total or 1  # tqdm sets it only once
         self._bar.update(done - self._bar.n)
 
     def clear(self) -> None:
@@ -115,7 +205,6 @@ class _Drawn:
         if ended:
             self._bar.mininterval, self._bar.miniters = 0, 0  # tqdm skips updates that follow each other closely
             self.show(total, total)
-            self._bar.n = total  # tqdm adds up steps, and leaves a red bar if the sum is short by a rounding error
         self._bar.close()
 
 
@@ -159,7 +248,7 @@ class _Written:
 
 def _in_job_log(line: str) -> bool:
     """Write a line to the standard error of papermill; False if this is no kernel of a batch."""
-    if _kernel() and not _watched():
+    if _kernel() and not _typing():
         # A kernel's stream leads into the cell; its descriptor to the job's log.
         with contextlib.suppress(io.UnsupportedOperation):
             os.write(sys.stderr.fileno(), f"{line}\n".encode())

@@ -13,7 +13,7 @@ from labkit import interrupts, paths
 from labkit.cli import helps
 from labkit.cli.options import as_json_option, full_option
 from labkit.errors import BadInput
-from labkit.experiments import course
+from labkit.experiments import course, quick
 from labkit.experiments.parameters import Parameters, assignments, read_yaml
 
 if TYPE_CHECKING:
@@ -124,7 +124,7 @@ def _checked(name: str, file: Path | None, pairs: tuple[str, ...]) -> tuple[Expe
     values |= dict(pair.split("=", 1) for pair in pairs if "=" in pair)  # these are checked too
     with _noting(problems):
         kind = catalogue.experiment(name)
-        parameters = kind.parameters.build(values)
+        parameters = kind.parameters.build(quick.shortened(kind.parameters, values))
     if problems:
         raise BadInput(problems, subject="command")
     return kind, parameters

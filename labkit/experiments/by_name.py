@@ -10,7 +10,7 @@ from concurrent.futures import Executor
 from typing import Any
 
 from labkit.errors import BadInput
-from labkit.experiments import catalogue
+from labkit.experiments import catalogue, quick
 from labkit.experiments.parameters import Parameters
 from labkit.experiments.recorded import recorded
 from labkit.experiments.server_parameters import OnServers
@@ -24,8 +24,8 @@ def run(name: str | Parameters, *, executor: Executor | None = None, **parameter
         assert run.passed, run.problem
 
     The experiments and their parameters are those of the command `labkit run`. In place of the name it takes what
-    `from_notebook` returns. With `run_id` nothing is driven: the recorded run is returned. `executor` is where
-    the load generators run, for experiments that can spread them: docs/more_load.md.
+    `from_notebook` returns. With `run_id` nothing is driven: the recorded run is returned. `quick=True` is
+    the short version. `executor` is where the load generators run, if they can be spread: docs/more_load.md.
 
     Raises BadInput with all that is wrong before anything starts, and another LabkitError if the run cannot be driven
     to its end. A run that ends but does not pass is returned, unless `fail_if` is given here: see `verdicts`.
@@ -34,7 +34,8 @@ def run(name: str | Parameters, *, executor: Executor | None = None, **parameter
     if isinstance(name, OnServers):
         checked = name.replace(**values) if values else name
     elif isinstance(name, str):
-        checked = catalogue.experiment(name).parameters.build(values)
+        kind = catalogue.experiment(name).parameters
+        checked = kind.build(quick.shortened(kind, values))
     else:
         raise BadInput(f"{name!r} is not the name of an experiment; there are: {', '.join(catalogue.EXPERIMENTS)}")
     made = recorded(checked) if checked.run_id else _drive(checked, executor)

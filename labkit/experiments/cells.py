@@ -12,6 +12,7 @@ from typing import Any
 
 from labkit import tracebacks
 from labkit.errors import BadInput
+from labkit.experiments import course
 
 _INJECTED = "# Parameters"
 
@@ -24,6 +25,8 @@ class Given:
     values: dict[str, Any]
     in_cell: frozenset[str]
     injected: frozenset[str]
+    stale: frozenset[str]
+    """Variables from before the parameter cell was last run: a line that was deleted there leaves one."""
 
 
 def read(namespace: Mapping[str, Any], known: Sequence[str]) -> Given:
@@ -46,7 +49,10 @@ def read(namespace: Mapping[str, Any], known: Sequence[str]) -> Given:
         if values[name] is None:  # a notebook may have other defaults than its experiment
             with contextlib.suppress(ValueError):
                 values[name] = ast.literal_eval(cell[name])
-    return Given(values, frozenset(cell), frozenset(name for name in injected if namespace.get(name) is not None))
+    since = own[: own.index(source) + 1] if source else []
+    stale = values.keys() - {name for each in since for name in _stored(each)} - injected.keys() if source else ()
+    by_papermill = frozenset(name for name in injected if namespace.get(name) is not None)
+    return Given(values, frozenset(cell), by_papermill, frozenset(stale))
 
 
 def _misspelt(source: str, namespace: Mapping[str, Any], known: Sequence[str]) -> list[str]:
@@ -78,9 +84,8 @@ def given(namespace: Mapping[str, Any], *names: str) -> list[str]:
 
 
 def as_they_come() -> set[tuple[str, Any]]:
-    """The names and values in the parameter cells of the original lessons."""
-    assigned = (_assigned(cells[0]) for cells in tracebacks.original_cells())
-    return {(name, ast.literal_eval(value)) for each in assigned for name, value in each.items()}
+    """The names and defaults of the parameters of the original lessons."""
+    return {pair for notebook in course.notebooks() for pair in course.defaults(notebook).items()}
 
 
 def unknown(name: str, known: Iterable[str]) -> str:
@@ -98,6 +103,14 @@ def _names(tree: ast.AST, how: type[ast.expr_context]) -> list[str]:
     """The names that are read, or those that are set."""
     names = (node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, how))
     return list(dict.fromkeys(names))
+
+
+def _stored(source: str) -> list[str]:
+    """The names that a cell sets, in whatever way."""
+    try:
+        return _names(ast.parse(source), ast.Store)
+    except SyntaxError:
+        return []
 
 
 def _assigned(source: str) -> dict[str, ast.expr]:

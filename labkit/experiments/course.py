@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ast
+import html
 import json
 import re
 from pathlib import Path
@@ -42,10 +44,23 @@ def question(notebook: str) -> str:
     return _texts(notebook)[0].splitlines()[0].removeprefix("# ")
 
 
+def more(notebook: str) -> Path:
+    """The tables and figures of a lesson that open on request, with their explanations."""
+    return Path(__file__).with_name("lessons") / f"{Path(notebook).stem.partition('_')[2]}.md"
+
+
+def defaults(notebook: Path) -> dict[str, Any]:
+    """The parameters that a notebook lists for papermill, with their defaults."""
+    cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
+    listed = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
+    lines = re.findall(r"(?m)^(\w+) = (.+)$", html.unescape(listed))
+    return {name: ast.literal_eval(value) for name, value in lines}
+
+
 def takes(notebook: str) -> str:
-    """How long a lesson runs at its defaults, in its notebook's own words: `four minutes`."""
-    need = next(text for text in _texts(notebook) if text.startswith("## What you need"))
-    found = re.search(r"takes about (.+?)(?= on 2 cores|[.;,])", need)
+    """How long the full version of a lesson runs, in its own words: `four minutes`."""
+    text = more(notebook).read_text(encoding="utf-8") if more(notebook).exists() else "\n".join(_texts(notebook))
+    found = re.search(r"takes about (.+?)(?= on 2 cores|[.;,])", text.partition("## What you need")[2])
     assert found is not None, notebook
     return found[1]
 

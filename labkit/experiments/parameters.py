@@ -89,18 +89,27 @@ class Parameters(BaseModel):
         A misspelt name is an error, in the parameter cell and in the cell that papermill injects. So is what papermill
         sets and a recorded run ignores; the parameter cell always sets everything, and gets a warning.
         """
-        if isinstance(checked := _CHECKED.get(), cls):
+        if (checked := cls.checked_before()) is not None:
             return checked
         given = cells.read(namespace, [row["name"] for row in cls.table()])
         values = given.values
         if values.get("fail_if") not in (None, "never") and "fail_if" in given.injected - given.in_cell:
             raise BadInput("fail_if: this notebook does not have it, and would never fail; take a new copy of it")
         made = cls.model_validate(values, context=given.injected)
-        if any(values.get(name) for name in _NAMES_A_RUN if name not in given.injected):
-            edited = made.as_dict().items() - cells.as_they_come()
-            for problem in _ignored(made, {name for name, _ in edited} & values.keys()):
-                cells.warn(problem)
+        made.warn_of_ignored(values.keys(), given.injected)
         return made
+
+    @classmethod
+    def checked_before(cls) -> Self | None:
+        """Those of `in_notebooks`, if they are of this class."""
+        return checked if isinstance(checked := _CHECKED.get(), cls) else None
+
+    def warn_of_ignored(self, names: Set[str], injected: Set[str]) -> None:
+        """Where a cell names a recorded run: of those among `names` that were edited, and are not as it had them."""
+        if any(getattr(self, name, "") for name in _NAMES_A_RUN if name not in injected):
+            edited = self.as_dict().items() - cells.as_they_come()
+            for problem in _ignored(self, {name for name, _ in edited} & names):
+                cells.warn(problem)
 
     @contextlib.contextmanager
     def in_notebooks(self) -> Iterator[None]:
@@ -136,6 +145,11 @@ class Parameters(BaseModel):
     @functools.cached_property
     def _gave_way(self) -> dict[str, tuple[object, str]]:
         return {}
+
+    @property
+    def gave_way(self) -> Set[str]:
+        """The parameters whose defaults did not go with what was given."""
+        return self._gave_way.keys()
 
     def as_dict(self) -> dict[str, Any]:
         """Plain scalars, in declaration order: what run.json keeps."""

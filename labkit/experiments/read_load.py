@@ -24,10 +24,11 @@ from labkit.lab.routing.arms import Arm
 from labkit.lab.sampling.sampler import Sampler
 from labkit.lab.workloads import workload
 from labkit.lab.workloads.base import Workload
-from labkit.progress import Progress
+from labkit.progress import Progress, waiting
 from labkit.run.store import Run
 
 CATCHUP_S = 60.0
+_ROWS_PER_S = 60_000
 
 
 @dataclasses.dataclass(frozen=True)
@@ -53,12 +54,14 @@ def reading(
     executor: Executor | None = None,
     beside: AlsoSampled | None = None,
     made: Callable[[], Generators] | None = None,
+    doing: str = "measuring",
 ) -> Iterator[ReadLoad]:
     """Check connections, seed the users table and read it once, sample while the blocks run; a bar of so many seconds.
 
     Scripts have tables of their own, and servers are asked about their statements first.
 
-    `made` makes other load generators than labkit's own. The run is then `measured`. Raises BadInput for connections
+    `doing` labels the bar. `made` makes other load generators than labkit's own.
+    The run is then `measured`. Raises BadInput for connections
     that do not fit the servers, before any load.
     """
     data = dataset.DatasetSpec(p.users, p.locale, p.seed)
@@ -71,13 +74,14 @@ def reading(
         made() if made else Generators(p.generators, executor) as generators,
     ):
         if own is None:
-            run.update(dataset=dataset.seed(cluster, data))
-            cluster.wait_for_catchup(CATCHUP_S)
-            dataset.read_once({node.name: node for who in serving.values() for node in who.nodes}.values())
+            with waiting(f"filling a table with {p.users:,} rows", about_s=2 + p.users / _ROWS_PER_S):
+                run.update(dataset=dataset.seed(cluster, data))
+                cluster.wait_for_catchup(CATCHUP_S)
+                dataset.read_once({node.name: node for who in serving.values() for node in who.nodes}.values())
         pids = list(generators.pids)
         with (
             sampled(run, cluster, p.sample_interval_s, pids, beside) as sampler,
-            Progress("measuring", seconds, "s") as bar,
+            Progress(doing, seconds, "s") as bar,
         ):
             terms = p.warmup_s, p.timeout_s, p.seed
             yield ReadLoad(run, generators, bar, *terms, view(run.path), serving, data, loads, sampler, pids, own)

@@ -28,11 +28,12 @@ from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.lab.providers.declared import EMBEDDED
 from labkit.lab.providers.embedded.prepared import Copies
 from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.progress import notice
+from labkit.progress import notice, waiting
 from labkit.remedies import advice
 from labkit.run import layout
 from labkit.run.schema import Postgresql, Server
 from labkit.run.store import Run, RunStore, open_run
+from labkit.units import count
 
 T = TypeVar("T")
 C = TypeVar("C", bound=Cluster)
@@ -118,8 +119,10 @@ def held(p: OnACluster, *, by_hand: bool = False) -> Iterator[tuple[Run, Cluster
     with (
         lending.reserved(p.provider, p.cluster),
         _driving(p) as run,
-        lending.lent(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand) as cluster,
+        contextlib.ExitStack() as lent,
     ):
+        with _starting(p, p.replicas + 1):
+            cluster = lent.enter_context(lending.lent(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand))
         try:
             _note_cluster(run, p, cluster)
             yield run, cluster
@@ -130,6 +133,13 @@ def held(p: OnACluster, *, by_hand: bool = False) -> Iterator[tuple[Run, Cluster
         finally:
             with interrupts.shielded():
                 keep_logs(run, cluster)
+
+
+def _starting(p: OnServers, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
+    if not providers.provider(p.provider).declared.owns:
+        return waiting("connecting to your servers", about_s=2)
+    which = count(servers, "server") if servers else "new servers"
+    return waiting(f"creating {which}", about_s=5 if p.provider == EMBEDDED.name else 15)
 
 
 @contextlib.contextmanager
@@ -180,8 +190,9 @@ def made_clusters(
 
     def recreate(what: T, name: str = p.cluster) -> C:
         last.pop(name, None)
-        provider.down(name, purge=True)
-        last[name] = make(name, what)
+        with _starting(p):
+            provider.down(name, purge=True)
+            last[name] = make(name, what)
         if run.record.postgresql is None:
             _note_cluster(run, p, last[name])
         return last[name]

@@ -18,7 +18,8 @@ from labkit.run.store import Run
 from labkit.site.collect import reason_of
 
 _PACKAGE = Path(paths.__file__).parent
-_DRAWS = ("*.py", *(f"{folder}/**/*.py" for folder in ("analysis", "checkers", "experiments", "run")))
+_FOLDERS = ("analysis", "checkers", "experiments", "run")
+_DRAWS = ("*.py", "experiments/lessons/*.md", *(f"{folder}/**/*.py" for folder in _FOLDERS))
 """The code that decides what a page shows."""
 
 

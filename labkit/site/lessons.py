@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import html
 import itertools
 import re
@@ -18,10 +17,11 @@ from traitlets.config import Config
 
 from labkit.analysis.charts.markup import unstyled
 from labkit.analysis.report import figures, html_tables
+from labkit.analysis.report.sections import IN_PERSON
 from labkit.analysis.statistics import compare
 from labkit.errors import LabkitError
-from labkit.experiments import catalogue
-from labkit.run.schema import Scalar
+from labkit.experiments import catalogue, course
+from labkit.experiments.teaching.declared import declared
 from labkit.run.store import Run
 from labkit.site import sources
 
@@ -42,13 +42,16 @@ def samples_for(notebook: Path, samples: Sequence[Run]) -> dict[str, Run]:
     Of its experiment, it is the run nearest to the parameters that the notebook has. A notebook that compares runs
     has two of the same load.
     """
-    asked = _parameters(notebook)
+    asked = course.defaults(notebook)
     if "run_id" not in asked:
         return dict(zip(("runs_a", "runs_b"), _most_alike(samples), strict=False))
     text = notebook.read_text(encoding="utf-8")
     found = re.search(r"labkit\.from_notebook\(\W+([\w-]+)", text) or re.search(r"labkit\.(\w+)\.from_notebook", text)
     kinds = {word: name for name, kind in catalogue.EXPERIMENTS.items() for word in (name, kind.parameters.__name__)}
     experiment = kinds.get(found[1]) if found else None
+    if "labkit.lesson(" in text:
+        lesson = declared(notebook.name)
+        experiment, samples = lesson.experiment, [run for run in samples if lesson.sample in run.id] or samples
     if experiment is None:
         return {}
     asked = catalogue.defaults(experiment) | asked
@@ -74,17 +77,10 @@ def _most_alike(samples: Sequence[Run]) -> tuple[Run, ...]:
     return min(pairs, key=lambda pair: len(compare.parameters(pair[:1], pair[1:])), default=())
 
 
-def _parameters(notebook: Path) -> dict[str, Scalar]:
-    """What the notebook's own cell of parameters says."""
-    cells = nbformat.read(notebook, as_version=4).cells  # type: ignore[no-untyped-call]
-    (source,) = [cell.source for cell in cells if "parameters" in cell.metadata.get("tags", [])]
-    made = (statement for statement in ast.parse(source).body if isinstance(statement, ast.Assign))
-    return {ast.unparse(each.targets[0]): ast.literal_eval(each.value) for each in made}
-
-
 def write(notebook: Path, page: Path, shown: Sequence[ShownRun]) -> None:
     """Write a notebook as MyST's Markdown, its figures as HTML; `shown` are the runs that these are drawn from."""
     document = nbformat.read(notebook, as_version=4)  # type: ignore[no-untyped-call]
+    document.cells = [cell for cell in document.cells if not IN_PERSON.intersection(cell.metadata.get("tags", []))]
     texts = "\n".join(cell.source for cell in document.cells if cell.cell_type == "markdown")
     headings = re.findall(r"(?m)^## +(.+)$", texts)
     for data in (output.get("data", {}) for cell in document.cells for output in cell.get("outputs", [])):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import json
 import re
 import tomllib
@@ -24,16 +23,8 @@ def files() -> Mapping[str, str]:
 
 def _parameters(notebook: Path) -> str:
     cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
-    set_here = [
-        target.id
-        for cell in cells
-        if "parameters" in cell["metadata"].get("tags", [])
-        for line in ast.parse("".join(cell["source"])).body
-        if isinstance(line, ast.Assign)
-        for target in line.targets
-        if isinstance(target, ast.Name)
-    ]
-    return ", ".join(set_here)
+    listed = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
+    return ", ".join(re.findall(r"(?m)^(\w+) = ", listed))
 
 
 def make() -> Mapping[str, str]:

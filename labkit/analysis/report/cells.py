@@ -8,12 +8,14 @@ import io
 import linecache
 import sys
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
 import pandas as pd
 
+from labkit import progress
 from labkit.analysis.report import executed
 from labkit.errors import LabkitError
 from labkit.run.store import Run
@@ -25,6 +27,14 @@ def runs_in(value: object) -> list[Run]:
     """The runs that a value is: one, a list of them, or none."""
     many: list[Any] = value if isinstance(value, list) else [value]
     return many if all(isinstance(each, Run) for each in many) else []
+
+
+@dataclass(frozen=True)
+class Further:
+    """The value of a notebook's last cell that asks for more cells after it, and the variables that they need."""
+
+    cells: list[dict[str, Any]]
+    variables: Mapping[str, Any]
 
 
 class _Echoed(io.StringIO):
@@ -41,10 +51,11 @@ class Cells:
     A variable that holds one of the `opened` runs gets that very object. With `echo`, what is printed is shown too.
     """
 
-    def __init__(self, opened: Iterable[Run], *, echo: bool) -> None:
+    def __init__(self, opened: Iterable[Run], *, echo: bool, variables: Mapping[str, Any] | None = None) -> None:
         self._opened = {run.path: run for run in opened}
         self._printed = _Echoed if echo else io.StringIO
-        self._variables: dict[str, Any] = {"__name__": "__main__", "In": [""]}
+        self._variables: dict[str, Any] = {**(variables or {}), "__name__": "__main__", "In": [""]}
+        self._further: Further | None = None
         self.document: dict[str, Any] = {"cells": []}
         self.number = 0
         self.failed: dict[str, Any] | None = None
@@ -57,18 +68,29 @@ class Cells:
         printed, last = self._printed(), None
         try:
             with (
+                progress.reporting(),
                 contextlib.redirect_stdout(printed),
                 pd.option_context("display.max_columns", None),  # else the terminal's width decides
             ):
                 value = self._value(executed.text(cell["source"]).lstrip("\n"), f"<cell {self.number}>")
-                if value is not None:
-                    last = {"output_type": "execute_result", "execution_count": self.number, **_shown(value)}
+                if isinstance(value, Further):
+                    self._further = value
+                elif value is not None:
+                    last = {"output_type": "execute_result", "execution_count": self.number, **shown(value)}
         except Exception as error:
             last = self.failed = _failure(error)
             raise
         finally:
             stream = printed.getvalue() and {"output_type": "stream", "name": "stdout", "text": printed.getvalue()}
             cell.update(execution_count=self.number, outputs=[each for each in (stream, last) if each])
+
+    def go_further(self) -> None:
+        """Add and execute the cells that the last one asked for, if it did. Raises what they raise."""
+        if self._further is not None:
+            self._variables.update(self._further.variables)
+            self.document["cells"] += self._further.cells
+            for cell in self._further.cells:
+                self.execute(cell)
 
     def _value(self, source: str, name: str) -> object:
         self._variables["In"].append(source)
@@ -94,7 +116,7 @@ def _failure(error: Exception) -> dict[str, Any]:
     return {"output_type": "error", "ename": type(error).__name__, "evalue": str(error), "traceback": lines}
 
 
-def _shown(value: Any) -> dict[str, Any]:
+def shown(value: Any) -> dict[str, Any]:
     """The data and metadata of an output, by IPython's protocol."""
     bundle = value._repr_mimebundle_() if hasattr(value, "_repr_mimebundle_") else {}
     data, metadata = bundle if isinstance(bundle, tuple) else (bundle or {}, {})

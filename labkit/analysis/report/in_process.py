@@ -35,6 +35,7 @@ def execute(notebook: Path, parameters: Mapping[str, Any], output: Path | None =
             engine.drive(notebook, parameters, cells)
         else:
             _draw(notebook, parameters, cells)
+        cells.go_further()
     except Exception as error:
         if cells.failed is None:
             raise

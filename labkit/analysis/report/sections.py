@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -16,7 +17,9 @@ from labkit.run.store import RUN_MIME
 
 INTRODUCTION = "About this experiment"
 """The heading of what stands before a notebook's first section."""
-_LEFT_OUT = {"by-hand", "course", "injected-parameters"}  # tags of cells for those who work in the notebook
+IN_PERSON = {"by-hand", "hands-on", "exercises", "more"}
+"""Tags of cells that make sense only to those who work in the notebook."""
+_LEFT_OUT = {*IN_PERSON, "course", "lesson", "shown", "injected-parameters"}
 _PHONE_PX, _PAGE_PX = 370, 960
 _COLOURS = re.compile(r"\x1b\[[\d;]*m")
 _markdown = mistune.create_markdown(escape=False, plugins=["table"])
@@ -32,35 +35,50 @@ class Section:
 
 def sections(document: Document, without: str) -> tuple[str, list[Section]]:
     """The notebook's first heading, and its sections but the one named. The last explains the terms that they use."""
-    title, found = "", [Section(INTRODUCTION)]
+    title, found = "", [Section(INTRODUCTION)]  # a heading that comes again goes on with its section
     cells = [cell for cell in document["cells"] if not _LEFT_OUT.intersection(executed.tags(cell))]
     texts, glossary = links.inward([executed.text(cell["source"]) for cell in cells if cell["cell_type"] == "markdown"])
     written, embedded = iter(texts), figures.embedding()
 
+    def named(heading: str) -> Section:
+        return next((section for section in found if section.heading == heading), None) or Section(heading)
+
     def add(text: str) -> None:
         for place, part in enumerate(re.split(r"(?m)^## +(.+)$", text)):
             if place % 2:
-                found.append(Section(part.strip()))
+                found.append(named(part.strip()))
             elif part.strip():
                 found[-1].parts.append(Markup(_markdown(part)))
 
     for cell in cells:
         if cell["cell_type"] == "code":
             found[-1].parts += _code(cell, embedded)
+        elif "parameters" in executed.tags(cell):
+            found.insert(-1, listed := named("Parameters"))
+            listed.parts.append(_defaults(html.unescape("\n".join(re.findall(r"(?m)^\w+ = .+", next(written))))))
         elif cell["cell_type"] == "markdown":
             text = next(written)
             if not title and (first := re.search(r"(?m)^# +(.+)$", text)):
                 title, text = first[1].strip(), text.replace(first[0], "", 1)
             add(text)
     add(glossary)
-    return title, [section for section in found if section.parts and section.heading != without]
+    once = {section.heading: section for section in found}
+    return title, [section for section in once.values() if section.parts and section.heading != without]
 
 
 def _code(cell: Document, embedded: Callable[[str, str], str]) -> list[Markup]:
     """What a cell shows, then its code, folded."""
-    name = "the parameters with their defaults" if "parameters" in executed.tags(cell) else "code"
-    code = tag("details.code", tag("summary", name), tag("pre", executed.text(cell["source"])))
+    source = executed.text(cell["source"])
+    code = _defaults(source) if "parameters" in executed.tags(cell) else _folded("code", source)
     return [*(_output(output, embedded) for output in cell["outputs"]), code]
+
+
+def _defaults(source: str) -> Markup:
+    return _folded("the parameters with their defaults", source)
+
+
+def _folded(name: str, source: str) -> Markup:
+    return tag("details.code", tag("summary", name), tag("pre", source))
 
 
 def _output(output: Document, embedded: Callable[[str, str], str]) -> Markup:

@@ -20,6 +20,7 @@ from labkit.lab.cluster.powers import Limitable
 from labkit.lab.load.blocks import Planned
 from labkit.run.schema import Cell
 from labkit.run.store import Run
+from labkit.units import count
 
 
 def cpu_budget(parameters: CpuBudget) -> Run:
@@ -34,7 +35,11 @@ def cpu_budget(parameters: CpuBudget) -> Run:
         return recorded(p)
     blocks = len(p.asked) * p.rounds * len(p.budgets) * len(p.measured)
     seconds = blocks * (p.warmup_s + p.block_s) + p.interventions_s
-    with on_cluster(p) as (run, cluster), _limited(cluster) as limit, reading(p, run, cluster, seconds) as reads:
+    with (
+        on_cluster(p) as (run, cluster),
+        _limited(cluster) as limit,
+        reading(p, run, cluster, seconds, doing=f"measuring {count(p.rounds, 'round')}") as reads,
+    ):
         plan = []
         for name, r in itertools.product(p.asked, range(p.rounds)):
             for budget, arm in itertools.product(in_round(r, p.budgets), in_round(r, p.measured)):

@@ -1,0 +1,109 @@
+"""Lesson 01: replicas on the primary's machine add no CPU."""
+
+from __future__ import annotations
+
+import math
+
+from labkit.analysis import frames
+from labkit.analysis.answers import changes, digits
+from labkit.analysis.charts import Bar, Bars, Below, Chart, Tone
+from labkit.analysis.frames.host_cpu import account_of
+from labkit.analysis.frames.recorded import counted
+from labkit.experiments.teaching.declared import Lesson, Question, Seen
+from labkit.names import PRIMARY_ONLY, REPLICAS
+from labkit.run.schema.answer import Row
+from labkit.run.store import Run
+from labkit.units import count
+
+_WAITING, _WORKING = "waiting for a connection", "being answered"
+_TONES: dict[str, Tone] = {"better": "green", "worse": "red", "nothing": "blue"}
+
+
+def _rows(run: Run) -> list[Row]:
+    """At a rate, both sides answer what was asked for, and there is nothing to compare."""
+    rows = [] if frames.is_open(run) else changes.of_arms(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
+    if not rows:
+        raise LookupError(REPLICAS)
+    return rows
+
+
+def _times(run: Run) -> Seen:
+    row = _rows(run)[0]
+    if row.change is None or row.low is None or row.high is None:
+        return Seen(None, changes.no_range(len(row.rounds)))
+    between = f"between {digits.figure(1 + row.low, 2, math.floor)} and {digits.figure(1 + row.high, 2, math.ceil)}"
+    if changes.gain([row]).shown == "nothing":
+        return Seen(None, f"The rounds disagree: the replicas answered anything {between} times as much.")
+    rates = f"The primary alone answered {digits.figure(row.before)} reads a second, the replicas"
+    return Seen(1 + row.change, f"{rates} {digits.figure(row.value)}. The true factor is probably {between}.")
+
+
+def _waiting(run: Run) -> Seen:
+    share = float(frames.utilisation(run).set_index("arm").loc[[PRIMARY_ONLY], "wait_share"].iloc[0])
+    if math.isnan(share):
+        return Seen(None, "The wait for a connection was not recorded.")
+    users, connections = (int(run.parameters[name]) for name in ("vus", "connections"))
+    spent = f"With the primary alone, {digits.percent(share)} of a request's time was spent in the queue."
+    if share < 0.5:
+        return Seen(_WORKING, f"{spent} Most requests found a free connection.")
+    crowd = f" {count(users, 'user')} share {count(connections, 'connection')}, and each carries one request at a time."
+    return Seen(_WAITING, spent + crowd * bool(users))
+
+
+def _idle(run: Run) -> Seen:
+    account = account_of(run, [block for block in counted(run) if block.arm == PRIMARY_ONLY])
+    if account is None or not account.servers:
+        return Seen(None, "It has no account of the servers' CPU.")
+    idle, cores = account.idle / account.cores, count(account.cores, "core")
+    used = f"Of {cores}, the servers used {digits.rough(sum(account.servers.values()))}"
+    used += f" and the program that plays the users {digits.rough(account.generator)}."
+    if account.used_up:
+        return Seen(100 * idle, f"{used} A replica on this machine brings no core along: it has to share these.")
+    return Seen(100 * idle, f"{used} The primary was free to take what was left, and did not need it.")
+
+
+def _picture(run: Run) -> Chart:
+    rows, replicas = _rows(run), int(run.parameters["replicas"])
+    most = max(replicas, *(1 + (row.high or 0.0) for row in rows))
+    return Below([_bars(row, replicas, most) for row in rows])
+
+
+def _bars(row: Row, replicas: int, most: float) -> Bars:
+    times, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
+    text = "no range" if times is None else f"{digits.figure(times)} ×"
+    bars = [
+        Bar("the primary alone", 1.0, "1 ×", f"{digits.figure(row.before)}/s", tone="blue"),
+        Bar(count(replicas, "replica"), times, text, f"{digits.figure(row.value)}/s", low, high, _TONES[row.shows]),
+        Bar("what was promised", float(replicas), f"{replicas} ×", tone="grey"),
+    ]
+    return Bars("Reads per second", bars, hint=row.label, most=most)
+
+
+LESSON = Lesson(
+    experiment="read-scaling",
+    shown={
+        "vus": "users; each asks again as soon as it has its answer",
+        "connections": "database connections that the users share",
+        "replicas": "copies beside the primary",
+    },
+    questions=(
+        Question("How many times as many reads will the replicas answer as the primary alone?", _times, unit="×"),
+        Question("What will a request spend most of its time on?", _waiting, choices=(_WAITING, _WORKING)),
+        Question("While the primary answers alone, how much of this machine's CPU will be idle?", _idle, unit="%"),
+    ),
+    quick_s=30,
+    quick={
+        "users": 20_000,
+        "workloads": "get-user",
+        "arms": f"{PRIMARY_ONLY},{REPLICAS}",
+        "vus": 200,
+        "connections": 16,
+        "duration_s": 6,
+        "rounds": 12,
+        "warmup_s": 0.2,
+        "repeat_disturbed": 0,
+        "interventions_s": 0,
+    },
+    picture=_picture,
+    sample="bda1f1",
+)

@@ -1,0 +1,1 @@
+"""What all lessons share: their parameters, the guesses, the picture, the answers, and what opens on request."""

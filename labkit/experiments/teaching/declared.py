@@ -1,0 +1,90 @@
+"""The record with which a lesson declares itself, as `LESSON` in its module of `lessons/`."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from labkit.errors import BadInput
+from labkit.experiments import catalogue, course, quick
+from labkit.experiments.server_parameters import OnServers
+from labkit.run.schema import Scalar
+
+
+@dataclass(frozen=True)
+class Seen:
+    """What a run says to a question: a number in its unit or one of its choices, and a sentence or two.
+
+    Without a value the run cannot tell, and the sentence says why.
+    """
+
+    value: float | str | None
+    says: str
+
+
+@dataclass(frozen=True)
+class Question:
+    """What a student guesses before the run: a number in `unit`, or one of `choices`."""
+
+    asks: str
+    find: Callable[..., Seen]
+    """Of the run; in a lesson without an experiment, of what its notebook passes."""
+    unit: str = ""
+    choices: tuple[str, ...] = ()
+    parameter: str = ""
+    """A parameter that stands for the guess where it is set."""
+
+
+@dataclass(frozen=True)
+class Lesson:
+    """One idea, and the run that shows it. The picture answers the first of its three questions."""
+
+    experiment: str
+    """Empty if it drives none."""
+    shown: Mapping[str, str]
+    """The parameters of its cell besides `quick`, each with its comment; an empty one is the experiment's."""
+    questions: tuple[Question, ...]
+    quick_s: int
+    """About how long the short version takes on 2 cores."""
+    defaults: Mapping[str, Scalar] = field(default_factory=dict)
+    """Where they are not the experiment's."""
+    quick: Mapping[str, Scalar] | None = None
+    """Its short version, unless that is the experiment's quick.yaml."""
+    in_person: Mapping[str, Scalar] = field(default_factory=dict)
+    """Defaults that hold only where a person works in the notebook."""
+    picture: Callable[..., object] | None = None
+    """Draws a Chart, or anything else that shows itself as HTML or SVG; without it the picture is the experiment's."""
+    sample: str = ""
+    """The recorded run that stands beside one that cannot tell; else the experiment's newest sample."""
+
+    @property
+    def parameters(self) -> type[OnServers]:
+        return catalogue.experiment(self.experiment).parameters
+
+    def short(self) -> dict[str, Scalar]:
+        """What `quick` sets."""
+        return dict(quick.preset(self.parameters) if self.quick is None else self.quick)
+
+    def cell(self) -> dict[str, Scalar]:
+        """Its parameter cell as it comes, with the values of the short version."""
+        values = {**catalogue.defaults(self.experiment), **self.defaults, **self.short(), **self.in_person}
+        return {"quick": True} | {name: values[name] for name in self.shown}
+
+
+def notebook_of(number: str) -> str:
+    """The file of a lesson, by its number. Raises BadInput."""
+    known = {notebook.partition("_")[0]: notebook for notebook in course.LESSONS}
+    if (found := known.get(str(number).zfill(2))) is None:
+        raise BadInput(f"there is no lesson {number!r}; there are: {', '.join(known)}")
+    return found
+
+
+def declared(notebook: str) -> Lesson:
+    """The lesson of a notebook's file."""
+    lesson: Lesson = importlib.import_module(f"labkit.experiments.lessons.{course.more(notebook).stem}").LESSON
+    return lesson
+
+
+def is_declared(notebook: str) -> bool:
+    return course.more(notebook).with_suffix(".py").exists()

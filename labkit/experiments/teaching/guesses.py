@@ -1,0 +1,139 @@
+"""The three questions: where a student guesses, and what the run says to each."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from markupsafe import Markup
+
+from labkit.analysis.answers import digits
+from labkit.analysis.answers.html import with_code
+from labkit.analysis.charts import Chart
+from labkit.analysis.charts.markup import tag
+from labkit.experiments.teaching.declared import Question, Seen
+
+_CLOSE = 0.25
+_FIELDS = """<style>
+.lk-guesses{max-width:62rem;border-left:3px solid #0072b2;padding:.2em 0 .6em 1em}
+.lk-guesses .widget-html-content{font-size:var(--jp-content-font-size1,14px);line-height:1.5}
+.lk-guesses .widget-html{margin-top:.6em}
+.lk-guesses .widget-toggle-button{width:auto;padding:0 1em;margin:2px 6px 2px 0;border-radius:1em}
+.lk-guesses .widget-toggle-button.mod-active{background:#0072b2;color:#fff;box-shadow:none}
+</style>"""
+
+
+@dataclass(frozen=True)
+class Questions(Chart):
+    """The questions alone, where nobody can answer them."""
+
+    questions: Sequence[Question]
+    title: str = "three questions"
+
+    def html(self) -> Markup:
+        return tag("ol", [tag("li", with_code(each.asks)) for each in self.questions])
+
+
+def fields(questions: Sequence[Question], guesses: dict[int, str], changed: Callable[[], None]) -> Any:
+    """A widget with a field or buttons for each question, which keeps `guesses` up to date."""
+    import ipywidgets  # type: ignore[import-untyped]
+
+    def row(number: int, question: Question) -> list[Any]:
+        def note(change: Any) -> None:
+            guesses[number] = change.new or ""
+            changed()
+
+        before = guesses.get(number, "")
+        if question.choices:
+            field = ipywidgets.ToggleButtons(options=question.choices, value=before or None)
+            line = [field]
+        else:
+            field = ipywidgets.Text(before, placeholder="your guess", layout={"width": "8em"})
+            line = [field, ipywidgets.Label(question.unit)]
+        field.observe(note, "value")
+        asks = ipywidgets.HTML(str(tag("span", tag("b", f"{number}. "), with_code(question.asks))))
+        return [asks, ipywidgets.HBox(line, layout={"margin": "0 0 0 1em"})]
+
+    rows = [part for number, question in enumerate(questions, start=1) for part in row(number, question)]
+    style = ipywidgets.HTML(_FIELDS, layout={"display": "none"})
+    return ipywidgets.VBox([style, *rows]).add_class("lk-guesses")
+
+
+@dataclass(frozen=True)
+class Reply:
+    """A question with the guess, what the run says, and what the sample says where the run cannot tell."""
+
+    question: Question
+    guess: str
+    seen: Seen
+    recorded: Seen | None = None
+
+    @property
+    def heading(self) -> str:
+        """`You guessed 2 s. It was 170 ms.`"""
+        guess = self.guess if self.question.choices or (number := _number(self.guess)) is None else number
+        guessed = f"You guessed {self._words(guess)}. " if self.guess else ""
+        if self.seen.value is None:
+            return f"{guessed}This run cannot tell."
+        was = self._words(self.seen.value)
+        if not self.guess:
+            return f"The answer: {was}."
+        if self.question.choices:
+            return f"{guessed}{'Right.' if guess == self.seen.value else f'The answer is {was}.'}"
+        return f"{guessed}It was {was}.{' Close!' * self.hit}"
+
+    @property
+    def hit(self) -> bool:
+        """Whether the guess was the right choice, or near the number."""
+        value = self.seen.value
+        if value is None or isinstance(value, str):
+            return self.guess == value
+        return (number := _number(self.guess)) is not None and abs(number - value) <= _CLOSE * abs(value)
+
+    def _words(self, value: float | str) -> str:
+        if isinstance(value, str):
+            return f"“{value}”"
+        if self.question.unit == "ms" and value >= 0:
+            return digits.duration(value)
+        figure = (
+            digits.figure(int(value)) if value == int(value) else digits.figure(value, 2 if abs(value) < 100 else 3)
+        )
+        return f"{figure} {self.question.unit}".strip()
+
+    def html(self) -> Markup:
+        tone = "grey" if self.seen.value is None else "green" if self.hit else "blue"
+        other = self.recorded
+        recorded = other and other.value is not None and f"The recorded run: {self._words(other.value)}. {other.says}"
+        return tag(
+            f"li.{tone}",
+            tag("p.asks", with_code(self.question.asks)),
+            tag("p.was", with_code(self.heading)),
+            tag("p", with_code(self.seen.says)),
+            tag("p.recorded", with_code(recorded)) if recorded else "",
+        )
+
+
+@dataclass(frozen=True)
+class Replies(Chart):
+    """The questions, answered by number."""
+
+    replies: Sequence[Reply]
+
+    @property
+    def title(self) -> str:
+        said = (f"{each.question.asks} {each.heading} {each.seen.says}" for each in self.replies)
+        return "\n".join(f"{number}. {line}" for number, line in enumerate(said, start=1))
+
+    def html(self) -> Markup:
+        return tag("ol.replies", [each.html() for each in self.replies])
+
+
+def _number(typed: str) -> float | None:
+    """None for what is more than a number, such as `2 s`: that is quoted as it was typed."""
+    try:
+        number = float(typed.replace("−", "-").removesuffix("%"))
+    except ValueError:
+        return None
+    return number if math.isfinite(number) else None
