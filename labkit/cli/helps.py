@@ -12,6 +12,7 @@ from labkit.experiments import course
 
 GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Get started": {
+        "playground": ("playgrounds", "Break three real servers in the browser."),
         "doctor": ("clusters", "Check that this machine can run the lab."),
         "lab": ("lab", "Open the lessons in JupyterLab."),
     },

@@ -21,7 +21,7 @@ from labkit.experiments.recorded import recorded as recorded
 from labkit.experiments.refusals import check_unmanaged
 from labkit.experiments.room import check_allowance
 from labkit.experiments.server_parameters import OnACluster, OnServers
-from labkit.lab import environment, folders, lending, providers
+from labkit.lab import environment, folders, lending, providers, quiet
 from labkit.lab.cluster import synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.managers.managed_cluster import ManagedCluster
@@ -65,6 +65,7 @@ def _driving(p: OnServers, resumed: Run | None = None) -> Iterator[Run]:
     A new one whose start is refused, by its servers or for its input, is removed. Raises RunError if another process
     drives it.
     """
+    quiet.make()
     run = resumed or _new(p)
     with run.driven():
         if run.status != "started":

@@ -116,6 +116,15 @@ class Etcd:
         found = self._ask("/v3/kv/range", {"key": _coded(key)}).get("kvs")
         return b64decode(found[0].get("value", "")).decode() if found else None
 
+    def leased(self, key: str) -> tuple[str | None, int]:
+        """The value of a key, and the whole seconds until its lease runs out. Raises ClusterError."""
+        token = {"Authorization": self._token()}
+        found = self._first("/v3/kv/range", {"key": _coded(key)}, token).get("kvs")
+        if not found:
+            return None, 0
+        lease = self._first("/v3/lease/timetolive", {"ID": found[0].get("lease", "0")}, token)
+        return b64decode(found[0].get("value", "")).decode(), max(0, int(lease.get("TTL", 0)))  # -1: it has run out
+
     def put(self, key: str, value: str, lasts_s: int = 0) -> None:
         """Set a key, for so many seconds or for good. Raises ClusterError if no member answers."""
         lease = {"lease": self._ask("/v3/lease/grant", {"TTL": str(lasts_s)})["ID"]} if lasts_s else {}

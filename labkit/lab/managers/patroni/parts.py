@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping
 
 from labkit import paths
 from labkit.errors import ClusterError
@@ -75,6 +76,15 @@ class Parts:
     def _key(self, name: str) -> str:
         return f"/service/{self.cluster.name}/{name}"
 
+    def leader_lease(self) -> tuple[str | None, int]:
+        """The node that holds the leader's lease, and the whole seconds that are left of it. Raises ClusterError."""
+        return self.etcd.leased(self._key("leader"))
+
+    def configure(self, changes: Mapping[str, object]) -> None:
+        """Change the cluster's configuration in etcd itself, which needs no Patroni to answer. Raises ClusterError."""
+        config = json.loads(self.etcd.get(self._key("config")) or "{}")
+        self.etcd.put(self._key("config"), json.dumps(configuration.merged(config, changes)))
+
     # --- taken over, and given back ---------------------------------------------------------------------------------
 
     def is_told(self) -> bool:
@@ -115,8 +125,7 @@ class Parts:
         idle = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
         first = [node for node in idle if server_of(node).is_primary_by_data]
         if len(idle) == len(self.cluster.nodes) and len(first) == 1:
-            config = json.loads(self.etcd.get(self._key("config")) or "{}")
-            self.etcd.put(self._key("config"), json.dumps(config | _STARTING))
+            self.configure(_STARTING)
             self.etcd.put(self._key("leader"), first[0].name, _LEADS_S)
         for node in idle:
             self._start(node)

@@ -1,0 +1,117 @@
+"""The playground's servers with a Patroni on each: it promotes and rejoins, and its lease in etcd can be watched."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator, Sequence
+
+from labkit.errors import ClusterError
+from labkit.lab import lending
+from labkit.lab.cluster import synchronize
+from labkit.lab.cluster.node import Node
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.managers import record
+from labkit.lab.managers.declared import FASTEST
+from labkit.lab.managers.managed_cluster import ManagedSpec
+from labkit.lab.managers.patroni import configuration
+from labkit.lab.managers.patroni.manager import PatroniManager
+from labkit.lab.managers.patroni.parts import Parts
+from labkit.lab.playground.machines import SERVER_SETTINGS, Machines
+from labkit.lab.providers.declared import EMBEDDED
+from labkit.lab.temporary import making
+from labkit.picture import Lease
+from labkit.replication import Replication
+
+_LOOK_S = 0.5  # etcd tells whole seconds
+_OBEYS_S = 5.0
+
+
+class PatroniMachines(Machines):
+    """What happens to a machine happens to its Patroni too. `kill` is for PostgreSQL alone, and Patroni notices."""
+
+    manager = "Patroni"
+
+    def __init__(self, parts: Parts) -> None:
+        assert parts.cluster.links is not None
+        super().__init__(parts.cluster, parts.cluster.links)
+        self._parts, self._agents = parts, parts.cluster.agents
+        self._told: Replication | None = None
+        self._lease: Lease | None = None
+
+    def lease(self) -> Lease | None:
+        return self._lease
+
+    def watch_lease(self, over: threading.Event) -> None:
+        """Ask etcd, again and again."""
+        ttl_s = self._parts.known.all_timings["ttl"]
+        while not over.is_set():
+            try:
+                holder, left_s = self._parts.leader_lease()
+                self._lease = Lease(self.manager, holder, left_s, ttl_s)
+            except ClusterError:
+                self._lease = None
+            over.wait(_LOOK_S)
+
+    def unplug(self, node: Node) -> None:
+        agent = self._agents[node.name]
+        agent.pause()  # first: it would see its server die, and give the lease back
+        try:
+            super().unplug(node)
+        finally:
+            agent.kill()
+
+    def freeze(self, node: Node) -> None:
+        self._agents[node.name].pause()
+        try:
+            super().freeze(node)
+        except ClusterError:  # Patroni has just stopped it
+            self._agents[node.name].resume()
+            raise
+
+    def thaw(self, node: Node) -> None:
+        try:
+            super().thaw(node)
+        finally:
+            self._agents[node.name].resume()
+
+    def start(self, node: Node) -> None:
+        """Returns when Patroni has begun: it may rewind the server first, or wait for a leader."""
+        self.reconnect(node)
+        node.control.start()
+
+    def confirm(self, replication: Replication, primaries: Sequence[Node]) -> None:
+        """It stays in etcd, for whichever server is primary later."""
+        if replication == self._told:
+            return
+        self._parts.configure(configuration.synchronous(replication))
+        self._told = replication
+
+        def obeys(node: Node) -> bool:
+            with node.session() as connection:
+                now = synchronize.current(connection)
+            return (now.mode, now.level) == (replication.mode, replication.level)
+
+        reached = [node for node in primaries if node.name not in self.links.are_cut()]
+        with contextlib.suppress(ClusterError):  # Patroni may be changing the primary, and does it afterwards
+            wait_until(lambda: all(map(obeys, reached)), _OBEYS_S, "Patroni to change what commits wait for")
+
+
+@contextlib.contextmanager
+def managed(waiting: Callable[[str], object]) -> Iterator[Machines]:
+    """A temporary cluster with the shortest lease that Patroni allows. Raises ClusterError, ProviderUnavailable."""
+    name, manager = lending.unique_name(), PatroniManager()
+    manager.check()
+    waiting("creating three servers, each with its Patroni, and etcd (20 s)")
+    with lending.temporary(EMBEDDED.name, name):
+        spec = ManagedSpec(name, preset=FASTEST, links=True, settings=making.SETTINGS | SERVER_SETTINGS)
+        made, known = manager.up(spec), record.read(name)
+        assert known is not None
+        machines, over = PatroniMachines(Parts(made, known)), threading.Event()
+        watcher = threading.Thread(target=machines.watch_lease, args=(over,), name="labkit-lease", daemon=True)
+        watcher.start()
+        try:
+            yield machines
+        finally:
+            over.set()
+            watcher.join()

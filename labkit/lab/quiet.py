@@ -1,0 +1,18 @@
+"""What this process has running for play. It ends before a measurement, from which it would take the CPU."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+_ends: list[Callable[[str], object]] = []
+
+
+def ends(end: Callable[[str], object]) -> None:
+    """Have `make` call `end`, once, with the reason as a sentence."""
+    _ends.append(end)
+
+
+def make(why: str = "Stopped, so that it does not disturb the measurement.") -> None:
+    """Returns when all of it has ended."""
+    while _ends:
+        _ends.pop()(why)

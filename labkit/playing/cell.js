@@ -1,0 +1,82 @@
+// The playground in a notebook's cell: frames and clicks travel as messages of the widget, through the kernel.
+const HERE_MS = 5000;
+const ANSWER_MS = 4000;
+
+// A relative address is beside the notebook, in JupyterLab as in VS Code. JupyterLab opens it in a tab of its own
+// window if the element that is clicked names the command for that.
+function openInLab(event, element) {
+  const link = event.composedPath().find((each) => each.matches?.('a[href$=".ipynb"]'));
+  const folder = location.pathname.match(/\/(?:lab|doc)\/(?:workspaces\/[^/]+\/)?tree\/(.*?)[^/]*$/)?.[1];
+  if (!link || folder === undefined) return;
+  event.preventDefault();
+  const opener = element.appendChild(document.createElement("a"));
+  opener.dataset.commandlinkerCommand = "docmanager:open";
+  opener.dataset.commandlinkerArgs = JSON.stringify({ path: decodeURIComponent(folder + link.getAttribute("href")) });
+  opener.click();
+  opener.remove();
+}
+
+function render({ model, el }) {
+  const view = Math.random().toString(36).slice(2);
+  const waiting = new Map();
+  let clicks = 0;
+  let saidHere = 0;
+  let begun = false;
+
+  const act = (verb, argument) =>
+    new Promise((resolve) => {
+      const click = `${view}-${++clicks}`;
+      waiting.set(click, resolve);
+      model.send({ kind: "act", click, verb, argument });
+      setTimeout(() => {
+        waiting.delete(click);
+        resolve("The kernel is busy with another cell, or has ended.");
+      }, ANSWER_MS);
+    });
+  const lessonHref = (lesson) => (model.get("lessons").includes(lesson) ? encodeURIComponent(lesson) : null);
+  const picture = labkitPicture.mount(el.appendChild(document.createElement("div")), { act, lessonHref });
+
+  let silence = null;
+  function watchSilence() {
+    clearTimeout(silence);
+    const gone = "The kernel does not answer. Run this cell again to play on.";
+    if (!model.get("ended")) silence = setTimeout(() => picture.status("lost", gone), 2 * HERE_MS);
+  }
+
+  function showEnd() {
+    picture.add(model.get("still"));
+    if (model.get("ended")) picture.status("ended", model.get("ended"));
+    watchSilence();
+  }
+
+  function receive(message) {
+    if (message.kind === "answer") return waiting.get(message.click)?.(message.refusal);
+    // The picture takes frames in the order of time only, so what came before has to be here first.
+    begun ||= message.view === view;
+    if (!begun || model.get("ended")) return;
+    picture.add(message.frames);
+    picture.status("live");
+    watchSilence();
+    // Not by a timer: browsers slow those down in tabs that are not shown.
+    if (performance.now() - saidHere > HERE_MS) {
+      saidHere = performance.now();
+      model.send({ kind: "here" });
+    }
+  }
+
+  el.addEventListener("click", (event) => openInLab(event, el));
+  // Or JupyterLab takes the keys that are meant for the picture as commands for the cell.
+  el.dataset.lmSuppressShortcuts = "true";
+  model.on("msg:custom", receive);
+  model.on("change:ended", showEnd);
+  showEnd();
+  if (!model.get("ended")) model.send({ kind: "watch", view });
+  return () => {
+    clearTimeout(silence);
+    model.off("msg:custom", receive);
+    model.off("change:ended", showEnd);
+    picture.destroy();
+  };
+}
+
+export default { render };

@@ -1,0 +1,102 @@
+"""`labkit playground` in a process of its own, and what its page would get."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import httpx
+import psutil
+
+from labkit import paths
+from labkit.lab.cluster.waiting import wait_until
+
+_WITH_SHORTER_WAITS = """
+import sys
+from labkit import cli
+from labkit.playing import audience, connections
+audience.LEFT_S, connections.PATIENCE_S = float(sys.argv.pop(1)), float(sys.argv.pop(1))
+cli.main()
+"""
+
+
+@dataclass
+class Served:
+    """One playground that has printed its address."""
+
+    process: subprocess.Popen[str]
+    url: httpx.URL
+
+    def at(self, path: str) -> httpx.URL:
+        return self.url.copy_with(path=path)
+
+    def act(self, verb: str, argument: str) -> str:
+        """The refusal; empty if the verb has begun."""
+        click = {"verb": verb, "argument": argument}
+        return httpx.post(self.at("/act"), json=click, trust_env=False, timeout=30).raise_for_status().text
+
+    def frames(self, headers: Mapping[str, str] | None = None) -> Iterator[dict[str, Any]]:
+        """The first of each event, which is whole, with the event's `id`."""
+        with httpx.stream("GET", self.at("/events"), headers=headers, trust_env=False, timeout=60) as events:
+            number = ""
+            for line in events.iter_lines():
+                name, _, value = line.partition(": ")
+                if name == "id":
+                    number = value
+                elif name == "data" and value.startswith("["):
+                    yield json.loads(value)[0] | {"id": number}
+
+    def until(self, holds: Callable[[dict[str, Any]], object], what: str, within_s: float = 60) -> dict[str, Any]:
+        """The first frame from now on of which that holds."""
+        with contextlib.closing(self.frames()) as frames:
+            next(frames)  # the past
+            return wait_until(lambda: frame if holds(frame := next(frames)) else None, within_s, what, interval_s=0)
+
+    def family(self) -> list[psutil.Process]:
+        """What works for it: its children, and the servers and relays, which have no parent."""
+        own = f"-{self.process.pid}-"
+        found = psutil.Process(self.process.pid).children(recursive=True)
+        return [*found, *(each for each in psutil.process_iter(["cwd"]) if own in (each.info["cwd"] or ""))]
+
+    def files(self) -> list[Path]:
+        return list(paths.clusters().glob(f"*-{self.process.pid}-*"))
+
+
+def story(frame: Mapping[str, Any]) -> str:
+    return "".join(piece if isinstance(piece, str) else piece["text"] for piece in frame["story"])
+
+
+def is_gone(process: psutil.Process) -> bool:
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
+    return True
+
+
+@contextlib.contextmanager
+def served(*options: str, left_s: float = 600, patience_s: float = 10, browser: Path | None = None) -> Iterator[Served]:
+    """`browser` is the program that it opens its page with; without one it opens none."""
+    command = [sys.executable, "-c", _WITH_SHORTER_WAITS, str(left_s), str(patience_s), "playground", *options]
+    with subprocess.Popen(
+        command if browser else [*command, "--no-browser"],
+        env=os.environ | {"BROWSER": str(browser)},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+    ) as process:
+        try:
+            assert process.stdout is not None
+            first = process.stdout.readline()
+            assert first.startswith("The playground is at "), first + process.stdout.read()
+            yield Served(process, httpx.URL(first.split()[-1]))
+        finally:
+            process.terminate()
+            process.wait(60)
