@@ -11,28 +11,30 @@ from pathlib import Path
 
 from markupsafe import Markup
 
+from labkit import picture
 from labkit.analysis.answers import html
 from labkit.analysis.charts import Chart, style
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.panels import CHOICE
+from labkit.analysis.replay import Replay
 from labkit.analysis.report.downloads import Download
 from labkit.analysis.report.executed import Document
-from labkit.analysis.report.sections import INTRODUCTION, Section, sections
+from labkit.analysis.report.sections import INTRODUCTION, REPLAYED, Section, sections
 from labkit.run.schema.answer import Answer
 
 _HERE = Path(__file__).parent
 _REPEATS_THE_ANSWER = "What we learned"
 _OVER_TIME, _NOTES, _DATA = "All metrics over time", "Notes and doubts", "Raw data (CSV)"
 _METHOD = (INTRODUCTION, "The run", "What you need", "Parameters", "Where this was measured", "Terms")
-_FIXED = ("made", "over-time", "details", "method")  # ids of the page's own parts
+_FIXED = ("made", "replay", "over-time", "details", "method")  # ids of the page's own parts
 
 
 @dataclass(frozen=True)
 class Front:
     """What a page shows besides its notebook.
 
-    `facts` make its first line. `over_time` is shown without a click; `every_metric` is drawn for a section of its
-    own unless the notebook has such a chart. `home` is a page that lists this one.
+    `facts` make its first line. `replay` and `over_time` are shown without a click; `every_metric` is drawn for a
+    section of its own unless the notebook has such a chart. `home` is a page that lists this one.
     """
 
     answer: Answer | None = None
@@ -44,10 +46,11 @@ class Front:
     downloads: Sequence[Download] = ()
     footer: str = ""
     home: str = ""
+    replay: Replay | None = None
 
 
 def page(notebook: Document, front: Front) -> str:
-    """One file. Its policy lets the browser run our script alone, and request nothing."""
+    """One file. Its policy lets the browser run our scripts alone, and request nothing."""
     title, found = sections(notebook, without=_REPEATS_THE_ANSWER if front.answer else "")
     results = [each for each in found if each.heading not in _METHOD]
     if front.every_metric and not any(CHOICE in part for each in found for part in each.parts):
@@ -57,7 +60,7 @@ def page(notebook: Document, front: Front) -> str:
     names = _names([*results, *method])
     anchors = {each.heading: name for each, name in zip([*results, *method], names, strict=True)}
     folded = [_folded(each, name) for each, name in zip([*results, *method], names, strict=True)]
-    links = [("Over time", "over-time")] * bool(front.over_time)
+    links = [("Replay", "replay")] * bool(front.replay) + [("Over time", "over-time")] * bool(front.over_time)
     links += [*((each.heading, anchors[each.heading]) for each in results), *[("Method", "method")] * bool(method)]
     title = front.answer.question if front.answer else title or "labkit"
     main = tag(
@@ -67,6 +70,7 @@ def page(notebook: Document, front: Front) -> str:
         if front.answer
         else tag("h1", title),
         tag("div.onward", tag("nav", [tag("a", words, href=f"#{name}") for words, name in links]), _command(front)),
+        _replay(front.replay),
         tag("section", _group("Over time", "over-time"), tag("div.lk", front.over_time.html()))
         if front.over_time
         else "",
@@ -78,8 +82,10 @@ def page(notebook: Document, front: Front) -> str:
 
 def _document(title: str, body: Markup) -> str:
     css, script = ((_HERE / name).read_text(encoding="utf-8") for name in ("page.css", "page.js"))
-    digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
-    policy = f"default-src 'none'; img-src data:; style-src 'unsafe-inline'; script-src 'sha256-{digest}'"
+    scripts = [script, *([picture.script()] if REPLAYED in body else [])]
+    digests = (base64.b64encode(hashlib.sha256(each.encode()).digest()).decode() for each in scripts)
+    allowed = " ".join(f"'sha256-{digest}'" for digest in digests)
+    policy = f"default-src 'none'; img-src data:; style-src 'unsafe-inline'; script-src {allowed}"
     return f"""<!DOCTYPE html>
 <html lang="en">
 <head>
@@ -92,10 +98,17 @@ def _document(title: str, body: Markup) -> str:
 </head>
 <body>
 {body}
-<script>{script}</script>
+{"".join(f"<script>{each}</script>" for each in scripts)}
 </body>
 </html>
 """
+
+
+def _replay(replay: Replay | None) -> Markup:
+    if not replay:
+        return Markup()
+    heading = _group("Replay: what would be lost if a copy took over now?", "replay")
+    return tag("section.replay", heading, Markup(replay.html(with_script=False)))
 
 
 def _names(every: Sequence[Section]) -> list[str]:

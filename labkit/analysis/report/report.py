@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,11 +11,13 @@ from labkit import files, paths
 from labkit.analysis.answers import two_runs
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.over_time import has_time, over_time
+from labkit.analysis.replay import Replay, replay
 from labkit.analysis.report import downloads, page
 from labkit.analysis.report.executed import Executed as Executed
 from labkit.analysis.report.executed import read
 from labkit.analysis.report.in_process import execute as execute
 from labkit.analysis.report.page import Front
+from labkit.errors import RunUnreadable
 from labkit.run.schema import Summary
 from labkit.run.schema.answer import Answer
 from labkit.run.store import Run
@@ -51,8 +54,15 @@ def export_run(
         downloads=downloads.of_run(run, summary),
         footer=f"Recorded with labkit as {run.id} ({run.state})",
         home=home,
+        replay=_replay(run),
     )
     return export(executed, html, front)
+
+
+def _replay(run: Run) -> Replay | None:
+    with contextlib.suppress(RunUnreadable):  # the answer names the part that is damaged
+        return replay(run)
+    return None
 
 
 def compared(a: Sequence[Run], b: Sequence[Run], answer: Answer) -> Path:

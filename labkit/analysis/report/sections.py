@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import mistune
 from markupsafe import Markup
 
+from labkit import picture
 from labkit.analysis.charts.markup import tag, unstyled
 from labkit.analysis.report import executed, figures, html_tables, links
 from labkit.analysis.report.executed import Document
@@ -17,9 +18,11 @@ from labkit.run.store import RUN_MIME
 
 INTRODUCTION = "About this experiment"
 """The heading of what stands before a notebook's first section."""
+REPLAYED = "<div data-labkit-replay"
+"""How the markup of a replay begins."""
 IN_PERSON = {"by-hand", "hands-on", "exercises", "more"}
 """Tags of cells that make sense only to those who work in the notebook."""
-_LEFT_OUT = {*IN_PERSON, "course", "lesson", "shown", "injected-parameters"}
+_LEFT_OUT = {*IN_PERSON, "course", "lesson", "shown", "replay", "injected-parameters"}
 _PHONE_PX, _PAGE_PX = 370, 960
 _COLOURS = re.compile(r"\x1b\[[\d;]*m")
 _markdown = mistune.create_markdown(escape=False, plugins=["table"])
@@ -101,6 +104,8 @@ def _output(output: Document, embedded: Callable[[str, str], str]) -> Markup:
 
 
 def _html(shown: str) -> Markup:
+    if shown.startswith(REPLAYED):  # the page has the script once
+        return Markup(shown.removesuffix(f"<script>{picture.script()}</script>"))
     if (chart := unstyled(shown)) != shown:
         return Markup(chart)
     least = html_tables.width(shown)

@@ -1,0 +1,80 @@
+"""What it costs to record the positions of three servers 20 times a second: `python -m benchmarks.positions`.
+
+The cost is the CPU time of the recorder's thread and of the server processes that answer it, while a client writes.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import click
+import psutil
+
+import labkit
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.sampling.positions import PositionRecorder
+from labkit.run.store import Run, RunStore
+
+BUDGET = 0.03
+_ASKED = "SELECT pid FROM pg_stat_activity WHERE query LIKE '%pg_stat_get_wal_receiver()' AND pid <> pg_backend_pid()"
+
+
+@dataclass(frozen=True)
+class RecordingCost:
+    """Shares of one core, and how often a node was asked."""
+
+    recorder: float
+    servers: float
+    per_s: float
+
+
+def measure(cluster: Cluster, run: Run, duration_s: float) -> RecordingCost:
+    """On servers of this machine. Logins are not counted: there is one for each node."""
+
+    def answering() -> list[psutil.Process]:
+        found = []
+        for node in cluster.nodes:
+            with node.session() as connection:
+                found += [psutil.Process(pid) for (pid,) in connection.execute(_ASKED)]
+        return found if len(found) == len(cluster.nodes) else []
+
+    with PositionRecorder(cluster.nodes, run, 0) as recorder, cluster.primary().session() as writer:
+        writer.execute("CREATE TABLE written (at timestamptz)")
+        backends = wait_until(answering, 30, "every server to be asked")
+
+        def used() -> tuple[float, ...]:
+            return time.monotonic(), recorder.cpu_s, sum(map(_cpu_s, backends)), recorder.rows
+
+        before = used()
+        while time.monotonic() - before[0] < duration_s:
+            writer.execute("INSERT INTO written VALUES (now())")
+            time.sleep(0.005)
+        took_s, own_s, servers_s, rows = (after - first for first, after in zip(before, used(), strict=True))
+    return RecordingCost(own_s / took_s, servers_s / took_s, rows / took_s / len(cluster.nodes))
+
+
+def _cpu_s(process: psutil.Process) -> float:
+    """Linux counts nanoseconds here; `cpu_times` counts in ticks that are a hundred times as long as an answer."""
+    exact = Path(f"/proc/{process.pid}/schedstat")
+    return int(exact.read_text(encoding="ascii").split()[0]) / 1e9 if exact.exists() else sum(process.cpu_times()[:2])
+
+
+@click.command()
+@click.option("--seconds", default=20.0, show_default=True, type=click.FloatRange(1))
+def main(seconds: float) -> None:
+    """Print the cost; fail if it is above the budget."""
+    with tempfile.TemporaryDirectory() as folder, labkit.cluster(replicas=2) as made:
+        cost = measure(made, RunStore(Path(folder)).create("failover", {}), seconds)
+    total = cost.recorder + cost.servers
+    click.echo(f"each of 3 servers answered {cost.per_s:.1f} times a second")
+    click.echo(f"{total:.2%} of a core: the recorder {cost.recorder:.2%}, the servers {cost.servers:.2%}")
+    if total > BUDGET:
+        raise click.ClickException(f"that is more than {BUDGET:.0%}")
+
+
+if __name__ == "__main__":
+    main()
