@@ -27,7 +27,7 @@ _SHOWN = (
     *("run", "open_run", "runs", "compare", "Run", "Answer"),
     *("cluster", "TemporaryCluster", "up", "down", "Cluster", "Node", "command"),
     *("lesson", "from_notebook", "sides_of", "FailoverDrill", "verdicts", "collect"),
-    *("over_time", "changes_chart", "throughput_chart", "frames", "tables", "plots"),
+    *("replay", "over_time", "changes_chart", "throughput_chart", "frames", "tables", "plots"),
     *("LabkitError", "BadInput"),
 )
 

@@ -12,6 +12,7 @@ from .analysis.frames import reference as reference
 from .analysis.frames import resources as resources
 from .analysis.frames import rounds as rounds
 from .analysis.frames import utilisation as utilisation
+from .analysis.replay import replay as replay
 from .analysis.report import sentences as sentences
 from .analysis.report import tables as tables
 from .analysis.statistics.bottleneck import bottleneck as bottleneck

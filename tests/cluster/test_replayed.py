@@ -1,0 +1,78 @@
+"""Positions are recorded through real failovers, and their replay is held against the audit."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from pathlib import Path
+
+import pytest
+from fix_cluster import server
+
+import labkit
+from labkit.analysis.replay import recorded, replay
+from labkit.analysis.replay.lacking import Lacking
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.sampling.positions import PositionRecorder
+from labkit.picture import Price
+from labkit.run.schema import TrialBlock
+from labkit.run.store import RunStore
+
+SMALL = {"cluster": "replayed", "writers": 4, "before_s": 0.6, "behind_s": 0.4, "after_s": 0.2, "rejoin": False}
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("provider")
+@pytest.mark.parametrize(("mode", "fault"), [("async", "kill-all-behind"), ("ANY 1", "kill-one-behind")])
+def test_the_price_at_the_promotion_is_what_the_audit_finds(mode: str, fault: str) -> None:
+    run = labkit.run_failover(labkit.Failover.build(SMALL | {"mode": mode, "fault": fault, "accept_data_loss": True}))
+    assert run.damaged() == []
+    (trial,), (shown,) = run.blocks_of(TrialBlock), replay(run).reels
+    assert (trial.counts.lost > 0) == (mode == "async")
+    assert trial.other_lost
+    audited = {seen.node: trial.counts.lost if seen.node == trial.new else trial.other_lost for seen in trial.decision}
+    before = [frame for frame in shown.frames if frame.time_s <= (shown.start_s or 0)]
+    assert {each.name: each.price for each in before[-1].servers if each.price} == {
+        node: Price(rows) for node, rows in audited.items()
+    }
+
+    of = recorded.takeover(run, trial)
+    assert of is not None
+    unaudited = Lacking(dataclasses.replace(of, missed={}, lost=None)).prices(trial.times["survey_ns"])
+    for node, rows in audited.items():
+        least, most = unaudited[node].least, unaudited[node].most
+        assert most is not None
+        assert least <= rows <= most < of.confirmed[trial.old].by(trial.promoted_ns), "positions and ledger alone"
+
+    if mode == "ANY 1":
+        known = [[each.price for each in frame.servers if each.price] for frame in before]
+        both = [prices for prices in known if len(prices) == 2]
+        assert len(both) > 3
+        assert all(Price(0) in prices for prices in both)
+
+
+def test_a_frozen_node_holds_up_neither_the_others_nor_the_end(cluster: Cluster, tmp_path: Path) -> None:
+    run, frozen = RunStore(tmp_path).create("failover", {}), server(cluster, "pg2")
+    recorder = PositionRecorder(cluster.nodes, run, 0)
+
+    def wait_for_answers(more: int) -> None:
+        wanted = recorder.rows + more
+        wait_until(lambda: recorder.rows >= wanted, 30, "more answers")
+
+    try:
+        with recorder:
+            wait_for_answers(30)
+            frozen.pause()
+            frozen_ns = run.now_ns()
+            wait_for_answers(20)
+            ending = time.monotonic()
+        assert time.monotonic() - ending < 1.5
+    finally:
+        frozen.resume()
+    rows = run.table("positions")
+    assert set(rows.loc[rows["asked_ns"] > frozen_ns, "node"]) == {"pg1", "pg3"}
+    last = rows.groupby("node", observed=True).last()
+    assert last["role"].to_dict() == {"pg1": "primary", "pg2": "replica", "pg3": "replica"}
+    assert last["timeline"].nunique() == 1
+    assert 0 < last.loc["pg3", "replayed"] <= rows["inserted"].max()

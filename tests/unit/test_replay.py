@@ -1,0 +1,143 @@
+"""What a replay says of recorded failovers, and of made-up ones in which the truth is known at every moment."""
+
+from __future__ import annotations
+
+import dataclasses
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from fix_runs import sample_of
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from labkit import paths
+from labkit.analysis.replay import replay
+from labkit.analysis.replay.facts import MS, Confirmed, Harm, NodeSample, Takeover, numbers
+from labkit.analysis.replay.reel import reel
+from labkit.errors import BadInput, RunDamaged
+from labkit.picture import Frame, Price, Reel, spoken
+from labkit.replication import Replication
+from labkit.run.schema import AuditedBlock, TrialBlock
+from labkit.run.store import Run, open_run, read_run
+
+RELEASED = sorted((Path(__file__).parents[1] / "releases").glob("*/runs/failover/2*"))
+SAMPLES = sorted((paths.sample_runs() / "failover").iterdir())
+COPIES = ("pg2", "pg3")
+ROW_BYTES = 160
+
+
+def opening(shown: Reel) -> Frame:
+    return next(frame for frame in shown.frames if frame.time_s == shown.start_s)
+
+
+def prices(frame: Frame) -> dict[str, Price | None]:
+    return {server.name: server.price for server in frame.servers if server.role == "replica"}
+
+
+def made_up(seed: int, behind_ms: tuple[int, int], *, waits: bool) -> tuple[Takeover, dict[str, np.ndarray]]:
+    """A second of commits, and when each arrived on each copy. All nodes answer in no time."""
+    rng = np.random.default_rng(seed)
+    committed = np.sort(rng.integers(0, 1000 * MS, 2000))
+    arrived = {
+        node: np.maximum.accumulate(committed + rng.integers(0, ms * MS + 1, len(committed)))
+        for node, ms in zip(COPIES, behind_ms, strict=True)
+    }
+    done = (np.minimum(*arrived.values()) if waits else committed) + rng.integers(1, 3 * MS, len(committed))
+    sent, order = committed - rng.integers(1, 3 * MS, len(committed)), np.argsort(done)
+
+    def sample(node: str, at_ns: int) -> NodeSample:
+        lsn = ROW_BYTES * (1 + int(np.searchsorted(arrived.get(node, committed), at_ns, side="right")))
+        if node in COPIES:
+            return NodeSample(at_ns, at_ns, "replica", 1, lsn, lsn, streams=True)
+        return NodeSample(at_ns, at_ns, "primary", 1, -1, -1, lsn, lsn, waits_for=int(waits))
+
+    nodes = ("pg1", *COPIES)
+    of = Takeover(
+        **{"block": 0, "title": "", "nodes": nodes, "old": "pg1", "new": "pg1", "victim": "pg1", "harm": Harm("")},
+        **{"from_ns": 0, "fault_ns": 1000 * MS, "to_ns": 1000 * MS},
+        confirmed={"pg1": Confirmed(numbers(sent[order]), numbers(done[order]))},
+        samples={node: [sample(node, at_ns) for at_ns in range(0, 1001 * MS, 50 * MS)] for node in nodes},
+        replication=Replication("ANY" if waits else "off"),
+    )
+    return of, {"done": done, **arrived}
+
+
+@settings(max_examples=15, deadline=None)
+@given(st.integers(0, 2**32), st.tuples(st.integers(0, 400), st.integers(0, 400)), st.booleans())
+def test_the_true_price_lies_within_the_bounds(seed: int, behind_ms: tuple[int, int], waits: bool) -> None:
+    of, when = made_up(seed, behind_ms, waits=waits)
+    frames = reel(of, "").frames
+    zero_ns = of.to_ns - round(frames[-1].time_s * 1e9)
+    for frame in frames:
+        at_ns = zero_ns + round(frame.time_s * 1e9)
+        for node, price in prices(frame).items():
+            assert price is not None
+            most = price.at_most if price.at_least else price.rows
+            assert most is not None
+            assert price.rows <= ((when["done"] <= at_ns) & (when[node] > at_ns)).sum() <= most
+            assert waits or most - price.rows <= 2 * 2000 * 0.06, "no wider than what is written between samples"
+        assert not waits or Price(0) in prices(frame).values(), "one copy has every row, and that is said"
+
+
+def test_a_promise_counts_for_nothing_once_the_audit_has_found_it_broken() -> None:
+    of, _ = made_up(1, (30, 30), waits=True)
+    frames = reel(dataclasses.replace(of, lost=1), "").frames
+    assert not any(Price(0) in prices(frame).values() for frame in frames)
+
+
+def test_a_copy_that_does_not_answer_may_be_the_one_that_commits_waited_for() -> None:
+    of, _ = made_up(1, (0, 300), waits=True)
+    frames = reel(dataclasses.replace(of, samples={**of.samples, "pg2": of.samples["pg2"][:1]}), "").frames
+    price = prices(frames[-1])["pg3"]
+    assert price is not None
+    assert price.rows > 0
+    assert frames[-1].servers[1].caption == "does not answer"
+
+
+@pytest.mark.parametrize("folder", [*SAMPLES, *RELEASED], ids=lambda folder: folder.name[-6:])
+def test_a_run_without_positions_gives_lower_bounds_and_ends_with_the_audit(folder: Path) -> None:
+    run = read_run(folder)
+    (shown,), (trial,) = replay(run).reels, run.blocks_of(TrialBlock)
+    assert "lower bound" in shown.note
+    assert all(price is not None and price.at_least for price in prices(shown.frames[0]).values())
+    at_promotion = prices(opening(shown))
+    assert at_promotion.pop(trial.new) == Price(trial.counts.lost)
+    assert list(at_promotion.values()) == [Price(trial.other_lost or 0)]
+    assert spoken(shown.frames[-1].story).startswith(f"{trial.new} took over")
+
+
+@pytest.mark.parametrize("experiment", ["durability-matrix", "managed-failover"])
+def test_of_many_trials_a_few_are_offered_and_any_can_be_asked_for(experiment: str) -> None:
+    run = sample_of(experiment)
+    lost = {trial.block: trial.counts.lost for trial in run.blocks_of(AuditedBlock) if trial.counts}
+    worst, offered = max(lost, key=lost.__getitem__), replay(run)
+    assert 3 <= len(offered.reels) <= 6
+    assert any(each.note.startswith(f"Trial {worst}:") for each in offered.reels)
+    assert len(offered.html(with_script=False)) < 120_000
+    for number in list(lost)[::9]:
+        (shown,) = replay(run, number).reels
+        assert shown.note.startswith(f"Trial {number}:")
+        assert all(b.time_s - a.time_s > 0.00099 for a, b in zip(shown.frames, shown.frames[1:], strict=False))
+    with pytest.raises(BadInput, match=f"trial: 999 is no failover of .*; there are 0, 1, 2, …, {len(lost) - 1}"):
+        replay(run, 999)
+
+
+def test_two_primaries_are_shown_with_what_each_alone_has() -> None:
+    shown = next(each for each in replay(sample_of("managed-failover")).reels if each.label == "Two primaries")
+    assert [server.role for server in opening(shown).servers if server.alone] == ["primary", "primary"]
+
+
+def test_a_failover_without_an_audit_claims_no_price_and_other_runs_say_that_they_have_none() -> None:
+    frames = [frame for shown in replay(sample_of("routing")).reels for frame in shown.frames]
+    assert "What was lost is not known" in spoken(frames[-1].story)
+    assert not any(server.price for frame in frames for server in frame.servers)
+    assert "holds no failover" in replay(sample_of("read-scaling")).html()
+
+
+def test_nothing_is_replayed_from_a_part_that_was_changed(tmp_path: Path) -> None:
+    run: Run = open_run(shutil.copytree(RELEASED[1], tmp_path / "failover" / RELEASED[1].name))
+    next((run.path / "writes").iterdir()).write_bytes(b"other")
+    with pytest.raises(RunDamaged):
+        replay(run)
