@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-Tone = Literal["plain", "strong", "good", "bad"]
+Tone = Literal["plain", "strong", "good", "late", "bad"]
 Sign = Literal["", "plug", "kill", "freeze", "cut", "start", "crown", "copy", "switch", "fence"]
 """The small drawing on a button, or on the strip of time."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from labkit.picture.frame import Frame, Phrase, Price, ServerView, bad, good
+from labkit.picture.frame import Frame, Phrase, Piece, Price, ServerView, bad, good
 
 
 def counted(number: int, noun: str) -> str:
@@ -54,11 +54,19 @@ def holdings(server: ServerView, frame: Frame) -> Phrase:
         return bad(counted(server.alone, noun)), " only here"
     if server.lacks:
         at_least = "at least " if server.price and server.price.at_least else ""
-        ends = [each for each in frame.servers if each.name in (server.name, server.follows)]
-        arriving = server.wire == "whole" and [each.state == "up" and not each.cut_off for each in ends] == [True, True]
-        return at_least, bad(counted(server.lacks, noun)), " on the way" if arriving else " missing"
+        if _is_fed(server, frame):
+            return at_least, Piece(counted(server.lacks, noun), "late"), " on the way"
+        return at_least, bad(counted(server.lacks, noun)), " missing"
     if server.role == "primary" and server.has is not None:
         return (f"{counted(server.has, noun)} confirmed",)
     if server.lacks is None or (server.price and server.price.at_least):
         return ("what it lacks is not known",)
     return (f"has every {noun}",)
+
+
+def _is_fed(server: ServerView, frame: Frame) -> bool:
+    """Whether all that it lacks will come over its wire. What only another primary has never does."""
+    ends = [each for each in frame.servers if each.name in (server.name, server.follows)]
+    others = [each for each in frame.servers if each.role == "primary" and each.state == "up" and each not in ends]
+    reached = len(ends) == 2 and all(each.state == "up" and not each.cut_off for each in ends)
+    return reached and server.wire == "whole" and not others

@@ -39,11 +39,18 @@ function drawCard(card, server, { leads, rivals, busy }) {
   write(caption, server.caption);
   drawBar(bar, server);
   say(holds, server.holds);
+  set(bar, { "data-late": server.holds.some((piece) => piece.tone === "late") || null });
   write(detail, details(server));
   show(forecast, server.forecast.length);
   say(forecast, server.forecast);
   show(offers, server.offers.length);
-  each(offers, server.offers, (offer) => offer.verb, (offer) => newOffer(offer, server.name), drawOffer);
+  each(offers, paired(server.offers), (offer) => offer.verb, (offer) => newOffer(offer, server.name), drawOffer);
+}
+
+/** To take over without a fence stands beside the usual way, whose price it shares. */
+function paired(offers) {
+  const rank = (offer) => (offer.sign === "crown" ? 0 : offer.sign === "fence" ? 1 : 2);
+  return [...offers].sort((a, b) => rank(a) - rank(b));
 }
 
 function drawBar(bar, server) {
@@ -75,9 +82,10 @@ function drawOffer(button, offer) {
   const name = button.dataset.argument;
   set(button, {
     "data-tone": offer.tone,
+    "data-sign": offer.sign,
     "data-wide": offer.wide || null,
     "data-urged": offer.urged || null,
-    // Without the note, which a screen reader would say again at each change. The card says it, too.
+    // The note is no part of the name, which a screen reader would say again at each change.
     "aria-label": offer.words.includes(name) ? offer.words : `${offer.words}: ${name}`,
     "aria-description": [offer.note, offer.explanation].filter(Boolean).join(". ") || null,
     title: offer.explanation || null,

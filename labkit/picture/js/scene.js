@@ -30,7 +30,7 @@ class Scene {
       "data-leaders": leading.length,
       "data-copies": copies.length > 2 ? "many" : copies.length,
       "data-readers": Boolean(frame.readers),
-      "data-listings": audit.length,
+      "data-split": (leading.length > 1 && copies.length < 2) || null,
     });
     const stood = glide && seats !== this.seats ? [...this.cards.values()].map((card) => [card, boxOf(card, this.node)]) : [];
     if (seats !== this.seats) this.seat(leading, copies);

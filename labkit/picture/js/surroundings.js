@@ -15,7 +15,7 @@ function isDark() {
 /** The layout and the size of the type for a width, and for a height if the picture must fit into one. */
 function fitting(width, height, readers) {
   const wide = readers ? 80 : 64;
-  if (width >= 13.2 * wide) return { layout: "wide", em: height ? within(13, Math.min(width / wide, height / 47), 48) : Math.min(width / wide, 15) };
+  if (width >= 13.2 * wide) return { layout: "wide", em: height ? within(13, Math.min(width / wide, height / 52), 48) : Math.min(width / wide, 15) };
   if (width >= (readers ? 700 : 560)) return { layout: "medium", em: within(11.5, width / (readers ? 63 : 52), 13.5) };
   return { layout: "narrow", em: within(12, width / 29, 15) };
 }

@@ -65,12 +65,18 @@ function route(from, to, others, em, upright) {
     const past = crossed.some((box) => box.top - 0.5 * em < to.y && to.y < box.bottom + 0.5 * em) ? gap : to.y;
     return [...across([from.right, from.y], [crossed[0].left, past]), ...across([crossed[0].right, past], [to.left, to.y])];
   }
+  if (upright && to.left > from.left + 4 * em && to.left < from.x - 2 * em && to.right >= from.right - 1) {
+    // One trunk, with a branch for each of many copies.
+    const trunk = from.left + 0.9 * em;
+    const points = [[trunk, from.bottom], ...corner([trunk, to.y - em], [trunk, to.y], [trunk + em, to.y]), [to.left, to.y]];
+    return Object.assign(points, { own: to.left - trunk });
+  }
   if (to.top >= from.bottom) {
     const start = [within(from.left + em, from.x + (to.x - from.x) * 0.4, from.right - em), from.bottom];
     const end = [from.width < to.width ? within(to.left + em, to.x + (from.x - to.x) * 0.4, to.right - em) : to.x, to.top];
     if (!between(Math.min(start[0], end[0]) - 1, Math.max(start[0], end[0]) + 1, from.bottom + 1, to.top - 1).length) return down(start, end);
   }
-  const side = Math.min(from.left, to.left) - 0.8 * em;
+  const side = Math.min(from.left, to.left) - 0.65 * em;
   const turn = Math.sign(to.y - from.y) * em;
   return [...corner([from.left, from.y], [side, from.y], [side, from.y + turn]), ...corner([side, to.y - turn], [side, to.y], [to.left, to.y])];
 }
@@ -84,6 +90,7 @@ class Course {
       this.marks.push(this.marks[at - 1] + Math.hypot(points[at][0] - points[at - 1][0], points[at][1] - points[at - 1][1]));
     }
     this.length = this.marks.at(-1);
+    this.own = points.own ?? this.length; // the end of it that no other wire shares
     this.path = `M${points.map(pair).join("L")}`;
   }
 
@@ -102,7 +109,7 @@ const pair = ([x, y]) => `${x.toFixed(1)} ${y.toFixed(1)}`;
 /** One dot for each row, queued before the place where the wire ends, in as few lanes as hold them. */
 function queue(course, end, rows, em) {
   const pitch = 0.62 * em;
-  const ranks = Math.max(1, Math.floor((end - 0.3 * em) / pitch));
+  const ranks = Math.max(1, Math.floor((end - (course.length - course.own) + 0.3 * em) / pitch));
   const lanes = within(1, Math.ceil(Math.min(rows, MOST_DOTS) / ranks), 5);
   const dot = (_, at) => course.at(end - Math.floor(at / lanes) * pitch, ((at % lanes) - (lanes - 1) / 2) * pitch);
   return Array.from({ length: Math.min(rows, MOST_DOTS, ranks * lanes) }, dot).map((point) => `M${pair(point)}h.01`).join("");
@@ -138,7 +145,7 @@ class Wires {
     }
     Object.assign(group, { boxes, state });
     const { course } = group;
-    const broken = course.length - Math.min(0.3 * course.length, 2 * em);
+    const broken = course.length - Math.min(0.2 * course.own, 2 * em);
     const [x, y] = course.at(broken);
     set(group, { class: `${wire.kind} ${wire.flow}`, "data-to": wire.kind === "wal" ? wire.to : null });
     set(line, { d: course.path });
