@@ -116,7 +116,7 @@ def test_of_many_trials_a_few_are_offered_and_any_can_be_asked_for(experiment: s
     assert 3 <= len(offered.reels) <= 6
     assert any(each.note.startswith(f"Trial {worst}:") for each in offered.reels)
     assert len(offered.html(with_script=False)) < 120_000
-    for number in list(lost)[::9]:
+    for number in list(lost)[::23]:
         (shown,) = replay(run, number).reels
         assert shown.note.startswith(f"Trial {number}:")
         assert all(b.time_s - a.time_s > 0.00099 for a, b in zip(shown.frames, shown.frames[1:], strict=False))

@@ -55,7 +55,7 @@ def failovers(run: Run) -> list[Block]:
     """The blocks that hold one; of a trial of routing, the first."""
     found: list[Block] = []
     trials = set()
-    for block in run.blocks:
+    for block in sorted(run.blocks, key=lambda each: each.block):
         if isinstance(block, RouteBlock):
             if block.trouble in ("failover", "patroni-failover") and block.trouble_ns not in trials:
                 trials.add(block.trouble_ns)

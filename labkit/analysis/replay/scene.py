@@ -64,7 +64,9 @@ class Scene:
         if sample is not None:
             lsn = sample.flushed if is_primary and sample.flushed > 0 else sample.has
             replayed = sample.replayed if not is_primary and sample.replayed > 0 else None
-            timeline = sample.timeline if is_primary == (sample.role == "primary") else None
+            # Around a promotion the sample may be of its other side.
+            agrees = sample if is_primary == (sample.role == "primary") else self.lacking.last(node, of.fault_ns)
+            timeline = agrees.timeline if agrees and is_primary == (agrees.role == "primary") else None
             view = dataclasses.replace(view, timeline=timeline, wal_lsn=lsn if lsn > 0 else None, replayed_lsn=replayed)
         if stopped and at_ns >= of.fenced_ns:
             return dataclasses.replace(view, state="dead", caption="dead, and fenced")
