@@ -88,6 +88,22 @@ def test_drivers_and_frameworks_take_the_urls(temporary: TemporaryCluster) -> No
     assert ask(temporary.url, "SHOW is_superuser") + ask(temporary.admin_url, "SHOW is_superuser") == ["off", "on"]
 
 
+def test_commits_can_be_made_to_wait_for_replicas_that_are_away(temporary: TemporaryCluster) -> None:
+    for name in ("pg2", "pg3"):
+        temporary.node(name).kill()
+    temporary.synchronous("ANY", 1, wait=False)
+    wait_until(lambda: ask(temporary.url, WAITS) == ["ANY 1 (pg2, pg3)"], 20, "the setting")
+
+
+def test_a_failover_without_a_fence_leaves_two_primaries(temporary: TemporaryCluster) -> None:
+    temporary.cut("pg1")
+    assert temporary.failover("pg3", fence=False, accept_data_loss=True).name == "pg3"
+    assert temporary.roles() == WHOLE | {"pg3": "primary"}
+    ask(temporary.node("pg1").url, ORDER)
+    assert "1 commit" in temporary.rejoin("pg1")
+    assert ask(temporary.node("pg1").url, ORDERS) == []
+
+
 @pytest.mark.parametrize("fault", ["kill", "freeze", "cut"])
 def test_two_failovers_keep_synchronous_commits_and_the_url_follows(temporary: TemporaryCluster, fault: str) -> None:
     temporary.synchronous("ANY", 1)

@@ -48,7 +48,7 @@ def _server(now: Situation, post: Post, move: Move) -> ServerView:
     return ServerView(
         post.name,
         "primary" if is_primary else "replica",
-        post.state,
+        "starting" if post.name == now.returning else post.state,  # a rewind starts and stops it
         cut_off=post.cut and post.state != "dead",
         timeline=post.timeline,
         wal_lsn=post.wal_lsn,
@@ -60,7 +60,10 @@ def _server(now: Situation, post: Post, move: Move) -> ServerView:
         lacks=post.lacks,
         alone=post.alone,
         price=Price(post.lacks) if not is_primary and post.state == "up" else None,
-        offers=tuple(_button(now, post, deed, move) for deed in verbs.fitting(now, post.name)),
+        caption="becomes a copy" if post.name == now.returning else "",
+        offers=()
+        if post.name == now.returning
+        else tuple(_button(now, post, deed, move) for deed in verbs.fitting(now, post.name)),
     )
 
 

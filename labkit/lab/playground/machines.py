@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import logging
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Literal
@@ -18,6 +20,7 @@ from labkit.lab.system import processes
 from labkit.lab.temporary import making
 from labkit.lab.temporary.cluster import TemporaryCluster
 from labkit.picture import Lease
+from labkit.progress import log
 from labkit.replication import Replication
 
 SERVER_SETTINGS = {
@@ -61,9 +64,9 @@ class Machines:
 
     def trim_logs(self) -> None:
         """A copy that cannot follow says so several times a second."""
-        for log in (*self.links.folder.glob("*.log"), *self.links.folder.glob("*/*.log")):
-            with contextlib.suppress(OSError), log.open("r+b") as file:
-                if log.stat().st_size > _LOG_BYTES:
+        for path in (*self.links.folder.glob("*.log"), *self.links.folder.glob("*/*.log")):
+            with contextlib.suppress(OSError), path.open("r+b") as file:
+                if path.stat().st_size > _LOG_BYTES:
                     file.truncate(0)
 
     # --- verbs ------------------------------------------------------------------------------------------------------
@@ -128,7 +131,16 @@ class PlainMachines(Machines):
     cluster: TemporaryCluster
 
     def promote(self, node: Node, old: Node, *, fence: bool, on_promoted: Callable[[Node], None]) -> None:
-        self.cluster.failover(node, accept_data_loss=True, old=old, fence=fence, on_promoted=on_promoted)
+        def is_news(record: logging.LogRecord) -> bool:
+            return record.thread != thread
+
+        # It warns of lost commits, confirmed or not: another number than the page tells.
+        thread = threading.get_ident()
+        log.addFilter(is_news)
+        try:
+            self.cluster.failover(node, accept_data_loss=True, old=old, fence=fence, on_promoted=on_promoted)
+        finally:
+            log.removeFilter(is_news)
 
     def rejoin(self, node: Node) -> None:
         self.links.mend(node.name)

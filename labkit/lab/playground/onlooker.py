@@ -88,7 +88,8 @@ class Onlooker:
         if errand and errand.target in self._all:
             self._touched_s = errand.began_s
         self._ask_all(time_s, errand)
-        self._find_leaders(errand)
+        returning = errand.target if errand and errand.verb == "rejoin" else ""
+        self._find_leaders(returning)
         self._reckon(time_s, switches, errand)
         posts = {name: self._judged(each, time_s, errand) for name, each in self._all.items()}
         primaries = tuple(posts[name] for name in self._leaders or [self._last])
@@ -108,6 +109,7 @@ class Onlooker:
             self._reckoned_s >= self._touched_s,
             self._listings(),
             full,
+            returning,
         )
 
     def has_seen_all(self, since_s: float) -> bool:
@@ -162,8 +164,7 @@ class Onlooker:
             replayed_lsn=seen.replayed_lsn,
         )
 
-    def _find_leaders(self, errand: Errand | None) -> None:
-        returning = errand.target if errand and errand.verb == "rejoin" else None
+    def _find_leaders(self, returning: str) -> None:
         for name, each in self._all.items():
             if name == returning:
                 each.post = replace(each.post, leads=False)

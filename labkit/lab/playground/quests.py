@@ -22,11 +22,14 @@ class Memory:
 
     was_broken: bool = False
     was_behind: bool = False
+    is_safe: bool = False
+    """Commits wait for a copy, and the orders from before that have arrived on one."""
     stale_at_s: float | None = None
 
     def note(self, now: Situation) -> None:
         self.was_broken |= any(each.state in ("dead", "frozen") or each.cut for each in now.posts)
         self.was_behind |= any(each.trouble and not each.astray and each.lacks >= _FAR_BEHIND for each in now.copies)
+        self.is_safe = now.waits_for_copy and (self.is_safe or any(not each.lacks for each in now.following))
         if now.readers.stale_share != 0 or not now.writers.per_s or self.stale_at_s is None:
             self.stale_at_s = now.time_s
 
@@ -67,13 +70,15 @@ def _lose(now: Situation, _: Memory) -> Move | None:
     return alone or _far(now) or _unplug(now, "What if {} dies right now? ")
 
 
-def _keep(now: Situation, _: Memory) -> Move | None:
+def _keep(now: Situation, memory: Memory) -> Move | None:
     if now.serving and not now.is_split and not now.waits_for_copy:
         lost = now.news and now.reckoning and now.reckoning.lost
         lead = "Could that be prevented? Choose " if lost else "Make every order safe: choose "
         return _switch(now, "confirm", "any", lead)
     if not now.is_whole:
         return None
+    if not memory.is_safe:
+        return Move(("The orders from before are still on their way.",))
     return _far(now) or _unplug(now, "Orders take longer now. What if {} dies? ")
 
 
@@ -224,7 +229,11 @@ class Quests:
 
     def move(self, now: Situation) -> Move:
         """Towards the first open quest."""
-        if self._open and not now.full and (found := GOALS[self._open[0]].move(now, self._memory)):
+        if now.serving and not now.is_split and now.reckoning and now.reckoning.lost is None:
+            return Move(("The audit compares what customers were told with what is there.",))
+        if now.returning or now.full:
+            return story.repair(now)
+        if self._open and (found := GOALS[self._open[0]].move(now, self._memory)):
             return found
         if not now.is_whole:
             return story.repair(now)

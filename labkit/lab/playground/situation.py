@@ -70,6 +70,7 @@ class Situation:
     """`primaries` are those that lead, the newest last; where none does, the last that did.
 
     `news`: nothing was done to a server since the `reckoning`. `full`: the writers pause, as the tables must not grow.
+    `returning`: the server that is being made a copy.
     """
 
     time_s: float
@@ -83,6 +84,7 @@ class Situation:
     news: bool = False
     listings: tuple[Listing, ...] = ()
     full: bool = False
+    returning: str = ""
 
     def post(self, name: str) -> Post:
         return next(each for each in self.posts if each.name == name)
@@ -123,7 +125,7 @@ class Situation:
     def is_whole(self) -> bool:
         """One primary takes orders, and both copies keep up."""
         near = [each for each in self.following if each.lacks <= _ON_THE_WAY]
-        return len(near) == len(self.posts) - 1 and self.writers.per_s > 0
+        return not self.returning and len(near) == len(self.posts) - 1 and self.writers.per_s > 0
 
     @property
     def waits_for_copy(self) -> bool:
@@ -132,5 +134,6 @@ class Situation:
     @property
     def all_wait(self) -> bool:
         """Whether the primary answers, and every commit hangs for want of a copy."""
-        lacks_copy = len(self.following) < len(self.copies)
+        away = [bool(each.trouble or each.astray) for each in self.copies]
+        lacks_copy = self.primary.cut or (any(away) if self.switches["confirm"] == "first" else all(away))
         return self.waits_for_copy and lacks_copy and self.primary.state == "up" and self.writers.waiting == WRITERS

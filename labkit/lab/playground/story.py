@@ -45,6 +45,8 @@ def story(now: Situation) -> Phrase:
 
 
 def _of_copy(now: Situation, copy: Post) -> str:
+    if copy.name == now.returning:
+        return f"{copy.name} is on its way back."
     if copy.trouble:
         return f"{copy.name} is {copy.trouble}."
     if copy in now.following:
@@ -79,6 +81,8 @@ def _of_audit(found: Reckoning) -> Phrase:
 
 def repair(now: Situation) -> Move:
     """There is one in every situation, and they end with a whole cluster."""
+    if now.returning:
+        return Move((f"{now.returning} gives up what only it has, and fetches what it has missed.",))
     if now.is_split:
         return _end_split(now)
     if not now.serving:

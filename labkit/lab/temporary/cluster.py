@@ -157,7 +157,14 @@ class TemporaryCluster(Cluster):
         """
         successor, failed = self._name(to), self._name(old)
         policy = Policy(accept_data_loss=accept_data_loss, priorities=switchover.only(self, successor), fences=fence)
-        with self._here(), self._cut_ones_silent():
+        with self._here(), contextlib.ExitStack() as silence:
+            silence.enter_context(self._cut_ones_silent())
+
+            def promoted(new: Node) -> None:
+                silence.close()  # the later steps ask only those that have answered
+                if on_promoted is not None:
+                    on_promoted(new)
+
             if not failed and note.read(self) is None and "primary" in self.roles().values():
                 helps = [advice("kill it, freeze it or cut it off first"), advice("`cluster.switchover()` replaces it")]
                 serving = next(name for name, role in self.roles().items() if role == "primary")
@@ -172,7 +179,7 @@ class TemporaryCluster(Cluster):
                 if steps.serves_again():
                     steps.give_up()
                     raise ClusterError("it answers as primary again: the failover is given up", node=steps.old.name)
-                new = steps.run(on_promoted)
+                new = steps.run(promoted)
         assert steps.decision is not None
         loss, unproven = steps.decision.loss, bool(steps.decision.refusals)
         self.lost_commits = loss.commits if loss else None if unproven else 0

@@ -1,0 +1,115 @@
+"""The playground's stage, played as its page does. The stories share one stage, and each leaves it whole."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+import pytest
+from fix_cluster import data_in, folder_for_servers, in_memory
+from fix_stage import audited, buttons, click, idle, make_whole, settled_price, shown, until, walk
+
+from labkit.lab.failover import readback
+from labkit.lab.playground import onlooker, orders
+from labkit.lab.playground.settings import QUESTS, Settings
+from labkit.lab.playground.stage import LiveStage
+from labkit.picture import Frame, spoken
+from labkit.run import ledger
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def stage() -> Iterator[LiveStage]:
+    with folder_for_servers(in_memory()) as folder, data_in(folder):
+        with LiveStage(Settings.of(QUESTS)) as live:
+            yield live
+            live.act("kill", "pg2")  # the end comes in the middle of a verb
+        assert not live.machines.links.folder.exists()
+        assert live.act("start", "pg2") == "The playground does not run."
+
+
+def missing_on(stage: LiveStage, name: str) -> set[int]:
+    """By the ledger's file and the table alone."""
+    written, _ = ledger.read(stage.machines.links.folder / "customers.ledger")
+    present, _ = readback.promoted(stage.machines.cluster.node(name), orders.TABLE)
+    return set(np.setdiff1d(written["key"][written["outcome"][0] == ledger.OK], present).tolist())
+
+
+def done(frame: Frame) -> set[str]:
+    return {quest.name for quest in frame.quests if quest.done}
+
+
+def follow_hints(stage: LiveStage, quest: str) -> Frame:
+    for _ in range(12):
+        frame = until(stage, lambda each: not each.doing and (quest in done(each) or buttons(each, urged=True)))
+        if quest in done(frame):
+            return frame
+        stage.act(*buttons(frame, urged=True)[0])
+    raise AssertionError(f"the hints do not lead to {quest}: {stage.situation}")
+
+
+def test_a_promotion_loses_what_its_button_said(stage: LiveStage) -> None:
+    assert buttons(idle(stage), urged=True) == [("unplug", "pg1")]
+    click(stage, "cut", "pg3")
+    until(stage, lambda frame: (shown(frame, "pg3").lacks or 0) > (shown(frame, "pg2").lacks or 0) + 30)
+    click(stage, "unplug", "pg1")
+    assert stage.act("kill", "pg1") == "pg1 is dead already."
+    assert stage.act("promote", "pg3") == "pg3 is cut off, so it cannot take over."
+    assert stage.act("rm -rf", "pg1") == "There is no such button."
+    assert stage.act("kill", "pg9") == "That takes one of pg1, pg2, pg3."
+    click(stage, "reconnect", "pg3")
+    price = settled_price(stage, "pg3")
+
+    assert stage.act("promote", "pg3") == ""
+    assert stage.act("promote", "pg2").startswith("One thing at a time.")
+    assert audited(stage) == price > 0
+    frame, missing = idle(stage), missing_on(stage, "pg3")
+    (gone,) = frame.audit
+    assert gone.count == len(missing) == price
+    assert set(gone.rows) <= {orders.told(key) for key in missing}
+    assert f"{price} confirmed order" in spoken(frame.story)
+    assert "lose" in done(frame)
+    make_whole(stage)
+
+
+def test_the_hints_lead_through_the_quests_and_every_lost_order_is_told(stage: LiveStage) -> None:
+    before = missing_on(stage, stage.situation.primary.name)
+    follow_hints(stage, "keep")
+    assert missing_on(stage, stage.situation.primary.name) == before
+
+    waiting = follow_hints(stage, "wait").writers
+    assert waiting is not None
+    assert (waiting.waiting, waiting.per_s) == (10, 0)
+
+    frame = follow_hints(stage, "split")
+    old, new = (each.name for each in stage.situation.primaries)
+    for listing, other in zip(frame.audit, (new, old), strict=True):
+        assert listing.rows
+        assert set(listing.rows) <= {orders.told(key) for key in missing_on(stage, other)}
+    click(stage, "rejoin", old)
+    assert audited(stage) == len(missing_on(stage, new) - before) > 0
+    make_whole(stage)
+
+
+def test_after_any_clicks_everything_comes_back(stage: LiveStage) -> None:
+    click(stage, "distance", "room")
+    walk(stage, seed=3, steps=8)
+
+
+def test_the_tables_stay_small_also_while_a_copy_is_away(stage: LiveStage, monkeypatch: pytest.MonkeyPatch) -> None:
+    for switch, value in (("confirm", "primary"), ("distance", "room"), ("readers", "copies")):
+        click(stage, switch, value)
+    primary, copy = stage.machines.cluster.node(stage.situation.primary.name), stage.situation.copies[0].name
+    monkeypatch.setattr(onlooker, "KEPT_ORDERS", 50)
+    until(stage, lambda _: len(readback.promoted(primary, orders.TABLE)[0]) < 200)
+    monkeypatch.setattr(onlooker, "MOST_ORDERS", 450)
+    click(stage, "cut", copy)
+    frame = until(stage, lambda each: stage.situation.full and each.writers and not each.writers.per_s)
+    assert buttons(frame, urged=True) == [("reconnect", copy)]
+    assert frame.readers is not None
+    assert frame.readers.stale_share
+    click(stage, "reconnect", copy)
+    frame = until(stage, lambda _: stage.situation.is_whole)
+    assert (shown(frame, primary.name).has or 0) > 450
+    assert {"behind", "past", "mend"} <= done(frame)

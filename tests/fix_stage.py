@@ -1,0 +1,113 @@
+"""Playing on the playground's stage as its page does, and walks over its buttons.
+
+python tests/fix_stage.py FIRST_SEED WALKS STEPS     longer walks than the tests take
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+import time
+from collections.abc import Callable
+
+from labkit.lab.playground import orders, story
+from labkit.lab.playground.settings import Settings
+from labkit.lab.playground.stage import LiveStage
+from labkit.picture import Frame, ServerView, spoken
+
+
+def until(stage: LiveStage, holds: Callable[[Frame], object], deadline_s: float = 60.0) -> Frame:
+    """The first frame from now on of which it holds."""
+    give_up = time.monotonic() + deadline_s
+    since, frames = stage.frames(sys.maxsize)
+    while time.monotonic() < give_up and stage.failure is None:
+        since, frames = stage.frames(since, 1.0)
+        if frames and holds(frames[-1]):
+            return frames[-1]
+    raise AssertionError(f"it did not come: {stage.failure or stage.situation}")
+
+
+def idle(stage: LiveStage) -> Frame:
+    return until(stage, lambda frame: frame.doing is None or frame.doing.refused)
+
+
+def click(stage: LiveStage, verb: str, target: str) -> Frame:
+    """The first frame after a verb, which must succeed."""
+    assert stage.act(verb, target) == ""
+    frame = idle(stage)
+    assert frame.doing is None, (verb, target, frame.doing)
+    return frame
+
+
+def shown(frame: Frame, name: str) -> ServerView:
+    return next(each for each in frame.servers if each.name == name)
+
+
+def buttons(frame: Frame, *, urged: bool = False) -> list[tuple[str, str]]:
+    verbs = [(offer.verb, each.name, offer.urged) for each in frame.servers for offer in each.offers]
+    values = [(each.name, n.value, n.urged) for each in frame.switches for n in each.notches if n.value != each.value]
+    return [(verb, target) for verb, target, is_urged in (*verbs, *values) if is_urged or not urged]
+
+
+def make_whole(stage: LiveStage) -> None:
+    """Follow the hints of repair. Then every server has as many orders as it is said to have."""
+    for _ in range(12):
+        until(stage, lambda _: stage.situation.is_whole or story.repair(stage.situation).click)
+        if (now := stage.situation).is_whole:
+            break
+        if step := story.repair(now).click:
+            stage.act(*step)
+            idle(stage)
+    frame = until(
+        stage, lambda _: (now := stage.situation).is_whole and not (now.reckoning and now.reckoning.lost is None)
+    )
+    stage.machines.cluster.wait_for_catchup()
+    for node in stage.machines.cluster.nodes:
+        with node.session() as connection:
+            rows = connection.execute(f"SELECT key, payload FROM {orders.TABLE}").fetchall()
+        assert all(payload == orders.told(key) for key, payload in rows)
+        assert len(rows) >= (shown(frame, node.name).has or 0)
+
+
+def walk(stage: LiveStage, seed: int, steps: int, say: Callable[[str], object] = print) -> None:
+    """Press buttons at random: none fails, each promotion costs what it said, and in the end all comes back."""
+    rng = random.Random(seed)
+    for _ in range(steps):
+        frame = idle(stage)
+        assert spoken(frame.story)
+        assert spoken(frame.hint)
+        offered = buttons(frame)
+        rare = [(verb, target) for verb, target in offered if verb.startswith(("promote", "rejoin", "start"))]
+        verb, target = rng.choice(rare if rare and rng.random() < 0.6 else offered)
+        say(f"{spoken(frame.story)} | {spoken(frame.hint)} -> {verb} {target}")
+        if verb == "promote" and stage.situation.primary.state != "up":
+            price = settled_price(stage, target)
+            click(stage, verb, target)
+            assert audited(stage) == price
+        elif not stage.act(verb, target):
+            assert (doing := idle(stage).doing) is None, doing
+    make_whole(stage)
+
+
+def settled_price(stage: LiveStage, name: str) -> int:
+    """The price on a copy when nothing is confirmed any more, and the wires have delivered what they will."""
+    price = shown(until(stage, lambda frame: frame.writers and not frame.writers.per_s), name).price
+    assert price is not None
+    return price.rows
+
+
+def audited(stage: LiveStage) -> int:
+    """How many orders the last audit has found missing."""
+    until(stage, lambda _: stage.situation.reckoning and stage.situation.reckoning.lost is not None)
+    found = stage.situation.reckoning
+    assert found is not None
+    assert found.lost is not None
+    return found.lost
+
+
+if __name__ == "__main__":
+    first, walks, length = map(int, sys.argv[1:])
+    for number in range(first, first + walks):
+        print(f"walk {number}", flush=True)
+        with LiveStage(Settings.of(quests=())) as live:
+            walk(live, number, length, lambda line: print(" ", line, flush=True))

@@ -1,0 +1,84 @@
+"""What the playground's stage decides without a server, and the ledger that it follows."""
+
+from __future__ import annotations
+
+import itertools
+from pathlib import Path
+
+import pytest
+
+from labkit import BadInput, paths
+from labkit.errors import RunUnreadable
+from labkit.lab.playground import framing, verbs
+from labkit.lab.playground.quests import GOALS, Quests
+from labkit.lab.playground.settings import QUESTS, Settings
+from labkit.lab.playground.situation import Post, Situation
+from labkit.picture import Readers, Writers, spoken
+from labkit.run.ledger import INTENT, OK, Ledger, LedgerTail
+
+
+def test_a_tail_sees_each_record_once_while_the_ledger_stays_small(tmp_path: Path) -> None:
+    file = tmp_path / "ledger"
+    tail, seen = LedgerTail(file), []
+    assert tail.fresh() == []
+    ledger = Ledger(file, ["pg1", "pg2"], 0, most_transactions=5)
+    for key in range(100):
+        ledger.intend(key, 1, 1, key)
+        if key % 3 == 0:
+            seen += tail.fresh()
+        ledger.settle(key, 1, 1, key, OK)
+    ledger.close()
+    seen += tail.fresh()
+    tail.close()
+    assert [(e.key, e.node, e.kind) for e in seen] == [(k, "pg2", kind) for k in range(100) for kind in (INTENT, OK)]
+    assert sum(each.stat().st_size for each in tmp_path.iterdir()) < 400
+
+
+def test_a_tail_waits_for_the_rest_of_a_record(tmp_path: Path) -> None:
+    ledger = Ledger(tmp_path / "whole", ["pg1"], 0)
+    ledger.intend(7, 1, 0, 0)
+    ledger.close()
+    tail, seen = LedgerTail(tmp_path / "slow"), []
+    with (tmp_path / "slow").open("wb", buffering=0) as slow:
+        for byte in (tmp_path / "whole").read_bytes():
+            assert not seen
+            slow.write(bytes([byte]))
+            seen += tail.fresh()
+    assert [entry.key for entry in seen] == [7]
+    tail.close()
+    (tmp_path / "slow").write_text("something else")
+    with pytest.raises(RunUnreadable):
+        tail.fresh()
+    tail.close()
+
+
+def test_bad_settings_are_told_at_once() -> None:
+    with pytest.raises(BadInput, match=r"(?s)'moon'.*colour.*'win'"):
+        Settings.of("lose, win", distance="moon", colour="red")
+    assert Settings.of(confirm=None) == Settings()
+
+
+def test_each_quest_has_a_lesson() -> None:
+    assert tuple(GOALS) == QUESTS
+    assert all((paths.configs().parent / "notebooks" / goal.notebook).exists() for goal in GOALS.values())
+
+
+@pytest.mark.parametrize("manager", ["", "Patroni"])
+def test_in_every_situation_the_hint_names_a_button_that_is_there(manager: str) -> None:
+    troubles = (("up", False), ("up", True), ("dead", True), ("frozen", False))
+    roles = ((True, False, False), (True, False, True), (True, True, False), (False, False, False))
+    for states, (leads, rival, astray) in itertools.product(itertools.product(troubles, repeat=3), roles):
+        if manager and rival:
+            continue
+        posts = tuple(
+            Post(name, state, cut, its, None if its else "pg1", state == "up" and not cut, astray and not its)  # type: ignore[arg-type]
+            for name, (state, cut), its in zip(("pg1", "pg2", "pg3"), states, (leads, rival, False), strict=True)
+        )
+        now = Situation(0, posts, posts[: 1 + rival], Settings().switches, Writers(9, 9), Readers((), 0), manager)
+        for names in ((), *((name,) for name in QUESTS)):
+            move = Quests(names, managed=bool(manager)).move(now)
+            assert spoken(move.hint)
+            if move.click and move.click[0] in verbs.DEEDS:
+                assert not verbs.refusal(now, *move.click), now
+            assert move.click or names or now.is_whole or manager, now
+        assert spoken(framing.frame(now, move).story)
