@@ -74,6 +74,7 @@ from .lab.failover import Policy as Policy
 from .lab.failover import Refused as Refused
 from .lab.temporary.cluster import TemporaryCluster as TemporaryCluster
 from .lab.temporary.making import cluster as cluster
+from .playing.opening import playground as playground
 from .run.finding import open_run as open_run
 from .run.schema.answer import Answer as Answer
 from .run.store import Run as Run

@@ -40,6 +40,11 @@ def watched() -> bool:
     return _typing() and not in_report()
 
 
+def in_batch() -> bool:
+    """Whether this is a notebook's cell that nobody watches, and not a script."""
+    return in_report() or (_kernel() is not None and not _typing())
+
+
 def in_report() -> bool:
     """Whether labkit itself executes a cell now, as it does for a report."""
     return _IN_REPORT.get()

@@ -49,6 +49,8 @@ class Replication(str):
         return self.mode, self.k, self.level
 
     def __eq__(self, other: object) -> bool:
+        if not isinstance(other, str):
+            return NotImplemented
         return str.__eq__(self, other) and (not isinstance(other, Replication) or self.level == other.level)
 
     def __ne__(self, other: object) -> bool:

@@ -18,7 +18,6 @@ from starlette.types import ASGIApp
 from labkit.errors import BadInput
 from labkit.lab import managers
 from labkit.lab.system.local_ports import HOST
-from labkit.playing import audience
 from labkit.playing.connections import Impatient
 from labkit.playing.door import Door
 from labkit.playing.lesson_pages import LessonPages
@@ -32,7 +31,12 @@ def serve(plan: Plan, *, browser: bool, say: Callable[[str], object]) -> None:
     """Returns when it has ended, also by Ctrl-C; call it within `interrupts.sigterm()`. Raises LabkitError."""
     if plan.manager:
         managers.manager(plan.manager).check()
-    show, lessons, why = Show(plan), LessonPages(), ""
+    show, lessons = Show(plan), LessonPages()
+
+    def ending() -> None:
+        with contextlib.suppress(OSError):  # the terminal may be gone
+            say(f"{show.ended} Deleting its servers." if show.stage else "The playground has not started.")
+
     with ended_by_signals(), contextlib.suppress(KeyboardInterrupt), _listening(plan.port or 0) as listener:
         door = Door(listener.getsockname()[1])
         with contextlib.closing(lessons), _served(door.before(make_app(show, lessons)), listener):
@@ -41,11 +45,7 @@ def serve(plan: Plan, *, browser: bool, say: Callable[[str], object]) -> None:
             if browser and _has_screen():
                 # Some browsers return only when they are closed.
                 threading.Thread(target=webbrowser.open, args=(door.ticket(),), daemon=True).start()
-            show.play()
-            first = f"Nobody opened its page within {audience.FIRST_S / 60:.0f} minutes. "
-            why = "Its page was closed. " if show.audience.came else first
-    with contextlib.suppress(OSError):  # the terminal may be gone
-        say(f"{why}The playground has ended, and its servers are deleted.")
+            show.play(ending)
 
 
 def _has_screen() -> bool:

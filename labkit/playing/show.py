@@ -6,7 +6,7 @@ import contextlib
 import signal
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 
 from labkit.errors import LabkitError
@@ -32,8 +32,8 @@ class Show:
         self._plan = plan
         self._wait("Starting the playground")
 
-    def play(self) -> None:
-        """Until nobody watches. Raises LabkitError, and KeyboardInterrupt; the servers are gone in any case."""
+    def play(self, ending: Callable[[], object] = lambda: None) -> None:
+        """Until nobody watches. Raises LabkitError, KeyboardInterrupt. The servers are deleted, after `ending`."""
         with contextlib.ExitStack() as held:
             try:
                 self.stage = held.enter_context(self._stage())
@@ -47,6 +47,7 @@ class Show:
                 raise
             finally:
                 self.ended = self.ended or "The playground was stopped."
+                ending()
 
     def act(self, verb: object, argument: object) -> str:
         """Pass a click on; returns why it is refused, or nothing."""

@@ -1,0 +1,183 @@
+"""`labkit playground` lets in only its own page, survives bad connections, and leaves nothing however it ends."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import psutil
+import pytest
+from fix_playground import Served, is_gone, served, story
+
+from labkit.lab.cluster.waiting import wait_until
+
+PATHS = ("/", "/events", "/act", "/lessons/11_failover.ipynb", "/nothing")
+
+
+@pytest.fixture(scope="module")
+def opened(tmp_path_factory) -> Path:
+    """A file for the address that the browser is given."""
+    return tmp_path_factory.mktemp("opened") / "address"
+
+
+@pytest.fixture(scope="module")
+def playground(opened) -> Iterator[Served]:
+    browser = opened.with_name("browser")
+    browser.write_text(f'#!/bin/sh\necho "$1" > {opened}.new && mv {opened}.new {opened}\n')
+    browser.chmod(0o700)
+    with served("--distance", "room", "--quest", "wait", patience_s=3, browser=browser) as started:
+        started.until(lambda frame: frame["servers"], "the servers")
+        yield started
+
+
+def status(url: httpx.URL | str, method: str = "GET", **more) -> int:
+    with httpx.stream(method, url, trust_env=False, timeout=30, **more) as answer:
+        return answer.status_code
+
+
+def assert_leaves_nothing(ended: Served, family: list[psutil.Process]) -> None:
+    ended.process.wait(60)
+    wait_until(lambda: all(map(is_gone, family)) and not ended.files(), 60, "its processes and files to be gone")
+
+
+def test_it_begins_as_it_was_asked_to(playground):
+    frame = playground.until(lambda frame: frame["servers"], "a frame")
+    assert {switch["name"]: switch["value"] for switch in frame["switches"]}["distance"] == "room"
+    assert [quest["name"] for quest in frame["quests"]] == ["wait"]
+
+
+def test_it_listens_on_loopback_only(playground):
+    sockets = psutil.Process(playground.process.pid).net_connections("tcp")
+    assert {each.laddr.ip for each in sockets if each.status == psutil.CONN_LISTEN} == {"127.0.0.1"}
+
+
+def test_every_request_needs_the_token_and_the_right_host(playground):
+    for url in map(playground.at, PATHS):
+        method = "POST" if url.path == "/act" else "GET"
+        for query in ({}, {"token": ""}, {"token": "ü"}, {"ticket": ""}, {"token": url.params["token"][:-1]}):
+            assert status(url.copy_with(params=query), method) == 403, (url.path, query)
+        assert status(url, method, headers={"host": f"elsewhere.example:{url.port}"}) == 403
+        assert status(url, method, headers={"origin": "http://127.0.0.1:1"}) == 403
+    assert status(playground.url, headers={"host": f"localhost:{playground.url.port}"}) == 200
+
+
+def test_no_command_line_has_the_token_and_the_browsers_address_works_once(playground, opened):
+    wait_until(opened.exists, 30, "the browser to be opened")
+    ticket, token = opened.read_text().strip(), playground.url.params["token"]
+    assert token not in ticket
+    assert not [each for each in playground.family() if not is_gone(each) and token in " ".join(each.cmdline())]
+    assert httpx.get(ticket, trust_env=False, follow_redirects=True).url == playground.url
+    assert status(ticket) == 403
+
+
+def test_only_the_fixed_verbs_are_taken(playground):
+    for body in (b"", b"[]", b"\xff", b"[" * 1000, b" " * 5000 + b"{}"):
+        assert status(playground.at("/act"), "POST", content=body) == 400
+    assert status(playground.at("/act")) == 405
+    for verb, argument in (("end", "pg1"), ("kill", "../lab"), ("confirm", "all"), (["kill"], "pg1"), ("start", "pg1")):
+        assert playground.act(verb, argument), (verb, argument)
+    assert status(playground.at("/lessons/README.md")) == 404
+    frame = playground.until(lambda frame: frame["servers"], "a frame")
+    assert [server["state"] for server in frame["servers"]] == ["up"] * 3
+
+
+def test_a_reloaded_page_gets_the_past_and_a_reconnected_one_goes_on(playground):
+    last = playground.until(lambda frame: frame["time_s"] > 2, "some frames")
+    with contextlib.closing(playground.frames()) as reloaded:
+        assert next(reloaded)["time_s"] < last["time_s"]
+    with contextlib.closing(playground.frames({"last-event-id": last["id"]})) as reconnected:
+        assert next(reconnected)["time_s"] > last["time_s"]
+
+
+def test_connections_that_hang_are_dropped_and_keep_nobody_out(playground):
+    address = (playground.url.host, playground.url.port)
+    with contextlib.ExitStack() as held:
+        deaf = held.enter_context(socket.socket())
+        deaf.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024)
+        deaf.connect(address)
+        deaf.sendall(
+            b"GET %s HTTP/1.1\r\nHost: %s\r\n\r\n" % (playground.at("/events").raw_path, playground.url.netloc)
+        )
+        assert deaf.recv(12) == b"HTTP/1.1 200"
+        silent = [held.enter_context(socket.create_connection(address)) for _ in range(80)]
+        silent[-1].sendall(b"GET / HT")
+        assert status(playground.url) == 200
+        ports = {each.getsockname()[1] for each in (deaf, *silent)}
+
+        def are_dropped(_: object) -> bool:
+            connections = psutil.Process(playground.process.pid).net_connections("tcp")
+            return not ports & {each.raddr.port for each in connections if each.laddr.port == address[1] and each.raddr}
+
+        playground.until(are_dropped, "them to be dropped, while another page gets its frames")
+
+
+@pytest.mark.long
+def test_a_quests_link_leads_to_its_lesson(playground):
+    (quest,) = playground.until(lambda frame: frame["quests"], "the quests")["quests"]
+
+    def drawn() -> str:
+        answer = httpx.get(playground.at(f"/lessons/{quest['link']}"), trust_env=False, timeout=30)
+        assert quest["link"] in answer.text
+        return "" if "refresh" in answer.headers else answer.text
+
+    assert "Recorded with labkit" in wait_until(drawn, 200, "the lesson to be drawn", interval_s=0.5)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("end", ["tab", signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
+def test_a_second_one_ends_by_itself_and_leaves_nothing(playground, end):
+    with served(left_s=3 if end == "tab" else 600) as second:
+        assert status(second.url.copy_with(params=playground.url.params)) == 403
+        second.until(lambda frame: frame["servers"] and not second.act("freeze", "pg1"), "the servers")
+        second.until(lambda frame: "frozen" in story(frame), "pg1 to be frozen")
+        family = second.family()
+        assert second.files()
+        if end != "tab":
+            second.process.send_signal(end)
+        assert_leaves_nothing(second, family)
+        assert second.process.returncode == (-end if end == signal.SIGKILL else 0)
+    assert "pg1 takes the orders" in story(playground.until(lambda frame: frame["writers"]["per_s"], "orders"))
+
+
+@pytest.mark.long
+def test_it_says_what_it_waits_for_and_can_be_ended_meanwhile():
+    with served() as starting, contextlib.closing(starting.frames()) as frames:
+        waiting = next(frames)
+        assert story(waiting)
+        assert not waiting["servers"]
+        wait_until(lambda: any(file.is_dir() for file in starting.files()), 60, "its folder")
+        family = starting.family()
+        starting.process.terminate()
+        assert_leaves_nothing(starting, family)
+
+
+def test_ctrl_c_ends_it_and_tells_the_page(playground):
+    family = playground.family()
+    with httpx.stream("GET", playground.at("/events"), trust_env=False, timeout=60) as events:
+        playground.process.send_signal(signal.SIGINT)
+        assert "event: ended" in list(events.iter_lines())
+    playground.process.send_signal(signal.SIGINT)  # an impatient second one
+    assert_leaves_nothing(playground, family)
+    assert "Traceback" not in playground.process.stdout.read()
+
+
+@pytest.mark.long
+@pytest.mark.needs("patroni")
+def test_patroni_promotes_when_the_lease_has_run_out():
+    with served("--manager", "patroni", "--confirm", "any") as managed:
+        # Across a continent, orders that take this long have waited for a copy.
+        managed.until(lambda f: f["lease"] and (f["writers"]["latency_ms"] or 0) > 150, "synchronous orders", 200)
+        assert "Patroni" in managed.act("promote", "pg2")
+        assert not managed.act("unplug", "pg1")
+        low = managed.until(lambda frame: frame["lease"] and frame["lease"]["left_s"] < 8, "the lease to run low")
+        assert low["lease"]["holder"] == "pg1"
+        assert [server["role"] for server in low["servers"]] == ["primary", "replica", "replica"]
+        after = managed.until(lambda frame: "confirmed order" in story(frame), "the audit", 100)
+        assert "No confirmed order is lost" in story(after)
+        family = managed.family()
+        managed.process.kill()
+        assert_leaves_nothing(managed, family)

@@ -1,0 +1,69 @@
+"""What the playground does before, and without, any server."""
+
+from __future__ import annotations
+
+import socket
+import time
+
+import pytest
+
+import labkit
+from labkit import paths, progress
+from labkit.errors import BadInput
+from labkit.picture import Frame, Happening
+from labkit.playing import audience
+from labkit.playing.show import thinned
+from labkit.replication import Replication
+
+
+def test_all_mistakes_are_told_at_once():
+    with pytest.raises(BadInput) as raised:
+        labkit.playground(confirm="all", distanse="room", quests=["win"], manager="repmgr", port="80")
+    named = [problem.partition(":")[0] for problem in raised.value.problems]
+    assert named == ["confirm", "distanse", "quests", "manager", "port"]
+
+
+def test_a_port_that_is_taken_starts_no_server(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as taken, paths.data_in(tmp_path):
+        with pytest.raises(BadInput, match="cannot be used"):
+            labkit.playground(port=taken.getsockname()[1], browser=False)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_report_starts_nothing(tmp_path):
+    with progress.reporting(), paths.data_in(tmp_path):
+        shown = labkit.playground(manager="patroni")
+        shown.close()
+    assert "labkit playground" in repr(shown)
+    assert not list(tmp_path.iterdir())
+
+
+def test_the_minute_without_a_page_does_not_pass_while_a_laptop_sleeps(monkeypatch):
+    now = [0.0]
+    monkeypatch.setattr(time, "monotonic", lambda: now[0])
+    watchers = audience.Audience()
+
+    def left_within(seconds: int, step_s: int = 1) -> bool:
+        for _ in range(seconds // step_s):
+            now[0] += step_s
+            if watchers.has_left():
+                return True
+        return False
+
+    assert not left_within(300), "the first page may take its time"
+    watchers.seen()
+    assert not left_within(8 * 3600, step_s=8 * 3600)
+    assert not left_within(50)
+    assert left_within(10)
+
+
+def test_a_reloaded_page_gets_fewer_frames_but_all_that_happened():
+    marked = Frame(100.1, ("before",), marks=(Happening(100.1, "plug", "pulled"),))
+    frames = [marked if n == 1001 else Frame(n / 10, ("before" if n < 2003 else "after",)) for n in range(3000)]
+    kept = thinned(frames)
+    assert len(kept) < 600
+    assert {100.1, 200.3, 299.9} <= {frame.time_s for frame in kept}
+
+
+def test_a_replication_is_not_equal_to_what_is_no_text():
+    assert Replication("ANY", 1, "on") not in (None, 0)
