@@ -144,14 +144,14 @@ class _InNotebook:
 
     def __init__(self, label: str, about_s: float) -> None:
         self._label = f"{label} ({_span(about_s)})" if about_s else label
-        self._plain, self._below, self._bar = label, "", "<progress></progress>"
+        self._plain, self._below, self._bar = label, "", ""
         self._began = self._drawn_at = time.monotonic()
         self._handle: Any = None
         if about_s:
             self._draw()
 
     def show(self, done: float, total: float) -> None:
-        self._bar = f'<progress value="{done:.1f}" max="{total or 1:.1f}"></progress>'
+        self._bar = f'<progress style="vertical-align:middle" value="{done:.1f}" max="{total or 1:.1f}"></progress>'
         if time.monotonic() - self._drawn_at >= (_BETWEEN_UPDATES_S if self._handle else DELAY_S):
             self._draw()
 

@@ -87,7 +87,7 @@ LESSON = Lesson(
         "replicas": "copies beside the primary",
     },
     questions=(
-        Question("How many times as many reads will the replicas answer as the primary alone?", _times, unit="×"),
+        Question("How many times as many reads will the replicas answer as the primary alone?", _times, unit="times"),
         Question("What will a request spend most of its time on?", _waiting, choices=(_WAITING, _WORKING)),
         Question("While the primary answers alone, how much of this machine's CPU will be idle?", _idle, unit="%"),
     ),

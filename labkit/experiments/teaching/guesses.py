@@ -13,16 +13,10 @@ from labkit.analysis.answers import digits
 from labkit.analysis.answers.html import with_code
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
+from labkit.experiments.teaching.cards import card
 from labkit.experiments.teaching.declared import Question, Seen
 
 _CLOSE = 0.25
-_FIELDS = """<style>
-.lk-guesses{max-width:62rem;border-left:3px solid #0072b2;padding:.2em 0 .6em 1em}
-.lk-guesses .widget-html-content{font-size:var(--jp-content-font-size1,14px);line-height:1.5}
-.lk-guesses .widget-html{margin-top:.6em}
-.lk-guesses .widget-toggle-button{width:auto;padding:0 1em;margin:2px 6px 2px 0;border-radius:1em}
-.lk-guesses .widget-toggle-button.mod-active{background:#0072b2;color:#fff;box-shadow:none}
-</style>"""
 
 
 @dataclass(frozen=True)
@@ -38,7 +32,7 @@ class Questions(Chart):
 
 def fields(questions: Sequence[Question], guesses: dict[int, str], changed: Callable[[], None]) -> Any:
     """A widget with a field or buttons for each question, which keeps `guesses` up to date."""
-    import ipywidgets  # type: ignore[import-untyped]
+    import ipywidgets
 
     def row(number: int, question: Question) -> list[Any]:
         def note(change: Any) -> None:
@@ -57,8 +51,7 @@ def fields(questions: Sequence[Question], guesses: dict[int, str], changed: Call
         return [asks, ipywidgets.HBox(line, layout={"margin": "0 0 0 1em"})]
 
     rows = [part for number, question in enumerate(questions, start=1) for part in row(number, question)]
-    style = ipywidgets.HTML(_FIELDS, layout={"display": "none"})
-    return ipywidgets.VBox([style, *rows]).add_class("lk-guesses")
+    return card(rows)
 
 
 @dataclass(frozen=True)

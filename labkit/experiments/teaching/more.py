@@ -9,10 +9,12 @@ from typing import Any
 
 from labkit.analysis.report.cells import Cells
 from labkit.errors import LabkitError
+from labkit.experiments.teaching.cards import card
 
 _FENCE = re.compile(r"(?ms)^```python\n(.*?)\n```$")
-_FOR_REPORTS = ("About this experiment", "The run", "Parameters", "What we learned")
+_FOR_REPORTS = ("About this experiment", "The run", "Parameters")
 """Sections that say again what the notebook has said, unless they hold a table or a figure."""
+_ANSWERED = "What we learned"
 _WAIT = {"output_type": "display_data", "data": {"text/plain": "computing it from the run …"}, "metadata": {}}
 NotebookCell = dict[str, Any]
 
@@ -39,31 +41,40 @@ def outputs(cells: Sequence[NotebookCell], executing: Cells) -> Iterator[dict[st
 
 
 def closed(cells: Sequence[NotebookCell], variables: Mapping[str, Any]) -> Any:
-    """A widget with a closed section for each heading."""
-    import ipywidgets  # type: ignore[import-untyped]
+    """A widget with a button for each heading, which opens and closes its section."""
+    import ipywidgets
 
-    sections = {heading: own for heading, own in _sections(cells).items() if _adds(heading, own)}
-    places = [ipywidgets.Output() for _ in sections]
     executing = Cells([], echo=False, variables=variables)
 
-    def opened(change: Any) -> None:
-        if change.new is None or (place := places[change.new]).outputs:
-            return
-        place.outputs = (_WAIT,)
-        own = [*sections.values()][change.new]
-        shown: list[dict[str, Any]] = []
-        try:
-            for needed in _needed(cells, own):
-                executing.execute(needed)
-            shown += outputs([cell | {"source": re.sub(r"\A## .*", "", cell["source"])} for cell in own], executing)
-        except Exception as error:  # a widget's errors would go to a log that nobody reads
-            said = {"output_type": "stream", "name": "stderr", "text": f"{error}\n"}
-            shown.append(said if isinstance(error, LabkitError) or not executing.failed else executing.failed)
-        place.outputs = tuple(each for each in shown if each.get("data") != {"text/markdown": ""})
+    def section(heading: str, own: Sequence[NotebookCell]) -> tuple[Any, Any]:
+        button = ipywidgets.ToggleButton(description=heading.replace("`", ""))
+        place = ipywidgets.Output(layout={"display": "none"})
 
-    every = ipywidgets.Accordion(places, titles=tuple(heading.replace("`", "") for heading in sections))
-    every.observe(opened, "selected_index")
-    return ipywidgets.Accordion([every], titles=("More: all tables and figures of this run",))
+        def pressed(change: Any) -> None:
+            place.layout.display = None if change.new else "none"
+            if not place.outputs:
+                place.outputs = (_WAIT,)
+                place.outputs = tuple(_computed(_needed(cells, own), own, executing))
+
+        button.observe(pressed, "value")
+        return button, place
+
+    made = [section(heading, own) for heading, own in _sections(cells).items() if _adds(heading, own)]
+    buttons = ipywidgets.HBox([button for button, _ in made], layout={"flex_flow": "row wrap"})
+    return card([ipywidgets.HTML("<b>More</b> tables and figures, if you want them:"), buttons, *(p for _, p in made)])
+
+
+def _computed(before: Sequence[NotebookCell], own: Sequence[NotebookCell], executing: Cells) -> list[dict[str, Any]]:
+    """An error is among the outputs: that of a widget would go to a log that nobody reads."""
+    shown: list[dict[str, Any]] = []
+    try:
+        for cell in before:
+            executing.execute(cell)
+        shown += outputs(own, executing)
+    except Exception as error:
+        said = {"output_type": "stream", "name": "stderr", "text": f"{error}\n"}
+        shown.append(said if isinstance(error, LabkitError) or not executing.failed else executing.failed)
+    return shown
 
 
 def _sections(cells: Sequence[NotebookCell]) -> dict[str, list[NotebookCell]]:
@@ -78,7 +89,8 @@ def _sections(cells: Sequence[NotebookCell]) -> dict[str, list[NotebookCell]]:
 
 
 def _adds(heading: str, own: Sequence[NotebookCell]) -> bool:
-    return bool(heading) and (heading not in _FOR_REPORTS or any(cell["cell_type"] == "code" for cell in own))
+    has_code = any(cell["cell_type"] == "code" for cell in own)
+    return bool(heading) and heading != _ANSWERED and (has_code or heading not in _FOR_REPORTS)
 
 
 def _needed(cells: Sequence[NotebookCell], own: Sequence[NotebookCell]) -> list[NotebookCell]:

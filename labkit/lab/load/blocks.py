@@ -109,24 +109,25 @@ class Blocks:
         if planned.checked_share and over_http(serving.targets):
             beside = "timings"
         seed = self.seed + cell.round  # the arms of a round are asked the same at the same times
+        live = self.live if self.live and self.live.follows(planned.duration_s) else None
         spec = replace(
             block_spec(run, number, load, serving.targets, planned.when, planned.duration_s, self.timeout_s, seed),
             warmup_s=self.warmup_s,
-            live_file=self.live.file(number) if self.live else None,
+            live_file=live.file(number) if live else None,
             checked_share=planned.checked_share,
             beside=run.tables.new(beside, number) if beside else None,
         )
         if isinstance(serving, Sends):
             spec = serving.sends(spec)
         files = [shard.live_file for shard in spec.split(self.generators.shards) if shard.live_file]
-        if self.live:
-            self.live.begin(cell, planned.when, files)
+        if live:
+            live.begin(cell, planned.when, files)
         length_s, began, behind_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.done
 
         def show() -> None:
             self.bar.update(behind_s + min(time.monotonic() - began, length_s))
-            if self.live:
-                self.live.update()
+            if live:
+                live.update()
 
         try:
             shards = self.generators.load(spec, show)
@@ -137,11 +138,13 @@ class Blocks:
         finally:
             if spec.stop_file is not None:
                 spec.stop_file.unlink(missing_ok=True)
-            if self.live:
-                self.live.end(files)
+            if live:
+                live.end(files)
         self.bar.update(behind_s + length_s)
         block = told(run, spec, cell, shards)
         run.note_block(block)
+        if self.live and not live:
+            self.live.add(block)
         return block
 
 

@@ -18,7 +18,7 @@ from typing import Any
 from labkit.lab.load.arrivals import Arrivals, Closed
 from labkit.lab.load.live import LiveReader, Second
 from labkit.run import layout
-from labkit.run.schema import Cell
+from labkit.run.schema import Cell, LoadBlock
 from labkit.units import count
 
 _WIDTH, _HEIGHT, _LEFT, _TOP, _GAP, _BOTTOM = 640, 120, 64, 58, 26, 36
@@ -26,6 +26,9 @@ _COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#
 _GREY = "#5b6470"
 _SHOWN_S = 120
 _EVERY_S = 1.0
+_SHORTEST_S = 2.0
+_COLUMNS = (24, 72)
+"""For how many there is room at least, and how many are shown at most."""
 _STEPS_S = (1, 2, 5, 10, 20, 30, 60)
 
 
@@ -58,7 +61,10 @@ class ShownBlock:
 
 
 class LiveView:
-    """Throughput and p50/p99 of every second, updated in place at most once a second."""
+    """Throughput and p50/p99 of every second, updated in place at most once a second.
+
+    Blocks that are too short to have whole seconds get a column each, when they are over.
+    """
 
     def __init__(self, folder: Path, display: Callable[..., Any]) -> None:
         self._folder, self._display = folder, display
@@ -67,6 +73,18 @@ class LiveView:
         self._reader: LiveReader | None = None
         self._first, self._shown_at = 0, 0.0
         self._handle: Any = None
+        self._short: list[LoadBlock] = []
+
+    def follows(self, duration_s: float) -> bool:
+        """Whether a block of this length is shown second by second; else it is for `add`."""
+        return duration_s >= _SHORTEST_S
+
+    def add(self, block: LoadBlock) -> None:
+        """A short block is over. After long ones it is left out: their picture says more."""
+        if not self._blocks:
+            self._short = [*self._short, block][-_COLUMNS[1] :]
+            self._colours.setdefault(block.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
+            self._show(columns(self._short, self._colours))
 
     def file(self, block: int) -> Path:
         """Where the load generators of a block are to write; shards add their number."""
@@ -87,11 +105,13 @@ class LiveView:
         self._shown_at = time.monotonic()
         self._blocks[-1].seconds = self._reader.seconds()
         self._first = self._first or min(self._blocks[-1].seconds, default=0)
-        picture = _Html(svg(self._blocks, self._colours, self._first))
+        self._show(svg(self._blocks, self._colours, self._first))
+
+    def _show(self, drawn: str) -> None:
         if self._handle is None:
-            self._handle = self._display(picture, display_id=True)
+            self._handle = self._display(_Html(drawn), display_id=True)
         else:
-            self._handle.update(picture)
+            self._handle.update(_Html(drawn))
 
     def end(self, files: Sequence[Path]) -> None:
         """The block is over: show all of it, and remove what the generators wrote."""
@@ -150,7 +170,26 @@ def svg(blocks: Sequence[ShownBlock], colours: Mapping[str, str], first: int = 0
     words = "latency, ms (logarithmic): p50, p99 dashed"
     body += _panel(below, words, [(p50, ""), (p99, "5 3")], logarithmic, colours, span)
     body += _time_axis(below + _HEIGHT, [(block, min(seconds)) for block, seconds in shown], span)
-    size = f'viewBox="0 0 {_WIDTH + 10} {below + _HEIGHT + _BOTTOM}" width="{_WIDTH + 10}"'
+    return _framed(body, below + _HEIGHT + _BOTTOM)
+
+
+def columns(blocks: Sequence[LoadBlock], colours: Mapping[str, str]) -> str:
+    """Requests per second of each block, in the order in which they were measured."""
+    rates = [block.measured / block.measured_s if block.measured_s > 0 else 0.0 for block in blocks]
+    scale, width = _Scale.linear(rates), (_WIDTH - _LEFT) / max(len(blocks), _COLUMNS[0])
+    title = f"{blocks[-1].workload} · round {blocks[-1].round + 1}"
+    body = f'<text x="8" y="16" font-weight="bold">{escape(title)}</text>'
+    body += _legend([block.arm for block in blocks], colours) + _panel(_TOP, "requests/s", [], scale, colours, (0, 1))
+    for place, (block, rate) in enumerate(zip(blocks, rates, strict=True)):
+        high = scale.height(rate) * _HEIGHT
+        at = f'x="{_LEFT + place * width:.1f}" y="{_TOP + _HEIGHT - high:.1f}" width="{0.8 * width:.1f}"'
+        said = f"<title>{escape(block.workload)}, {escape(block.arm)}: {rate:,.0f}/s</title>"
+        body += f'<rect {at} height="{high:.1f}" fill="{colours[block.arm]}">{said}</rect>'
+    return _framed(body, _TOP + _HEIGHT + 10)
+
+
+def _framed(body: str, height: int) -> str:
+    size = f'viewBox="0 0 {_WIDTH + 10} {height}" width="{_WIDTH + 10}"'
     style = 'font-family="sans-serif" font-size="12" style="background:white; max-width:100%"'
     return f'<svg xmlns="http://www.w3.org/2000/svg" {size} {style}>{body}</svg>'
 
@@ -160,8 +199,12 @@ def _heading(now: ShownBlock, arms: Sequence[str], colours: Mapping[str, str]) -
     figures = f"{newest.ok:,}/s, p99 {newest.percentile_ms(0.99):,.3g} ms" if newest.ok else "no answer yet"
     text = f'<text x="8" y="16" font-weight="bold">{escape(now.title)}</text>'
     text += f'<text x="{_WIDTH}" y="34" text-anchor="end">{figures}</text>'
+    return text + _legend(arms, colours)
+
+
+def _legend(arms: Sequence[str], colours: Mapping[str, str]) -> str:
     spans = "".join(f'<tspan fill="{colours[arm]}">━ {escape(arm)}  </tspan>' for arm in dict.fromkeys(arms))
-    return f'{text}<text x="8" y="34" xml:space="preserve">{spans}</text>'
+    return f'<text x="8" y="34" xml:space="preserve">{spans}</text>'
 
 
 _Lines = Sequence[tuple[ShownBlock, Mapping[int, float]]]

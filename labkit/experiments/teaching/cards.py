@@ -1,0 +1,21 @@
+"""The look of a lesson's fields and buttons."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+_STYLE = """<style>
+.lk-card{max-width:62rem;border-left:3px solid #0072b2;padding:.2em 0 .6em 1em}
+.lk-card .widget-html-content{font-size:var(--jp-content-font-size1,14px);line-height:1.5}
+.lk-card .widget-html{margin-top:.6em}
+.lk-card .widget-toggle-button{width:auto;padding:0 1em;margin:3px 6px 3px 0;border-radius:1em}
+.lk-card .widget-toggle-button.mod-active{background:#0072b2;color:#fff;box-shadow:none}
+</style>"""
+
+
+def card(parts: Sequence[Any]) -> Any:
+    """Widgets below each other."""
+    import ipywidgets
+
+    return ipywidgets.VBox([ipywidgets.HTML(_STYLE, layout={"display": "none"}), *parts]).add_class("lk-card")
