@@ -23,7 +23,7 @@ from labkit.lab.workloads.script import asking
 from labkit.lab.workloads.script.builtins import BUILTINS
 from labkit.lab.workloads.script.commands import Script, ValuesFrom
 from labkit.lab.workloads.script.mix import definitions, read_setup
-from labkit.lab.workloads.script.tables import make_tables
+from labkit.lab.workloads.script.tables import make_tables, mark_visible
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.progress import notice
 from labkit.remedies import Remedy, advice
@@ -277,5 +277,8 @@ def set_up(setup: str, cluster: Cluster) -> None:
     if setup.isdigit():
         pgbench.make(primary, int(setup))
     else:
-        make_tables(read_setup(setup), primary, owned=DECLARED[cluster.provider].owns)
+        make_tables(read_setup(setup), primary, owned=(owned := DECLARED[cluster.provider].owns))
+        if owned:
+            cluster.wait_for_catchup(_CATCHUP_S)
+            mark_visible(primary)
     cluster.wait_for_catchup(_CATCHUP_S)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts, loads
+from labkit.analysis.answers.explained import Explanation
 from labkit.analysis.charts import Changes, Chart
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_in_prose, arm_words
 from labkit.checkers.comparisons import NODES
+from labkit.experiments.read_scaling.findings import explanations
 from labkit.names import PRIMARY_ONLY_MORE
 from labkit.run.schema import Comparison
 from labkit.run.schema.answer import Answer, Next, Row
@@ -19,6 +21,12 @@ _HELP = Next(
     answer="When the primary lacks CPU and they bring their own.",
     command="labkit run cpu-budget",
 )
+_CAUSES = {
+    "visibility check": "It scans a table, and a replica checks each row where the primary trusts whole pages.",
+    "colder cache": "Fewer of its pages are in the replica's cache.",
+    "another plan": "It has another plan.",
+    "cannot tell": "EXPLAIN does not show why.",
+}
 
 
 @loads.if_answered
@@ -38,6 +46,7 @@ def answer(run: Run) -> Answer:
     # The limit is one of throughput: it explains nothing about the latency of an open workload.
     explains = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limited = "Why no gain?" if explains else f"What limited {against}?"
+    explained = explanations(run)
     return Answer(
         question=f"{does} {arm_in_prose(pair.arm).replace('the replicas', 'replicas')} {what} than {against}?",
         says=gain.says,
@@ -47,8 +56,17 @@ def answer(run: Run) -> Answer:
         rows=(*first, *(row for rows in others for row in rows)),
         sides=(arm_words(pair.against), arm),
         doubts=(*doubts.confounded(run), *doubts.of_the_load(run)),
-        next=(loads.how_sure(first, "Did the replicas answer more?"), loads.limit(run, pair.against, limited), _HELP),
-        notes=(*_connections(run, pair, metrics[0]), *_scripts(run), *_original(run, pair)),
+        next=(
+            loads.how_sure(first, "Did the replicas answer more?"),
+            loads.limit(run, pair.against, limited),
+            _why_slower(explained) or _HELP,
+        ),
+        notes=(
+            *_connections(run, pair, metrics[0]),
+            *_scripts(run),
+            *(f"EXPLAIN of {each.measured.statement}: {each}" for each in explained),
+            *_original(run, pair),
+        ),
     )
 
 
@@ -56,6 +74,16 @@ def picture(run: Run) -> Chart | None:
     """Each change with its range and its rounds."""
     found = answer(run)
     return Changes(found.rows, found.sides) if found.sides[0] else loads.rates(found.rows)
+
+
+def _why_slower(explained: list[Explanation]) -> Next | None:
+    """Of the statement that loses most time on a replica, if one is shown to lose any."""
+    slower = [each for each in explained if each.low > 1 and each.cause != "no difference" and each.is_ratio_known]
+    if not slower:
+        return None
+    worst = max(slower, key=lambda each: (each.ratio - 1) * min(each.measured.primary.took_ms))
+    said = f"{worst.measured.statement} takes {digits.rough(worst.ratio)} times as long there. {_CAUSES[worst.cause]}"
+    return Next(question="Why is a replica slower?", answer=said, section="Did the replicas answer more?")
 
 
 def _pair(run: Run) -> Comparison | None:

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 from concurrent.futures import Executor
 
+from labkit.experiments import explaining
 from labkit.experiments.interventions import intervene
 from labkit.experiments.paired import in_round
-from labkit.experiments.read_load import reading
+from labkit.experiments.read_load import ReadLoad, reading
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.rounds import measure
 from labkit.experiments.run_setup import on_cluster, recorded
+from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.arrivals import Arrivals, Closed, Open
 from labkit.lab.load.blocks import Planned
+from labkit.lab.providers.declared import DECLARED
+from labkit.lab.workloads.script.workload import Scripted
+from labkit.progress import waiting
 from labkit.run.schema import Cell
 from labkit.run.store import Run
+from labkit.units import count
 
 
 def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> Run:
@@ -28,7 +34,8 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
     if p.run_id:
         return recorded(p)
     seconds = len(p.asked) * p.rounds * len(p.measured) * (p.warmup_s + p.block_s) + p.interventions_s
-    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor) as reads:
+    doing = f"measuring {count(p.rounds, 'round')}"
+    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor, doing=doing) as reads:
         plan = [
             Planned(Cell(workload=name, arm=str(arm), round=r), load, reads.serving[arm], arrivals_of(p), p.block_s)
             for name, load in reads.loads.items()
@@ -37,7 +44,18 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
         ]
         measure(reads, plan, p.repeat_disturbed)
         intervene(reads, plan, p)
+        _explain(reads, cluster, p)
     return run
+
+
+def _explain(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> None:
+    """Where scripts went to a replica. Servers of others are spared it at a given rate, and with the short rounds."""
+    if not isinstance(reads.own, Scripted) or not (DECLARED[p.provider].owns or (p.interventions_s and not p.rate)):
+        return
+    primary, *_ = (node.name for node in reads.run.record.nodes if node.role == "primary")
+    if replica := next((node for who in reads.serving.values() for node in who.nodes if node.name != primary), None):
+        with waiting("running EXPLAIN on the primary and on a replica", about_s=explaining.SECONDS):
+            explaining.note_statements(reads.run, reads.own, cluster.node(primary), replica, p.timeout_s)
 
 
 def arrivals_of(p: ReadScaling) -> Arrivals:

@@ -7,6 +7,7 @@ from typing import ClassVar
 from labkit.names import Policy
 from labkit.replication import Level
 from labkit.run.schema.base import Record
+from labkit.run.schema.explained import Executions
 
 
 class Event(Record):
@@ -230,3 +231,15 @@ class Rebuilt(Event):
     kind: str = "rebuilt"
     node: str
     seconds: float
+
+
+# --- read-scaling with scripts --------------------------------------------------------------------------------------
+
+
+class Explained(Event):
+    """A statement of a script, run with EXPLAIN on the primary and on a replica, in turns."""
+
+    kind: str = "explained"
+    statement: str  # its script, with its line if that has several
+    primary: Executions
+    replica: Executions

@@ -62,6 +62,8 @@ class AcceptedScripts:
 
     scripts: tuple[Script, ...]
     refused: tuple[tuple[str, ...], ...]
+    values: Mapping[tuple[str, int], Sequence[bytes | None]] = dataclasses.field(default_factory=dict)
+    """With which the primary ran a statement without an error, by its script's name and its number among the steps."""
 
     @property
     def writes(self) -> tuple[bool, ...]:
@@ -113,7 +115,8 @@ def ask(
             lag = _lag(node, nodes[0]) if i else []
             raise BadInput([*dict.fromkeys(problems), *lag])
         found = found if i else answered  # values and types are those of the first
-    return AcceptedScripts(tuple(found), tuple(map(tuple, refused)))
+    ran = {key: values for key, (values, state) in tried.items() if not state}
+    return AcceptedScripts(tuple(found), tuple(map(tuple, refused)), ran)
 
 
 def _misread(scripts: Sequence[Script], names: set[str]) -> list[str]:

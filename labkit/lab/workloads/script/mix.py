@@ -13,6 +13,7 @@ from labkit import paths
 from labkit.checkers.expectations import NAME
 from labkit.documents import read_text
 from labkit.errors import BadInput
+from labkit.lab.workloads.script import examples
 from labkit.lab.workloads.script.builtins import BUILTINS
 from labkit.lab.workloads.script.commands import Script
 from labkit.lab.workloads.script.reading import read
@@ -80,6 +81,8 @@ def read_setup(setup: str) -> Script:
     """The statements of a file that makes tables. Raises BadInput."""
     if _NO_TEXT.search(setup):
         raise BadInput(_unprintable(setup))
+    if setup in examples.SETUPS:
+        return read_statements(examples.SETUPS[setup], setup)
     path = paths.from_here(Path(setup).expanduser())
     if _is_pipe(path):  # it is read when parameters are checked, and again when there are servers
         raise BadInput(_no_file(path))
@@ -90,13 +93,15 @@ def _text(source: str, known: Collection[str]) -> tuple[str, str]:
     """Name and text of a script."""
     if source in BUILTINS:
         return source, BUILTINS[source]
+    if source in examples.SCRIPTS:
+        return source, examples.SCRIPTS[source]
     path = paths.from_here(Path(source).expanduser())
     if _is_pipe(Path(os.path.realpath(path))):  # one with a name waits for a writer; a shell's <(…) has one
         raise BadInput(_no_file(path))
     if path.suffix or os.access(path, os.F_OK):
         return path.name, read_text(path, _SCRIPT_MIB)
     words = [*known, *BUILTINS]
-    near = difflib.get_close_matches(source, words, n=1)
+    near = difflib.get_close_matches(source, [*words, *examples.SCRIPTS], n=1)
     hint = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(words)}, and paths of scripts"
     raise BadInput(f"{source!r} is no workload; {hint}")
 

@@ -11,9 +11,10 @@ from typing import Final
 import psycopg
 
 from labkit.checkers.expectations import NAME
-from labkit.errors import BadInput, ClusterError, Declined
+from labkit.errors import BadInput, ClusterError, Declined, WaitTimeout
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node
+from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.workloads.script.commands import Script, Statement
 from labkit.progress import notice
 from labkit.remedies import Remedy, advice
@@ -61,6 +62,11 @@ SELECT classid, objid, objsubid, pg_describe_object(classid, objid, objsubid)
 FROM (({_PARTS}) EXCEPT TABLE labkit_setup.made) AS parts (classid, objid, objsubid) ORDER BY objid, objsubid"""
 _UNFORESEEN: Final = re.compile(r"\bdrop\b|\bset\s+search_path\b", re.IGNORECASE)
 """After such a statement it cannot be told beforehand what a file replaces."""
+_UNMARKED: Final = """
+SELECT oid::regclass::text FROM pg_class
+WHERE oid >= 16384 AND relkind IN ('r', 'm') AND relpages > 100 AND relallvisible < relpages / 2"""
+_HELD_BACK: Final = "SELECT slot_name FROM pg_replication_slots WHERE age(xmin) > age(%s::xid)"
+_FEEDBACK_S: Final = 3.0
 _MOST_NAMED: Final = 8
 _Part = tuple[int, int, int]
 _EXISTS: Final = ("42P06", "42P07", "42710", "42723")
@@ -80,6 +86,19 @@ def make_tables(script: Script, primary: Node, *, owned: bool) -> None:
             connection.execute("VACUUM ANALYZE")
         elif made := ", ".join(name for _, name in sorted(set(connection.execute(_TABLES)) - before)):
             connection.execute(f"ANALYZE {made}".encode())
+
+
+def mark_visible(primary: Node) -> None:
+    """Have the pages of large new tables marked as visible to all, as they are on a server that has run for a while.
+
+    VACUUM cannot do that until the replicas' hot_standby_feedback has passed the rows, which takes up to a second. A
+    transaction that is open for longer leaves them unmarked. Raises ClusterError.
+    """
+    with primary.session() as connection, contextlib.suppress(WaitTimeout):
+        if tables := ", ".join(name for (name,) in connection.execute(_UNMARKED)):
+            ((newest,),) = connection.execute("SELECT pg_snapshot_xmax(pg_current_snapshot())::xid::text")
+            wait_until(lambda: not connection.execute(_HELD_BACK, [newest]).fetchone(), _FEEDBACK_S, "feedback")
+            connection.execute(f"VACUUM {tables}".encode())
 
 
 @contextlib.contextmanager

@@ -1,0 +1,50 @@
+"""A cause for a slower replica is named only where plans, pages and times show it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+from labkit.analysis.answers.explained import explanation
+from labkit.run.schema.events import Explained
+from labkit.run.schema.explained import Executions
+
+SCAN = {"plan": ("Aggregate", "  Seq Scan on orders"), "hit": 1622, "read": 0, "temporary": 0, "first_read": 0}
+SCAN |= {"all_visible_rows": 300_000}
+
+
+def side(
+    node: str, ms: float, control_ms: float = 2.0, turns: int = 60, noise: float = 0.2, **other: Any
+) -> Executions:
+    """Noise only ever adds time."""
+    rng = np.random.default_rng(int(node[-1]))
+    took, control = ((least * (1 + rng.exponential(noise, turns))).tolist() for least in (ms, control_ms))
+    return Executions.model_validate({"node": node, "took_ms": took, "control_ms": control} | SCAN | other)
+
+
+@pytest.mark.parametrize(
+    ("primary", "replica", "cause", "evidence"),
+    [
+        (side("pg1", 18), side("pg2", 25), "visibility check", "300,000 rows"),
+        (side("pg1", 18), side("pg2", 18), "no difference", "about as long"),
+        (side("pg1", 18), side("pg2", 25, plan=("Aggregate", "  Index Scan on orders")), "another plan", "Index Scan"),
+        (side("pg1", 18), side("pg2", 25, hit=22, read=1600), "colder cache", "pg2 fetches 1,600"),
+        (side("pg1", 25, hit=22, read=1600), side("pg2", 18), "colder cache", "pg1 fetches 1,600"),
+        (side("pg1", 18), side("pg2", 25, control_ms=2.8), "cannot tell", "less CPU"),
+        (side("pg1", 18), side("pg2", 25, temporary=900), "cannot tell", "work_mem"),
+        (side("pg1", 18, all_visible_rows=0), side("pg2", 25), "cannot tell", "no sequential scan"),
+        (side("pg1", 18), side("pg2", 500), "cannot tell", "no sequential scan"),
+        (side("pg1", 25), side("pg2", 18), "cannot tell", "primary may be busier"),
+        (side("pg1", 18, turns=5), side("pg2", 25, turns=5), "cannot tell", "5 turns"),
+        (side("pg1", 18, turns=6, noise=3), side("pg2", 19, turns=6, noise=3), "cannot tell", "scatter"),
+        (side("pg1", 0.004, noise=0), side("pg2", 0.004, noise=0), "no difference", "about as long"),
+        (side("pg1", 18), side("pg2", 18, first_read=1622), "no difference", "The first time"),
+    ],
+)
+def test_the_cause_follows_from_the_evidence(primary: Executions, replica: Executions, cause: str, evidence: str):
+    found = explanation(Explained(statement="<mine>.sql", primary=primary, replica=replica))
+    assert found.cause == cause
+    assert evidence in str(found)
+    assert "&lt;mine&gt;" in found.html()
