@@ -14,6 +14,7 @@ from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.blocks import Planned
 from labkit.run.schema import Cell
 from labkit.run.store import Run
+from labkit.units import count
 
 
 def concurrency_sweep(parameters: ConcurrencySweep, executor: Executor | None = None) -> Run:
@@ -25,7 +26,8 @@ def concurrency_sweep(parameters: ConcurrencySweep, executor: Executor | None = 
     if p.run_id:
         return recorded(p)
     seconds = len(p.arms) * len(p.levels) * p.rounds * (p.warmup_s + p.step_s) + p.interventions_s
-    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor) as reads:
+    doing = f"trying {count(len(p.levels), 'number')} of users, in {count(p.rounds, 'round')}"
+    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor, doing=doing) as reads:
         plan = [
             Planned(Cell(workload=name, arm=str(arm), round=r), load, reads.serving[arm], Closed(users), p.step_s)
             for name, load in reads.loads.items()

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import atexit
+import functools
 import importlib
 import queue
 import threading
 import time
-from typing import ClassVar, Protocol
+from typing import Protocol
 
 from labkit import interrupts
 from labkit.errors import LabkitError
 from labkit.experiments.hands_on.scene import Button, Scene, Sight
+from labkit.lab import quiet
 
 IDLE_S = 120.0
 """A scene ends when no button was pressed for so long."""
@@ -31,18 +33,16 @@ class Audience(Protocol):
 
 
 class Playing:
-    """Plays from now on, once the scene that played before has ended."""
-
-    _last: ClassVar[Playing | None] = None
+    """Plays from now on. Whatever else this process plays is ended first, and a run that begins ends this."""
 
     def __init__(self, scene: Scene, audience: Audience, idle_s: float = IDLE_S) -> None:
         self._scene, self._audience, self._idle_s = scene, audience, idle_s
         self._pressed: queue.Queue[str | None] = queue.Queue()
         self._why = ""
-        before, Playing._last = Playing._last, self
-        if before is None:
-            _see_to_the_end()
-        self._thread = threading.Thread(target=self._play, args=(before,), name="labkit-scene")
+        _see_to_the_end()
+        quiet.make("Stopped, because something else was started.")
+        quiet.ends(self._end)
+        self._thread = threading.Thread(target=self._play, name="labkit-scene")
         self._thread.start()
 
     def press(self, words: str) -> None:
@@ -58,13 +58,14 @@ class Playing:
         """Until it has ended and its servers are gone."""
         self._thread.join(_ENDING_S)
 
-    def _play(self, before: Playing | None) -> None:
+    def _end(self, why: str) -> None:
+        self.stop(why)
+        self.wait()
+
+    def _play(self) -> None:
         said = "It ended with an error."
         try:
             self._audience.waits(self._scene.starting)
-            if before is not None:
-                before.stop("Stopped, because another one was started.")
-                before.wait()
             with self._scene.running():
                 self._follow()
                 self._audience.waits("deleting the servers")
@@ -101,16 +102,10 @@ class Playing:
         return ""
 
 
-def end_all(why: str = "Python ends") -> None:
-    """End the scene that plays, if one does, and wait for that."""
-    if (last := Playing._last) is not None:
-        last.stop(f"Stopped: {why}.")
-        last.wait()
-
-
+@functools.cache
 def _see_to_the_end() -> None:
     # When Python exits it waits for load generators and threads, before it calls the functions of atexit. Those that
     # are registered here are called in reverse order, so this one must come after the generators' own.
     importlib.import_module("concurrent.futures.process")
-    getattr(threading, "_register_atexit", atexit.register)(end_all)
-    interrupts.before_the_end(end_all)
+    getattr(threading, "_register_atexit", atexit.register)(quiet.make, "Stopped, because Python ends.")
+    interrupts.before_the_end(quiet.make)

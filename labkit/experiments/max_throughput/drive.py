@@ -34,7 +34,8 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
     # The warm-up lasts until the first answers come. At a rate that holds, they come within the limit.
     warmup_s = max(p.warmup_s, p.p99_limit_ms / 1e3)
     seconds = trials * (warmup_s + p.trial_s)
-    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor) as reads:
+    doing = "raising the rate until trials fail"
+    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor, doing=doing) as reads:
         ((name, load),) = reads.loads.items()
         blocks = replace(reads, warmup_s=warmup_s)
 

@@ -37,7 +37,8 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
     if p.run_id:
         return recorded(p)
     seconds = (3 + len(p.little_levels) / 2) * p.block_s + p.comparisons * p.pairs * 2 * (p.pair_block_s + 0.1)
-    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds) as reads:
+    doing = "freezing the server under two tests, then comparing it with itself"
+    with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, doing=doing) as reads:
         ((name, load),) = reads.loads.items()
 
         def drive(arm: str, when: Arrivals, duration_s: float, r: int = 0, warmup_s: float = p.warmup_s) -> None:

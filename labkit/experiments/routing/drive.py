@@ -20,6 +20,7 @@ from labkit.lab.routing.routes import ReadRoute
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.names import Trouble
 from labkit.run.store import Run
+from labkit.units import count
 
 
 def routing(parameters: Routing) -> Run:
@@ -39,7 +40,8 @@ def routing(parameters: Routing) -> Run:
         balancers = {str(route.balancer): version for route, version in versions.items() if route.balancer}
         run.update(versions={**run.record.versions, **balancers}, left_out=[*missing, *no_patroni])
         beside = AlsoSampled(pids={SERVICE: pids})
-        with reading(p, run, cluster, _seconds(p, len(routes)), beside=beside) as reads:
+        doing = f"trying {count(len(routes), 'route')}"
+        with reading(p, run, cluster, _seconds(p, len(routes)), beside=beside, doing=doing) as reads:
             _check_reads_only(reads)
             with opened(run, cluster, routes, p, max(p.connections, p.pool), pids) as ways:
                 measure_routes(reads, routes, ways, p)

@@ -58,10 +58,16 @@ def answer(run: Run) -> Answer:
 
 def picture(run: Run) -> Chart | None:
     """What replicas changed, and the mean latency in its parts where these are known."""
-    parts, rates = attribution.shares(run), changes.of_arms(run, REPLICAS, PRIMARY, _RATE)
+    rates, time = changes.of_arms(run, REPLICAS, PRIMARY, _RATE), time_bars(run)
     changed: list[Chart] = [Changes(rates, _SIDES)] if rates else []
+    return Below([*changed, time]) if time else next(iter(changed), None)
+
+
+def time_bars(run: Run) -> Bars | None:
+    """The mean latency of each load and arm in its parts; None where these are not known."""
+    parts = attribution.shares(run)
     if parts.empty or _not_added_up(run):
-        return changed[0] if changed else None
+        return None
     bars = [
         Bar(
             f"{workload}, {arm_words(str(arm))}",
@@ -71,7 +77,7 @@ def picture(run: Run) -> Chart | None:
         )
         for (workload, arm), rows in parts.groupby(["workload", "arm"], sort=False)
     ]
-    return Below([*changed, Bars("Where the time of a request goes", bars, hint="mean latency")])
+    return Bars("Where the time of a request goes", bars, hint="mean latency")
 
 
 def _part(row: Any) -> Part:

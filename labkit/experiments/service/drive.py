@@ -34,6 +34,7 @@ from labkit.run import layout
 from labkit.run.schema import Cell
 from labkit.run.store import Run
 
+_DOING = "asking through the service and past it, in turns"
 _STEP_WARMUP_S = 0.5
 """At most, of a pool size or a policy: they are compared with each other, and all are as short."""
 
@@ -52,7 +53,7 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
         notice(OPEN_TO_ALL)
         services = _Services(run, p)
         made = k6.generators if p.generator == "k6" else None
-        with reading(p, run, cluster, _seconds(p), executor, services.beside, made) as reads:
+        with reading(p, run, cluster, _seconds(p), executor, services.beside, made, doing=_DOING) as reads:
             run.update(planned=_planned(p))
             with contextlib.ExitStack() as ends:
                 served = {

@@ -69,13 +69,17 @@ def table(run: Run) -> pd.DataFrame:
     return Words(pd.DataFrame.from_dict(rows, orient="index").fillna(""))
 
 
+def slowest_pick_ns(run: Run) -> float | None:
+    """The upper limit of what a pick with the mutex takes; None if none was timed."""
+    locked = [cost.pick_ns for cost in run.events_of(PickCost) if cost.policy == LOCKED]
+    return max((digits.known(float(intervals.median(ns)[2])) or max(ns) for ns in locked), default=None)
+
+
 def note(run: Run) -> list[str]:
     """How much of the original's loss a mutex explains, by the slowest picks; empty if none was timed."""
-    locked = [cost for cost in run.events_of(PickCost) if cost.policy == LOCKED]
-    if not locked:
+    if (most_ns := slowest_pick_ns(run)) is None:
         return []
     original = claim()
-    most_ns = max(digits.known(float(intervals.median(cost.pick_ns)[2])) or max(cost.pick_ns) for cost in locked)
     explained = most_ns / original.needed_ns
     says = f"explains at most {digits.percent(explained, math.ceil)} of" if explained < 1 else "may explain"
     return [

@@ -1,0 +1,82 @@
+"""Lesson 15: what replicas do depends on the query, and EXPLAIN on both servers says why."""
+
+from __future__ import annotations
+
+from labkit.analysis import frames
+from labkit.analysis.answers import changes, digits
+from labkit.analysis.answers.explained import Explanation, scans
+from labkit.experiments.read_scaling.findings import explanations
+from labkit.experiments.teaching.declared import Lesson, Question, Seen
+from labkit.lab.workloads.script import examples
+from labkit.names import PRIMARY_ONLY, REPLICAS
+from labkit.run.store import Run
+
+_SAME, _OTHER = "the same plan", "another plan"
+_UNEXPLAINED = Seen(None, "No statement of it was run with EXPLAIN on both servers.")
+
+
+def _share(run: Run) -> Seen:
+    if frames.is_open(run):
+        return Seen(None, "At a fixed rate both sides answer what was asked for: compare their latencies.")
+    row = changes.of_arms(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
+    if row.change is None or changes.gain([row]).shown == "nothing":
+        return Seen(None, "The rounds disagree too much.")
+    rates = f"The primary alone answered {digits.figure(row.before)} a second, the replicas {digits.figure(row.value)}"
+    return Seen(100 * (1 + row.change), f"{rates}: {digits.change(row.change)} (range: {digits.range_of(row)} %).")
+
+
+def _longest(run: Run) -> Explanation | None:
+    return max(explanations(run), key=lambda found: min(found.measured.primary.took_ms), default=None)
+
+
+def _plan(run: Run) -> Seen:
+    if (found := _longest(run)) is None:
+        return _UNEXPLAINED
+    sides = found.measured.primary, found.measured.replica
+    said = " ".join(f"On {side.node}: {scans(side)}, {side.hit + side.read:,} pages." for side in sides)
+    if sides[0].plan == sides[1].plan:
+        return Seen(_SAME, f"{said} A replica has the primary's tables, indexes and statistics.")
+    return Seen(_OTHER, f"{said} Compare the settings of the two.")
+
+
+def _longer(run: Run) -> Seen:
+    if (found := _longest(run)) is None:
+        return _UNEXPLAINED
+    return Seen(found.ratio if found.is_ratio_known else None, str(found))
+
+
+LESSON = Lesson(
+    experiment="read-scaling",
+    shown={
+        "workload": "the query: an example, or a file such as mine.sql",
+        "setup": "its tables: an example, a file of SQL statements, or empty if they are there",
+        "vus": "users; each asks again as soon as it has its answer",
+    },
+    questions=(
+        Question("How many queries will the replicas answer, if the primary's are 100 %?", _share, unit="%"),
+        Question("Which plan will a replica choose for the query?", _plan, choices=(_SAME, _OTHER)),
+        Question("With nobody else there, how many times as long will the query take on a replica?", _longer, unit="×"),
+    ),
+    quick_s=35,
+    defaults={
+        "workload": "select-only",
+        "arms": f"{PRIMARY_ONLY},{REPLICAS}",
+        "vus": 50,
+        "connections": 16,
+        "duration_s": 6.0,
+        "rounds": 12,
+        "interventions_s": 10.0,
+    },
+    quick={
+        "workload": "example:count-orders",
+        "setup": examples.TABLE,
+        "vus": 8,
+        "connections": 8,
+        "duration_s": 6,
+        "rounds": 8,
+        "warmup_s": 0.2,
+        "repeat_disturbed": 0,
+        "interventions_s": 0,
+    },
+    sample="406775",
+)
