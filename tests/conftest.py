@@ -15,7 +15,7 @@ iri_grammar.build_on_demand()  # before a test imports nbformat, which then take
 
 pytest_plugins = ["fix_cluster", "fix_consistency", "fix_driven", "fix_http", "fix_load", "fix_managed"]
 pytest_plugins += ["fix_managers", "fix_providers", "fix_runs", "fix_service", "fix_browser", "fix_neighbours"]
-pytest_plugins += ["fix_attached", "fix_mending"]
+pytest_plugins += ["fix_attached", "fix_mending", "fix_notebooks"]
 
 # A shell starts what it runs in the background with Ctrl-C ignored, and every program started from there inherits that.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -1,12 +1,40 @@
-"""What an executed notebook shows."""
+"""Cells that are executed in this process, and what an executed notebook shows."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
 
-import nbformat
+import pytest
 
 from labkit.analysis.report.figures import least_width
+
+if TYPE_CHECKING:
+    import nbformat
+
+Jupyter = Callable[..., str]
+
+
+@pytest.fixture
+def jupyter(capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Jupyter]:
+    """Executes cells one after another, and gives what the last one showed."""
+    from IPython.core.interactiveshell import InteractiveShell  # slow to load, and few tests need it
+    from traitlets.config import Config
+
+    monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
+    shell = InteractiveShell.instance(colors="nocolor", config=Config({"HistoryManager": {"enabled": False}}))
+
+    def execute(*cells: str) -> str:
+        for cell in cells:
+            capsys.readouterr()
+            shell.run_cell(cell, store_history=True)
+        return "".join(capsys.readouterr())
+
+    yield execute
+    shell.restore_sys_module_state()
+    InteractiveShell.clear_instance()
 
 
 def figures(document: nbformat.NotebookNode) -> list[nbformat.NotebookNode]:

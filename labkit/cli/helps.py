@@ -80,6 +80,7 @@ def experiments(formatter: click.HelpFormatter, words: Sequence[str]) -> None:
     with formatter.section(kind.name):
         formatter.write_text(kind.question)
         formatter.write_text(f"With the defaults it takes about {course.takes(kind.notebook)}.")
+        formatter.write_text("-p quick=true runs the short version; what you set besides wins.")
     rows = sorted(kind.parameters.table(), key=lambda row: row["name"] not in kind.key_parameters)
     with formatter.section("Parameters and their defaults (set one with -p NAME=VALUE)"):
         formatter.write_dl([_parameter(row) for row in rows], col_max=26)

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from fix_notebooks import Jupyter
 from fix_runs import Recipe, build
-from IPython.core.interactiveshell import InteractiveShell
-from traitlets.config import Config
 
 import labkit
 from labkit import paths
@@ -21,24 +19,6 @@ from labkit.errors import BadInput, RunError
 SAMPLE = "422c93"
 """A failover with 10 writers."""
 CHECK = "import labkit\np = labkit.Failover.from_notebook(globals())"
-Jupyter = Callable[..., str]
-
-
-@pytest.fixture
-def jupyter(capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Jupyter]:
-    """Executes cells one after another, and gives what the last one showed."""
-    monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
-    shell = InteractiveShell.instance(colors="nocolor", config=Config({"HistoryManager": {"enabled": False}}))
-
-    def execute(*cells: str) -> str:
-        for cell in cells:
-            capsys.readouterr()
-            shell.run_cell(cell, store_history=True)
-        return "".join(capsys.readouterr())
-
-    yield execute
-    shell.restore_sys_module_state()
-    InteractiveShell.clear_instance()
 
 
 def test_a_misspelt_name_in_the_parameter_cell_is_refused_until_it_is_mended(jupyter: Jupyter) -> None:

@@ -22,6 +22,7 @@ from fix_notebooks import figures, smallest_px
 from fix_runs import Recipe, build
 
 from labkit import paths
+from labkit.analysis.report.sections import IN_PERSON
 from labkit.experiments import course
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.run.schema import Scalar
@@ -145,6 +146,7 @@ def drawn(home: Path, name: str) -> int:
     """The number of figures and charts of an executed lesson; their text has nine pixels on a narrow page."""
     document = nbformat.read(home / f"done-{name}.ipynb", as_version=4)
     assert all(smallest_px(output.data["image/svg+xml"], 400) >= 9 for output in figures(document)), name
+    document.cells = [cell for cell in document.cells if not {"lesson", *IN_PERSON} & {*cell.metadata.get("tags", [])}]
     shown = [output.get("data", {}) for cell in document.cells for output in cell.get("outputs", [])]
     return len(figures(document)) + sum('<div class="lk">' in data.get("text/html", "") for data in shown)
 

@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import ast
+import itertools
 import re
+from pathlib import Path
 
 import nbformat
 import pytest
+from papermill.translators import PythonTranslator
 
 from labkit import paths
-from labkit.experiments.catalogue import EXPERIMENTS
+from labkit.experiments import course
+from labkit.experiments.catalogue import EXPERIMENTS, defaults
+from labkit.experiments.teaching.declared import declared
+from labkit.experiments.teaching.more import cells_of
 
 NOTEBOOKS = sorted(path for path in paths.notebooks().glob("*.ipynb") if not path.is_symlink())
+DRIVING = [path for path in course.notebooks() if "run_id" in course.defaults(path)]
+EACH = pytest.mark.parametrize("path", course.notebooks(), ids=lambda path: path.stem)
 MOST_LINES = 10
 # Showing a frame or a figure: what the sentence before it should prepare for.
-FIGURES = ("plots.", "figures.")
+FIGURES = ("plots.", "figures.", "lesson.picture(")
 
 
 @pytest.fixture(params=NOTEBOOKS, ids=lambda path: path.stem)
@@ -26,8 +34,14 @@ def code(notebook: nbformat.NotebookNode) -> list[nbformat.NotebookNode]:
     return [cell for cell in notebook.cells if cell.cell_type == "code"]
 
 
-def is_parameters(cell: nbformat.NotebookNode) -> bool:
-    return "parameters" in cell.metadata.get("tags", [])
+def tagged(notebook: nbformat.NotebookNode, *tags: str) -> list[nbformat.NotebookNode]:
+    return [cell for cell in notebook.cells if {*tags} & {*cell.metadata.get("tags", [])}]
+
+
+def with_more(path: Path) -> list[nbformat.NotebookNode]:
+    """The cells of a lesson, then those that open on request."""
+    more = cells_of(course.more(path.name).read_text(encoding="utf-8"))
+    return [*nbformat.read(path, as_version=4).cells, *map(nbformat.from_dict, more)]
 
 
 def test_there_are_notebooks() -> None:
@@ -41,58 +55,72 @@ def test_the_first_heading_is_a_question(notebook: nbformat.NotebookNode) -> Non
     assert first.source.splitlines()[0].endswith("?")
 
 
-def test_sections_begin_with_what_you_need_and_end_with_what_we_learned(notebook: nbformat.NotebookNode) -> None:
-    lines = [line for cell in notebook.cells if cell.cell_type == "markdown" for line in cell.source.splitlines()]
-    sections = [line.removeprefix("## ") for line in lines if line.startswith("## ")]
-    assert sections[:2] == ["What you need", "Parameters"]
-    assert sections[-1] == "What we learned"
+@EACH
+def test_a_lesson_asks_three_questions_shows_one_picture_and_answers(path: Path) -> None:
+    notebook, lesson = nbformat.read(path, as_version=4), declared(path.name)
+    text = "\n".join(cell.source for cell in code(notebook))
+    assert f'lesson = labkit.lesson("{path.name.partition("_")[0]}", globals())' in text
+    assert re.findall(r"(?m)^lesson\.(guess|picture|answers|more)\(", text) == ["guess", "picture", "answers", "more"]
+    assert tagged(notebook, "more") == notebook.cells[-1:]
+    assert len(lesson.questions) == 3
+    assert all(not (each.unit and each.choices) for each in lesson.questions)
 
 
-def test_parameters_are_scalars_each_with_a_comment(notebook: nbformat.NotebookNode) -> None:
-    cells = [cell for cell in code(notebook) if is_parameters(cell)]
-    assert len(cells) == 1
-    assert code(notebook)[0] is cells[0]
-    statements = ast.parse(cells[0].source).body
-    assert len(statements) == len(cells[0].source.splitlines())
-    for statement, line in zip(statements, cells[0].source.splitlines(), strict=True):
+@EACH
+def test_it_shows_three_to_five_parameters_each_a_scalar_with_a_comment(path: Path) -> None:
+    notebook = nbformat.read(path, as_version=4)
+    (cell,) = [cell for cell in tagged(notebook, "shown", "parameters") if cell.cell_type == "code"]
+    statements, lines = ast.parse(cell.source).body, cell.source.splitlines()
+    assert 3 <= len(lines) <= 5
+    assert lines[0].startswith("quick = True")
+    for statement, line in zip(statements, lines, strict=True):
         assert isinstance(statement, ast.Assign)
         assert isinstance(ast.literal_eval(statement.value), str | int | float | bool)
         assert "  # " in line
 
 
-def test_cells_are_short_and_define_nothing(notebook: nbformat.NotebookNode) -> None:
-    for cell in code(notebook):
+@pytest.mark.parametrize("path", DRIVING, ids=lambda path: path.stem)
+def test_papermill_knows_every_parameter_and_sets_it_after_the_few_that_are_shown(path: Path) -> None:
+    notebook, lesson = nbformat.read(path, as_version=4), declared(path.name)
+    (shown,), (listed,) = tagged(notebook, "shown"), tagged(notebook, "parameters")
+    assert notebook.cells.index(listed) == notebook.cells.index(shown) + 1
+    known = {each.name: ast.literal_eval(each.default) for each in PythonTranslator.inspect(listed)}
+    assert known == {"quick": False, **defaults(lesson.experiment), **lesson.defaults}
+
+
+@EACH
+def test_cells_are_short_and_define_nothing(path: Path) -> None:
+    for cell in (cell for cell in with_more(path) if cell.cell_type == "code"):
         tree = ast.parse(cell.source)
         made = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Try, ast.Lambda)
         assert not [node for node in ast.walk(tree) if isinstance(node, made)], cell.source
-        assert is_parameters(cell) or len(cell.source.splitlines()) <= MOST_LINES, cell.source
+        assert len(cell.source.splitlines()) <= MOST_LINES, cell.source
 
 
-def test_a_figure_follows_a_sentence_that_says_what_to_look_for(notebook: nbformat.NotebookNode) -> None:
-    for before, cell in zip(notebook.cells[:-1], notebook.cells[1:], strict=True):
+@EACH
+def test_a_figure_follows_a_sentence_that_says_what_to_look_for(path: Path) -> None:
+    for before, cell in itertools.pairwise(with_more(path)):
         if cell.cell_type == "code" and any(name in cell.source for name in FIGURES):
             assert before.cell_type == "markdown", cell.source
             assert len(before.source.split()) >= 10, before.source
 
 
-def test_conclusions_are_computed(notebook: nbformat.NotebookNode) -> None:
-    assert notebook.cells[-1].cell_type == "code"
-    if "run_id" in code(notebook)[0].source:
-        assert "fail_if" in code(notebook)[0].source
-        assert notebook.cells[-1].source == "labkit.verdicts(run, p.fail_if)"
+@pytest.mark.parametrize("path", DRIVING, ids=lambda path: path.stem)
+def test_a_batch_ends_with_the_verdicts_and_no_cell_takes_the_name_of_a_parameter(path: Path) -> None:
+    """The check of the parameters would take that variable for one when it is run again."""
+    assert with_more(path)[-1].source == "labkit.verdicts(run, p.fail_if)"
+    notebook = nbformat.read(path, as_version=4)
+    later = "\n".join(cell.source for cell in code(notebook) if cell not in tagged(notebook, "shown"))
+    assert course.defaults(path).keys().isdisjoint(re.findall(r"(?m)^(\w+) = ", later))
 
 
-def test_no_later_cell_takes_the_name_of_a_parameter(notebook: nbformat.NotebookNode) -> None:
-    """The check of the parameters would refuse its value when it is run again."""
-    first, *later = ({*re.findall(r"^(\w+) = ", cell.source, re.MULTILINE)} for cell in code(notebook))
-    assert first.isdisjoint(set().union(*later))
+@EACH
+def test_it_says_how_long_the_full_version_takes(path: Path) -> None:
+    assert re.search(r"(seconds|minutes?)\b", course.takes(path.name))
 
 
-def test_it_says_how_long_it_takes_and_how_to_keep_it_as_a_page(notebook: nbformat.NotebookNode) -> None:
-    need = next(cell.source for cell in notebook.cells if cell.source.startswith("## What you need"))
-    assert re.search(r"takes about [\w ]*(seconds|minutes?)\b", need)
-    (by_hand,) = [cell for cell in notebook.cells if "by-hand" in cell.metadata.get("tags", [])]
-    assert re.search(r"`(run\.report\(\)|labkit compare RUN RUN)`", by_hand.source)
+def test_the_short_versions_together_take_a_quarter_of_an_hour_at_most() -> None:
+    assert sum(declared(path.name).quick_s for path in course.notebooks()) <= 15 * 60
 
 
 def test_git_holds_no_outputs_and_any_python_runs_it(notebook: nbformat.NotebookNode) -> None:
@@ -101,10 +129,3 @@ def test_git_holds_no_outputs_and_any_python_runs_it(notebook: nbformat.Notebook
         assert cell.execution_count is None
     assert notebook.metadata.kernelspec.name == "python3"
     nbformat.validate(notebook)
-
-
-@pytest.mark.parametrize("experiment", EXPERIMENTS.values(), ids=lambda experiment: experiment.name)
-def test_an_experiment_s_notebook_checks_its_parameters_and_names_its_quick_preset(experiment) -> None:
-    text = experiment.notebook_path.read_text(encoding="utf-8")
-    assert f'labkit.from_notebook("{experiment.name}", globals())' in text.replace('\\"', '"')
-    assert f"`labkit run {experiment.name} -f configs/experiments/quick/{experiment.name}.yaml`" in text

@@ -1,13 +1,14 @@
 """Progress: a bar, or a few lines."""
 
+import contextlib
 import io
 import subprocess
 import sys
+from types import SimpleNamespace
 
+import IPython.display
 import nbformat
 import pytest
-import tqdm.auto
-import tqdm.notebook
 
 from labkit import progress
 from labkit.progress import Progress
@@ -67,15 +68,26 @@ def test_a_bar_that_ends_is_full_and_one_that_is_interrupted_is_not(monkeypatch)
     assert "100%" in terminal.getvalue()
 
 
-def test_a_notebook_s_bar_ends_full_and_not_red_if_less_was_to_be_done(monkeypatch):
-    monkeypatch.setattr(sys, "stderr", Terminal())
-    monkeypatch.setattr(tqdm.auto, "tqdm", tqdm.notebook.tqdm)
-    with Progress("measuring", 3.7, "s") as bar:
-        widget = bar._shows._bar.container.children[1]
-        for tenths in range(1, 29):
-            bar.update(tenths / 10)
-    assert widget.bar_style != "danger"
-    assert widget.max == 2.8
+def test_a_notebook_says_at_once_what_it_waits_for_and_afterwards_how_it_ended(monkeypatch):
+    lines: list[str] = []
+
+    def show(data, **_):
+        lines.append(data["text/html"])
+        return SimpleNamespace(update=show)
+
+    kernel = SimpleNamespace(get_parent=lambda: {"content": {"allow_stdin": True}})
+    monkeypatch.setattr(IPython, "get_ipython", lambda: SimpleNamespace(kernel=kernel))
+    monkeypatch.setattr(IPython.display, "display", show)
+    with progress.waiting("creating <3> servers", about_s=5):
+        assert "creating &lt;3&gt; servers (5 s)" in lines[-1]
+    assert "✓" in lines[-1]
+    with contextlib.suppress(KeyboardInterrupt), Progress("measuring 4 trials", 4, "trials", about_s=30):
+        with progress.waiting("cutting the link", about_s=2):
+            assert "measuring 4 trials (30 s)" in lines[-1]
+            assert "cutting the link (2 s)" in lines[-1]
+        assert "cutting" not in lines[-1]
+        raise KeyboardInterrupt
+    assert "stopped" in lines[-1]
 
 
 def test_a_file_gets_a_few_plain_lines_of_the_outermost_work_that_takes_long(monkeypatch):

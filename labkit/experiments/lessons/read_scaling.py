@@ -6,7 +6,7 @@ import math
 
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits
-from labkit.analysis.charts import Bar, Bars, Below, Chart, Tone
+from labkit.analysis.charts import Bar, Bars, Below, Chart
 from labkit.analysis.frames.host_cpu import account_of
 from labkit.analysis.frames.recorded import counted
 from labkit.experiments.teaching.declared import Lesson, Question, Seen
@@ -16,7 +16,6 @@ from labkit.run.store import Run
 from labkit.units import count
 
 _WAITING, _WORKING = "waiting for a connection", "being answered"
-_TONES: dict[str, Tone] = {"better": "green", "worse": "red", "nothing": "blue"}
 
 
 def _rows(run: Run) -> list[Row]:
@@ -57,6 +56,8 @@ def _idle(run: Run) -> Seen:
     idle, cores = account.idle / account.cores, count(account.cores, "core")
     used = f"Of {cores}, the servers used {digits.rough(sum(account.servers.values()))}"
     used += f" and the program that plays the users {digits.rough(account.generator)}."
+    if account.disturbed:
+        used += f" Other programs took {digits.rough(account.taken)}."
     if account.used_up:
         return Seen(100 * idle, f"{used} A replica on this machine brings no core along: it has to share these.")
     return Seen(100 * idle, f"{used} The primary was free to take what was left, and did not need it.")
@@ -73,7 +74,7 @@ def _bars(row: Row, replicas: int, most: float) -> Bars:
     text = "no range" if times is None else f"{digits.figure(times)} ×"
     bars = [
         Bar("the primary alone", 1.0, "1 ×", f"{digits.figure(row.before)}/s", tone="blue"),
-        Bar(count(replicas, "replica"), times, text, f"{digits.figure(row.value)}/s", low, high, _TONES[row.shows]),
+        Bar(count(replicas, "replica"), times, text, f"{digits.figure(row.value)}/s", low, high, "red"),
         Bar("what was promised", float(replicas), f"{replicas} ×", tone="grey"),
     ]
     return Bars("Reads per second", bars, hint=row.label, most=most)

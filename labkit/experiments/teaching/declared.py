@@ -64,7 +64,11 @@ class Lesson:
 
     def short(self) -> dict[str, Scalar]:
         """What `quick` sets."""
-        return dict(quick.preset(self.parameters) if self.quick is None else self.quick)
+        if self.quick is not None:
+            return dict(self.quick)
+        written = quick.preset(self.parameters)  # as texts
+        parsed = self.parameters.build(written).as_dict()
+        return {name: parsed[name] for name in written}
 
     def cell(self) -> dict[str, Scalar]:
         """Its parameter cell as it comes, with the values of the short version."""

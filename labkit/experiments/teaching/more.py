@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from labkit.analysis.answers.html import with_code
 from labkit.analysis.report.cells import Cells
 from labkit.errors import LabkitError
 from labkit.experiments.teaching.cards import card
@@ -40,7 +41,7 @@ def outputs(cells: Sequence[NotebookCell], executing: Cells) -> Iterator[dict[st
             yield {"output_type": "display_data", "data": data, "metadata": each.get("metadata", {})}
 
 
-def closed(cells: Sequence[NotebookCell], variables: Mapping[str, Any]) -> Any:
+def closed(cells: Sequence[NotebookCell], variables: Mapping[str, Any], note: str = "") -> Any:
     """A widget with a button for each heading, which opens and closes its section."""
     import ipywidgets
 
@@ -61,7 +62,8 @@ def closed(cells: Sequence[NotebookCell], variables: Mapping[str, Any]) -> Any:
 
     made = [section(heading, own) for heading, own in _sections(cells).items() if _adds(heading, own)]
     buttons = ipywidgets.HBox([button for button, _ in made], layout={"flex_flow": "row wrap"})
-    return card([ipywidgets.HTML("<b>More</b> tables and figures, if you want them:"), buttons, *(p for _, p in made)])
+    offer = ipywidgets.HTML(f"<b>More</b> tables and figures, if you want them. {with_code(note)}")
+    return card([offer, buttons, *(place for _, place in made)])
 
 
 def _computed(before: Sequence[NotebookCell], own: Sequence[NotebookCell], executing: Cells) -> list[dict[str, Any]]:

@@ -37,6 +37,7 @@ class TakenLesson:
         self._guesses = _GUESSES.setdefault(notebook, {})
         self._answered: tuple[Any, list[tuple[Seen, Seen | None]]] | None = None
         self._run: Run | None = None
+        self._note = ""
         self.p: Any = given.parameters(self._lesson, namespace) if self._lesson.experiment else None
 
     @property
@@ -70,11 +71,13 @@ class TakenLesson:
             assert self._lesson.picture is not None
             return pictures.Pictured(tag("div.lk", pictures.drawn(self._lesson.picture(*subject))), {})
         (run,) = subject
-        self._run, carried = run, run._repr_mimebundle_()
+        self._run, self._note, carried = run, "", run._repr_mimebundle_()
         if "text/html" not in carried:  # it has no answer
             return run
         seen = self._seen(self._lesson.questions[0], run)
         if seen.value is None and (sample := self._sample_for(run)):
+            add = f'add `run_id = "{sample.id.rpartition("-")[2]}"` to the parameters'
+            self._note = f"They are of your run, which cannot tell. For those of the recorded one, {add}."
             both = pictures.beside(run, self._drawn(run), seen.says, sample, self._drawn(sample))
             return pictures.Pictured(both, carried)
         return pictures.Pictured(pictures.alone(run, self._drawn(run)), carried)
@@ -108,7 +111,7 @@ class TakenLesson:
             for each in more.outputs(cells, Cells([], echo=False, variables=variables)):
                 display(each["data"], metadata=each["metadata"], raw=True)  # type: ignore[no-untyped-call]
             return None
-        self.show(more.closed(cells, variables))
+        self.show(more.closed(cells, variables, self._note))
         if self._run is not None and self.p.fail_if != "never":
             catalogue.verdicts(self._run, self.p.fail_if)
         return None

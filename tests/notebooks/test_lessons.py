@@ -1,0 +1,143 @@
+"""What all lessons share: whose values count, the guesses, a run that cannot tell, and what opens on request."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import IPython
+import IPython.display
+import pytest
+from fix_cli import invoke
+from fix_notebooks import Jupyter
+
+import labkit
+from labkit import paths
+from labkit.errors import BadInput
+from labkit.experiments import catalogue, course, quick
+from labkit.experiments.teaching.declared import declared
+from labkit.run.store import RUN_MIME, RunStore
+
+CLEAR, UNCLEAR = "bda1f1", "777bd0"
+"""Samples of read-scaling: one shows that there is no gain, in the other the machine's speed changed."""
+DRIVING = [notebook for notebook in course.LESSONS if "run_id" in course.defaults(paths.notebooks() / notebook)]
+
+
+def cell(notebook: str = course.LESSONS[1]) -> str:
+    """The parameter cell as it comes."""
+    return "".join(f"{name} = {value!r}\n" for name, value in declared(notebook).cell().items())
+
+
+def taken(jupyter: Jupyter, *cells: str, number: str = "01") -> Any:
+    said = jupyter(*cells, f"import labkit\nlesson = None\nlesson = labkit.lesson('{number}', globals())")
+    return IPython.get_ipython().user_ns["lesson"] or said
+
+
+@pytest.fixture
+def person(jupyter: Jupyter, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """Somebody can type at the kernel. Gives what is displayed to them, updates too."""
+    del jupyter  # makes the shell
+    shown: list[Any] = []
+    kernel = SimpleNamespace(get_parent=lambda: {"content": {"allow_stdin": True}})
+    monkeypatch.setattr(IPython.get_ipython(), "kernel", kernel, raising=False)
+    monkeypatch.setattr(
+        IPython.display, "display", lambda thing, **_: shown.append(thing) or SimpleNamespace(update=shown.append)
+    )
+    return shown
+
+
+@pytest.mark.parametrize("notebook", DRIVING)
+def test_a_batch_runs_the_full_version_unless_it_is_given_quick(jupyter: Jupyter, notebook: str) -> None:
+    lesson, number = declared(notebook), notebook.partition("_")[0]
+    full = taken(jupyter, cell(notebook), number=number)
+    assert full.p == lesson.parameters.build(lesson.defaults)
+    assert not full.live
+    short = taken(jupyter, cell(notebook), "# Parameters\nquick = True\nseed = 7", number=number)
+    assert short.p == lesson.parameters.build({**lesson.defaults, **lesson.short(), "seed": 7})
+
+
+def test_in_a_batch_edited_lines_count_and_papermill_wins(jupyter: Jupyter) -> None:
+    p = taken(jupyter, cell() + "connections = 8\nrounds = 5", "# Parameters\nrounds = 4\nvus = 200").p
+    assert (p.connections, p.rounds, p.vus, p.users) == (8, 4, 200, 1_000_000)
+
+
+@pytest.mark.usefixtures("person")
+def test_for_a_person_every_line_counts_until_it_is_deleted(jupyter: Jupyter) -> None:
+    lesson = taken(jupyter, cell() + "users = 5000")
+    assert lesson.live
+    assert (lesson.p.users, lesson.p.vus, lesson.p.duration_s) == (5000, 200, 6)
+    assert taken(jupyter, cell()).p.users == 20_000
+    p = taken(jupyter, cell().replace("True", "False")).p
+    assert (p.users, p.vus, p.duration_s) == (1_000_000, 200, 18)
+    assert not taken(jupyter, cell() + f"run_id = '{CLEAR}'").live
+
+
+def test_what_is_not_shown_is_checked_too_and_all_at_once(jupyter: Jupyter) -> None:
+    said = taken(jupyter, cell() + "quick = 'soon'\nrounds = 0\nwarmup = 1")
+    assert "3 problems" in said
+    assert "did you mean 'warmup_s'" in said
+    assert "there is no lesson '99'" in taken(jupyter, cell(), number="99")
+
+
+def test_quick_outside_of_notebooks_fills_in_what_is_not_given() -> None:
+    p = labkit.ReadScaling.build(quick.shortened(labkit.ReadScaling, {"quick": "true", "users": 7000, "rate": 100}))
+    assert (p.users, p.rounds, p.vus) == (7000, int(quick.preset(labkit.ReadScaling)["rounds"]), 0)
+    assert labkit.run("read-scaling", quick=True, run_id=CLEAR).id.endswith(CLEAR)
+    assert "quick: 'soon' is not true or false" in invoke("run", "failover", "-p", "quick=soon").output
+    with pytest.raises(BadInput, match="2 problems"):
+        labkit.run("failover", quick=3, writers=0)
+
+
+def test_a_guess_is_held_against_the_run_also_one_that_comes_late(jupyter: Jupyter, person: list[Any]) -> None:
+    lesson = taken(jupyter, cell() + f"run_id = '{CLEAR}'")
+    times, where, idle = (row.children[0] for row in lesson.guess().children[2::2])
+    times.value, idle.value = "2", "<b>none</b>"
+    lesson.answers(run := lesson.run())
+    assert f"You guessed 2 times. It was {1 + run.answer.rows[0].change:.2g} times." in person[-1].title
+    assert "&lt;b&gt;none" in person[-1].html()
+    assert "Right." not in person[-1].title
+    where.value = "waiting for a connection"
+    assert "Right." in person[-1].title
+    assert taken(jupyter, cell()).guess().children[2].children[0].value == "2"
+
+
+def test_a_run_that_cannot_tell_says_why_beside_the_sample(jupyter: Jupyter, person: list[Any]) -> None:
+    lesson = taken(jupyter, cell() + f"run_id = '{UNCLEAR}'")
+    shown = lesson.picture(run := lesson.run())._repr_mimebundle_()
+    assert shown[RUN_MIME]["id"] == run.id
+    assert shown["text/html"].count("<figure") == 2
+    assert "speed changed by a factor of 2.8" in shown["text/html"]
+    lesson.answers(run)
+    assert [reply.recorded is not None for reply in person[-1].replies] == [True, False, False]
+    assert lesson.picture(labkit.open_run(CLEAR))._repr_mimebundle_()["text/html"].count("<figure") == 1
+
+
+def test_a_section_is_computed_when_it_is_opened(jupyter: Jupyter, person: list[Any]) -> None:
+    lesson = taken(jupyter, cell(course.LESSONS[2]) + "run_id = 'latest'", number="02")
+    jupyter("run = labkit.open_run('33c641')")
+    lesson.more()
+    _, _, buttons, *places = person[-1].children
+    assert not any(place.outputs for place in places)
+    button = next(each for each in buttons.children if each.description == "What was the limit?")
+    button.value = True
+    (opened,) = [place for place in places if place.outputs]
+    assert {output["output_type"] for output in opened.outputs} == {"display_data"}
+    assert sum("<table" in output["data"].get("text/html", "") for output in opened.outputs) >= 3
+
+
+def test_the_report_has_what_the_lesson_leaves_out_and_no_guesses(tmp_path: Path) -> None:
+    page = catalogue.report_at(labkit.open_run(CLEAR), tmp_path / "page.html").read_text(encoding="utf-8")
+    for words in ("What was the bottleneck?", "labkit.tables.littles_law(run)", "max_in_flight = 10_000"):
+        assert words in page
+    assert "lesson.guess()" not in page
+    assert page.count("<h3>The run<") == 1
+
+
+@pytest.mark.parametrize("notebook", DRIVING)
+def test_the_sample_of_a_lesson_answers_its_first_question(notebook: str) -> None:
+    lesson, samples = declared(notebook), RunStore(paths.sample_runs())
+    name = [name for name in samples.ids(lesson.experiment) if lesson.sample in name][-1]
+    first = lesson.questions[0]
+    seen = first.find(labkit.open_run(samples.root / name))
+    assert seen.value in first.choices if first.choices else isinstance(seen.value, int | float)
