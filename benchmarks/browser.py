@@ -18,7 +18,7 @@ from labkit.analysis.report import pdf
 from labkit.lab.cluster.waiting import wait_until
 
 _ANSWER_S = 60
-_KEYS = {"Tab": 9, "Enter": 13, "End": 35, "Home": 36, "ArrowLeft": 37, "ArrowRight": 39}
+_KEYS = {"Tab": 9, "Enter": 13, "End": 35, "Home": 36, "ArrowLeft": 37, "ArrowRight": 39, "PageDown": 34}
 
 
 class Browser:
@@ -86,7 +86,8 @@ class Browser:
     def press(self, key: str) -> None:
         code = _KEYS[key]
         for kind in ("keyDown", "keyUp"):
-            self.call("Input.dispatchKeyEvent", type=kind, key=key, code=key, windowsVirtualKeyCode=code)
+            text = "\r" if (kind, key) == ("keyDown", "Enter") else ""  # without it, no button is pressed
+            self.call("Input.dispatchKeyEvent", type=kind, key=key, code=key, windowsVirtualKeyCode=code, text=text)
 
     def type(self, text: str) -> None:
         """Text for the field that has the focus."""

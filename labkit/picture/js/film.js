@@ -46,6 +46,8 @@ class Film {
     for (const changes of typeof packed === "string" ? JSON.parse(packed) : packed) {
       frame = patched(frame, changes);
       if (this.last && frame.time_s <= this.last.time_s) continue;
+      // What was said while the servers started is nothing to go back to.
+      if (this.first && !this.first.servers.length && this.bounded) this.frames.length = 0;
       this.frames.push((frame = shared(this.last, frame)));
       for (const mark of frame.marks) this.marks.set(`${mark.time_s} ${mark.words}`, mark);
     }

@@ -69,6 +69,7 @@ function drawSwitches(node, switches) {
     write(group.firstChild, one.words);
     each(group.lastChild, one.notches, (notch) => notch.value, button, (child, notch) => {
       const chosen = notch.value === one.value;
+      set(child, { "aria-label": `${one.words} ${notch.words}` });
       set(child, { "aria-pressed": chosen, "data-urged": (notch.urged && !chosen) || null, title: notch.explanation || null });
       write(child, notch.words);
     });

@@ -163,9 +163,10 @@ class Picture {
       this.quests.draw(film.last.quests);
       return scene.draw(frame, !CALM.matches && (following || this.playedAt));
     });
-    this.strip.draw(frame, { moment, following, playing: Boolean(this.playedAt), slow: this.speed < 1, connected });
+    if (!this.strip.node.hidden) this.strip.draw(frame, { moment, following, playing: Boolean(this.playedAt), slow: this.speed < 1, connected });
     if (resized || places !== this.places || frame.switches !== this.switched) {
       [this.places, this.switched] = [places, frame.switches];
+      scene.keepHeight(this.fill ? null : `${this.layout} ${this.em}`);
       scene.measure(this.em, this.layout === "narrow");
       hands.measure();
     }

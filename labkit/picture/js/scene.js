@@ -68,6 +68,14 @@ class Scene {
     card.animate({ transform: [from, "none"] }, { duration: GLIDE_MS, easing: "ease-in-out" });
   }
 
+  /** A scene does not shrink again, so that the strip and the page below it stay where they are. */
+  keepHeight(size) {
+    const { style } = this.node;
+    if (size !== this.size) style.minHeight = "";
+    this.size = size;
+    if (size && this.node.offsetHeight) style.minHeight = `${this.node.offsetHeight}px`;
+  }
+
   measure(em, upright) {
     const nodes = [...this.cards, [WRITERS, this.writers], [READERS, this.readers]].filter(([, node]) => node.offsetWidth);
     this.wires.place(new Map(nodes.map(([name, node]) => [name, boxOf(node, this.node)])), em, upright);

@@ -1,0 +1,86 @@
+"""The playground, played in a real browser by clicking what its hints ask for."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import pytest
+from fix_browser import Browser
+from fix_playground import served
+from fix_programs import needs
+
+from benchmarks.visitor import Visitor, verb
+from labkit.lab.cluster.waiting import wait_until
+
+pytestmark = [needs("chromium"), pytest.mark.long]
+
+
+def number(words: str) -> int:
+    """The count of orders in a sentence; 0 if it says "nothing" or "no"."""
+    found = re.search(r"([\d,]+)(?: confirmed)? order|: ([\d,]+)$", words)
+    return int((found[1] or found[2]).replace(",", "")) if found else 0
+
+
+def towards(visitor: Visitor, quest: str) -> Iterator[tuple[str, str]]:
+    """Click the urged button until a quest is done. Each is yielded first: a verb and its argument."""
+    done, ready = f"[data-quest={quest}].done", "[data-urged]:not([aria-disabled])"
+    click = "[one.dataset.quest, one.dataset.verb, one.dataset.argument]"
+    for _ in range(20):
+        found = wait_until(lambda: visitor.each(f"{ready}, {done}", click), 90, f"the next step towards {quest}")
+        if found[-1][0]:
+            return
+        _, name, argument = found[0]
+        yield name, argument
+        button = f"{verb(name, argument)}{ready}"
+        if at := visitor.spot(button):
+            visitor.browser.drag(at, at)
+        wait_until(lambda button=button: not visitor.each(button, "0") or not visitor.text(".hint") or not at, 60, name)
+    pytest.fail(f"{quest} is not done: {visitor.text('.header')}")
+
+
+def test_three_quests_are_played_to_their_end_and_the_audit_agrees(browser: Browser) -> None:
+    with served("--quest", "lose", "--quest", "wait", "--quest", "split") as playground:
+        browser.open(str(playground.url), 1360)
+        browser.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-reduced-motion", "value": "reduce"}])
+        visitor = Visitor(browser)
+        visitor.sees(".story", "pg1 takes the orders")
+
+        price = dots = -1
+        for name, server in towards(visitor, "lose"):
+            if name == "promote":
+                visitor.sees(".writers .number[data-tone=bad]")  # the last confirmations have arrived
+                price, dots = number(visitor.text(f"{verb(name, server)} .note")), visitor.dots(server)
+        gone = number(visitor.sees(".listing b", "gone"))
+        assert gone > 0
+        assert number(visitor.sees(".story", "gone")) == gone
+        assert abs(price - gone) <= 2
+        assert dots == price or 40 <= dots < price
+        rows = visitor.each(".listing li", "one.textContent")
+        assert sum(" bought " in row for row in rows) == min(gone, 40)
+        assert "asynchronous" in visitor.text(".moral")
+        assert "11_failover" in visitor.each(".moral a", "one.href")[0]
+
+        assert ("confirm", "any") in list(towards(visitor, "wait"))
+        visitor.sees(".story", "Every customer waits")
+        visitor.sees(".writers", "customers wait")
+        assert visitor.sees(".writers .number[data-tone=bad]") == "0"
+
+        assert "promote_unfenced" in dict(towards(visitor, "split"))
+        visitor.sees(".story", "Two primaries")
+        assert len(visitor.each(".card[data-role=rival]", "0")) == 2
+        assert visitor.text(".count") == "Quests: 3 of 3"
+
+        # Paused, all figures are of one moment.
+        visitor.click(".play")
+        visitor.sees(".clock", "ago")
+        alone = dict(visitor.each("[data-role=rival]", "[one.dataset.server, one.querySelector('.holds').textContent]"))
+        listed = visitor.each(".listing b", "one.textContent")
+        assert sorted(listed) == [f"Only on {name}: {number(alone[name]):,}" for name in sorted(alone)]
+        visitor.click("button.live")
+
+        loser = wait_until(lambda: visitor.each("[data-urged]", "one.dataset.argument"), 60, "a hint")[0]
+        visitor.click(verb("rejoin", loser))
+        assert number(visitor.sees(".story", "gone")) >= number(alone[loser]) > 0
+        assert browser.complaints == []
+        browser.open("about:blank", 1360)

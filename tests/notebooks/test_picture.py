@@ -1,0 +1,282 @@
+"""The picture of a cluster in a real browser, with made-up frames."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import made_up_frames as made
+import pytest
+from fix_browser import Browser
+from fix_programs import needs
+
+from benchmarks.visitor import Visitor, verb
+from labkit.picture import Doing, Frame, Listing, Offer, Quest, Reel, replay_html, script, to_json
+
+pytestmark = needs("chromium")
+
+_MOUNT = """
+    var clicks = [], refusal = "";
+    var act = async (...click) => (clicks.push(click), refusal);
+    var picture = labkitPicture.mount(document.querySelector("main"), {act});
+"""
+
+
+class Watcher(Visitor):
+    """In front of a live picture, whose frames the test hands in."""
+
+    def add(self, *frames: Frame) -> None:
+        self.browser.value(f"picture.add({json.dumps(to_json(frames))})")
+        self.drawn()
+
+    @property
+    def clicks(self) -> list[list[str]]:
+        return list(self.browser.value("clicks"))
+
+    def focus(self, selector: str) -> None:
+        self.each(selector, "one.focus()")
+
+    def mouse(self, kind: str, at: tuple[float, float] | None) -> None:
+        assert at is not None
+        self.browser.call("Input.dispatchMouseEvent", type=kind, x=at[0], y=at[1], button="left", clickCount=1)
+
+
+def opened(browser: Browser, folder: Path, body: str, width: int = 1200) -> None:
+    page = folder / "page.html"
+    page.write_text(f'<!DOCTYPE html><meta charset="utf-8"><body style="margin: 0">{body}', encoding="utf-8")
+    browser.open(page, width)
+
+
+@pytest.fixture(autouse=True)
+def no_complaints(browser: Browser) -> Iterator[None]:
+    browser.complaints.clear()
+    browser.requests.clear()
+    yield
+    assert browser.complaints == []
+
+
+@pytest.fixture
+def live(browser: Browser, tmp_path: Path) -> Watcher:
+    opened(browser, tmp_path, f"<main></main><script>{script()}{_MOUNT}</script>")
+    return Watcher(browser)
+
+
+def with_offers(frame: Frame, offers: Sequence[Offer]) -> Frame:
+    return replace(frame, servers=(replace(frame.servers[0], offers=tuple(offers)), *frame.servers[1:]))
+
+
+def test_a_moment_looks_the_same_however_one_came_to_it(live: Watcher) -> None:
+    def seen() -> tuple[object, ...]:
+        return live.text(".story"), live.text(".card"), live.text(".clients"), live.dots("pg2"), live.dots("pg3")
+
+    frames = made.failover()
+    live.add(*frames[:101])
+    first = seen()
+    assert (first[0], *first[3:]) == ("pg1 is dead. Nobody can order.", 26, 24)
+
+    live.add(*frames[90:])  # some of them again, as after a lost connection
+    assert live.text(".listing b") == "Confirmed, and gone: 26"
+    assert live.each(".listing li", "one.textContent") == [*made.ORDERS, "and 6 more"]
+    live.focus(".track")
+    for key in ("PageDown", "PageDown"):
+        live.browser.press(key)
+        live.drawn()
+    assert seen() == first
+
+    live.add(made.split(21))
+    assert seen() == first
+    live.click(verb("promote", "pg2"), anyway=True)
+    live.sees(".notice", "This is the past")
+    assert live.clicks == []
+    live.click("button.live")
+    live.sees(".story", "Two primaries")
+    assert live.each(".listing b", "one.textContent") == ["Only on pg1: 212", "Only on pg2: 95"]
+
+
+def test_focus_outlives_redraws_and_never_passes_to_another_verb(live: Watcher) -> None:
+    def focused() -> str:
+        return str(live.browser.value(f"{live.root}.activeElement.ariaLabel"))
+
+    live.add(made.running(1))
+    live.focus(verb("freeze", "pg3"))
+    live.add(replace(made.running(2), doing=Doing("Killing pg2", "pg2")))
+    live.browser.press("Enter")
+    live.sees(".notice", "One thing at a time")
+    live.add(made.taken_over(3))
+    live.browser.press("Enter")
+    assert (focused(), live.clicks) == ("freeze: pg3", [["freeze", "pg3"]])
+
+    live.focus(verb("freeze", "pg2"))
+    live.add(made.running(4))  # its card goes to the other column
+    assert focused() == "freeze: pg2"
+    live.add(made.dead(5))
+    live.browser.press("Enter")
+    assert (focused(), len(live.clicks)) == ("pg2", 1)
+
+
+def test_a_click_goes_to_the_button_that_was_seen(live: Watcher) -> None:
+    live.browser.value("var clock = 1000; performance.now = () => clock")  # a busy machine must not seem a slow hand
+    live.add(made.running(1))
+    at = live.spot(verb("unplug", "pg1"))
+    live.mouse("mousePressed", at)
+    live.add(with_offers(made.running(2), [Offer("start", "Start it again")]))
+    live.mouse("mouseReleased", at)
+    assert live.clicks == [["unplug", "pg1"]]
+
+    live.sees(verb("start", "pg1"))
+    live.browser.drag(at, at)
+    live.sees(".notice", "just changed")
+    assert len(live.clicks) == 1
+
+    live.browser.value("clock += 600; refusal = 'pg1 runs already.'")
+    live.browser.drag(at, at)
+    live.sees(".notice", "pg1 runs already.")
+    assert live.clicks[1:] == [["start", "pg1"]]
+
+
+def test_a_screen_reader_hears_names_and_news_but_not_every_figure(live: Watcher) -> None:
+    live.add(replace(made.running(1), story=("pg1 has 180 orders.",)))
+    live.sees("[aria-live]", "pg1 has 180 orders. What if pg1 dies")
+    nodes = live.browser.call("Accessibility.getFullAXTree")["nodes"]
+    buttons = [each["name"]["value"] for each in nodes if each.get("role", {}).get("value") == "button"]
+    assert len(set(buttons)) == len(buttons) > 12
+    assert "kill -9: pg2" in buttons
+
+    live.browser.value("var later = setTimeout; setTimeout = (f, ms) => later(f, ms > 500 ? 0 : ms)")  # no long waits
+    live.add(replace(made.running(2), story=("pg1 has 360 orders.",)))
+    live.drawn()
+    assert "180 orders" in live.text("[aria-live]")
+    live.add(made.taken_over(3))
+    assert "Quest done: Lose an order" in live.sees("[aria-live]", "pg2 took over")
+
+
+def test_it_says_when_a_lease_runs_out_and_when_the_playground_is_gone(live: Watcher) -> None:
+    live.sees(".story", "Waiting")
+    live.add(Frame(-100, ("Creating three servers",)))
+    assert (live.text(".story"), live.text(".strip")) == ("Creating three servers", "")
+    live.add(made.managed(12))
+    assert live.text(".lease") == "Patroni's lease for pg1 6.0 s left"
+    live.add(made.managed(18.5))
+    assert live.text(".lease") == "Patroni's lease has run out"
+
+    for kind in ("lost", "ended"):
+        live.browser.value(f"picture.status('{kind}')")
+        live.sees(".notice", kind)
+        live.click(verb("kill", "pg2"), anyway=True)
+    assert live.clicks == []
+    live.browser.drag(live.spot(".track", 0.9), live.spot(".track", 0.1))
+    live.sees(".clock", "3.5 s before the end")
+    assert "6.0 s left" in live.text(".lease")
+
+
+def test_nothing_overlaps_or_sticks_out_from_a_telephone_to_a_projector(live: Watcher) -> None:
+    def overlap(a: dict[str, Any], b: dict[str, Any]) -> bool:
+        sides = (("left", "right"), ("top", "bottom"))
+        return all(min(a[end], b[end]) - max(a[begin], b[begin]) > 1 for begin, end in sides)
+
+    live.browser.value("Element.prototype.animate = () => {}")
+    few, many = made.recorded(made.dead(0, copies=1)), made.recorded(made.dead(0, copies=5))
+    scenes = [made.dead(0), made.taken_over(0), made.split(0), made.managed(12), few, many]
+    for time_s, (width, frame) in enumerate(itertools.product((400, 800, 1200, 1920), scenes)):
+        live.browser.look(width)
+        live.add(replace(frame, time_s=time_s))
+        parts = ".story, .hint, .card, .clients, .listing, .lease, .switch, .strip, .quests"
+        boxes = live.each(parts, "({...one.getBoundingClientRect().toJSON(), name: one.className})")
+        where = f"{width} px, scene {time_s % len(scenes)}"
+        assert [(a["name"], b["name"]) for a, b in itertools.combinations(boxes, 2) if overlap(a, b)] == [], where
+        assert all(0 <= box["left"] < box["right"] <= width for box in boxes), where
+        assert not any(live.each(".card, button", "one.scrollWidth > one.clientWidth + 1")), where
+
+
+def test_it_follows_the_theme_and_shares_no_style_with_the_page(live: Watcher) -> None:
+    def is_dark() -> bool:
+        live.drawn()
+        return int(live.each(".picture", "getComputedStyle(one).backgroundColor.match(/\\d+/)[0]")[0]) < 100
+
+    live.add(made.running(1))
+    looks = "['color', 'fontSize', 'letterSpacing', 'textTransform'].map(name => getComputedStyle(one)[name])"
+    before = live.each(".card, button, p", looks)
+    loud = "<style>* { color: red !important; font-size: 30px; letter-spacing: 3px; text-transform: uppercase }</style>"
+    live.browser.value(f"document.body.insertAdjacentHTML('beforeend', '{loud}<p class=card>mine</p>')")
+    assert live.each(".card, button, p", looks) == before
+    assert live.browser.value("getComputedStyle(document.querySelector('.card')).display") == "block"
+
+    assert not is_dark()
+    live.browser.look(1200, "dark")
+    assert is_dark()
+    live.browser.value("document.body.dataset.jpThemeLight = 'true'")
+    assert not is_dark()
+    live.browser.look(1200, "light")
+    live.browser.value("document.body.dataset.jpThemeLight = 'false'")
+    assert is_dark()
+
+
+def test_with_reduced_motion_dots_and_cards_stand_still(live: Watcher) -> None:
+    def offsets(frame: Frame) -> set[str]:
+        live.add(frame)
+        return set(live.each(".quick .dots", "one.getAttribute('stroke-dashoffset')"))
+
+    assert len({*offsets(made.running(1)), *offsets(made.running(2)), *offsets(made.running(3))}) > 1
+    live.browser.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-reduced-motion", "value": "reduce"}])
+    assert len(offsets(made.running(4)) | offsets(made.taken_over(5))) == 1
+    assert live.browser.value(f"{live.root}.getAnimations().length") == 0
+
+
+def test_an_hour_takes_no_more_memory_than_ten_minutes(live: Watcher) -> None:
+    def after(begin: int, end: int) -> tuple[int, int]:
+        """Bytes and elements, after each of these minutes has brought the same frames and a mark."""
+        live.browser.value(f"""for (let minute = {begin}; minute < {end}; minute++) {{
+            frames.forEach((frame, at) => (frame.time_s = 60 * minute + at / 2));
+            frames[0].marks = [{{time_s: 60 * minute, sign: "cut", words: "cut"}}];
+            picture.add(JSON.stringify(frames));
+        }}""")
+        live.drawn()
+        live.browser.call("HeapProfiler.collectGarbage")
+        return live.browser.call("Runtime.getHeapUsage")["usedSize"], len(live.each("*", "0"))
+
+    live.browser.value(f"var frames = {to_json(made.running(at / 2) for at in range(120))}")
+    early, late = after(0, 10), after(10, 60)
+    assert late[0] - early[0] < 500_000
+    assert late[1] == early[1]
+
+
+def test_replays_need_no_network_and_go_their_own_ways(browser: Browser, tmp_path: Path) -> None:
+    frames = [made.recorded(each) for each in made.failover()]
+    first = replay_html([Reel("Trial 1", frames, 12, "As recorded."), Reel("Trial 2", frames, 16)])
+    opened(
+        browser, tmp_path, first + replay_html([Reel("short", frames[138:142])]) + replay_html([Reel("", frames[:1])])
+    )
+    one, other, still = (Visitor(browser, number) for number in range(3))
+    assert one.text("[data-server=pg2] .forecast") == "If it took over now: 26 rows lost"
+    assert (one.text(".source"), still.text(".strip")) == ("As recorded.", "")
+
+    other.click(".play")
+    other.sees(".story", "pg2 took over")
+    other.sees(".play", "Play")
+    assert one.text(".clock") == "12.00 s"
+    one.browser.drag(one.spot(".track"), one.spot(".track", 0.2))
+    one.sees(".story", "pg1 takes the orders")
+    one.click(".reels button:last-child")
+    one.sees(".clock", "16.00 s")
+    assert browser.requests == [(tmp_path / "page.html").as_uri()]
+
+
+def test_text_stays_text(browser: Browser, tmp_path: Path) -> None:
+    odd = """</script><!--<img src="x">&amp;'"""
+    frame = made.taken_over(1)
+    frame = replace(
+        frame,
+        story=(odd,),
+        servers=(replace(frame.servers[0], name=odd), *frame.servers[1:]),
+        audit=(Listing(odd, 1, (odd,)),),
+        quests=(Quest("q", odd, True, odd, odd, " javascript:void 0"),),
+    )
+    opened(browser, tmp_path, replay_html([Reel(odd, [frame], note=odd)] * 2))
+    visitor = Visitor(browser)
+    for selector in (".story", ".name", ".listing li", ".quest", ".moral a", ".source", ".reels button"):
+        assert odd in visitor.each(selector, "one.textContent"), selector
+    assert visitor.each("img, a[href]", "0") == []
