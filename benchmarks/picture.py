@@ -87,28 +87,31 @@ def _photograph(browser: Browser, file: Path) -> None:
         whole.convert("RGB").quantize(255, dither=Image.Dither.NONE).save(file, optimize=True)
 
 
+def _measure(browser: Browser, profile: Path, seconds: float) -> None:
+    code = script().encode()
+    print(f"script and style: {len(code) / 1e3:.0f} kB, {len(gzip.compress(code)) / 1e3:.0f} kB compressed")
+    with _playground(browser) as visitor:
+        delays = [_delay_ms(visitor, name) for name in ("freeze", "thaw") * 5]
+        print(
+            f"from a click to its effect in the picture: {statistics.median(delays):.0f} ms, at most {max(delays):.0f}"
+        )
+        for motion, words in (("reduce", "with reduced motion"), ("no-preference", "with moving dots")):
+            browser.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-reduced-motion", "value": motion}])
+            print(f"browser {words}: {_share_of_a_core(profile, seconds):.0%} of a core")
+    visitor.sees(".notice")
+    print(f"browser after the end: {_share_of_a_core(profile, seconds):.0%} of a core")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=10, help="of each measurement of CPU time")
     parser.add_argument("--screenshot", type=Path)
     asked = parser.parse_args()
-    code = script().encode()
-    print(f"script and style: {len(code) / 1e3:.0f} kB, {len(gzip.compress(code)) / 1e3:.0f} kB compressed")
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, chromium(Path(folder)) as browser:
         if asked.screenshot:
-            return _photograph(browser, asked.screenshot)
-        with _playground(browser) as visitor:
-            delays = [_delay_ms(visitor, name) for name in ("freeze", "thaw") * 5]
-            print(
-                f"from a click to its effect in the picture: {statistics.median(delays):.0f} ms, at most {max(delays):.0f}"
-            )
-            for motion, words in (("reduce", "with reduced motion"), ("no-preference", "with moving dots")):
-                browser.call(
-                    "Emulation.setEmulatedMedia", features=[{"name": "prefers-reduced-motion", "value": motion}]
-                )
-                print(f"browser {words}: {_share_of_a_core(Path(folder), asked.seconds):.0%} of a core")
-        visitor.sees(".notice")
-        print(f"browser after the end: {_share_of_a_core(Path(folder), asked.seconds):.0%} of a core")
+            _photograph(browser, asked.screenshot)
+        else:
+            _measure(browser, Path(folder), asked.seconds)
 
 
 if __name__ == "__main__":
