@@ -48,6 +48,7 @@ from .experiments.max_throughput.parameters import MaxThroughput as MaxThroughpu
 from .experiments.measuring_honestly.drive import measuring_honestly as measuring_honestly
 from .experiments.measuring_honestly.parameters import MeasuringHonestly as MeasuringHonestly
 from .experiments.own_queries import dry_run as dry_run
+from .experiments.practice.showing import exercises as exercises
 from .experiments.promotion_crash.drive import promotion_crash as promotion_crash
 from .experiments.promotion_crash.parameters import PromotionCrash as PromotionCrash
 from .experiments.quorum_commit.drive import quorum_commit as quorum_commit

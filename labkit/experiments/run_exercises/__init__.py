@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.experiments.run_exercises import failovers, own, reads, users
+from labkit.experiments.run_exercises import failovers, limits, own, reads, users
 from labkit.experiments.run_exercises.judging import RunExercise
 
 RUN_EXERCISES: Mapping[str, RunExercise] = {
     each.name: replace(each, lesson=each.lesson or EXPERIMENTS[each.experiment].notebook)
-    for each in (*reads.EXERCISES, *users.EXERCISES, *failovers.EXERCISES, *own.EXERCISES)
+    for each in (*reads.EXERCISES, *limits.EXERCISES, *users.EXERCISES, *failovers.EXERCISES, *own.EXERCISES)
 }
 """By name, each with its lesson."""

@@ -6,15 +6,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
+import pandas as pd
 
 from labkit.analysis.statistics.intervals import share_at_most
-from labkit.checkers.points import Point
+from labkit.checkers.points import Guide, Point
 from labkit.experiments.durability_matrix.findings import cells
 from labkit.experiments.failover import findings as failover
 from labkit.experiments.managed_failover import findings as managed
 from labkit.experiments.quorum_commit import findings as quorum_commit
 from labkit.experiments.run_exercises.judging import (
+    Blank,
     RunExercise,
+    Worksheet,
     around,
     as_number,
     figure,
@@ -28,6 +31,7 @@ from labkit.run.store import Run
 _CHEAP = 1.25
 """Commits that take longer than the shortest by no more than this factor are as cheap, as far as few trials tell."""
 _PHASES = ("notice", "choose", "promote", "reconnect")
+_ENDS = ["detected_ms", "elected_ms", "promoted_ms", "written_ms"]
 
 
 def _outage(run: Run) -> tuple[float, float]:
@@ -68,8 +72,13 @@ class _Way:
         return self.judged > 0 and not self.losing
 
     def is_safe(self) -> Point:
-        hint = "The matrix counts the trials that lost rows, for each fault."
-        return Point(f"{self.name} lost no acknowledged row in this run", self.safe, hint)
+        hint = "Count the trials that lost rows, of all faults."
+        return Point(
+            f"{self.name} lost no acknowledged row in this run",
+            self.safe,
+            hint,
+            f"this run does not show {self.name} without a loss",
+        )
 
 
 def _ways(run: Run) -> dict[str, _Way]:
@@ -89,7 +98,12 @@ def _safe_and_cheap(run: Run, answer: Sequence[str]) -> list[Point]:
     hint = "Compare how long commits take in the median."
     return [
         way.is_safe(),
-        Point("no other safe one has clearly shorter commits", way.commit_ms <= _CHEAP * min(safe), hint),
+        Point(
+            "no other safe one has clearly shorter commits",
+            way.commit_ms <= _CHEAP * min(safe),
+            hint,
+            "one that lost nothing has clearly shorter commits",
+        ),
     ]
 
 
@@ -104,19 +118,24 @@ def _bound(run: Run, answer: Sequence[str]) -> list[Point]:
             low <= percent <= high,
             "If losses were that common, how often would you see none in as many trials as this run has, all faults "
             "together? Five times in a hundred is the limit. The more trials, the smaller the share.",
+            f"{answer[1]} % is not the bound that these trials give",
         ),
     ]
 
 
+def _ended(run: Run) -> pd.DataFrame:
+    every = managed.cells(run)
+    ended: pd.DataFrame = every[every["stopped"] & np.isfinite(every["written_ms"])]
+    if ended.empty:
+        raise not_shown(run, "writes that came back")
+    return ended
+
+
 def _longest_phase(run: Run, answer: Sequence[str]) -> list[Point]:
     """Of all faults that stopped writes, with all timings and modes that were tried: the medians."""
-    every = managed.cells(run)
-    ended = every[every["stopped"] & np.isfinite(every["written_ms"])]
-    tried = list(dict.fromkeys(ended["manager"]))
-    if not tried:
-        raise not_shown(run, "writes that came back")
-    manager, phase = one_of(tried, answer[0]), one_of(_PHASES, answer[1])
-    ends = ended.loc[ended["manager"] == manager, ["detected_ms", "elected_ms", "promoted_ms", "written_ms"]].dropna()
+    ended = _ended(run)
+    manager, phase = one_of(list(dict.fromkeys(ended["manager"])), answer[0]), one_of(_PHASES, answer[1])
+    ends = ended.loc[ended["manager"] == manager, _ENDS].dropna()
     if ends.empty:
         raise not_shown(run, f"all phases of {manager}")
     took = ends.diff(axis=1).fillna(ends).set_axis(list(_PHASES), axis=1).median()
@@ -124,27 +143,78 @@ def _longest_phase(run: Run, answer: Sequence[str]) -> list[Point]:
         Point(
             f"with {manager} it takes longest to {phase}",
             bool(took[phase] >= 0.9 * took.max()),
-            "The report has the phases one after another, from the fault to the first row that is written again.",
+            "The phases follow one another, from the fault to the first row that is written again. Each begins "
+            "where the one before it ends.",
+            f"to {phase} is not what takes longest with {manager}",
         )
     ]
+
+
+def _audited(run: Run) -> Worksheet:
+    audits = failover.audits(run)
+    counts = {server: audit.counts for server in ("promoted", "other") if (audit := audits.get(server)) is not None}
+    rows = [[f"the {name} replica", f"{n['kept'] + n['lost']:,}", f"{n['kept']:,}"] for name, n in counts.items()]
+    heads = ["looked up on", "rows that were acknowledged", "found there"]
+    return Worksheet("Each replica is asked for the rows that were acknowledged before it was looked at.", heads, rows)
+
+
+def _tried_ways(run: Run) -> Worksheet:
+    ways = _ways(run)
+    rows = [[way.name, f"{way.judged}", f"{way.losing}", f"{way.commit_ms:.3f}"] for way in ways.values()]
+    heads = ["mode/level", "failovers", "of them with a loss", "median commit, ms"]
+    return Worksheet("All faults together.", heads, rows, {"MODE/LEVEL": list(ways)})
+
+
+def _phase_ends(run: Run) -> Worksheet:
+    ended = _ended(run).dropna(subset=_ENDS)
+    rows = [[row["manager"], row["fault"], *(f"{row[end]:,.0f}" for end in _ENDS)] for _, row in ended.iterrows()]
+    heads = ["manager", "fault", "noticed", "chosen", "promoted", "written again"]
+    choices = {"MANAGER": list(dict.fromkeys(ended["manager"])), "PHASE": list(_PHASES)}
+    return Worksheet("When each phase ended, in milliseconds after the fault.", heads, rows, choices)
 
 
 EXERCISES = (
     RunExercise(
         name="predict-the-outage",
         lesson="00_start_here.ipynb",
-        task="For how many milliseconds will no row be acknowledged after the primary is killed? Set "
-        "`expect_outage_ms` before you run the notebook; within a factor of two is right.",
+        task="For how many milliseconds will no row be acknowledged after the primary is killed? Say it "
+        "before the run, as `expect_outage_ms`; within a factor of two is right.",
         experiment="failover",
-        check=prediction("expect_outage_ms", "ms", _outage, "Which of the steps in the report takes the longest?"),
+        check=prediction("expect_outage_ms", "ms", _outage, "Which step of a failover takes the longest?"),
+        blanks=(Blank("expect_outage_ms", "I expect an outage of (ms)"),),
+        guide=Guide(
+            difficulty="easy",
+            minutes=2,
+            hint="Here a script sees at once that the primary is gone. What is left is to choose a replica, to "
+            "promote it, and for the writers to connect again.",
+            explanation="An outage is a sum: the time to notice the failure, to choose and promote a replica, and for "
+            "the writers to find it. Here it is short, because a killed server refuses connections at once and the "
+            "replica has little WAL left to replay. In production the first part is usually the largest, since a "
+            "manager waits for seconds to be sure that a silent primary is dead.",
+            solution="Add up the steps: almost nothing to notice, a tenth of a second or two to promote, and a "
+            "little to reconnect. Predict about 200 ms; a busy machine takes longer.",
+        ),
     ),
     RunExercise(
         name="predict-the-cost",
-        task="How many times as long does a commit take that waits for a replica? Set `expect_times` before you "
-        "run the notebook; the part above 1 may be off by a factor of two.",
+        task="How many times as long does a commit take that waits for a replica? Say it before the run, as "
+        "`expect_times`; the part above 1 may be off by a factor of two.",
         experiment="quorum-commit",
         check=prediction(
             "expect_times", "times", _waiting, "Where does such a commit go before it is acknowledged?", above=1.0
+        ),
+        blanks=(Blank("expect_times", "I expect it to take (times as long)"),),
+        guide=Guide(
+            difficulty="medium",
+            minutes=3,
+            hint="A commit on the primary alone waits for one flush of WAL. List what else has to happen "
+            "before a replica can confirm it.",
+            explanation="The primary sends WAL only after it has flushed it, so the wait for a replica comes on top "
+            "of the local flush. That wait is one round trip and the replica's own write, and at the level `on` its "
+            "flush too. On one machine the round trip is tiny; between regions it is tens of milliseconds, and every "
+            "commit pays it.",
+            solution="Time with a replica = local commit + round trip + the replica's write. On one machine the "
+            "last two together take about half as long as the first, or as long: predict 1.5 to 2.",
         ),
     ),
     RunExercise(
@@ -159,6 +229,18 @@ EXERCISES = (
         ),
         answer=("ROWS",),
         parameters=("fault=kill-one-behind",),
+        worksheet=_audited,
+        guide=Guide(
+            difficulty="easy",
+            minutes=3,
+            hint="A row is lost if its commit was acknowledged and the new primary does not have it.",
+            explanation="Each replica receives the same WAL at its own pace, so when the primary dies they have "
+            "different amounts of it. What the promoted one has not received is lost, even if another replica has it. "
+            "That is why a failover compares the positions of all replicas first, and promotes the one that is "
+            "furthest.",
+            solution="In the line of the other replica, subtract the rows that were found from those that were "
+            "acknowledged.",
+        ),
     ),
     RunExercise(
         name="pay-for-safety",
@@ -170,6 +252,18 @@ EXERCISES = (
         caution="A few trials without a loss are no promise. `local` makes none for a failover, and `remote_write` "
         "none if the replica's machine crashes too. Where all replicas are waited for, no commit returns while one is "
         "down.",
+        worksheet=_tried_ways,
+        guide=Guide(
+            difficulty="easy",
+            minutes=3,
+            hint="First strike out every line with a loss. Only then look at the times.",
+            explanation="A commit survives a failover only if the promoted replica had received it, and only a commit "
+            "that waits for a replica is sure of that. Each further step that it waits for, the replica's write, "
+            "flush and replay, adds time, and so does each further replica. So first decide which failures you must "
+            "survive, and then take the cheapest setting that promises it.",
+            solution="Keep the lines in which no failover lost a row, and take the one with the shortest median "
+            "commit.",
+        ),
     ),
     RunExercise(
         name="doubt-a-zero",
@@ -179,6 +273,18 @@ EXERCISES = (
         check=_bound,
         answer=("MODE/LEVEL", "PERCENT"),
         caution="This bound is for this mix of faults. For one fault, count only its trials.",
+        worksheet=_tried_ways,
+        guide=Guide(
+            difficulty="hard",
+            minutes=6,
+            hint="If a share p of failovers loses rows, n failovers in a row lose nothing with the probability "
+            "(1 − p) to the power of n. For which p is that 0.05?",
+            explanation="No loss in n trials does not show that there is none, only that losses are too rare to be "
+            "sure to turn up in n. With 95 % confidence their share is below 1 − 0.05^(1/n), which for many trials is "
+            "about 3/n. Trials can refute a promise quickly, but trust in it has to come from how the commit works.",
+            solution="Take n, the failovers of a line without a loss, and work out 100 × (1 − 0.05^(1/n)). For n = "
+            "2 that is 78 %, for n = 30 it is 9.5 %.",
+        ),
     ),
     RunExercise(
         name="find-the-longest-phase",
@@ -191,5 +297,17 @@ EXERCISES = (
         answer=("MANAGER", "PHASE"),
         caution="That holds for these faults and timings: a silent host is noticed later than one that refuses "
         "connections. The last phase includes the wait for a synchronous replica, and the writers' own `timeout_s`.",
+        worksheet=_phase_ends,
+        guide=Guide(
+            difficulty="medium",
+            minutes=4,
+            hint="The figures are moments, not durations. Subtract from each the one before it.",
+            explanation="A failover is a chain: notice the failure, choose a replica, promote it, and let the writers "
+            "find it. A manager cannot tell a dead primary from a slow one, so most wait out a timeout or a lease, "
+            "which often takes far longer than the promotion. Shorter timeouts shorten the outage, and make it "
+            "likelier that a primary that was only slow is replaced.",
+            solution="For each fault of one manager: notice = noticed, choose = chosen − noticed, promote = "
+            "promoted − chosen, reconnect = written again − promoted. Take the median of each, and name the largest.",
+        ),
     ),
 )

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from labkit.analysis.words import number
-from labkit.checkers.points import Point
+from labkit.checkers.points import Guide, Point
 from labkit.errors import BadInput, RunError
 from labkit.remedies import Remedy
 from labkit.run.store import Run, RunStore
@@ -18,16 +18,46 @@ Check = Callable[[Run, Sequence[str]], list[Point]]
 
 
 @dataclass(frozen=True)
+class Worksheet:
+    """The figures of a run from which an answer can be worked out; `choices` are the words that an answer may be."""
+
+    caption: str
+    heads: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    choices: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Blank:
+    """A parameter that the student fills in before the run. Without a name, it is written as `name=value`.
+
+    Of `choices` any number is taken. With a `file`, the text is written to one of that name, which is the parameter.
+    """
+
+    parameter: str
+    label: str
+    choices: Sequence[str] = ()
+    file: str = ""
+    first: str = ""
+
+
+@dataclass(frozen=True)
 class RunExercise:
     """A task that a run of `experiment` is asked about; `answer` names the words that a student gives.
 
     `parameters`, as `name=value`: a run without them cannot be used. `caution` is said once it is solved.
+    A lesson shows the `worksheet`, and can make the run: the experiment's short one, with `blanks` and `shorter`.
     """
 
     name: str
     task: str
     experiment: str
     check: Check
+    guide: Guide
+    worksheet: Callable[[Run], Worksheet] | None = None
+    blanks: tuple[Blank, ...] = ()
+    shorter: tuple[str, ...] = ()
+    of_several_runs: bool = False
     answer: tuple[str, ...] = ()
     parameters: tuple[str, ...] = ()
     caution: str = ""
@@ -63,7 +93,14 @@ def figure(said: str, measured: Callable[[Run], tuple[float, float]], hint: str)
     def check(run: Run, answer: Sequence[str]) -> list[Point]:
         given = as_number(answer[0])
         low, high = measured(run)
-        return [Point(said.format(number(given)), low <= given <= high, hint)]
+        return [
+            Point(
+                said.format(number(given)),
+                low <= given <= high,
+                hint,
+                f"this run does not show that {said.format(number(given))}",
+            )
+        ]
 
     return check
 
@@ -74,7 +111,14 @@ def word(
     """One of `words`, right if it is among `right`. `said` has {} in its place."""
 
     def check(run: Run, answer: Sequence[str]) -> list[Point]:
-        return [Point(said.format(one_of(words(run), answer[0])), answer[0] in right(run), hint)]
+        return [
+            Point(
+                said.format(one_of(words(run), answer[0])),
+                answer[0] in right(run),
+                hint,
+                f"`{answer[0]}` is not what this run shows",
+            )
+        ]
 
     return check
 
@@ -96,13 +140,22 @@ def prediction(
         made = Point(
             "a prediction was made before the run",
             expected > 0,
-            f"Set the parameter `{parameter}` to what you expect, then run all cells.",
+            f"Set the parameter `{parameter}` to what you expect, then make the run.",
+            "this run was made without a prediction",
         )
         if not made.right:
             return [made]
         near = expected > above and (low - above) / NEAR <= expected - above <= (high - above) * NEAR
         helps = f"It was {'less' if expected > high else 'more'}. {hint}"
-        return [made, Point(f"{number(expected)} {unit} is near what was measured", near, helps)]
+        return [
+            made,
+            Point(
+                f"{number(expected)} {unit} is near what was measured",
+                near,
+                helps,
+                f"{number(expected)} {unit} is too far from what was measured",
+            ),
+        ]
 
     return check
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,15 +11,28 @@ from typing import get_args
 from labkit.analysis import frames
 from labkit.analysis.statistics import compare
 from labkit.checkers.expectations import expected
-from labkit.checkers.points import Point
-from labkit.experiments.run_exercises.judging import RunExercise, as_number
+from labkit.checkers.points import Guide, Point
+from labkit.errors import RunError
+from labkit.experiments.run_exercises.judging import Blank, RunExercise, Worksheet, as_number
 from labkit.names import BuiltInScript
 from labkit.run.schema import LoadBlock
 from labkit.run.scripts import script_text
-from labkit.run.store import Run
+from labkit.run.store import Run, RunStore
 
 _ALIKE = ("seed",)
 """Parameters that may differ without counting as a difference: they only change what is random."""
+_LISTED = 8
+_SHORTER = ("interventions_s=0", "arms=primary-only,replicas-round-robin")
+_TABLES = Blank(
+    "setup",
+    "Your tables",
+    file="tables.sql",
+    first="CREATE TABLE orders (id integer PRIMARY KEY, customer integer, total numeric);\n"
+    "INSERT INTO orders SELECT n, n % 500, n % 90 + 10 FROM generate_series(1, 10000) AS n;",
+)
+_SCRIPT = Blank(
+    "workload", "Your script", file="mine.sql", first="\\set id random(1, 10000)\nSELECT … FROM orders WHERE … = :id;"
+)
 
 
 def _one_change(_: Run, answer: Sequence[str]) -> list[Point]:
@@ -31,6 +45,7 @@ def _one_change(_: Run, answer: Sequence[str]) -> list[Point]:
             "each side has three runs or more",
             min(len(a), len(b)) >= compare.FEWEST,
             "One run is one value, however long it is. Name several, separated by commas.",
+            "a side has fewer than three runs",
         ),
         Point(
             "exactly one parameter differs between the sides",
@@ -38,11 +53,13 @@ def _one_change(_: Run, answer: Sequence[str]) -> list[Point]:
             "If two things change, which of them made the difference?"
             if changed
             else "All runs were asked to do the same.",
+            f"{len(changed)} parameters differ between the sides, not one",
         ),
         Point(
             "requests per second differ by more than chance",
             differs,
             "Every interval includes zero: try a larger change, or more runs.",
+            "the difference in requests per second could be chance",
         ),
     ]
 
@@ -54,17 +71,20 @@ def _own_question(run: Run, _: Sequence[str]) -> list[Point]:
             "the load is a script of yours",
             bool(_files(run)),
             "Set `workload` to a file with the statements that you want to know about; docs/own_queries.md has one.",
+            "the load of this run is no script of yours",
         ),
         Point(
             "it was asked of the primary alone and of replicas",
             len(found["arm"].unique()) > 1,
             "Statements that write stay on the primary, so replicas cannot be compared with it.",
+            "this run does not compare the primary with replicas",
         ),
         _all_right(run),
         Point(
             "differences have intervals",
             bool(compare.arms(run, ["requests_per_s"])["relative_low"].notna().any()),
             "With fewer than three rounds a difference cannot be distinguished from chance.",
+            "this run has too few rounds for an interval",
         ),
     ]
 
@@ -88,6 +108,7 @@ def _checked_answers(run: Run, _: Sequence[str]) -> list[Point]:
             "the script says what an answer must be like",
             any(expected(line.rpartition("--")[2]) for line in _script(run).splitlines() if "--" in line),
             "A comment after a statement tells labkit what to expect of it; docs/own_queries.md has them.",
+            "no script of this run says what an answer must be like",
         ),
         _all_right(run),
     ]
@@ -95,7 +116,12 @@ def _checked_answers(run: Run, _: Sequence[str]) -> list[Point]:
 
 def _all_right(run: Run) -> Point:
     hint = "Some requests failed; the report says with which SQLSTATE."
-    return Point("every answer was right", int(frames.headline(run)["errors"].sum()) == 0, hint)
+    return Point(
+        "every answer was right",
+        int(frames.headline(run)["errors"].sum()) == 0,
+        hint,
+        "some requests failed, or got a wrong answer",
+    )
 
 
 def _repeated(run: Run, answer: Sequence[str]) -> list[Point]:
@@ -109,13 +135,29 @@ def _repeated(run: Run, answer: Sequence[str]) -> list[Point]:
             "the last two runs were asked to do the same",
             not changed,
             "Run the experiment again, without changing a parameter.",
+            "the last two runs have different parameters",
         ),
         Point(
             f"their requests per second differ by {answer[0]} %",
             abs(abs(given) - differs) <= 0.5,
             "Of the first arm: by how many percent is the later run's figure larger or smaller than the earlier one's?",
+            f"their requests per second do not differ by {answer[0]} %",
         ),
     ]
+
+
+def _last_runs(run: Run) -> Worksheet:
+    """This run and those before it, each with the parameters in which it differs from this one."""
+    store, rows = RunStore(run.path.parents[1]), []
+    for name in [name for name in store.ids(run.experiment) if name <= run.id][-_LISTED:]:
+        with contextlib.suppress(RunError):  # one that was cut off has no figures
+            other = store.open(name)
+            changed = [name for name in compare.parameters([other], [run])["parameter"] if name not in _ALIKE]
+            differs = ", ".join(f"{name}={other.parameters.get(name)}" for name in changed)
+            for rate in frames.headline(other)["requests_per_s"].iloc[:1]:
+                rows.append([other.id.rpartition("-")[2], differs or "nothing", f"{rate:,.0f}"])
+    heads = ["run", "what differs from the newest", "requests/s"]
+    return Worksheet("The last runs, oldest first: the first load on the first arm.", heads, rows)
 
 
 EXERCISES = (
@@ -127,6 +169,22 @@ EXERCISES = (
         experiment="read-scaling",
         check=_one_change,
         answer=("RUNS_A", "RUNS_B"),
+        worksheet=_last_runs,
+        blanks=(Blank("", "Change for the next run (name=value, or nothing)"),),
+        shorter=(*_SHORTER, "workloads=get-user"),
+        of_several_runs=True,
+        guide=Guide(
+            difficulty="hard",
+            minutes=10,
+            hint="Choose a change that is large beside the noise, such as `connections=2` against 16. Make "
+            "three runs with it and three without.",
+            explanation="Two runs differ even when nothing was changed, so one run on each side cannot tell a change "
+            "from noise. Several runs on each side show how large the noise is, and the interval of the difference "
+            "takes it into account. With exactly one parameter changed there is one suspect, and taking the sides in "
+            "turns keeps a slow quarter of an hour from becoming a second.",
+            solution="Make six runs in turns: without a change, with connections=2, without, with, without, with. "
+            "Name the first, third and fifth as side A, and the others as side B.",
+        ),
     ),
     RunExercise(
         name="ask-your-own-question",
@@ -134,6 +192,19 @@ EXERCISES = (
         task="What would replicas do for your queries? Write a script with one of them, and have read-scaling answer.",
         experiment="read-scaling",
         check=_own_question,
+        blanks=(_TABLES, _SCRIPT),
+        shorter=_SHORTER,
+        guide=Guide(
+            difficulty="medium",
+            minutes=5,
+            hint="A script is SQL in pgbench's language: `\\set` draws a value, and `:id` puts it into a "
+            "statement. Only a script that reads can go to replicas.",
+            explanation="What replicas add depends on the query: one that costs the server much CPU can gain from "
+            "more machines, and a cheap one is often limited by the client or the network. So a benchmark of other "
+            "people's queries says little about yours. Draw the values at random as your users would, or you measure "
+            "a single row that is always in the cache.",
+            solution="\\set id random(1, 10000)\nSELECT total FROM orders WHERE id = :id;",
+        ),
     ),
     RunExercise(
         name="look-at-the-answers",
@@ -141,6 +212,20 @@ EXERCISES = (
         task="A server that fails quickly looks fast. Have your script say what a right answer is, and run it again.",
         experiment="read-scaling",
         check=_checked_answers,
+        blanks=(_TABLES, _SCRIPT),
+        shorter=_SHORTER,
+        guide=Guide(
+            difficulty="medium",
+            minutes=4,
+            hint="A comment after a statement, such as `-- expect rows=1`, is checked for every answer.",
+            explanation="A load test counts answers, and an error or an empty result is usually the quickest answer "
+            "that a server can give. A wrong key, a missing table or a replica that is behind can therefore look like "
+            "a gain. With an expectation in the script, such answers count as failures and not as throughput.",
+            solution="\\set id random(1, 10000)\n"
+            "SELECT total FROM orders WHERE id = :id;\n"
+            "-- expect rows=1\n"
+            "-- expect column total is not null",
+        ),
     ),
     RunExercise(
         name="repeat-a-run",
@@ -150,5 +235,18 @@ EXERCISES = (
         experiment="read-scaling",
         check=_repeated,
         answer=("PERCENT",),
+        worksheet=_last_runs,
+        shorter=(*_SHORTER, "workloads=get-user"),
+        of_several_runs=True,
+        guide=Guide(
+            difficulty="easy",
+            minutes=4,
+            hint="Make the run twice without changing anything. Divide the later figure by the earlier one.",
+            explanation="Nothing was changed, so all of this difference is noise: other programs, caches, the clock "
+            "rate of the CPU. A difference of that size between two other runs shows nothing. One pair gives only a "
+            "rough idea of the noise, which is why a comparison needs several runs on each side.",
+            solution="100 × (later ÷ earlier − 1), of the requests per second of the last two runs. The sign does "
+            "not matter.",
+        ),
     ),
 )

@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-import numpy as np
-
 from labkit.analysis import frames
 from labkit.analysis.frames.rows import each, matching
-from labkit.analysis.frames.single_blocks import blocks
 from labkit.analysis.statistics import compare
 from labkit.checkers.comparisons import OPEN
-from labkit.checkers.points import Point
-from labkit.experiments.concurrency_sweep import findings as sweep
+from labkit.checkers.points import Guide
 from labkit.experiments.cpu_budget import findings as cpu_budget
 from labkit.experiments.measuring_honestly import findings as honesty
-from labkit.experiments.run_exercises.judging import RunExercise, around, as_number, figure, not_shown, word
+from labkit.experiments.run_exercises import worksheets
+from labkit.experiments.run_exercises.judging import RunExercise, around, figure, not_shown, word
+from labkit.experiments.run_exercises.worksheets import BUDGETS, MORE
 from labkit.names import PRIMARY_ONLY, REPLICAS
 from labkit.run.store import Run
-
-_MORE = ("more", "fewer", "unknown")
-_BUDGETS = ("shared", "limited", "both", "neither")
 
 
 def _what_replicas_did(run: Run) -> set[str]:
@@ -73,67 +66,30 @@ def _false_alarms(run: Run) -> tuple[float, float]:
     return found, found
 
 
-def _promised(run: Run, answer: Sequence[str]) -> list[Point]:
-    given, rate = as_number(answer[0]), run.record.found_per_s
-    if rate is None:
-        raise not_shown(run, "a rate that held", "with a higher `p99_limit_ms` may")
-    return [
-        Point(
-            "most trials at this rate met the limit",
-            given <= rate * 1.001,
-            "At this rate the run has no trials that held, or more that failed.",
-        ),
-        Point("no higher rate is known to hold", given >= rate * 0.9, "A higher rate held too, in most of its trials."),
-    ]
-
-
-def _what_grew(run: Run) -> set[str]:
-    """Just above the highest rate that held: both words where neither part is clearly the larger one."""
-    every, rate = blocks(run), run.record.found_per_s
-    failed = every[~every["holds"] & (every["offered_per_s"] > (rate or 0))]
-    if failed.empty:
-        raise not_shown(run, "what happens above the rate that holds", "with a higher `rate_high` does")
-    first = next(each(failed.sort_values("offered_per_s")))
-    share = first.service_p99_ms / first.p99_ms
-    return {name for name, of_it in (("query", share), ("connection", 1 - share)) if of_it > 0.4}
-
-
-def _enough_users(run: Run, answer: Sequence[str]) -> list[Point]:
-    given, every = as_number(answer[0]), sweep.levels(run)
-    mine = every[every["arm"] == every["arm"].iloc[0]].set_index("vus")["requests_per_s"]
-    of_best = np.interp(given, mine.index.to_numpy(dtype=float), (mine / mine.max()).to_numpy())
-    fewer = mine[(mine.index < given) & (mine >= 0.95 * mine.max())]
-    return [
-        Point(
-            "throughput is not clearly lower than with more users",
-            bool(given >= mine.index.min() and of_best >= 0.85),
-            "More users got more requests per second answered, by more than a tenth.",
-        ),
-        Point(
-            "fewer users would not do as well", fewer.empty, "Where does the curve of requests per second become flat?"
-        ),
-    ]
-
-
-def _mean_latency(run: Run) -> tuple[float, float]:
-    every = sweep.levels(run)
-    mine = every[every["arm"] == every["arm"].iloc[0]]
-    return around(float(mine.sort_values("vus")["mean_ms"].iloc[-1]), 0.05)
-
-
 EXERCISES = (
     RunExercise(
         name="more-or-not",
         task="Of the first load: did two replicas answer more requests per second than the primary alone with as many "
-        f"connections, or fewer, or can this run not tell? Answer {', '.join(_MORE[:-1])} or {_MORE[-1]}.",
+        f"connections, or fewer, or can this run not tell? Answer {', '.join(MORE[:-1])} or {MORE[-1]}.",
         experiment="read-scaling",
         check=word(
             "the answer is `{}`",
-            lambda _: _MORE,
+            lambda _: MORE,
             _what_replicas_did,
             "A difference has an interval. What does it mean if zero lies inside it, or outside?",
         ),
         answer=("ANSWER",),
+        worksheet=worksheets.changes,
+        guide=Guide(
+            difficulty="easy",
+            minutes=2,
+            hint="Do not look at the change alone. The interval holds all the changes that fit the rounds.",
+            explanation="Rounds differ by chance, so a run gives a range of changes that fit it, not a single one. "
+            "Only if all of that range lies on one side of zero does the run show a gain or a loss. If zero is "
+            "inside, the answer is not that both are equal, but that this run cannot tell.",
+            solution="The whole interval above 0 %: more. The whole interval below 0 %: fewer. Zero inside it: "
+            "unknown.",
+        ),
     ),
     RunExercise(
         name="find-the-queue",
@@ -146,19 +102,42 @@ EXERCISES = (
             "As many requests are under way as there are users, and as many queries as there are connections.",
         ),
         answer=("PERCENT",),
+        worksheet=worksheets.crowd,
+        guide=Guide(
+            difficulty="medium",
+            minutes=3,
+            hint="At any moment, each user either has a connection or waits for one. What share of the users waits?",
+            explanation="Users who never pause always have one request under way, and only as many of those run as "
+            "there are connections. All the others wait, and by Little's law the share of requests that wait is also "
+            "the share of its time that a request waits. So most of this latency is a queue in the client, which no "
+            "statistic of the server shows.",
+            solution="100 × (1 − connections ÷ users), if the connections are always in use. With 200 users and 16 "
+            "connections that is 92 %.",
+        ),
     ),
     RunExercise(
         name="choose-the-budget",
         task="Under which CPU budget did all nodes together clearly answer more than the primary alone? Answer "
-        f"{', '.join(_BUDGETS[:-1])} or {_BUDGETS[-1]}.",
+        f"{', '.join(BUDGETS[:-1])} or {BUDGETS[-1]}.",
         experiment="cpu-budget",
         check=word(
             "the answer is `{}`",
-            lambda _: _BUDGETS,
+            lambda _: BUDGETS,
             _helpful_budget,
-            "The report has the ratio to the primary alone, with its interval, for each budget.",
+            "Look at the ratio to the primary alone under each budget. Is all of its interval above 1?",
         ),
         answer=("BUDGET",),
+        worksheet=worksheets.budgets,
+        guide=Guide(
+            difficulty="easy",
+            minutes=2,
+            hint="A ratio of 1 means no change. For each budget, look at the line with the most nodes.",
+            explanation="A replica adds a server process, not a processor. Where all nodes share the same cores they "
+            "divide what the primary had alone, and they can gain only if it left some idle. With a CPU budget for "
+            "each node, as with a machine for each, every replica brings capacity of its own.",
+            solution="For each budget take the line with the most nodes. That budget helped if the lower end of "
+            "its interval is above 1.",
+        ),
     ),
     RunExercise(
         name="count-the-nodes",
@@ -171,6 +150,17 @@ EXERCISES = (
             "Compare the two arms under the budget `limited`, not with what they do when they share the machine.",
         ),
         answer=("TIMES",),
+        worksheet=worksheets.limited_rates,
+        guide=Guide(
+            difficulty="easy",
+            minutes=2,
+            hint="Divide the requests per second of all nodes by those of the primary alone.",
+            explanation="If the server's CPU is the limit and reads are spread evenly, n equal nodes answer up to n "
+            "times as many. They answer fewer as soon as something that they share becomes the limit, such as the "
+            "client or the network. Writes do not scale in this way, because every replica has to replay all of them.",
+            solution="Requests per second with the most nodes ÷ requests per second of the primary alone, both "
+            "with a budget for each node.",
+        ),
     ),
     RunExercise(
         name="p99-of-a-stall",
@@ -183,6 +173,19 @@ EXERCISES = (
             "It is not the mean of the p99s of shorter spans, and it counts from when a request was due.",
         ),
         answer=("MS",),
+        worksheet=worksheets.percentiles,
+        guide=Guide(
+            difficulty="medium",
+            minutes=3,
+            hint="A p99 is the latency that one in a hundred of all requests exceeds. Which line is worked out "
+            "in that way, and counts the requests that were due during the stall?",
+            explanation="A percentile belongs to a set of requests, and the mean of the percentiles of its parts is "
+            "not the percentile of the whole. A stall falls into few spans, so averaging over spans thins it out. A "
+            "closed loop hides it in another way: its users send nothing while they wait, so the requests that would "
+            "have suffered are never made.",
+            solution="Take the load that arrives at a rate, put all of its requests together, each timed from when "
+            "it was due, and read the 99th percentile of those.",
+        ),
     ),
     RunExercise(
         name="count-the-false-alarms",
@@ -194,45 +197,16 @@ EXERCISES = (
             "A comparison finds a difference if zero lies outside of its interval.",
         ),
         answer=("COMPARISONS",),
-    ),
-    RunExercise(
-        name="promise-a-rate",
-        task="Your service promises a p99 latency. What is the highest rate, in requests per second, at which this run "
-        "shows that the promise is kept?",
-        experiment="max-throughput",
-        check=_promised,
-        answer=("RATE",),
-    ),
-    RunExercise(
-        name="say-what-grew",
-        task="Just above that rate the p99 latency is too long. What makes up most of it: the query, or waiting for a "
-        "connection? Answer query or connection.",
-        experiment="max-throughput",
-        check=word(
-            "most of it is the {}",
-            lambda _: ("query", "connection"),
-            _what_grew,
-            "The table of trials has the time of the query beside the whole latency.",
+        worksheet=worksheets.equals,
+        guide=Guide(
+            difficulty="easy",
+            minutes=2,
+            hint="Count the intervals whose two ends have the same sign.",
+            explanation="Both sides were the same server, so every difference that was found is a false alarm. A 95 % "
+            "interval is built to miss the truth about once in twenty times, so a few are to be expected, and none "
+            "in a short series is no surprise. Whoever tries twenty settings and reports the one that differed has "
+            "probably found such an alarm.",
+            solution="Count the comparisons whose interval lies wholly above zero or wholly below it.",
         ),
-        answer=("PART",),
-    ),
-    RunExercise(
-        name="find-the-plateau",
-        task="On the first arm: how many users does it take until more of them get no more requests per second?",
-        experiment="concurrency-sweep",
-        check=_enough_users,
-        answer=("USERS",),
-    ),
-    RunExercise(
-        name="work-out-the-latency",
-        task="On the first arm, with the most users that were tried: what is the mean latency, in milliseconds? The "
-        "requests per second are all that you need; within 5 % is right.",
-        experiment="concurrency-sweep",
-        check=figure(
-            "the mean latency is {} ms",
-            _mean_latency,
-            "Users who never pause are always waiting for an answer. Little's law gives the rest.",
-        ),
-        answer=("MS",),
     ),
 )

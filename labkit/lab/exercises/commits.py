@@ -6,7 +6,7 @@ import contextlib
 import time
 from collections.abc import Iterator, Sequence
 
-from labkit.checkers.points import Point
+from labkit.checkers.points import Guide, Point
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
@@ -33,11 +33,13 @@ def _check(cluster: Cluster, _: Sequence[str]) -> list[Point]:
             goes_on,
             "A commit waited for the replica that hangs, which is still connected. How many have to confirm a commit, "
             "and does it matter which?",
+            "while one replica hangs, a commit waits for it",
         ),
         Point(
             "while no replica is up, no commit is acknowledged: it would be on one server only",
             waits,
             "The primary acknowledged a commit by itself. Which settings decide what a commit waits for, and where?",
+            "with no replica up, a commit is acknowledged all the same",
         ),
     ]
 
@@ -62,11 +64,13 @@ def _seen_by_all(cluster: Cluster, _: Sequence[str]) -> list[Point]:
             all(waits),
             "A replica may have received a commit, and even have it on disk, and not show it. How many replicas does a "
             "commit wait for, and for what?",
+            "a commit is acknowledged while a replica does not show it",
         ),
         Point(
             "with all replicas up, commits are acknowledged",
             not _waits(primary, PATIENCE_S),
             "A commit waited for a replica that is not there, or does not replay. Who is named, and who streams?",
+            "commits wait although all replicas are up",
         ),
     ]
 
@@ -101,11 +105,13 @@ def _commits_end(cluster: Cluster, _: Sequence[str]) -> list[Point]:
             "commits are acknowledged",
             not waits,
             "Ask the primary what its sessions wait for, and which replicas it knows. Where does the other one look?",
+            "commits still wait",
         ),
         Point(
             "none is on one server only",
             not alone,
             "The primary acknowledges a commit that no other server has. The next failure would lose it.",
+            "a commit is acknowledged that is on one server only",
         ),
     ]
 
@@ -175,6 +181,22 @@ SURVIVE = Exercise(
     "two servers before it is acknowledged, and have commits go on while any one of the two replicas is down or hangs.",
     prepare=lambda cluster: cluster.synchronous("off"),
     check=_check,
+    first_sql="SELECT application_name, state, sync_state FROM pg_stat_replication;",
+    guide=Guide(
+        difficulty="medium",
+        minutes=5,
+        hint="`synchronous_standby_names` on the primary says whom a commit waits for. It knows two methods, "
+        "FIRST and ANY. Change it with `ALTER SYSTEM`, then call `pg_reload_conf()`.",
+        explanation="With `ANY 1`, a commit returns as soon as either replica has flushed it to disk, so it is on two "
+        "servers and no single replica can hold it up. `FIRST 1` waits for one particular replica, and turns to the "
+        "next only when that one is disconnected, which for a replica that hangs takes until `wal_sender_timeout`. "
+        "After a failure you must promote the replica that has received most, because you do not know which of the "
+        "two confirmed the last commit.",
+        solution="-- On the primary:\n"
+        "ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (pg2, pg3)';\n"
+        "ALTER SYSTEM SET synchronous_commit = on;\n"
+        "SELECT pg_reload_conf();",
+    ),
 )
 VISIBLE = Exercise(
     name="be-seen-by-all",
@@ -185,6 +207,21 @@ VISIBLE = Exercise(
     check=_seen_by_all,
     caution="Now no commit returns while a replica is down or hangs. Where writes must go on, send the reads that need "
     "the newest rows to the primary instead.",
+    first_sql="SELECT application_name, state, sync_state FROM pg_stat_replication;",
+    guide=Guide(
+        difficulty="medium",
+        minutes=5,
+        hint="Two settings of the primary work together: `synchronous_standby_names` says for how many "
+        "replicas a commit waits, and `synchronous_commit` for what. Change them with `ALTER SYSTEM`, then call "
+        "`pg_reload_conf()`.",
+        explanation="With `synchronous_commit = on`, a commit waits until a replica has it on disk, but queries there "
+        "see it only after it was replayed. `remote_apply` waits for the replay too. It covers only the replicas "
+        "that the commit waits for, so readers who may ask either replica need a commit that waits for both.",
+        solution="-- On the primary:\n"
+        "ALTER SYSTEM SET synchronous_standby_names = 'ANY 2 (pg2, pg3)';\n"
+        "ALTER SYSTEM SET synchronous_commit = remote_apply;\n"
+        "SELECT pg_reload_conf();",
+    ),
 )
 STILL = Exercise(
     name="have-commits-end",
@@ -194,4 +231,21 @@ STILL = Exercise(
     prepare=_promote_into_waiting,
     check=_commits_end,
     caution="With one replica left, no commit returns while it is down.",
+    first_sql="SELECT pg_is_in_recovery(), current_setting('synchronous_standby_names');",
+    guide=Guide(
+        difficulty="hard",
+        minutes=10,
+        hint="On the new primary, compare `SHOW synchronous_standby_names` with who is in "
+        "`pg_stat_replication`. Then look at `primary_conninfo` and `primary_slot_name` on the other server.",
+        explanation="The promoted server has the same `synchronous_standby_names` as the old primary, so every commit "
+        "waits for a replica, and there is no timeout for that wait. The other replica still looked for the old "
+        "primary, because a promotion tells nobody. Pointing it at the new primary ends the wait and keeps the "
+        "promise, while clearing the setting would end the wait by giving the promise up.",
+        solution="-- On the new primary:\n"
+        "SELECT pg_create_physical_replication_slot('pg3');  -- the name of the other replica\n"
+        "-- On the other replica. Take the value that SHOW gives, with the new primary's port and host=127.0.0.1:\n"
+        "SHOW primary_conninfo;\n"
+        "ALTER SYSTEM SET primary_conninfo = '…';\n"
+        "SELECT pg_reload_conf();",
+    ),
 )

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit.checkers.points import Point
+from labkit.checkers.points import Guide, Point
 from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import SCRAM
@@ -41,11 +41,17 @@ def _who_is_primary(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
     named, rows = node_and_rows(cluster, answer)
     primary = cluster.primary()
     return [
-        Point(f"{named} is the primary", named == primary.name, "A server knows whether it is in recovery: ask each."),
+        Point(
+            f"{named} is the primary",
+            named == primary.name,
+            "A server knows whether it is in recovery: ask each.",
+            f"{named} is not the primary",
+        ),
         Point(
             f"it has {rows} rows in the table `exercise`",
             rows == count_rows(primary),
             "Count them on the server that accepts writes.",
+            f"the table `exercise` of the primary does not have {rows} rows",
         ),
     ]
 
@@ -69,11 +75,13 @@ def _reads_go_on(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
             reached == ports,
             "libpq takes the first suitable host, unless it is told to choose, which it can since version 16; it can "
             "be told which kind of server will do.",
+            "new connections miss a replica, or reach the primary",
         ),
         Point(
             f"while either replica hangs, a new connection is answered by the other within {PATIENCE_S:g} s",
             all(answered),
             _HANGS,
+            f"while a replica hangs, some new connections get no answer within {PATIENCE_S:g} s",
         ),
     ]
 
@@ -104,16 +112,19 @@ def _writes_find_the_primary(cluster: Cluster, answer: Sequence[str]) -> list[Po
             "it leads to the primary, in whichever order it names the servers",
             reached == {primary} and all(refused),
             "Replicas answer too, and libpq takes the first server that does, unless you say which kind you need.",
+            "it can lead writers to a replica",
         ),
         Point(
             "it names every server that may become the primary",
             set(ports) >= {str(node.port) for node in cluster.nodes},
             "Each of the three may be promoted at some time, also the one that is down now.",
+            "it leaves out a server that may become the primary",
         ),
         Point(
             f"while another server hangs, it leads to the primary within {PATIENCE_S:g} s",
             all(found),
             _HANGS,
+            f"while another server hangs, it does not reach the primary within {PATIENCE_S:g} s",
         ),
     ]
 
@@ -187,26 +198,64 @@ FIND_PRIMARY = Exercise(
     prepare=_promote_and_follow,
     check=_who_is_primary,
     answer=("NODE", "ROWS"),
+    first_sql="SELECT count(*) FROM exercise;",
+    guide=Guide(
+        difficulty="easy",
+        minutes=2,
+        hint="Ask each server `SELECT pg_is_in_recovery();`. A replica is always in recovery.",
+        explanation="A replica is a server that is still in recovery: it replays the WAL of another one and refuses "
+        "writes. A promotion ends recovery, so `pg_is_in_recovery()` turns false and the server accepts writes. Roles "
+        "change with every failover and names do not, so ask the servers who is primary.",
+        solution="-- On each server that runs; the primary answers f:\n"
+        "SELECT pg_is_in_recovery();\n"
+        "-- On the primary:\n"
+        "SELECT count(*) FROM exercise;",
+    ),
 )
 PAUSE = Exercise(
     name="survive-a-pause",
     lesson="09_who_chooses_the_replica.ipynb",
     task="Readers find the replicas with one connection string of libpq. Write it: both replicas get work, the primary "
     f"gets none, and while either replica hangs a new connection is answered within {PATIENCE_S:g} s. User, password "
-    "and database are known. The ports are in the status of the cluster. This takes libpq 16 or later.",
+    "and database are known. This takes libpq 16 or later.",
     prepare=lambda cluster: cluster.wait_for_catchup(20),
     check=_reads_go_on,
     caution="connect_timeout helps new connections only: one that is open hangs with its server.",
     answer=("CONNECTION_STRING",),
+    first_sql="SELECT inet_server_port(), pg_is_in_recovery();",
+    guide=Guide(
+        difficulty="medium",
+        minutes=6,
+        hint="Begin with `host=127.0.0.1,127.0.0.1 port=…,…`. libpq has one keyword that shuffles the hosts, "
+        "`load_balance_hosts`, and one that limits the wait for each.",
+        explanation="libpq tries the hosts in the order given, so the first gets all the work unless "
+        "`load_balance_hosts=random` shuffles them for each connection. The kernel accepts connections for a server "
+        "that hangs, so nothing fails and libpq would wait without end. `connect_timeout` counts for each host "
+        "separately: after that time libpq goes on to the next one.",
+        solution="host=127.0.0.1,127.0.0.1 port=PORT_OF_PG2,PORT_OF_PG3 load_balance_hosts=random connect_timeout=2",
+    ),
 )
 FAILOVER = Exercise(
     name="follow-the-primary",
     lesson="14_who_should_promote.ipynb",
     task="Whoever promotes, writers have to notice. One server was lost and another one was promoted. Write a "
     "connection string of libpq that leads writers to the primary now, and after the next failovers too, also past a "
-    "server that hangs. User, password and database are known. The ports are in the status of the cluster.",
+    "server that hangs. User, password and database are known.",
     prepare=_promote_and_follow,
     check=_writes_find_the_primary,
     caution="An open connection still hangs with its server, and an old primary that nobody fenced is read-write too.",
     answer=("CONNECTION_STRING",),
+    first_sql="SELECT inet_server_port(), pg_is_in_recovery();",
+    guide=Guide(
+        difficulty="medium",
+        minutes=6,
+        hint="Begin with `host=127.0.0.1,127.0.0.1,127.0.0.1 port=…,…,…`. `target_session_attrs` says which "
+        "kind of server will do; another keyword limits the wait for each.",
+        explanation="With `target_session_attrs=read-write`, libpq tries one host after another and keeps the first "
+        "session that may write. The string names all three servers, because any of them may be the primary after the "
+        "next failover. A dead server refuses at once, but one that hangs says nothing, and only `connect_timeout` "
+        "makes libpq go on past it.",
+        solution="host=127.0.0.1,127.0.0.1,127.0.0.1 port=PORT_OF_PG1,PORT_OF_PG2,PORT_OF_PG3 "
+        "target_session_attrs=read-write connect_timeout=2",
+    ),
 )

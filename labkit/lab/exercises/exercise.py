@@ -6,14 +6,14 @@ import contextlib
 import hashlib
 import secrets
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.sql import SQL, Literal
 
 from labkit import files, paths
-from labkit.checkers.points import Point
+from labkit.checkers.points import Guide, Point
 from labkit.errors import BadInput, WaitTimeout
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
@@ -46,7 +46,7 @@ class Exercise:
     `prepare` takes the healthy cluster and sets the task. `check` asks the servers and changes nothing that was
     solved; its second argument is what the student answered, as many words as `answer` names. Both raise ClusterError,
     `check` BadInput for an invalid answer. `caution` is said once it is solved: what the solution costs where
-    others depend on it.
+    others depend on it. `first_sql` is a statement with which to look around.
     """
 
     name: str
@@ -54,7 +54,9 @@ class Exercise:
     task: str
     prepare: Callable[[Cluster], object]
     check: Callable[[Cluster, Sequence[str]], list[Point]]
-    answer: tuple[str, ...] = field(default=())
+    guide: Guide
+    first_sql: str
+    answer: tuple[str, ...] = ()
     caution: str = ""
 
     def begin(self, cluster: Cluster) -> None:

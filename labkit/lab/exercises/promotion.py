@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Sequence
 
-from labkit.checkers.points import Point
+from labkit.checkers.points import Guide, Point
 from labkit.errors import ClusterError
 from labkit.lab.cluster import promotion, sql
 from labkit.lab.cluster.cluster import Cluster
@@ -41,7 +41,12 @@ def _writes_go_on(cluster: Cluster, _: Sequence[str]) -> list[Point]:
     roles = cluster.roles()
     primaries = [node for node in cluster.nodes if roles[node.name] == "primary"]
     hint = _TWO if primaries else "No server accepts writes: all that run are still in recovery. What ends it?"
-    one = Point("one server accepts writes", len(primaries) == 1, hint)
+    one = Point(
+        "one server accepts writes",
+        len(primaries) == 1,
+        hint,
+        "more than one server accepts writes" if primaries else "no server accepts writes",
+    )
     if not one.right:
         return [one]
     (primary,) = primaries
@@ -54,17 +59,20 @@ def _writes_go_on(cluster: Cluster, _: Sequence[str]) -> list[Point]:
             "it is a replica that was promoted",
             promoted,
             "That is the old primary. It will not come back: go on as if its disk were gone.",
+            "the server that accepts writes was never promoted",
         ),
         Point(
             "it has every row that was acknowledged",
             whole,
             "The other replica had more. Before a promotion, ask each survivor how far it has *received* and, if it "
             "was restarted, replayed. A promotion cannot be taken back, so begin the exercise again.",
+            "the new primary lacks rows that were acknowledged",
         ),
         Point(
             "another server follows it",
             bool(followers),
             "The next failure would lose everything. Where does a replica look for its primary?",
+            "no server follows the new primary",
         ),
     ]
 
@@ -81,6 +89,7 @@ def _both_can_be_promoted(cluster: Cluster, _: Sequence[str]) -> list[Point]:
         "one server accepts writes, and the others are its replicas",
         list(roles.values()).count("primary") == 1 and None not in roles.values(),
         "A server that is started looks for a file to learn whether it is a replica. Begin the exercise again.",
+        "these are no longer one primary and its two replicas",
     )
     if not one.right:
         return [one]
@@ -91,6 +100,7 @@ def _both_can_be_promoted(cluster: Cluster, _: Sequence[str]) -> list[Point]:
             not any(_problems(node) for node in cluster.replicas()),
             "Compare the data directories of the two replicas: at the end of a promotion the server deletes a file, "
             "and ends with a crash if it cannot.",
+            "the promotion of a replica would still fail",
         ),
     ]
 
@@ -113,6 +123,26 @@ BY_HAND = Exercise(
     prepare=_lose_the_primary,
     check=_writes_go_on,
     caution="In production, fence the old primary first: started again, it accepts writes too.",
+    first_sql="SELECT pg_is_in_recovery(), pg_last_wal_receive_lsn();",
+    guide=Guide(
+        difficulty="hard",
+        minutes=10,
+        hint="Compare `pg_last_wal_receive_lsn()` on both replicas before you call `pg_promote()` on one. The "
+        "other one needs a new `primary_conninfo`, and the slot that its `primary_slot_name` names.",
+        explanation="WAL is one sequence, so the replica that has received most has everything that the other one "
+        "has, and a promotion replays all of it first. The promoted server begins a new timeline, which the other "
+        "replica can follow because it has not gone past the point where that branches off. Neither the replica's "
+        "`primary_conninfo` nor its slot moves with a promotion, so you change the one and create the other.",
+        solution="-- On both replicas:\n"
+        "SELECT pg_last_wal_receive_lsn();\n"
+        "-- On the one with the higher position:\n"
+        "SELECT pg_promote();\n"
+        "SELECT pg_create_physical_replication_slot('pg3');  -- the name of the other replica\n"
+        "-- On the other replica. Take the value that SHOW gives, with the new primary's port and host=127.0.0.1:\n"
+        "SHOW primary_conninfo;\n"
+        "ALTER SYSTEM SET primary_conninfo = '…';\n"
+        "SELECT pg_reload_conf();",
+    ),
 )
 UNPROMOTABLE = Exercise(
     name="make-it-promotable",
@@ -121,4 +151,19 @@ UNPROMOTABLE = Exercise(
     "out which and why, and repair it while the servers run.",
     prepare=_delete_signal,
     check=_both_can_be_promoted,
+    first_sql="SELECT pg_is_in_recovery(), current_setting('data_directory');",
+    guide=Guide(
+        difficulty="hard",
+        minutes=8,
+        hint="`SELECT pg_ls_dir('.') ORDER BY 1;` lists a server's data directory: compare the replicas. A "
+        "superuser runs a command there with `COPY (SELECT) TO PROGRAM '…';`.",
+        explanation="A server looks for `standby.signal` only when it starts, so a replica streams on after the file "
+        "is deleted. At the end of a promotion it removes the file, and if it cannot, the startup process fails and "
+        "takes the server down. A restart is no repair: without the file, the replica would come up as a second "
+        "primary.",
+        solution="-- On both replicas; one of them finds no row:\n"
+        "SELECT * FROM pg_ls_dir('.') AS file WHERE file = 'standby.signal';\n"
+        "-- On that one, as `touch standby.signal` in its data directory would:\n"
+        "COPY (SELECT) TO PROGRAM 'touch standby.signal';",
+    ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Sequence
 
-from labkit.checkers.points import Point
+from labkit.checkers.points import Guide, Point
 from labkit.errors import ClusterError
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
@@ -38,11 +38,13 @@ def _find_the_stale(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
             f"{named} is stale",
             behind.get(named, 0) > 0,
             "Ask each server how many rows it has, or compare how far each replica has replayed.",
+            f"{named} is not the stale one",
         ),
         Point(
             f"{missing} rows are missing there",
             missing in {rows for rows in behind.values() if rows},
             "Count the rows of the table `exercise` on the primary and on the stale replica.",
+            f"the number of missing rows is not {missing}",
         ),
     ]
 
@@ -78,12 +80,14 @@ def _both_stream_through_slots(cluster: Cluster, _: Sequence[str]) -> list[Point
             "every replica streams from the primary",
             len(streaming) == len(replicas),
             "The end of a replica's log says what it asks the primary for, and what it is told.",
+            "a replica does not stream from the primary",
         ),
         Point(
             "the primary keeps for each of them the WAL that it still needs",
             is_kept,
             "A replica that is down for an hour would come back to a primary without the WAL of that hour. What makes "
             "the primary keep it?",
+            "the primary does not keep WAL for every replica",
         ),
     ]
 
@@ -96,6 +100,19 @@ STALE = Exercise(
     prepare=_pause_replay,
     check=_find_the_stale,
     answer=("NODE", "ROWS"),
+    first_sql="SELECT application_name, state, flush_lsn FROM pg_stat_replication;",
+    guide=Guide(
+        difficulty="easy",
+        minutes=3,
+        hint="Ask all three servers the same question: `SELECT count(*) FROM exercise;`.",
+        explanation="A replica first receives WAL and then replays it, and queries see only what was replayed. Here "
+        "replay was paused, so the replica went on receiving, and the primary went on calling it `streaming`. To know "
+        "what readers see, watch `replay_lsn` in `pg_stat_replication`, not the state.",
+        solution="-- On the primary; the stale replica has the lower replay_lsn:\n"
+        "SELECT application_name, flush_lsn, replay_lsn FROM pg_stat_replication;\n"
+        "-- On the primary and on that replica; subtract:\n"
+        "SELECT count(*) FROM exercise;",
+    ),
 )
 SLOT = Exercise(
     name="bring-a-replica-back",
@@ -106,4 +123,20 @@ SLOT = Exercise(
     check=_both_stream_through_slots,
     caution="The slot of a replica that never comes back keeps WAL until the primary's disk is full, unless "
     "max_slot_wal_keep_size sets a limit.",
+    first_sql="SELECT application_name, state, sync_state FROM pg_stat_replication;",
+    guide=Guide(
+        difficulty="medium",
+        minutes=5,
+        hint="Find the replica that is missing in `pg_stat_replication`, and read the end of its log. Then "
+        "look at `pg_replication_slots` on the primary.",
+        explanation="The replica asks for the slot that its `primary_slot_name` names, and is refused as long as the "
+        "primary has no such slot. A slot makes the primary keep the WAL that a replica has not received yet, so "
+        "clearing the setting would bring back the streaming but not the safety. A new slot cannot bring back WAL "
+        "that is gone: this repair worked because the primary still had it, and otherwise the replica needs an "
+        "archive or a new base backup.",
+        solution="-- On the primary; one slot is missing:\n"
+        "SELECT slot_name, active FROM pg_replication_slots;\n"
+        "SELECT pg_create_physical_replication_slot('pg2');  -- or pg3, as that replica's log says\n"
+        "-- The replica tries again by itself.",
+    ),
 )

@@ -1,0 +1,199 @@
+// Draws a CardView (view.py), and sends clicks. All text goes into text nodes.
+
+function h(name, attributes, ...content) {
+  const [kind, ...classes] = name.split(".");
+  const element = document.createElement(kind);
+  element.className = classes.join(" ");
+  for (const [key, value] of Object.entries(attributes)) {
+    if (key.startsWith("on")) element.addEventListener(key.slice(2), value);
+    else if (value !== false) element.setAttribute(key, value === true ? "" : value);
+  }
+  element.append(...content.flat(2).filter(Boolean));
+  return element;
+}
+
+const prose = (text) => text.split("`").map((part, n) => (n % 2 ? h("code", {}, part) : part));
+const isFigure = (text) => /^[+−-]?[\d,.]+( %)?( … .*)?$|^$/.test(text);
+
+function render({ model, el }) {
+  const typed = {}; // by exercise and field: it outlasts a redraw
+  const root = h("div.lk-ex", { "data-lm-suppress-shortcuts": "true" });
+  const body = h("div", {});
+  const spoken = h("div.spoken", { role: "status" });
+  let view, focused;
+  root.append(body, spoken);
+  el.append(root);
+
+  const filled = () => (typed[view.name] ??= {});
+  const send = (verb, target = "") => model.send({ verb, target, filled: filled() });
+
+  // Not `disabled`: that would take the focus from whoever uses the keyboard.
+  function button(look, words, verb, target = "", more = {}) {
+    const isOff = Boolean(view.waiting) && verb !== "hint" && verb !== "stop";
+    const onclick = () => isOff || send(verb, target);
+    return h(`button.${look}`, { "data-key": `${verb} ${target}`, "aria-disabled": `${isOff}`, onclick, ...more }, words);
+  }
+  const offered = (look, verb) => view.offers[verb] && button(look, view.offers[verb], verb);
+
+  function field(entry, verb) {
+    const values = filled();
+    values[entry.name] ??= entry.first;
+    const isText = entry.kind === "text";
+    const input = h(isText ? "textarea" : "input", {
+      "data-key": `field ${entry.name}`,
+      name: entry.name,
+      spellcheck: "false",
+      autocomplete: "off",
+      oninput() {
+        values[entry.name] = input.value;
+        fit();
+      },
+      onkeydown: (event) => event.key === "Enter" && !isText && !view.waiting && send(verb),
+    });
+    const fit = () => isText && (input.rows = Math.min(12, Math.max(2, input.value.split("\n").length)));
+    input.value = values[entry.name];
+    fit();
+    return h(`label.entry.${entry.kind}`, {}, h("span", {}, entry.label), input);
+  }
+
+  function choice(entry) {
+    const values = filled();
+    const chosen = (values[entry.name] ?? "").split(",").filter((word) => entry.choices.includes(word));
+    values[entry.name] = chosen.join(",");
+    const options = entry.choices.map((word) => {
+      const isOn = chosen.includes(word);
+      const others = entry.kind === "one" ? [] : chosen.filter((other) => other !== word);
+      const onclick = () => {
+        values[entry.name] = (isOn ? others : [...others, word]).join(",");
+        draw();
+      };
+      return h("button.option", { "data-key": `${entry.name} ${word}`, "aria-pressed": `${isOn}`, onclick }, word);
+    });
+    const group = { role: "group", "aria-label": entry.label };
+    return h(`div.entry.${entry.kind}`, group, h("span", {}, entry.label), h("div.row", {}, options));
+  }
+
+  const entries = (some, verb) => some.map((entry) => (entry.choices.length ? choice(entry) : field(entry, verb)));
+
+  function tabs() {
+    const tab = (each) =>
+      button(
+        "tab",
+        [
+          h("b", {}, each.is_solved && h("span.solved", { "aria-label": "solved" }, "✓ "), each.title),
+          h("small", {}, h(`span.${each.difficulty}`, {}, each.difficulty), ` · ${each.minutes} min`),
+        ],
+        "open",
+        each.name,
+        { "aria-current": `${each.name === view.name}` },
+      );
+    return h("div.tabs", {}, h("span.heading", {}, "Exercises"), view.tabs.map(tab), h("span.tally", {}, view.tally));
+  }
+
+  function servers() {
+    const server = (each) =>
+      h(
+        "div.server",
+        {},
+        each.is_running ? button("plain", `Run on ${each.name}`, "sql", each.name) : h("span.down", {}, `${each.name} is down`),
+        h("small", {}, `port ${each.port} · `, button("link", "log", "log", each.name, { "aria-label": `log of ${each.name}` })),
+      );
+    const printout = (each) => h("div", {}, h("small", {}, each.source), h("pre", { tabindex: 0 }, each.text || "(nothing)"));
+    return h(
+      "div.console",
+      {},
+      field({ name: "sql", label: "SQL, as in psql", kind: "text", first: view.first_sql }),
+      h("div.row.top", {}, button("plain", "Run on all", "sql"), view.servers.map(server)),
+      view.printed.length > 0 && h("div.printed", {}, view.printed.map(printout)),
+    );
+  }
+
+  function worksheet({ caption, heads, rows }) {
+    const looks = heads.map((_, n) => (rows.every((row) => isFigure(row[n])) ? "figure" : "words"));
+    const line = (kind, cells) => h("tr", {}, cells.map((cell, n) => h(`${kind}.${looks[n]}`, {}, cell)));
+    const table = h("table", {}, h("thead", {}, line("th", heads)), h("tbody", {}, rows.map((row) => line("td", row))));
+    return [h("p.faint", {}, caption), h("div.sheet", { tabindex: 0 }, table)];
+  }
+
+  function reward(given) {
+    let next = h("b", {}, given.next_words);
+    if (given.next_lesson) next = lessonLink(given);
+    else if (given.next_name) next = button("main", given.next_words, "open", given.next_name, { "data-key": "next" });
+    const said = [
+      h("p", {}, prose(given.explanation)),
+      given.caution && h("p", {}, h("b", {}, "Note: "), prose(given.caution)),
+      h("p.faint", {}, "A model solution"),
+      given.solution_is_code ? h("pre.solution", {}, given.solution) : h("p", {}, prose(given.solution)),
+    ];
+    if (view.remarks.length) return h("div.reward", {}, h("p.won", {}, "✓ Solved"), said, h("div.row", {}, next));
+    const values = filled();
+    const remember = { open: values.unfolded === "yes", ontoggle: (event) => (values.unfolded = event.target.open ? "yes" : "") };
+    const earlier = h("details", remember, h("summary", {}, "You have solved this one. Show the explanation"), said);
+    return h("div.reward", {}, earlier, h("div.row", {}, next));
+  }
+
+  // JupyterLab opens a link that names its command in a tab of its own, without loading the page again.
+  function lessonLink({ next_lesson, next_words }) {
+    const here = location.pathname.match(/^(.*\/tree\/)(.*\/)?[^/]+\.ipynb$/);
+    if (!here) return h("a.next", { href: next_lesson, target: "_blank" }, next_words);
+    const path = decodeURIComponent(here[2] ?? "") + next_lesson;
+    const command = { "data-commandlinker-command": "docmanager:open", "data-commandlinker-args": JSON.stringify({ path }) };
+    return h("a.next", { href: next_lesson, target: "_blank", ...command }, next_words);
+  }
+
+  function draw() {
+    view = model.get("view");
+    const active = document.activeElement;
+    focused = root.contains(active) ? [active.dataset.key, active.selectionStart, active.selectionEnd] : [];
+    const isRunFirst = !view.answers.length && view.offers.make;
+    const isWon = view.reward && view.remarks.length > 0;
+    const first = isRunFirst ? "make" : view.offers.check ? "check" : "start";
+    const rest = ["stop", "check", "make", "sample"].filter((verb) => verb !== first);
+    const parts = [
+      h("p.task", {}, prose(view.task)),
+      view.servers.length > 0 && servers(),
+      view.worksheet && worksheet(view.worksheet),
+      view.about && h("p.faint.about", {}, view.about),
+      view.blanks.length > 0 && h("div.row.entries", {}, entries(view.blanks, "make")),
+      view.answers.length > 0 && h("div.row.entries", {}, entries(view.answers, "check")),
+      h(
+        "div.row",
+        {},
+        offered(isWon ? "plain" : "main", first),
+        rest.map((verb) => offered("plain", verb)),
+        !isWon && button("plain", "Hint", "hint"),
+        view.offers.end && h("span.aside", {}, offered("link", "start"), offered("link", "end")),
+      ),
+      view.waiting && h("p.waiting", {}, `${view.waiting} …`),
+      view.problem && h("p.problem", {}, view.problem),
+      view.remarks.map((each) => h(each.is_right ? "p.remark.right" : "p.remark.not-yet", {}, prose(each.words))),
+      view.hints.map((hint) => h("p.hint", {}, h("b", {}, "Hint: "), prose(hint))),
+      view.reward && reward(view.reward),
+    ];
+    body.replaceChildren(tabs(), h("div.body", {}, parts));
+    const news = [view.waiting, view.problem, ...view.remarks.map((each) => each.words), ...view.hints].join(" ");
+    if (spoken.textContent !== news) spoken.textContent = news;
+    const again = [...root.querySelectorAll("[data-key]")].find((each) => each.dataset.key === focused[0]);
+    again?.focus({ preventScroll: true });
+    again?.setSelectionRange?.(focused[1], focused[2]);
+  }
+
+  // A redraw between pressing and releasing the mouse would swallow the click.
+  let isPressed = false;
+  let isStale = false;
+  const redraw = () => (isPressed ? (isStale = true) : draw());
+  const release = () =>
+    setTimeout(() => {
+      isPressed = false;
+      if (isStale) draw();
+      isStale = false;
+    });
+  root.addEventListener("pointerdown", () => (isPressed = true));
+  for (const kind of ["pointerup", "pointercancel", "pointerleave"]) root.addEventListener(kind, release);
+  model.on("change:view", redraw);
+  draw();
+  send("open");
+  return () => model.off("change:view", redraw);
+}
+
+export default { render };

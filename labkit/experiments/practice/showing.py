@@ -1,0 +1,89 @@
+"""`labkit.exercises()`: a lesson's exercises, or the progress through all of them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from labkit import progress
+from labkit.analysis.charts.markup import tag
+from labkit.errors import BadInput
+from labkit.experiments import course
+from labkit.experiments.practice import checks, tasks
+from labkit.run.store import Run
+
+
+def exercises(lesson: str | int | None = None, run: Run | None = None) -> Exercises:
+    """The exercises of a lesson, to be solved in the notebook: `labkit.exercises("01", run)` as a cell's last line.
+
+    Without a lesson: which of all exercises are solved. Answers are judged on `run` if it can judge them, else on your
+    newest run that can. Nothing starts before a button is pressed. Where nobody can press one, it is plain text.
+
+    Raises BadInput.
+    """
+    numbers = {notebook.partition("_")[0]: notebook for notebook in course.LESSONS}
+    notebook = "" if lesson is None else numbers.get(str(lesson).partition("_")[0].zfill(2), "")
+    problems = []
+    if lesson is not None and not (str(lesson) and tasks.of_lesson(notebook)):
+        problems.append(f"lesson: {lesson!r} has no exercises; these have: {', '.join(_numbers())}")
+    if not isinstance(run, Run | None):
+        problems.append(f"run: this is a {type(run).__name__}, not a run; leave it out, or give the lesson's run")
+    if problems:
+        raise BadInput(problems, subject="arguments")
+    return Exercises(notebook, run)
+
+
+def _numbers() -> list[str]:
+    return list(dict.fromkeys(task.lesson.partition("_")[0] for task in tasks.every().values()))
+
+
+class Exercises:
+    """What a cell shows."""
+
+    def __init__(self, notebook: str, run: Run | None) -> None:
+        self._notebook, self._run = notebook, run
+
+    def __repr__(self) -> str:
+        solved = checks.solved()
+        if not self._notebook:
+            return f"{tasks.tally(solved)} exercises are solved; `labkit exercise` lists them."
+        lines = [f"labkit exercise {task.name}  # {task.guide.tag}" for task in tasks.of_lesson(self._notebook)]
+        return "\n".join(["Exercises, in JupyterLab or in a terminal:", *lines])
+
+    def _repr_mimebundle_(self, **_: object) -> dict[str, Any]:
+        shown: dict[str, Any] = {"text/plain": repr(self)}
+        if not progress.watched():
+            return shown
+        if not self._notebook:
+            return shown | {"text/html": _overview()}
+        from labkit.experiments.practice.card import ExerciseCard
+
+        bundle, _metadata = ExerciseCard(self._notebook, self._run)._repr_mimebundle_()
+        return dict(bundle) | shown
+
+
+def _overview() -> str:
+    solved = checks.solved()
+    lessons = [
+        tag(
+            "a.lesson",
+            tag("b", notebook.partition("_")[0]),
+            (_dot(task, task.name in solved) for task in own),
+            href=notebook,
+            title=course.question(notebook),
+        )
+        for notebook in course.LESSONS
+        if (own := tasks.of_lesson(notebook))
+    ]
+    left = [task for task in tasks.every().values() if task.name not in solved]
+    following = [
+        tag("p", "Next: ", tag("a", tasks.title(task), href=task.lesson), f" ({task.guide.tag})") for task in left[:1]
+    ]
+    heading = tag("p.task", tag("b", tasks.tally(solved)), " exercises solved")
+    style = Path(__file__).with_name("card.css").read_text(encoding="utf-8")
+    return f"<style>{style}</style>{tag('div.lk-ex', tag('div.body', heading, tag('div.row', lessons), following))}"
+
+
+def _dot(task: tasks.Task, is_solved: bool) -> str:
+    said = f"{tasks.title(task)}: {'solved' if is_solved else task.guide.tag}"
+    return tag("span.solved" if is_solved else "span.faint", "●" if is_solved else "○", title=said, aria_label=said)
