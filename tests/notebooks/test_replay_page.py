@@ -1,0 +1,83 @@
+"""A report's replay in a browser: offline, and moved by the slider."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from fix_browser import Browser
+from fix_programs import needs
+from fix_runs import sample_of
+
+import labkit
+from labkit import paths
+from labkit.analysis.report import report
+from labkit.experiments import catalogue
+from labkit.lab.cluster.waiting import wait_until
+from labkit.run.store import Run, read_run
+
+pytestmark = needs("chromium")
+PICTURE = "document.querySelector('[data-labkit-replay] labkit-picture').shadowRoot"
+
+
+def page_of(run: Run, folder: Path, *shown: str) -> Path:
+    """Its report, from a notebook that has only these outputs."""
+    outputs = [{"output_type": "display_data", "data": {"text/html": each}, "metadata": {}} for each in shown]
+    cells = [{"cell_type": "code", "metadata": {}, "source": "", "outputs": outputs}]
+    (notebook := folder / "notebook.ipynb").write_text(json.dumps({"cells": cells, "metadata": {}}), encoding="utf-8")
+    return report.export_run(notebook, folder / "report.html", run, catalogue.summary(run), catalogue.picture(run))
+
+
+@pytest.fixture(scope="module")
+def lossy() -> Run:
+    runs = map(read_run, (paths.sample_runs() / "failover").iterdir())
+    return next(run for run in runs if not run.passed)
+
+
+def text(browser: Browser) -> str:
+    return browser.value(f"[...{PICTURE}.children].map((each) => each.innerText).join(' ')").replace("\xa0", " ")
+
+
+def point(browser: Browser, selector: str, across: float = 0.5) -> tuple[float, float]:
+    browser.value(f"{PICTURE}.querySelector({json.dumps(selector)}).scrollIntoView({{block: 'center'}})")
+    box = browser.value(f"{PICTURE}.querySelector({json.dumps(selector)}).getBoundingClientRect().toJSON()")
+    return box["x"] + across * box["width"], box["y"] + box["height"] / 2
+
+
+def shows(browser: Browser, words: str) -> None:
+    wait_until(lambda: words in text(browser), 20, f"the replay to say {words!r}")
+
+
+def test_the_slider_goes_through_a_recorded_failover_offline(lossy: Run, browser: Browser, tmp_path: Path) -> None:
+    (trial,) = lossy.trials
+    assert trial.counts is not None
+    page = page_of(lossy, tmp_path)
+    assert page.stat().st_size < 200_000
+    browser.call("Network.emulateNetworkConditions", offline=True, latency=0, downloadThroughput=0, uploadThroughput=0)
+    browser.open(page, 1200)
+    assert browser.value("document.querySelector('#replay').getBoundingClientRect().top") < 900
+    shows(browser, f"If it took over now: {trial.counts.lost:,} rows lost")
+    browser.drag(point(browser, "[role=slider]"), point(browser, "[role=slider]", 0.1))
+    shows(browser, f"{trial.old} takes the rows")
+    assert f"{trial.counts.lost:,} rows lost" not in text(browser)
+    browser.drag(point(browser, "[role=slider]", 0.1), point(browser, "[role=slider]", 0.9))
+    shows(browser, f"{trial.counts.lost:,} confirmed rows are gone")
+    browser.look(400)
+    wait_until(lambda: browser.value("document.documentElement.scrollWidth") <= 400, 20, "it to fit a phone")
+    assert browser.complaints == []
+    assert set(browser.requests) == {page.as_uri()}
+
+
+def test_another_trial_is_chosen_and_a_cell_may_have_its_own(browser: Browser, tmp_path: Path) -> None:
+    run = sample_of("durability-matrix")
+    page = page_of(run, tmp_path, labkit.replay(run, trial=3).html())
+    assert page.read_text(encoding="utf-8").count("globalThis.labkitPicture =") == 1
+    browser.open(page, 1200)
+    first, second, *_ = labkit.replay(run).reels
+    shows(browser, first.note)
+    browser.drag(at := point(browser, ".reels button:nth-child(2)"), at)
+    shows(browser, second.note)
+    started = "[...document.querySelectorAll('[data-labkit-replay] labkit-picture')].filter((each) => each.shadowRoot).length"
+    assert browser.value(started) == 2
+    assert browser.complaints == []
