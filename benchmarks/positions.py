@@ -1,14 +1,18 @@
 """What it costs to record the positions of three servers 20 times a second: `python -m benchmarks.positions`.
 
 The cost is the CPU time of the recorder's thread and of the server processes that answer it, while a client writes.
+`--kills` also compares the outages of failovers with the recorder and without it, in turns.
 """
 
 from __future__ import annotations
 
+import itertools
+import statistics
 import tempfile
 import time
 from dataclasses import dataclass
 from pathlib import Path
+from unittest import mock
 
 import click
 import psutil
@@ -63,15 +67,29 @@ def _cpu_s(process: psutil.Process) -> float:
     return int(exact.read_text(encoding="ascii").split()[0]) / 1e9 if exact.exists() else sum(process.cpu_times()[:2])
 
 
+def outages_ms(kills: int) -> tuple[list[float], list[float]]:
+    """Of failovers that are recorded, and of as many that are not."""
+    turns, start = itertools.cycle((True, False)), PositionRecorder.start
+    asked = {"modes": "async", "levels": "on", "faults": "kill", "kills": 2 * kills, "before_s": 0.5, "after_s": 0.2}
+    with mock.patch.object(PositionRecorder, "start", lambda recorder: start(recorder) if next(turns) else None):
+        run = labkit.durability_matrix(labkit.DurabilityMatrix.build(asked))
+    timed = [(run.has("positions", trial.block), trial.rto_ms) for trial in run.trials if trial.rto_ms is not None]
+    return [ms for recorded, ms in timed if recorded], [ms for recorded, ms in timed if not recorded]
+
+
 @click.command()
+@click.option("--kills", default=0, type=click.IntRange(0), help="With the recorder, and as many without.")
 @click.option("--seconds", default=20.0, show_default=True, type=click.FloatRange(1))
-def main(seconds: float) -> None:
+def main(seconds: float, kills: int) -> None:
     """Print the cost; fail if it is above the budget."""
     with tempfile.TemporaryDirectory() as folder, labkit.cluster(replicas=2) as made:
         cost = measure(made, RunStore(Path(folder)).create("failover", {}), seconds)
     total = cost.recorder + cost.servers
     click.echo(f"each of 3 servers answered {cost.per_s:.1f} times a second")
     click.echo(f"{total:.2%} of a core: the recorder {cost.recorder:.2%}, the servers {cost.servers:.2%}")
+    for name, found in zip(("with", "without"), outages_ms(kills), strict=True) if kills else ():
+        spread = f"{min(found):.0f} to {max(found):.0f} ms"
+        click.echo(f"outage {name} the recorder: median {statistics.median(found):.0f} ms, {spread}")
     if total > BUDGET:
         raise click.ClickException(f"that is more than {BUDGET:.0%}")
 

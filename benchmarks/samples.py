@@ -31,11 +31,11 @@ PRESETS = paths.configs() / "experiments" / "sample"
 NOT_DRAWN: Mapping[str, tuple[str, ...]] = {
     "failover": ("ops",),
     "quorum-commit": ("ops", "writes"),
-    "durability-matrix": ("ops", "writes", "survivors", "ghosts", "samples", layout.EVENTS),
-    "managed-failover": ("ops", "writes", "survivors", "samples"),
-    "read-consistency": ("sessions", "snapshots"),
+    "durability-matrix": ("ops", "writes", "survivors", "ghosts", "positions", "samples", layout.EVENTS),
+    "managed-failover": ("ops", "writes", "survivors", "positions", "samples"),
+    "read-consistency": ("sessions", "snapshots", "positions"),
 }
-"""Experiment -> what its report is not drawn from, and is large; whole tables may be left out."""
+"""Experiment -> what its report can do without, and is large; whole tables may be left out."""
 CLUSTER = "sample"
 """The cluster that is made for a sample and removed after it: an engine of containers may have one of yours."""
 

@@ -17,6 +17,7 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.powers import Killable
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers.external import TABLE
+from labkit.picture import Price
 from labkit.run.schema import ManagedBlock, trial_events
 from labkit.run.store import Run, RunStore
 
@@ -105,6 +106,9 @@ def test_a_failover_by_hand_is_watched_and_judged(
     assert {claim.node for claim in block.claims} == {old.name, new.name}
     assert tables(theirs) == [], "the table is removed"
     assert "the servers' own manager" in findings.headline(run)["arm"].iloc[0]
+    (replayed,) = labkit.replay(run).reels
+    before = next(frame for frame in replayed.frames if frame.time_s == replayed.start_s)
+    assert [each.price for each in before.servers if each.name == new.name] == [Price(block.counts.lost)]
 
 
 def test_rows_that_two_primaries_acknowledged_are_told_by_key(theirs: Cluster, operator: Callable[..., None]) -> None:
@@ -120,6 +124,8 @@ def test_rows_that_two_primaries_acknowledged_are_told_by_key(theirs: Cluster, o
     assert block.counts is not None
     assert block.counts.lost >= block.split_brain.acknowledged[old.name]
     assert block.views == ["promoted", "old"]
+    last = labkit.replay(run).reels[0].frames[-1]
+    assert {each.name: each.alone for each in last.servers}[old.name] == block.counts.lost
     assert set(run.table("survivors", block=0, view="old")["node"]) == {old.name}
     assert tables(theirs) == []
 

@@ -78,6 +78,8 @@ def test_another_trial_is_chosen_and_a_cell_may_have_its_own(browser: Browser, t
     shows(browser, first.note)
     browser.drag(at := point(browser, ".reels button:nth-child(2)"), at)
     shows(browser, second.note)
-    started = "[...document.querySelectorAll('[data-labkit-replay] labkit-picture')].filter((each) => each.shadowRoot).length"
+    started = (
+        "[...document.querySelectorAll('[data-labkit-replay] labkit-picture')].filter((each) => each.shadowRoot).length"
+    )
     assert browser.value(started) == 2
     assert browser.complaints == []

@@ -33,6 +33,8 @@ def telling(blocks: Sequence[Block]) -> list[tuple[str, Block]]:
         if among:
             best = max(among, key=key)  # type: ignore[arg-type]
             chosen.setdefault(best.block, (label, best))
+    for trial in trials if len(trials) <= MOST else ():
+        chosen.setdefault(trial.block, (f"Trial {trial.block}: {trial.fault}", trial))
     return list(chosen.values())[:MOST]
 
 

@@ -80,7 +80,7 @@ def _audited(run: Run, block: TrialBlock | ManagedBlock, spans: list[tuple[str, 
     """What all trials have. `spans` stand in for a ledger that is not kept."""
     writes = run.table("writes", block=block.block) if run.has("writes", block.block) else None
     confirmed = tables.spread(spans) if writes is None else tables.confirmed(writes)
-    samples = tables.samples(run, block.block)
+    samples = {} if writes is None else tables.samples(run, block.block)  # they bound no row whose time is made up
     faults = [event for event in run.events_of(happened.Fault) if event.block == block.block]
     known = [*(node.name for node in run.record.nodes), block.old, *confirmed, *samples, block.new]
     found = Takeover(
@@ -202,7 +202,7 @@ def _of_sessions(run: Run, block: ConsistencyBlock) -> Takeover | None:
         fault_ns=killed[0].from_ns,
         to_ns=block.to_ns,
         confirmed=confirmed,
-        samples=tables.samples(run, block.block),
+        samples=tables.samples(run, block.block) if kept else {},
         estimated=not kept,
         promoted_ns=block.promoted_ns,
         follow_ns=killed[0].to_ns,

@@ -21,7 +21,7 @@ _ROWS_OF_A_RATE = 40
 
 
 def reel(of: Takeover, label: str, about: str = "") -> Reel:
-    """It opens just before the promotion, when the price is known; or while there are two primaries."""
+    """It opens while there are two primaries, else just before the promotion, else when most was at risk."""
     scene = Scene(Lacking(of))
     times = moments(scene)
     marks = tuple(mark for mark in story.happenings(scene, times[0]) if mark.time_s <= (times[-1] - times[0]) / 1e9)
@@ -41,10 +41,11 @@ def reel(of: Takeover, label: str, about: str = "") -> Reel:
                 noun="row",
             )
         )
-    promoted_ns = next((each.from_ns for each in scene.lacking.tenures[1:]), of.fault_ns + SECOND)
+    opens = max(frames[bisect.bisect_left(times, of.fault_ns) :], key=lambda frame: frame.at_risk or 0)
+    for successor in scene.lacking.tenures[1:2]:
+        opens = frames[max(0, bisect.bisect_left(times, successor.from_ns) - 1)]
     divided = [frame for frame in frames if sum(each.alone > 0 for each in frame.servers) > 1]
-    opens = divided[-1] if divided else frames[max(0, bisect.bisect_left(times, promoted_ns) - 1)]
-    return Reel(label, frames, opens.time_s, f"{about} {story.how_known(scene)}".strip())
+    return Reel(label, frames, (divided or [opens])[-1].time_s, f"{about} {story.how_known(scene)}".strip())
 
 
 def moments(scene: Scene) -> list[int]:
@@ -66,8 +67,8 @@ def moments(scene: Scene) -> list[int]:
     last_ns = max(turns + ends) + _AROUND_NS if later or ends else of.to_ns
     last_ns = max(min(last_ns, max(of.to_ns, *ends, first_ns)), *turns)
     asked = [at_ns for at_ns in asked or range(first_ns, last_ns + 1, _STEP_NS) if first_ns <= at_ns <= last_ns]
-    evenly = np.searchsorted(asked, np.linspace(first_ns, last_ns, _EVENLY)).clip(max=len(asked) - 1) if asked else []
-    chosen = {asked[place] for place in evenly}
+    evenly = np.searchsorted(asked, np.linspace(first_ns, last_ns, _EVENLY))
+    chosen = {asked[min(place, len(asked) - 1)] for place in evenly.tolist() if asked}
     for turn_ns in turns:
         chosen.update(asked[bisect.bisect(asked, turn_ns - _NEAR_NS) : bisect.bisect(asked, turn_ns + _NEAR_NS)])
     events = {*turns, *ends, *(at_ns for at_ns, _ in of.steps), *(each.from_ns - MS for each in later)}

@@ -40,7 +40,7 @@ class Scene:
             else:
                 view = self._replica(self._wired(view, serving, at_ns), rows, prices.get(view.name))
             filled.append(view)
-        return tuple(filled)
+        return tuple(_not_behind(view, filled) for view in filled)
 
     def is_harmed(self, at_ns: int) -> bool:
         return self.of.fault_ns <= at_ns < self.recovered_ns
@@ -124,6 +124,14 @@ class Scene:
             holds = (f"lacks {counted(price.most, 'row')} at most",)
         at_most = None if price.is_exact else price.most
         return dataclasses.replace(view, price=Price(price.least, not price.is_exact, at_most), holds=holds)
+
+
+def _not_behind(view: ServerView, every: list[ServerView]) -> ServerView:
+    """A primary has come at least as far as its replicas, which may have been asked later."""
+    if view.role != "primary" or view.wal_lsn is None:
+        return view
+    sent = [each.wal_lsn or 0 for each in every if each.follows == view.name and each.timeline == view.timeline]
+    return dataclasses.replace(view, wal_lsn=max([view.wal_lsn, *sent]))
 
 
 def _about(rows: int) -> str:
