@@ -2,18 +2,15 @@
 const HERE_MS = 5000;
 const ANSWER_MS = 4000;
 
-// A relative address is beside the notebook, in JupyterLab as in VS Code. JupyterLab opens it in a tab of its own
-// window if the element that is clicked names the command for that.
+// VS Code opens a relative address beside the notebook. JupyterLab does so only for links of plain outputs, so the
+// click goes to the hidden twin in the output after this one.
 function openInLab(event, element) {
-  const link = event.composedPath().find((each) => each.matches?.('a[href$=".ipynb"]'));
-  const folder = location.pathname.match(/\/(?:lab|doc)\/(?:workspaces\/[^/]+\/)?tree\/(.*?)[^/]*$/)?.[1];
-  if (!link || folder === undefined) return;
+  const lesson = event.composedPath().find((each) => each.matches?.("a[href]"))?.getAttribute("href");
+  const twins = element.closest(".jp-OutputArea")?.querySelectorAll("a.labkit-lesson") ?? [];
+  const twin = [...twins].find((each) => each.title === lesson);
+  if (!twin) return;
   event.preventDefault();
-  const opener = element.appendChild(document.createElement("a"));
-  opener.dataset.commandlinkerCommand = "docmanager:open";
-  opener.dataset.commandlinkerArgs = JSON.stringify({ path: decodeURIComponent(folder + link.getAttribute("href")) });
-  opener.click();
-  opener.remove();
+  twin.click();
 }
 
 function render({ model, el }) {
@@ -33,7 +30,7 @@ function render({ model, el }) {
         resolve("The kernel is busy with another cell, or has ended.");
       }, ANSWER_MS);
     });
-  const lessonHref = (lesson) => (model.get("lessons").includes(lesson) ? encodeURIComponent(lesson) : null);
+  const lessonHref = (lesson) => (model.get("lessons").includes(lesson) ? lesson : null);
   const picture = labkitPicture.mount(el.appendChild(document.createElement("div")), { act, lessonHref });
 
   let silence = null;
@@ -53,15 +50,19 @@ function render({ model, el }) {
     if (message.kind === "answer") return waiting.get(message.click)?.(message.refusal);
     // The picture takes frames in the order of time only, so what came before has to be here first.
     begun ||= message.view === view;
-    if (!begun || model.get("ended")) return;
-    picture.add(message.frames);
-    picture.status("live");
+    if (model.get("ended")) return;
     watchSilence();
     // Not by a timer: browsers slow those down in tabs that are not shown.
-    if (performance.now() - saidHere > HERE_MS) {
-      saidHere = performance.now();
-      model.send({ kind: "here" });
-    }
+    if (performance.now() - saidHere > HERE_MS) sayHere();
+    if (!begun) return;
+    picture.add(message.frames);
+    picture.status("live");
+  }
+
+  // The past is asked for until it has come: a message that is sent just after a reload may get lost.
+  function sayHere() {
+    saidHere = performance.now();
+    model.send({ kind: begun ? "here" : "watch", view });
   }
 
   el.addEventListener("click", (event) => openInLab(event, el));
@@ -70,7 +71,7 @@ function render({ model, el }) {
   model.on("msg:custom", receive);
   model.on("change:ended", showEnd);
   showEnd();
-  if (!model.get("ended")) model.send({ kind: "watch", view });
+  if (!model.get("ended")) sayHere();
   return () => {
     clearTimeout(silence);
     model.off("msg:custom", receive);

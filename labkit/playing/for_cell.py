@@ -13,6 +13,7 @@ import os
 import queue
 import signal
 import threading
+import time
 from collections.abc import Mapping
 from typing import BinaryIO
 
@@ -23,6 +24,7 @@ from labkit.playing.plan import Plan
 from labkit.playing.show import LOOK_S, Feed, Show, ended_by_signals
 
 _Message = Mapping[str, object]
+_SILENT_S = 2.0  # a view takes a longer silence for the end of the kernel, also while the servers start
 
 
 def main() -> None:
@@ -52,7 +54,7 @@ def _tell(show: Show, messages: queue.SimpleQueue[_Message], told: BinaryIO) -> 
         told.write(f"{json.dumps(message)}\n".encode())
         told.flush()
 
-    feed = Feed(show)
+    feed, said = Feed(show), time.monotonic()
     with contextlib.suppress(BrokenPipeError):
         while not show.ended:
             with contextlib.suppress(queue.Empty):
@@ -63,8 +65,9 @@ def _tell(show: Show, messages: queue.SimpleQueue[_Message], told: BinaryIO) -> 
                     say(kind="answer", click=message.get("click"), refusal=refusal)
                 elif message.get("kind") == "watch":
                     say(kind="frames", view=message.get("view"), frames=Feed(show).take() or "[]")
-            if frames := feed.take():
-                say(kind="frames", frames=frames)
+            if (frames := feed.take()) or time.monotonic() - said > _SILENT_S:
+                say(kind="frames", frames=frames or "[]")
+                said = time.monotonic()
         say(kind="ended", words=show.ended, still=to_json([feed.last] if feed.last and feed.last.servers else []))
 
 

@@ -59,6 +59,11 @@ class PlaygroundWidget(anywidget.AnyWidget):  # type: ignore[misc]
         """What a notebook without a kernel shows."""
         return "The playground. Run this cell to play."
 
+    def links(self) -> str:
+        """HTML that shows nothing: cell.js has JupyterLab follow one of these for a quest's link."""
+        twins = "".join(f'<a class="labkit-lesson" href="{each}" title="{each}"></a>' for each in self.lessons)
+        return f"<span hidden>{twins}</span>"
+
     def end(self, why: str) -> None:
         """Returns when the servers are gone. The last picture stays."""
         self._why = self._why or why

@@ -75,4 +75,6 @@ def _in_cell(plan: Plan) -> Playground:
     widget = PlaygroundWidget(plan)
     quiet.ends(widget.end)
     display(widget)
+    if widget.lessons:
+        display({"text/html": widget.links()}, raw=True)
     return _Shown(widget.end)

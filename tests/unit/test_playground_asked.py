@@ -24,9 +24,9 @@ def test_all_mistakes_are_told_at_once():
 
 
 def test_a_port_that_is_taken_starts_no_server(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as taken, paths.data_in(tmp_path):
-        with pytest.raises(BadInput, match="cannot be used"):
-            labkit.playground(port=taken.getsockname()[1], browser=False)
+    refused = pytest.raises(BadInput, match="cannot be used")
+    with socket.create_server(("127.0.0.1", 0)) as taken, paths.data_in(tmp_path), refused:
+        labkit.playground(port=taken.getsockname()[1], browser=False)
     assert not list(tmp_path.iterdir())
 
 

@@ -1,4 +1,4 @@
-"""What the playground's page costs a browser, and how soon a click is seen: `python -m benchmarks.picture`.
+"""What the playground costs, and how soon a click is seen: `python -m benchmarks.playground`.
 
 Chromium draws without a graphics card here, so its CPU time is an upper bound. `--screenshot docs/playground.png`
 saves the picture of the manual instead.
@@ -8,23 +8,24 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import gzip
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+import httpx
 import psutil
 from PIL import Image
 
 from benchmarks.browser import Browser, chromium
 from benchmarks.visitor import Visitor, verb
-from labkit.picture import script
 
 _WIDTH, _HEIGHT = 1200, 750
+_BROWSER = "Chromium without a graphics card"
 _DELAY = """new Promise((done) => {
     const root = document.querySelector("labkit-picture").shadowRoot;
     const card = root.querySelector("[data-server=pg3]");
@@ -36,7 +37,7 @@ _DELAY = """new Promise((done) => {
 
 
 @contextlib.contextmanager
-def _playground(browser: Browser) -> Iterator[Visitor]:
+def _playground(browser: Browser) -> Iterator[tuple[Visitor, psutil.Process]]:
     command = [sys.executable, "-c", "from labkit import cli; cli.main()", "playground", "--no-browser"]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -45,28 +46,39 @@ def _playground(browser: Browser) -> Iterator[Visitor]:
             browser.look(_WIDTH, height=_HEIGHT)
             visitor = Visitor(browser)
             visitor.sees(".story", "takes the orders")
-            yield visitor
+            yield visitor, psutil.Process(process.pid)
         finally:
             process.terminate()
             process.wait(60)
 
 
-def _share_of_a_core(profile: Path, seconds: float) -> float:
-    """Of all processes of the browser with that profile."""
-    own = [each for each in psutil.Process().children(recursive=True) if _names(each, profile)]
+def _shares_of_a_core(own: psutil.Process, seconds: float) -> dict[str, float]:
+    """By what they are for. Servers and relays have no parent, but work in a folder with the playground's id."""
+    working = [each for each in psutil.process_iter(["cwd"]) if f"-{own.pid}-" in (each.info["cwd"] or "")]
+    parts = dict.fromkeys(psutil.Process().children(recursive=True), _BROWSER)
+    parts |= dict.fromkeys([*own.children(recursive=True), *working], "writers and relays")
+    parts[own] = "watching and serving"
 
-    def used_s() -> float:
-        return float(sum(sum(each.cpu_times()[:2]) for each in own if each.is_running()))
+    def used_s() -> Counter[str]:
+        used = Counter[str]()
+        for process, part in parts.items():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                used["three servers" if process.name() == "postgres" else part] += sum(process.cpu_times()[:2])
+        return used
 
     before = used_s()
     time.sleep(seconds)
-    return (used_s() - before) / seconds
+    return {part: (spent_s - before[part]) / seconds for part, spent_s in sorted(used_s().items(), reverse=True)}
 
 
-def _names(process: psutil.Process, profile: Path) -> bool:
-    with contextlib.suppress(psutil.Error):
-        return str(profile) in " ".join(process.cmdline())
-    return False
+def _frames_bytes_per_s(url: httpx.URL, seconds: float) -> float:
+    with httpx.stream("GET", url.copy_with(path="/events"), trust_env=False) as events:
+        lines = (line for line in events.iter_lines() if line.startswith("data: "))
+        next(lines)  # the past
+        began, received = time.monotonic(), 0
+        while time.monotonic() - began < seconds:
+            received += len(next(lines))
+        return received / (time.monotonic() - began)
 
 
 def _delay_ms(visitor: Visitor, name: str) -> float:
@@ -76,7 +88,7 @@ def _delay_ms(visitor: Visitor, name: str) -> float:
 
 
 def _photograph(browser: Browser, file: Path) -> None:
-    with _playground(browser) as visitor:
+    with _playground(browser) as (visitor, _):
         time.sleep(18)  # for a strip of time that shows something
         visitor.click(verb("unplug", "pg1"))
         visitor.sees(".writers .number[data-tone=bad]")
@@ -87,19 +99,22 @@ def _photograph(browser: Browser, file: Path) -> None:
         whole.convert("RGB").quantize(255, dither=Image.Dither.NONE).save(file, optimize=True)
 
 
-def _measure(browser: Browser, profile: Path, seconds: float) -> None:
-    code = script().encode()
-    print(f"script and style: {len(code) / 1e3:.0f} kB, {len(gzip.compress(code)) / 1e3:.0f} kB compressed")
-    with _playground(browser) as visitor:
+def _measure(browser: Browser, seconds: float) -> None:
+    began = time.monotonic()
+    with _playground(browser) as (visitor, own):
+        rows = {"from the command to the first picture": f"{time.monotonic() - began:.1f} s"}
         delays = [_delay_ms(visitor, name) for name in ("freeze", "thaw") * 5]
-        print(
-            f"from a click to its effect in the picture: {statistics.median(delays):.0f} ms, at most {max(delays):.0f}"
+        rows["from a click to its effect in the picture"] = (
+            f"{statistics.median(delays):.0f} ms, at most {max(delays):.0f}"
         )
-        for motion, words in (("reduce", "with reduced motion"), ("no-preference", "with moving dots")):
-            browser.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-reduced-motion", "value": motion}])
-            print(f"browser {words}: {_share_of_a_core(profile, seconds):.0%} of a core")
-    visitor.sees(".notice")
-    print(f"browser after the end: {_share_of_a_core(profile, seconds):.0%} of a core")
+        url = httpx.URL(browser.value("location.href"))
+        rows["the page"] = f"{len(httpx.get(url, trust_env=False).content) / 1e3:.0f} kB"
+        rows["its frames"] = f"{_frames_bytes_per_s(url, 3.0) / 1e3:.0f} kB a second"
+        shares = _shares_of_a_core(own, seconds)
+        browser.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-reduced-motion", "value": "reduce"}])
+        shares["the same with reduced motion"] = _shares_of_a_core(own, seconds)[_BROWSER]
+    rows |= {f"CPU: {part}": f"{100 * share:.0f} % of a core" for part, share in shares.items()}
+    print("| what | measured |", "|---|---|", *(f"| {what} | {figure} |" for what, figure in rows.items()), sep="\n")
 
 
 def main() -> None:
@@ -111,7 +126,7 @@ def main() -> None:
         if asked.screenshot:
             _photograph(browser, asked.screenshot)
         else:
-            _measure(browser, Path(folder), asked.seconds)
+            _measure(browser, asked.seconds)
 
 
 if __name__ == "__main__":
