@@ -155,7 +155,8 @@ class Stream:
         while self._waiting:
             due, data = self._waiting[0]
             if (early_s := due - time.monotonic()) > 0:
-                self._timer = self._loop.call_later(early_s, self._write)
+                # uvloop rounds to milliseconds: for less than half of one it would call again and again.
+                self._timer = self._loop.call_later(max(early_s, 0.001), self._write)
                 break
             try:
                 if not data:

@@ -8,7 +8,7 @@ from labkit.lab.playground import story, verbs
 from labkit.lab.playground.settings import SWITCHES
 from labkit.lab.playground.situation import Post, Situation
 from labkit.lab.playground.story import Move
-from labkit.picture import Frame, Notch, Offer, Price, ServerView, Sign, Switch, Tone, price_words
+from labkit.picture import Frame, Notch, Offer, Price, ServerView, Sign, Switch, Tone, bad, counted, price_words
 
 _EXPLAINED = {
     ("confirm", "primary"): "Asynchronous replication: synchronous_standby_names is empty.",
@@ -27,8 +27,10 @@ _offer = cache(Offer)
 """Thousands of frames are kept, and share their buttons."""
 
 
-def frame(now: Situation, move: Move) -> Frame:
-    prices = [each.lacks for each in now.copies if each.state == "up"] or [each.lacks for each in now.copies]
+def frame(now: Situation, move: Move, *, is_safe: bool = False) -> Frame:
+    """`is_safe`: every order has waited for a copy, so one of them has it even if none answers now."""
+    prices = [each.lacks for each in now.copies if each.state == "up"]
+    prices = prices or [0 if is_safe else each.lacks for each in now.copies]
     return Frame(
         now.time_s,
         story.story(now),
@@ -44,6 +46,7 @@ def frame(now: Situation, move: Move) -> Frame:
 
 def _server(now: Situation, post: Post, move: Move) -> ServerView:
     is_primary = post in now.primaries and (post.leads or post.state != "up")
+    is_silent_copy = post.follows is not None and post.state != "up" and not post.astray
     source = now.post(post.follows) if post.follows and not is_primary else None
     return ServerView(
         post.name,
@@ -60,6 +63,8 @@ def _server(now: Situation, post: Post, move: Move) -> ServerView:
         lacks=post.lacks,
         alone=post.alone,
         price=Price(post.lacks) if not is_primary and post.state == "up" else None,
+        # It may have got some more between its last answer and its end.
+        holds=("up to ", bad(counted(post.lacks, "order")), " missing") if is_silent_copy and post.lacks else (),
         caption="becomes a copy" if post.name == now.returning else "",
         offers=()
         if post.name == now.returning

@@ -240,6 +240,10 @@ class Quests:
         return Move(("Every quest is done. " * bool(self._names) + "Try any button, or drag the strip of time.",))
 
     @property
+    def is_safe(self) -> bool:
+        return self._memory.is_safe
+
+    @property
     def _open(self) -> list[str]:
         return [name for name in self._names if name not in self._done]
 

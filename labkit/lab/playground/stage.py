@@ -235,7 +235,9 @@ class LiveStage:
             is_over = self._onlooker.has_seen_all(self._over_s) or time_s - self._over_s > _SEEN_S
         self._quests.note(now)
         frame = replace(
-            framing.frame(now, self._quests.move(now)), quests=self._quests.shown, lease=self.machines.lease()
+            framing.frame(now, self._quests.move(now), is_safe=self._quests.is_safe),
+            quests=self._quests.shown,
+            lease=self.machines.lease(),
         )
         with self._changed:
             if is_over:

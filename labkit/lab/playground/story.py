@@ -92,7 +92,7 @@ def repair(now: Situation) -> Move:
             hint = f"{copy.name} does not follow {now.primary.name}. ", strong("Make it a copy.")
             return Move(hint, ("rejoin", copy.name))
         if copy.trouble:
-            return revive(copy, f"{copy.name} misses every new order. ")
+            return revive(copy, "One copy is enough. " if now.all_wait else f"{copy.name} misses every new order. ")
     return Move(("Watch the copies catch up.",))
 
 
