@@ -120,6 +120,7 @@ def held(p: OnACluster, *, by_hand: bool = False) -> Iterator[tuple[Run, Cluster
     with (
         lending.reserved(p.provider, p.cluster),
         _driving(p) as run,
+        contextlib.ExitStack() as said,
         contextlib.ExitStack() as lent,
     ):
         with _starting(p, p.replicas + 1):
@@ -134,6 +135,7 @@ def held(p: OnACluster, *, by_hand: bool = False) -> Iterator[tuple[Run, Cluster
         finally:
             with interrupts.shielded():
                 keep_logs(run, cluster)
+        said.enter_context(waiting("tidying up", about_s=2 if p.provider == EMBEDDED.name else 5))
 
 
 def _starting(p: OnServers, servers: int | None = None) -> contextlib.AbstractContextManager[None]:

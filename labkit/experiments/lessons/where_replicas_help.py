@@ -90,7 +90,7 @@ LESSON = Lesson(
         "vus": 200,
         "connections": 16,
         "duration_s": 3.6,
-        "rounds": 6,
+        "rounds": 4,
         "warmup_s": 0.2,
         "repeat_disturbed": 0,
         "interventions_s": 0,

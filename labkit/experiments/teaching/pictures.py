@@ -55,16 +55,17 @@ def alone(run: Run, picture: object) -> Markup:
     )
 
 
-def beside(run: Run, picture: object, why: str, sample: Run, recorded: object) -> Markup:
-    """Why the run cannot tell and what helps, then both pictures."""
+def beside(run: Run, picture: object, why: str, sample: Run, recorded: object, *, short: bool) -> Markup:
+    """Why the run cannot tell and what helps, then both pictures. `short`: it is of the short version."""
     noise = [f"{doubt.phrase}." for doubt in run.answer.doubts if doubt.tag in _NOISE]
-    helps = "Close other programs and run again, or" if disturbed(run) else "To measure for longer,"
-    advice = f"{helps} set `quick = False`." if noise else ""
+    advice = "Close other programs and run it again." if disturbed(run) else ""
+    if short and not run.answer.problems:
+        advice += " `quick = False` measures more."
     setup = f" ({sample.answer.setup})" if sample.answer.setup else ""
     return tag(
         "div.lk.lk-answer",
         tag("p.says", tag("strong", "Your run cannot tell."), " So here is a recorded one beside it."),
-        tag("p.doubt", with_code(" ".join([why, *noise, advice]).strip())),
+        tag("p.doubt", with_code(" ".join([why, *noise, advice.strip()]).strip())),
         tag(
             "div.both",
             tag("section", tag("b", "Your run"), drawn(picture), tag("small", f"run {run.id}")),

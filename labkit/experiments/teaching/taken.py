@@ -78,7 +78,8 @@ class TakenLesson:
         if seen.value is None and (sample := self._sample_for(run)):
             add = f'add `run_id = "{sample.id.rpartition("-")[2]}"` to the parameters'
             self._note = f"They are of your run, which cannot tell. For those of the recorded one, {add}."
-            both = pictures.beside(run, self._drawn(run), seen.says, sample, self._drawn(sample))
+            short = self.live and self._namespace.get("quick") is True
+            both = pictures.beside(run, self._drawn(run), seen.says, sample, self._drawn(sample), short=short)
             return pictures.Pictured(both, carried)
         return pictures.Pictured(pictures.alone(run, self._drawn(run)), carried)
 
