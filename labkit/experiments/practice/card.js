@@ -29,7 +29,7 @@ function render({ model, el }) {
 
   // Not `disabled`: that would take the focus from whoever uses the keyboard.
   function button(look, words, verb, target = "", more = {}) {
-    const isOff = Boolean(view.waiting) && verb !== "hint" && verb !== "stop";
+    const isOff = view.is_busy && verb !== "hint" && verb !== "stop";
     const onclick = () => isOff || send(verb, target);
     return h(`button.${look}`, { "data-key": `${verb} ${target}`, "aria-disabled": `${isOff}`, onclick, ...more }, words);
   }
@@ -48,7 +48,7 @@ function render({ model, el }) {
         values[entry.name] = input.value;
         fit();
       },
-      onkeydown: (event) => event.key === "Enter" && !isText && !view.waiting && send(verb),
+      onkeydown: (event) => event.key === "Enter" && !isText && !view.is_busy && send(verb),
     });
     const fit = () => isText && (input.rows = Math.min(12, Math.max(2, input.value.split("\n").length)));
     input.value = values[entry.name];

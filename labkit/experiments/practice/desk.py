@@ -70,13 +70,13 @@ class Desk:
         self._busy, self._showing = threading.Lock(), threading.Lock()
 
     def click(self, click: Click) -> None:
-        """Do it to its end. While one thing is under way, only a hint and Stop are heeded."""
+        """Do it to its end. While something other than opening is under way, only Hint and Stop are heeded."""
         page = self._pages[self._name]
         if click.verb == "hint":
             page.wants_hint = True
         elif click.verb == "stop" and isinstance(page.work, RunWork):
             page.work.stop()
-        elif click.verb in _WAITS and self._busy.acquire(blocking=False):
+        elif click.verb in _WAITS and self._busy.acquire(blocking=self._doing == "open"):
             try:
                 if click.verb == "open" and click.target in self._pages:
                     self._name = click.target
@@ -154,7 +154,7 @@ class Desk:
             name=task.name,
             task=task.task,
             offers=offers,
-            about="" if self._doing == "open" else _about(work),
+            about=_about(work),
             servers=servers,
             first_sql=task.first_sql if isinstance(task, Exercise) else "",
             printed=work.printed if isinstance(work, ServerWork) and servers else [],
@@ -162,6 +162,7 @@ class Desk:
             blanks=[_blank(blank) for blank in work.task.blanks] if isinstance(work, RunWork) else [],
             answers=[_answer(name, choices.get(name, ())) for name in task.answer if "check" in offers],
             waiting=self._waiting,
+            is_busy=self._doing not in ("", "open"),
             problem=page.problem,
             remarks=[Remark(point.right, point.said) for point in page.points],
             hints=list(dict.fromkeys([task.guide.hint, *missed])) if page.wants_hint else [],
@@ -177,7 +178,7 @@ class Desk:
             return offers | {"make": "Run and check", "check": "Check my earlier runs" if work.run is None else "Check"}
         if work.run is not None:
             return offers | {"check": "Check"} | ({"make": "Make another run"} if work.task.of_several_runs else {})
-        if self._doing == "open":
+        if not work.has_looked:
             return offers
         return offers | {"make": "Make a run"} | ({"sample": "Use the recorded sample"} if work.sample else {})
 
@@ -191,6 +192,8 @@ def _about(work: ServerWork | RunWork) -> str:
     if work.run is not None:
         is_sample = work.run.path.is_relative_to(paths.sample_runs())
         return f"From {'the recorded sample' if is_sample else 'your run'} {work.run.id}."
+    if not work.has_looked:
+        return ""
     if work.lacks:
         return f"This task needs another run: {work.lacks}."
     return "This task needs a short run, which takes up to a minute."

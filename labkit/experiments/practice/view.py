@@ -79,6 +79,7 @@ class CardView:
     blanks: Sequence[Entry]
     answers: Sequence[Entry]
     waiting: str
+    is_busy: bool
     problem: str
     remarks: Sequence[Remark]
     hints: Sequence[str]

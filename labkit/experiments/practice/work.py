@@ -100,7 +100,7 @@ class RunWork:
         self.task = task
         self.run: Run | None = None
         self.worksheet: Worksheet | None = None
-        self.lacks = ""
+        self.lacks, self.has_looked = "", False
         self.sample: Run | None = None
         """A run that comes with labkit, and could be taken instead."""
         self._shown = shown if shown and shown.experiment == task.experiment and not task.of_several_runs else None
@@ -108,8 +108,13 @@ class RunWork:
 
     def look(self) -> None:
         """Take the lesson's run if it can judge an answer, else the student's newest that can."""
-        if self.task.worksheet is None or self.run is not None:
-            return
+        try:
+            if self.task.worksheet is not None and self.run is None:
+                self._find()
+        finally:
+            self.has_looked = True
+
+    def _find(self) -> None:
         if self._shown is not None:
             with contextlib.suppress(RunError):
                 self.take(self._shown)

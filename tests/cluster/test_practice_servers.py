@@ -1,0 +1,54 @@
+"""Exercises in a lesson on real servers: the model solution is typed into the card."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from labkit import paths
+from labkit.experiments.practice import tasks
+from labkit.experiments.practice.desk import Click, Desk
+from labkit.experiments.practice.work import ServerWork
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.exercises import console
+
+
+@pytest.fixture
+def desk(lab_data: Path) -> Iterator[Desk]:
+    assert paths.data().is_relative_to(lab_data)
+    yield Desk(tasks.named("promote-by-hand").lesson, None, lambda _: None)
+    ServerWork.end()
+
+
+@pytest.mark.long
+def test_a_replica_is_promoted_without_leaving_the_page(desk: Desk) -> None:
+    def typed(server: str, lines: str) -> str:
+        desk.click(Click("sql", server, {"sql": lines}))
+        return desk.view().printed[0].text
+
+    before = set(paths.clusters().glob("*tmp-of-*"))
+    desk.click(Click("open", "promote-by-hand"))
+    desk.click(Click("start"))
+    ports = {server.name: server.port for server in desk.view().servers if server.is_running}
+    assert "not running" in typed("pg1", "SELECT 1")
+    behind, best = sorted(ports, key=lambda name: int(typed(name, "SELECT count(*) FROM exercise").split()[2]))
+    typed(best, f"SELECT pg_promote();\nSELECT pg_create_physical_replication_slot('{behind}');")
+    desk.click(Click("check"))
+    assert [remark.is_right for remark in desk.view().remarks] == [True, True, True, False]
+    told = typed(behind, "SHOW primary_conninfo").splitlines()[2].strip()
+    told = re.sub(r"port=\d+", f"port={ports[best]}", re.sub(r"host=\S+", "host=127.0.0.1", told))
+    typed(behind, f"ALTER SYSTEM SET primary_conninfo = $${told}$$;\nSELECT pg_reload_conf();")
+    desk.click(Click("check"))
+    assert desk.view().reward is not None, desk.view()
+    desk.click(Click("end"))
+    assert set(paths.clusters().glob("*tmp-of-*")) == before
+
+
+def test_psql_is_bounded_in_time_and_in_what_it_prints(cluster: Cluster) -> None:
+    primary = cluster.primary()
+    assert "Cancelled after 0.5 s" in console.psql(primary, "SELECT pg_sleep(60)", patience_s=0.5)
+    assert console.psql(primary, "SELECT generate_series(1, 100000000)").endswith("The rest is left out.")
+    assert "syntax error" in console.psql(primary, "SELEC 1")

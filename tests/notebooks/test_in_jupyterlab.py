@@ -1,0 +1,61 @@
+"""A student's first minutes in a real JupyterLab, by clicking."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import nbformat
+import pytest
+from fix_browser import Browser
+from fix_cli import invoke
+from fix_programs import needs
+
+from benchmarks.jupyterlab import jupyterlab
+from labkit import paths
+from labkit.lab.cluster.waiting import wait_until
+
+pytestmark = [pytest.mark.long, needs("chromium")]
+CELLS = (
+    "import labkit\nlabkit.playground()",
+    'labkit.exercises("01", labkit.open_run("bda1f1"))',
+)
+
+
+def servers() -> set[str]:
+    return {path.name for path in paths.clusters().glob("tmp-of-*")}
+
+
+def test_the_plug_is_pulled_and_an_exercise_is_solved(browser: Browser, lab_data: Path, tmp_path: Path) -> None:
+    assert paths.data().is_relative_to(lab_data)
+    before = servers()
+    with jupyterlab(browser, tmp_path) as lab:
+        cells = [nbformat.v4.new_code_cell(source) for source in CELLS]
+        kernel = {"kernelspec": {"name": "python3", "display_name": "Python 3"}}
+        nbformat.write(nbformat.v4.new_notebook(cells=cells, metadata=kernel), lab.notebooks / "first.ipynb")
+        lab.open("first.ipynb")
+        lab.run(0)
+        lab.click("Pull the plug")
+        lab.click("takes over")
+        lab.wait_for("took over")
+
+        lab.run(1)
+        lab.click("Find the queue")
+        lab.fill("input[name=PERCENT]", "<b>5</b>")
+        lab.click("Check")
+        lab.wait_for("'<b>5</b>' is not a number")
+        lab.fill("input[name=PERCENT]", "5")
+        lab.click("Check")
+        lab.wait_for("Not yet: this run does not show")
+        assert "Hint:" not in lab.text()
+        lab.click("Hint")
+        lab.wait_for("Hint:")
+        users, connections = (float(cell.replace(",", "")) for cell in lab.text(".lk-ex td").split("\n")[1:3])
+        lab.fill("input[name=PERCENT]", f"{100 * (1 - connections / users):.0f}")
+        lab.click("Check")
+        lab.wait_for("A model solution")
+        assert not any(cell.error for cell in lab.cells())
+        assert servers() > before
+
+        lab.end_kernels()
+        wait_until(lambda: servers() == before, 60, "the servers to end with the kernel")
+    assert [line for line in invoke("exercise").output.splitlines() if "find-the-queue" in line][-1].endswith("solved")

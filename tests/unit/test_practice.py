@@ -1,0 +1,140 @@
+"""Exercises in a lesson, without a browser or a server: what is declared, what a click does, and the progress."""
+
+from __future__ import annotations
+
+import os
+import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from fix_cli import invoke
+
+import labkit
+from labkit import paths
+from labkit.errors import BadInput
+from labkit.experiments import course
+from labkit.experiments.practice import checks, making, tasks
+from labkit.experiments.practice.desk import Click, Desk
+from labkit.experiments.practice.view import CardView
+from labkit.experiments.run_exercises import RUN_EXERCISES
+from labkit.run.store import open_run
+
+
+@pytest.fixture(autouse=True)
+def _own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
+
+
+def after(desk: Desk, verb: str, target: str = "", **filled: str) -> CardView:
+    desk.click(Click(verb, target, filled))
+    return desk.view()
+
+
+def test_every_lesson_has_exercises_and_each_is_explained_in_three_sentences() -> None:
+    assert {task.lesson for task in tasks.every().values()} == set(course.LESSONS)
+    for task in tasks.every().values():
+        assert len(re.findall(r"\.(?: |$)", task.guide.explanation)) == 3, task.name
+
+
+def test_an_answer_is_checked_hinted_and_rewarded() -> None:
+    desk = Desk(course.LESSONS[1], open_run("777bd0"), lambda _: None)
+    view = after(desk, "open", "find-the-queue")
+    assert view.worksheet is not None
+    users, connections = (int(cell) for cell in view.worksheet.rows[0][1:3])
+    assert "Give your answer first" in after(desk, "check").problem
+    view = after(desk, "check", PERCENT="5")
+    assert [remark.words[:8] for remark in view.remarks] == ["Not yet:"]
+    assert (view.hints, view.reward, view.tally[:2]) == ([], None, "0 ")
+    assert len(after(desk, "hint").hints) == 2
+    view = after(desk, "check", PERCENT=f"{100 * (1 - connections / users):.0f}")
+    assert view.reward is not None
+    assert (view.reward.next_name, view.reward.next_lesson, view.tally[:2]) == ("more-or-not", "", "1 ")
+    assert invoke("check", "find-the-queue", "--again").exit_code == 0
+    assert f"1 of {len(tasks.every())}" in invoke("exercise").output
+    assert f"1 of {len(tasks.every())}" in repr(labkit.exercises())
+
+
+@pytest.mark.parametrize("name", [name for name, task in RUN_EXERCISES.items() if task.worksheet])
+def test_a_worksheet_has_figures(name: str) -> None:
+    task = RUN_EXERCISES[name]
+    assert task.worksheet is not None
+    worksheet = task.worksheet(open_run(max((paths.sample_runs() / task.experiment).iterdir())))
+    assert worksheet.rows
+    assert {len(row) for row in worksheet.rows} == {len(worksheet.heads)}
+    assert worksheet.choices.keys() <= set(task.answer)
+
+
+def test_a_run_that_cannot_judge_is_not_taken() -> None:
+    desk = Desk(course.LESSONS[11], open_run(min((paths.sample_runs() / "failover").iterdir())), lambda _: None)
+    view = after(desk, "open", "promote-the-other")
+    assert "does not show a row that the other replica lacked" in view.about
+    assert view.offers.keys() == {"make", "sample"}
+    assert "check" in after(desk, "sample").offers
+
+
+def test_the_run_of_every_exercise_has_valid_parameters() -> None:
+    for task in RUN_EXERCISES.values():
+        filled = {
+            blank.parameter: task.guide.solution if blank.parameter == "workload" else blank.first or "2"
+            for blank in task.blanks
+            if blank.parameter
+        } | {blank.parameter: blank.choices[0] for blank in task.blanks if blank.choices}
+        with making.parameters(task, filled) as values:
+            assert values.keys() >= filled.keys()
+
+
+@pytest.mark.parametrize(
+    ("name", "filled", "said"),
+    [
+        ("predict-the-outage", {}, "before the run"),
+        ("predict-the-outage", {"expect_outage_ms": "soon"}, "soon"),
+        ("change-one-thing", {"": "faster"}, "is not name=value"),
+    ],
+)
+def test_no_run_is_made_of_bad_input(name: str, filled: dict[str, str], said: str) -> None:
+    desk = Desk(RUN_EXERCISES[name].lesson, None, lambda _: None)
+    after(desk, "open", name)
+    desk.click(Click("make", "", filled))
+    assert said in desk.view().problem
+    assert not paths.runs().exists()
+
+
+def test_showing_starts_nothing_and_is_text_where_nobody_can_click(tmp_path: Path) -> None:
+    shown = labkit.exercises("06")._repr_mimebundle_()
+    assert list(shown) == ["text/plain"]
+    assert "labkit exercise bring-a-replica-back" in shown["text/plain"]
+    assert not list(tmp_path.iterdir())
+    with pytest.raises(BadInput, match="2 problems"):
+        labkit.exercises("99", "latest")  # type: ignore[arg-type]
+
+
+def test_progress_outlasts_writers_beside_each_other_and_damage() -> None:
+    names = list(tasks.every())
+    checks.file().write_bytes(b'\xff\x00\n[]\n{"exercise": [], "solved": true}\n' + b"[" * 5000 + b'\n{"exercise": "fi')
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda name: checks.note(name, checks.Attempt([]), solved=True), names))
+    checks.note(names[0], checks.Attempt([]), solved=False)
+    assert checks.solved() == set(names)
+    assert tasks.after(tasks.named(names[0]), checks.solved()) is None
+
+
+def test_a_verdict_stands_where_progress_cannot_be_kept() -> None:
+    os.mkfifo(checks.file())
+    desk = Desk(course.LESSONS[1], open_run("777bd0"), lambda _: None)
+    after(desk, "open", "more-or-not")
+    view = after(desk, "check", ANSWER="unknown")
+    assert view.reward is not None
+    assert "could not be saved" in view.problem
+
+
+def test_the_terminal_says_not_yet_and_explains_a_success() -> None:
+    asked = ("check", "more-or-not", "--run", "777bd0")
+    wrong, right = invoke(*asked, "more"), invoke(*asked, "unknown")
+    assert (wrong.exit_code, right.exit_code) == (1, 0)
+    assert wrong.output.startswith("Not yet: `more` is not what this run shows.")
+    assert "A model solution" not in wrong.output
+    assert "A model solution" in right.output
+    assert "Next: labkit exercise find-the-queue" in right.output
+    assert "pg_is_in_recovery" in invoke("exercise", "find-the-primary", "--hint").output
+    assert not paths.clusters().exists()
