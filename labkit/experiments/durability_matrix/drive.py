@@ -16,6 +16,10 @@ from labkit.lab.load.shards import Generators
 from labkit.progress import Progress
 from labkit.replication import Replication
 from labkit.run.store import Run
+from labkit.units import count
+
+_BESIDES_S = 4.0
+"""What a trial takes besides its writing."""
 
 
 def durability_matrix(parameters: DurabilityMatrix) -> Run:
@@ -30,10 +34,11 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
     if resumed is not None:
         p = DurabilityMatrix.build(resumed.parameters)
     plan = [(number, *cell) for number, cell in enumerate(p.cells * p.kills)]
+    doing = f"{count(len(plan), 'failover')}, each on new servers"
     with (
         fresh_clusters(p, resumed) as (run, recreate),
         Generators() as generators,
-        Progress("trials", len(plan), "trials") as bar,
+        Progress(doing, len(plan), "trials", about_s=len(plan) * (p.before_s + p.after_s + _BESIDES_S)) as bar,
     ):
         run.drop_unfinished()
         run.update(planned=Counter(f"{replication}/{replication.level} {fault}" for _, replication, fault in plan))

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, Self
 from labkit import interrupts
 from labkit.errors import ClusterError, LabkitError, RunError
 from labkit.experiments.failover.parameters import Failover
-from labkit.experiments.failover.step_summary import StepSummary, step_summary
+from labkit.experiments.failover.step_summary import DrillLook, StepSummary, step_summary
 from labkit.experiments.recorded import recorded
 from labkit.lab.failover import Policy
-from labkit.progress import Progress
+from labkit.progress import Progress, waiting
 from labkit.remedies import advice
 from labkit.run import steps
 from labkit.run.schema.events import ClosingFailed
@@ -27,6 +27,9 @@ from labkit.run.store import Run
 if TYPE_CHECKING:
     from labkit.experiments.failover.trial import Trial, TrialSteps
     from labkit.lab.cluster.cluster import Cluster
+
+_LONG = {steps.WRITE: "starting the writers", steps.REJOIN: "reading the old primary, and rewinding it"}
+"""The steps that take seconds, and what is said meanwhile."""
 
 
 def _with_verbs(drill: type[FailoverDrill]) -> type[FailoverDrill]:
@@ -73,6 +76,7 @@ class FailoverDrill:
         self.cluster: Cluster | None = None
         self._steps: TrialSteps | None = None
         self._taken: list[Step] = []
+        self._unseen: list[Step] = []
         self._trouble = ""
         self._stack = contextlib.ExitStack()
         if parameters.run_id:
@@ -111,6 +115,16 @@ class FailoverDrill:
             self._verb(steps.SURVEY)
         return self._verb(steps.DECIDE, accept_data_loss=accept_data_loss)
 
+    def look(self) -> DrillLook:
+        """What the verbs since the last look did. While the servers run, also their picture: that takes a second."""
+        summaries = tuple(step_summary(self.run, step) for step in dict.fromkeys(self._unseen))
+        self._unseen.clear()
+        if self._steps is None or not self._taken:
+            return DrillLook(summaries)
+        from labkit.experiments.failover import standing
+
+        return DrillLook(summaries, standing.frame(self._steps, self._taken[-1]))
+
     def close(self) -> Run:
         """End the run, and take the servers down unless `keep_cluster`. Before `read_back` it ends as failed."""
         if self._steps is not None and steps.READ_BACK in self._taken and not self._trouble:
@@ -123,7 +137,8 @@ class FailoverDrill:
 
     def take_all(self) -> None:
         """Take every step that is left, with nothing but a bar shown in between."""
-        with Progress("failover", len(steps.TRIAL), "steps") as bar:
+        about_s = self.parameters.before_s + self.parameters.after_s + 3
+        with Progress("writing, losing the primary, promoting", len(steps.TRIAL), "steps", about_s=about_s) as bar:
             for number, step in enumerate(steps.TRIAL, start=1):
                 if self._steps is not None and step not in self._taken:
                     self._take(step)
@@ -166,10 +181,12 @@ class FailoverDrill:
 
     def _verb(self, step: Step, **how: Any) -> StepSummary:
         if self._steps is not None and step not in self._taken:
-            self._take(step, **how)
+            with waiting(_LONG[step], about_s=3) if step in _LONG else contextlib.nullcontext():
+                self._take(step, **how)
         elif step not in self._taken and not self.parameters.run_id:
             reason = f"{step}() cannot be done any more: the drill is closed"
             raise ClusterError(reason, remedy=advice("begin another"))
+        self._unseen.append(step)
         return step_summary(self.run, step)
 
     @interrupts.sigterm()
@@ -210,7 +227,7 @@ def _trial(p: Failover) -> Trial:
     from labkit.experiments.failover.trial import Trial
 
     policy = Policy(p.max_lag_bytes, p.accept_data_loss, hold_writes=p.hold_writes)
-    return Trial(p, p.replication, p.fault, policy, p.before_s, p.seed, rejoin=p.rejoin)
+    return Trial(p, p.replication, p.fault, policy, p.before_s, p.seed, rejoin=p.rejoin, think_s=p.think_s)
 
 
 _left_open: dict[str, FailoverDrill] = {}

@@ -45,6 +45,7 @@ class Failover(LosesPrimary, OnACluster):
     accept_data_loss: bool = param(False, "promote even if committed rows may be lost")
     rejoin: bool = param(True, "read the old primary's own rows, then make it a replica")
     by_hand: bool = param(False, "each verb of the drill takes its step; otherwise all are taken at once, then shown")
+    think_s: float = param(0.0, "seconds that a writer waits after each answer; 0: none", low=0, high=10)
     sample_interval_s: float = param(0.5, "seconds between two samples of servers and host", low=0.1, high=60)
     expect_outage_ms: float = param(
         0.0, "your prediction: for how many milliseconds no row will be acknowledged; 0: none", low=0, high=1e6

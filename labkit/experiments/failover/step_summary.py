@@ -9,6 +9,7 @@ from typing import Any
 
 from labkit import renamed
 from labkit.analysis.words import number
+from labkit.picture import Frame, Reel, replay_html, spoken
 from labkit.run import steps
 from labkit.run.schema import Event
 from labkit.run.schema.trial_events import Synchronous
@@ -51,6 +52,29 @@ class StepSummary(renamed.Members):
         )
         head = "<tr><th>at, s</th><th>what</th><th>took, ms</th></tr>"
         return f'<table class="dataframe words"><thead>{head}</thead><tbody>{rows}</tbody></table>'
+
+    def _repr_pretty_(self, printer: Any, _: bool) -> None:
+        printer.text(str(self))
+
+
+@dataclass(frozen=True)
+class DrillLook:
+    """What some steps did, and how the servers stand after them, if these still run."""
+
+    summaries: tuple[StepSummary, ...]
+    frame: Frame | None = None
+
+    def __str__(self) -> str:
+        now = [f"{spoken(self.frame.story)} {spoken(self.frame.hint)}".strip()] if self.frame else []
+        return "\n".join([*map(str, self.summaries), *now])
+
+    def _repr_html_(self) -> str:
+        lines = tuple(line for summary in self.summaries for line in summary)
+        table = StepSummary(self.summaries[-1].step, lines)._repr_html_() if lines else ""
+        if self.frame is None:
+            return table
+        details = f"<details><summary>What exactly was done</summary>{table}</details>" if table else ""
+        return replay_html([Reel("", [self.frame])]) + details
 
     def _repr_pretty_(self, printer: Any, _: bool) -> None:
         printer.text(str(self))

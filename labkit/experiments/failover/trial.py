@@ -48,6 +48,7 @@ class Trial:
     seed: int
     block: int = 0
     rejoin: bool = False
+    think_s: float = 0.0
 
 
 def run_trial(trial: Trial, cluster: Cluster, run: Run, generators: Generators, sampler: Sampler) -> TrialBlock:
@@ -100,6 +101,7 @@ class TrialSteps:
                 self.generators,
                 workload,
                 writers=trial.p.writers,
+                think_s=trial.think_s,
                 timeout_s=trial.p.timeout_s,
                 seed=trial.seed,
                 block=trial.block,

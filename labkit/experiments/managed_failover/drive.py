@@ -26,9 +26,12 @@ from labkit.progress import Progress, notice
 from labkit.run.places import place
 from labkit.run.schema import FaultKind, LeftOut, Watched, events
 from labkit.run.store import Run
+from labkit.units import count
 
 _ATTEMPTS = 3
 _ACCOUNT_S = 1.0
+_TRIAL_S, _OWN_TRIAL_S = 50.0, 10.0
+"""About what a trial takes, with a manager at its fastest and with labkit's own steps."""
 Recreate = Callable[[TrialKind, str], ManagedCluster]
 
 
@@ -51,10 +54,12 @@ def managed_failover(parameters: ManagedFailover) -> Run:
     versions, missing = _installed(p)
     plan = [(number, cell) for number, cell in enumerate(p.cells * p.trials) if cell.manager in versions]
     names = lanes.cluster_names(p)
+    doing = f"{count(len(plan), 'trial')}: a fault, then waiting for the manager"
+    about_s = sum(_OWN_TRIAL_S if cell.manager == "labkit" else _TRIAL_S for _, cell in plan) / len(names)
     with (
         made_clusters(p, partial(_up, p), resumed, names[1:]) as (run, recreate),
         contextlib.ExitStack() as workers,
-        Progress("trials", len(plan), "trials") as bar,
+        Progress(doing, len(plan), "trials", about_s=about_s) as bar,
     ):
         run.drop_unfinished()
         _note_plan(run, p, plan, versions, missing)

@@ -17,9 +17,11 @@ from labkit.lab.cluster import promotion
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Damageable, Repairable
+from labkit.progress import Progress
 from labkit.remedies import advice
 from labkit.run.schema import AttemptBlock, Cause
 from labkit.run.store import Run
+from labkit.units import count
 
 _DAMAGES: dict[Cause, tuple[str, str]] = {
     # cause: what sets it up, and what sets it right again, whether or not the server has crashed meanwhile
@@ -47,10 +49,13 @@ def promotion_crash(parameters: PromotionCrash) -> Run:
     p = parameters
     if p.run_id:
         return recorded(p)
-    with fresh_clusters(p) as (run, recreate):
+    doing = f"promoting in {count(len(p.causes), 'set-up')}, each on new servers"
+    bar = Progress(doing, len(p.causes), "set-ups", about_s=3 * len(p.causes))
+    with fresh_clusters(p) as (run, recreate), bar:
         run.update(planned=dict.fromkeys(p.causes, 1))
         for number, cause in enumerate(p.causes):
             run.note_block(_try(number, cause, recreate(1)))
+            bar.update(number + 1)
     return run
 
 
@@ -61,7 +66,7 @@ def _try(number: int, cause: Cause, cluster: Cluster) -> AttemptBlock:
             with replica.session() as connection:
                 warned = [f"{replica.name}: {problem}" for problem in promotion.preflight(connection)]
             if not warned:  # it has put an ordinary file in the place of the damaged one
-                _damage(replica, cause)
+                damage(replica, cause)
             found = attempt(replica)
             alive = replica.control.running()
     except NotAllowed as reason:
@@ -80,13 +85,18 @@ def _try(number: int, cause: Cause, cluster: Cluster) -> AttemptBlock:
 
 
 def _repair(replica: Node) -> str:
-    """Put an ordinary standby.signal back, start again, promote; the role it ends in."""
+    """Start it again, and promote it; the role it ends in."""
+    start_as_replica(replica)
+    replica.promote()
+    return replica.role()
+
+
+def start_as_replica(replica: Node) -> None:
+    """Put an ordinary standby.signal back, and start the server. Raises ClusterError, WaitTimeout."""
     assert isinstance(replica.control, Repairable)
     replica.control.put("standby.signal", "")
     replica.control.start()
     replica.wait_ready(60)
-    replica.promote()
-    return replica.role()
 
 
 class NotAllowed(Exception):
@@ -105,7 +115,7 @@ def damaged(replica: Node, cause: Cause) -> Iterator[None]:
         helps = advice("take provider embedded or docker")
         raise BadInput(f"{replica.name}: its data is out of this lab's reach", remedy=helps)
     try:
-        _damage(replica, cause)
+        damage(replica, cause)
     except ClusterError as error:
         with contextlib.suppress(ClusterError):  # a part of it may have been done
             _set_right(replica, cause)
@@ -116,7 +126,8 @@ def damaged(replica: Node, cause: Cause) -> Iterator[None]:
         _set_right(replica, cause)
 
 
-def _damage(replica: Node, cause: Cause) -> None:
+def damage(replica: Node, cause: Cause) -> None:
+    """Put standby.signal into that state. Raises ClusterError."""
     assert isinstance(replica.control, Damageable)
     replica.control.as_root(_DAMAGES[cause][0].format(owner=replica.control.owner))
 

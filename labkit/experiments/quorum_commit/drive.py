@@ -20,12 +20,15 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import writing
 from labkit.lab.load.shards import Generators
 from labkit.lab.workloads.append_rows import AppendRows
-from labkit.progress import Progress
+from labkit.progress import Progress, waiting
 from labkit.replication import Replication
 from labkit.run.schema import CostBlock, Demonstration, WriteFigures
 from labkit.run.store import Run
+from labkit.units import count
 
 _DEADLINE_S = 60.0
+_BETWEEN_S = 0.3
+"""What a block takes besides its load."""
 _WRITE = f"INSERT INTO {AppendRows.table} (key, payload) VALUES ({{key}}, 'lone')"
 
 
@@ -40,11 +43,15 @@ def quorum_commit(parameters: QuorumCommit) -> Run:
     with on_cluster(p) as (run, cluster), replication_restored(cluster), Generators() as generators:
         plan = [(r, arm) for r in range(p.rounds) for arm in in_round(r, p.arms)]
         run.update(planned=Counter(f"{replication}/{replication.level}" for _, replication in plan))
-        with accounted(run, cluster, generators.pids), Progress("measuring", len(plan), "blocks") as bar:
+        doing = f"measuring {count(p.rounds, 'round')} of {count(len(p.arms), 'setting')}"
+        bar = Progress(doing, len(plan), "blocks", about_s=len(plan) * (p.warmup_s + p.block_s + _BETWEEN_S))
+        with accounted(run, cluster, generators.pids), bar:
             for number, (r, replication) in enumerate(plan):
                 run.note_block(_measure(p, cluster, run, generators, number, r, replication))
                 bar.update(number + 1)
-        run.update(comparisons=comparisons(run.experiment, run.blocks), demonstrations=_demonstrate(p, cluster))
+        with waiting("stopping replicas, to see which commits hang", about_s=4 * p.deadline_s + 5):
+            shown = _demonstrate(p, cluster)
+        run.update(comparisons=comparisons(run.experiment, run.blocks), demonstrations=shown)
     return run
 
 

@@ -32,9 +32,12 @@ from labkit.progress import Progress, notice
 from labkit.replication import Level, Replication
 from labkit.run.schema import ConsistencyBlock
 from labkit.run.store import Run
+from labkit.units import count
 
 _WAITS_FOR_LSN = 19
 """The first version of PostgreSQL that has WAIT FOR LSN."""
+_BETWEEN_S = 0.6
+"""What a block takes besides its load."""
 _OF_THE_LOAD = ("from_ns", "warm_until_ns", "to_ns", "sqlstates", "problems", "generator_cpu_percent")
 
 
@@ -55,7 +58,9 @@ def read_consistency(parameters: ReadConsistency) -> Run:
         check_sessions(p, cluster)
         scripts = own_queries.for_sessions(p, run, cluster) if p.own else None
         run.update(planned=Counter(f"{policy} {scenario}" for _, scenario, policy in plan))
-        with accounted(run, cluster, generators.pids), Progress("measuring", len(plan), "blocks") as bar:
+        doing = f"measuring {count(p.rounds, 'round')} of {count(len(p.policies), 'policy', 'policies')}"
+        bar = Progress(doing, len(plan), "blocks", about_s=len(plan) * (p.warmup_s + p.block_s + _BETWEEN_S))
+        with accounted(run, cluster, generators.pids), bar:
             for number, (r, scenario, policy) in enumerate(plan):
                 run.note_block(_drive(p, run, cluster, generators, scripts, number, r, scenario, policy))
                 bar.update(number + 1)

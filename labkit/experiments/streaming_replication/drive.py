@@ -22,6 +22,7 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import ReplicaKeeper
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lsn import parse_lsn
+from labkit.progress import waiting
 from labkit.replication import Level
 from labkit.run.schema import LessonBlock
 from labkit.run.schema.events import (
@@ -64,12 +65,16 @@ def streaming_replication(parameters: StreamingReplication) -> Run:
             connection.execute("CREATE TABLE replication_lesson (id bigint PRIMARY KEY, filling text NOT NULL)")
         cluster.wait_for_catchup(DEADLINE_S)
         _note_topology(run, cluster, "before")
-        _watch_positions(run, cluster, p.write_load_s)
-        with accounted(run, cluster):
+        with waiting("writing, and watching the WAL move", about_s=p.write_load_s + 1):
+            _watch_positions(run, cluster, p.write_load_s)
+        about_s = len(p.levels) * (0.5 + p.commits * p.interval_ms / 1e3)
+        with accounted(run, cluster), waiting("committing rows, and reading them on the replicas", about_s=about_s):
             for number, level in enumerate(p.levels):
                 _time_visibility(run, cluster, p, number, level)
-        _provoke_conflict(run, cluster)
-        _lose_slot(run, cluster, p)
+        with waiting("holding a long read on a replica", about_s=2):
+            _provoke_conflict(run, cluster)
+        with waiting("leaving a replica down for too long, and rebuilding it", about_s=5):
+            _lose_slot(run, cluster, p)
         _note_topology(run, cluster, "after")
         run.mark("measured")
     return run

@@ -1,0 +1,119 @@
+"""How things stand in a drill that is under way, as a frame of the picture. The servers and the ledger are asked."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+
+import numpy as np
+import psycopg
+
+from labkit.checkers import audit
+from labkit.errors import ClusterError
+from labkit.experiments.failover.trial import TrialSteps
+from labkit.lab.cluster import sql
+from labkit.lab.cluster.node import Node
+from labkit.lab.failover import readback
+from labkit.picture import Frame, Phrase, ServerView, Writers, bad, good, strong
+from labkit.run import ledger, steps
+from labkit.run.schema import LAB_KILLED
+from labkit.run.schema import trial_events as happened
+from labkit.run.steps import Step
+from labkit.units import count
+
+_WATCHED_S = 0.5
+"""The writers are watched for so long, so that their rate is that after the step."""
+
+
+def frame(trial: TrialSteps, last: Step) -> Frame:
+    """After the step `last`."""
+    since_ns = trial.run.now_ns()
+    time.sleep(_WATCHED_S)
+    writes, now_ns = ledger.written(trial.run), trial.run.now_ns()
+    confirmed = writes[writes["outcome"] == "ok"]
+    per_s = float(confirmed.loc[confirmed["done_ns"] > since_ns, "rows"].sum()) * 1e9 / (now_ns - since_ns)
+    hanging = (writes["sqlstate"] == LAB_KILLED) & (writes["intent_ns"] < since_ns + _WATCHED_S * 0.5e9)
+    to = (trial.load.serving,) if trial.load.serving else ()
+    writers = Writers(int(confirmed["rows"].sum()), per_s, to, waiting=int(hanging.sum()))
+    keys = audit.keys_of(confirmed)
+    primary = trial.new if _reached(last, steps.PROMOTE) else trial.old
+    # The primary last: else a replica would seem to be ahead of it.
+    asked = sorted(trial.cluster.nodes, key=lambda node: node.name == primary.name)
+    views = {node.name: _server(trial, node, keys, last) for node in asked}
+    servers = tuple(views[node.name] for node in trial.cluster.nodes)
+    story, hint = _story(trial, last, writers, servers)
+    return Frame(
+        now_ns / 1e9, story, hint, servers, None if _reached(last, steps.STOP_WRITING) else writers, noun="row"
+    )
+
+
+def _reached(last: Step, step: Step) -> bool:
+    return steps.TRIAL.index(last) >= steps.TRIAL.index(step)
+
+
+def _server(trial: TrialSteps, node: Node, confirmed: audit.Keys, last: Step) -> ServerView:
+    is_old, back = node.name == trial.old.name, last is steps.REJOIN and trial.trial.rejoin
+    if is_old and _reached(last, steps.LOSE_PRIMARY) and not back:  # it may hang, so it is not asked
+        caption = "gone, and fenced" if _reached(last, steps.FENCE) else "gone"
+        return ServerView(node.name, "primary", "dead", caption=caption, holds=("does not answer",))
+    with contextlib.suppress(ClusterError, psycopg.Error), node.session() as connection:
+        position, has = sql.wal_position(connection), readback.rows(connection)[0]
+        lacks = len(np.setdiff1d(confirmed, has))
+        primary = trial.new if _reached(last, steps.REPOINT) else trial.old
+        streams = connection.execute("SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'").rowcount > 0
+        is_replica = position.role == "replica"
+        return ServerView(
+            node.name,
+            "replica" if is_replica else "primary",
+            wal_lsn=position.furthest,
+            replayed_lsn=position.replayed if is_replica else None,
+            follows=primary.name if is_replica else None,
+            wire="whole" if streams or not is_replica else "cut",
+            has=len(confirmed) - lacks,
+            lacks=lacks,
+            caption=f"replica of {primary.name}" if is_replica else "primary",
+        )
+    return ServerView(node.name, "replica", "dead", holds=("does not answer",))
+
+
+def _story(trial: TrialSteps, last: Step, writers: Writers, servers: tuple[ServerView, ...]) -> tuple[Phrase, Phrase]:
+    old, rate = trial.old.name, f"{writers.per_s:,.0f} rows a second"
+    if last is steps.WRITE:
+        return (f"{old} confirms {rate}.",), ("The replicas copy them.",)
+    if not _reached(last, steps.DECIDE):
+        behind = [f"{each.name} lacks {count(each.lacks, 'confirmed row')}" for each in servers if each.lacks]
+        told = f"{', '.join(behind)}." if behind else "No replica lacks a confirmed row."
+        return (bad(f"{old} is gone."), " Nobody can write."), (told,)
+    new = trial.new.name
+    if not _reached(last, steps.PROMOTE):
+        return (strong(f"{new} is chosen."), " No replica has received more."), _behind(trial)
+    if not _reached(last, steps.STOP_WRITING):
+        if writers.per_s:
+            return (good(f"The shop is open again: {new} confirms {rate}."),), ("But is every old row there?",)
+        if not _reached(last, steps.ROUTE):
+            return (f"{new} is the primary, and ", bad("still nobody writes.")), (f"The writers still ask {old}.",)
+        return (f"The writers reach {new}, and ", bad("their commits hang.")), ("They wait for a replica.",)
+    if trial.facts is None:
+        return ("The writers have stopped.",), ()
+    if last is steps.REJOIN and trial.facts.rejoined:
+        alone = count(trial.facts.ghosts, "row") if trial.facts.ghosts else "no row"
+        return (f"{old} is back, as a replica of {new}.",), (f"It had {alone} that {new} never got.",)
+    judged = trial.run.events_of(happened.Audited)[-1]
+    if judged.verdict == "unknown":
+        return ("Whether rows are lost is unknown.",), (judged.reason,)
+    checked = (f"{count(writers.confirmed, 'row was', 'rows were')} looked up on {new}.",)
+    if judged.lost:
+        return (bad(f"{count(judged.lost, 'confirmed row is', 'confirmed rows are')} lost."),), checked
+    return (good("No confirmed row is lost.") if judged.verdict == "true" else bad(judged.reason),), checked
+
+
+def _behind(trial: TrialSteps) -> Phrase:
+    assert trial.failover.decision is not None
+    others = [row for row in trial.failover.decision.table() if row.node != trial.new.name and row.answers]
+    said = [
+        f"{row.node} has {count(row.behind_best_bytes, 'byte')} of WAL less."
+        if row.behind_best_bytes
+        else f"{row.node} has as much."
+        for row in others
+    ]
+    return (" ".join(said),)

@@ -1,0 +1,80 @@
+"""Lesson 11: a failover, step by step."""
+
+from __future__ import annotations
+
+from labkit.analysis.answers import digits
+from labkit.experiments.failover import findings
+from labkit.experiments.teaching.declared import Lesson, Question, Seen
+from labkit.run.store import Run
+from labkit.units import count
+
+
+def outage(run: Run) -> Seen:
+    """In ms. By hand, the time between the steps is left out."""
+    rto_ms = findings.facts(run).rto_ms
+    if rto_ms is None:
+        return Seen(None, "No row was confirmed before the fault or after it, so there is no gap to measure.")
+    if run.parameters.get("by_hand"):
+        took_ms = float(findings.steps(run)["took_ms"].sum())
+        return Seen(
+            took_ms,
+            f"That is the steps alone. With you at the keyboard, nobody could write for {digits.duration(rto_ms)}.",
+        )
+    return Seen(
+        rto_ms,
+        "That is from the old primary's last row to the new one's first. A cluster manager takes longer: it waits "
+        "until it is sure that the primary is dead (lesson 14).",
+    )
+
+
+def lost(run: Run) -> Seen:
+    """Confirmed rows that the new primary lacks."""
+    trial, judged = findings.facts(run), findings.audits(run)["promoted"]
+    if judged.verdict == "unknown":
+        return Seen(None, f"It is unknown, because {judged.reason}.")
+    waited, gone = trial.replication.promises, len(judged.lost)
+    said = f"{count(judged.acknowledged or 0, 'confirmed row was', 'confirmed rows were')} looked up on {trial.new}. "
+    if gone:
+        said += "Commits were to wait for a replica, yet " if waited else "No commit waited for a replica, and "
+        said += f"{gone:,} never reached it."
+    else:
+        said += "Each was on a replica before it was confirmed." if waited else "That was luck: no commit waited."
+    if unanswered := len(judged.recovered) + len(judged.gone):
+        there = f"{len(judged.recovered):,}" if len(judged.recovered) else "none"
+        said += f" For {count(unanswered, 'row')} the writer got no answer, and {there} of them survived."
+    return Seen(gone, said)
+
+
+def _lost_with_the_other(run: Run) -> Seen:
+    """Confirmed rows that the replica which was not promoted lacked."""
+    trial, other = findings.facts(run), findings.audits(run).get("other")
+    if other is None or other.verdict == "unknown":
+        return Seen(None, "No other replica could be read.")
+    more = len(other.lost) - len(findings.audits(run)["promoted"].lost)
+    if more > 0:
+        return Seen(len(other.lost), f"Choosing {trial.new} saved {count(more, 'row')}. So ask every replica first.")
+    return Seen(len(other.lost), f"This time it was as good as {trial.new}. One knows that only after asking both.")
+
+
+LESSON = Lesson(
+    experiment="failover",
+    shown={
+        "by_hand": "you take the steps; False: a program takes them all at once",
+        "mode": 'which replicas a commit waits for: "ANY 1" is any one, "async" is none',
+        "fault": 'how the primary dies; also "kill" and "kill-all-behind"',
+    },
+    questions=(
+        Question(
+            "How many milliseconds does a failover take, without the time that you need to read?",
+            outage,
+            unit="ms",
+            parameter="expect_outage_ms",
+        ),
+        Question("How many confirmed rows are lost if you choose the better replica?", lost, unit="rows"),
+        Question("And how many if you choose the other one?", _lost_with_the_other, unit="rows"),
+    ),
+    quick_s=15,
+    # The writers go on while the student reads, so they are slow, and patient.
+    in_person={"by_hand": True, "fault": "kill-one-behind", "think_s": 0.05, "timeout_s": 600.0},
+    sample="422c93",
+)

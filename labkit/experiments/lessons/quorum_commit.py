@@ -1,0 +1,73 @@
+"""Lesson 10: waiting for a replica has a price."""
+
+from __future__ import annotations
+
+from labkit.analysis.answers import changes, digits
+from labkit.analysis.frames.rows import each
+from labkit.experiments.quorum_commit import findings
+from labkit.experiments.quorum_commit.findings import ALONE
+from labkit.experiments.teaching.declared import Lesson, Question, Seen
+from labkit.run.store import Run
+from labkit.units import all_of
+
+_MODES, _ALL, _NONE = ("FIRST 1", "ANY 1", "ANY 2"), "all three", "none"
+_YES, _NO = "yes", "no"
+
+
+def _times(run: Run) -> Seen:
+    step = next((row for row in each(findings.steps(run)) if row.before == ALONE and row.low > 0), None)
+    if step is None:
+        return Seen(None, f"It takes three rounds of `{ALONE}` and of a setting that waits.")
+    within = digits.value_range(step.low, step.high)
+    if step.low <= 1 <= step.high:
+        return Seen(None, f"The rounds disagree: waiting took {within} times as long.")
+    alone, waiting = (digits.duration(changes.typical(findings.paired(run)[name])) for name in (ALONE, step.after))
+    return Seen(
+        step.ratio,
+        f"{alone} became {waiting} with `{step.after}` (range: {within} times). A network adds its round trip.",
+    )
+
+
+def _hang(run: Run) -> Seen:
+    one = [commit for commit in run.record.demonstrations if len(commit.stopped) == 1]
+    if not one:
+        return Seen(None, "The run ended before a replica was stopped.")
+    hung, went_on = ([c.mode for c in one if (c.commit_ms is None) == hangs] for hangs in (True, False))
+    deadline = digits.duration(1e3 * run.parameter("deadline_s", float))
+    said = [f"With {all_of(hung)} a commit still waited after {deadline}."] if hung else []
+    said += [f"With {all_of(went_on)} another replica stepped in."] if went_on else []
+    return Seen(all_of(hung) if hung and went_on else _ALL if hung else _NONE, " ".join(said))
+
+
+def _cancelled(run: Run) -> Seen:
+    commit = next((commit for commit in run.record.demonstrations if commit.cancelled is not None), None)
+    if commit is None:
+        return Seen(None, "No waiting commit was cancelled in this run.")
+    if not commit.on_primary:
+        return Seen(_NO, "The primary did not have the row afterwards.")
+    return Seen(
+        _YES,
+        "The primary commits first, and waits then. The cancel ended only the wait: the client got a warning, and the "
+        "row was on one server.",
+    )
+
+
+LESSON = Lesson(
+    experiment="quorum-commit",
+    shown={
+        "modes": "for whom a commit waits: async, FIRST 1, ANY 1, ANY 2",
+        "levels": "how far it must have come",
+        "writers": "each waits for its answer before it writes again",
+    },
+    questions=(
+        Question(
+            "How many times as long does a commit take when it waits for a replica?",
+            _times,
+            unit="times",
+            parameter="expect_times",
+        ),
+        Question("One of two replicas stops. With which mode do commits hang?", _hang, choices=(*_MODES, _ALL, _NONE)),
+        Question("A commit hangs, and you cancel it. Is the row there?", _cancelled, choices=(_YES, _NO)),
+    ),
+    quick_s=30,
+)

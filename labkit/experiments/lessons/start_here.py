@@ -1,0 +1,47 @@
+"""Lesson 00: one small failover."""
+
+from __future__ import annotations
+
+from labkit.experiments.failover import findings
+from labkit.experiments.lessons.failover import lost, outage
+from labkit.experiments.teaching.declared import Lesson, Question, Seen
+from labkit.run.store import Run
+from labkit.units import count
+
+_BY_NAME, _MOST_WAL, _LEAST_BUSY = "the first of the list", "the one that has received most", "the least busy one"
+
+
+def _successor(run: Run) -> Seen:
+    """Which replica had to take over, by what each had received."""
+    trial = findings.facts(run)
+    behind = {row.node: row.behind_best_bytes for row in trial.decision if row.node != trial.new and row.answers}
+    others = [f"{name} had {count(by, 'byte')} less" if by else f"{name} had as much" for name, by in behind.items()]
+    how = f"; {', '.join(others)}" if others else ", the only one that answered"
+    return Seen(_MOST_WAL, f"What it has not received of the primary's log is lost. {trial.new} took over{how}.")
+
+
+LESSON = Lesson(
+    experiment="failover",
+    shown={
+        "mode": 'which replicas a commit waits for: "ANY 1" is any one, "async" is none',
+        "fault": 'how the primary dies: "kill-all-behind" cuts its replicas off first',
+    },
+    questions=(
+        Question(
+            "The primary is killed. For how many milliseconds can nobody write?",
+            outage,
+            unit="ms",
+            parameter="expect_outage_ms",
+        ),
+        Question("How many confirmed rows are lost?", lost, unit="rows"),
+        Question(
+            "Which replica should take over?",
+            _successor,
+            choices=(_BY_NAME, _MOST_WAL, _LEAST_BUSY),
+        ),
+    ),
+    quick_s=10,
+    defaults={"writers": 4, "before_s": 1.0, "after_s": 0.5},
+    quick={"before_s": 0.6, "after_s": 0.4},
+    sample="422c93",
+)

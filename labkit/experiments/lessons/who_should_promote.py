@@ -1,0 +1,97 @@
+"""Lesson 14: a manager spends most of a failover on being sure."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from labkit.analysis.answers import digits
+from labkit.analysis.frames.cells import waiting
+from labkit.analysis.frames.managed import FLOOR
+from labkit.analysis.frames.rows import each
+from labkit.experiments.managed_failover.findings import cells
+from labkit.experiments.teaching.declared import Lesson, Question, Seen
+from labkit.lab.managers.declared import FASTEST
+from labkit.run.store import Run
+from labkit.units import count
+
+_NOTICE, _CHOOSE, _PROMOTE = "being sure of the loss", "choosing a replica", "promoting it"
+_YES, _NO = "yes", "no"
+
+
+def _timed(run: Run) -> list[Any]:
+    """The cells with an outage that ended, that which the lesson speaks of first."""
+    rows = [row for row in each(cells(run)) if row.timed and math.isfinite(row.net_p50_ms)]
+    return sorted(rows, key=lambda row: (row.manager != "patroni", row.fault != "node-killed", row.mode != "ANY 1"))
+
+
+def _name(row: Any) -> str:
+    return str(row.arm).removesuffix(f" {FASTEST}")
+
+
+def _untimed(run: Run) -> Seen:
+    every = cells(run)
+    managers = every[every["manager"] != FLOOR]
+    if managers.empty:
+        return Seen(None, "No manager was tried. `labkit doctor` says how to install one.")
+    if managers["timed"].any():
+        return Seen(None, "Writes did not come back.")
+    return Seen(None, "Other programs disturbed every trial of a manager, so none was timed.")
+
+
+def _outage(run: Run) -> Seen:
+    rows = _timed(run)
+    if (row := next((row for row in rows if row.manager != FLOOR), None)) is None:
+        return _untimed(run)
+    said = f"That was {_name(row)} after `{row.fault}`, in {count(row.timed, 'trial')}."
+    for floor in rows:
+        if (floor.manager, floor.fault, floor.mode) == (FLOOR, row.fault, row.mode):
+            said += f" labkit's own steps, which wait for no lease, took {digits.duration(floor.net_p50_ms)}."
+    return Seen(row.net_p50_ms / 1e3, said)
+
+
+def _longest(run: Run) -> Seen:
+    if (row := next((row for row in _timed(run) if row.manager != FLOOR), None)) is None:
+        return _untimed(run)
+    took = {
+        _NOTICE: row.detected_ms,
+        _CHOOSE: row.elected_ms - row.detected_ms,
+        _PROMOTE: row.promoted_ms - row.elected_ms,
+    }
+    if not all(map(math.isfinite, took.values())):
+        return Seen(None, f"The log of {_name(row)} does not show all three in this run.")
+    parts = ", ".join(f"{digits.duration(max(ms, 0.0))} on {name}" for name, ms in took.items())
+    return Seen(max(took, key=took.__getitem__), f"{_name(row)} spent {parts}.")
+
+
+def _lost(run: Run) -> Seen:
+    every = cells(run)
+    waited = every[waiting(every)]
+    if not (judged := int(waited["judged"].sum())):
+        return Seen(None, "No trial was checked in which commits waited for a replica.")
+    losing = int(waited["losing"].sum())
+    said = f"Every confirmed row was looked up. Rows were lost in {losing} of {count(judged, 'such trial')}."
+    for row in list(each(waited[waited["losing"] > 0]))[:1]:
+        said += f" It happened with {_name(row)}, after `{row.fault}`."
+    return Seen(_YES if losing else _NO, said)
+
+
+LESSON = Lesson(
+    experiment="managed-failover",
+    shown={
+        "manager": "who promotes; also pg_auto_failover and repmgr",
+        "faults": "what happens; also postgres-killed and primary-cut-off",
+        "modes": 'which replicas a commit waits for: "ANY 1" is any one, "async" is none',
+    },
+    questions=(
+        Question(
+            "The primary dies, and the manager is set as fast as it allows. For how many seconds can nobody write?",
+            _outage,
+            unit="s",
+        ),
+        Question("What takes longest?", _longest, choices=(_NOTICE, _CHOOSE, _PROMOTE)),
+        Question("Commits wait for one replica. Are confirmed rows lost?", _lost, choices=(_YES, _NO)),
+    ),
+    quick_s=70,
+    quick={"manager": "labkit,patroni", "faults": "node-killed", "modes": "ANY 1", "before_s": 1, "after_s": 1},
+)
