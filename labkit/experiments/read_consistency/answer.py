@@ -133,7 +133,7 @@ def _heading(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
     policies = count(len(clean), "other policy that uses", "other policies that use")
     others = f"{policies} replicas missed none." if clean else ""
     return (
-        f"With {main.policy}, {share} of reads missed them, at {at}.",
+        f"With {main.policy}, {share} of reads missed the user's own write, at {at}.",
         _by_level(run, main) or scenario or others,
         f"{main.policy}: {share} missed own writes (level {main.levels})",
     )

@@ -30,7 +30,9 @@ class Memory:
         self.was_broken |= any(each.state in ("dead", "frozen") or each.cut for each in now.posts)
         self.was_behind |= any(each.trouble and not each.astray and each.lacks >= _FAR_BEHIND for each in now.copies)
         self.is_safe = now.waits_for_copy and (self.is_safe or any(not each.lacks for each in now.following))
-        if now.readers.stale_share != 0 or not now.writers.per_s or self.stale_at_s is None:
+        # Copies in the same room are nearly always in time: that is luck, and no quest.
+        assured = now.switches["readers"] == "primary" or now.switches["stored"] == "visible"
+        if now.readers.stale_share != 0 or not now.writers.per_s or not assured or self.stale_at_s is None:
             self.stale_at_s = now.time_s
 
 
