@@ -53,8 +53,8 @@ def test_a_batch_runs_the_full_version_unless_it_is_given_quick(jupyter: Jupyter
     full = taken(jupyter, cell(notebook), number=number)
     assert full.p == lesson.parameters.build(lesson.defaults)
     assert not full.live
-    short = taken(jupyter, cell(notebook), "# Parameters\nquick = True\nseed = 7", number=number)
-    assert short.p == lesson.parameters.build({**lesson.defaults, **lesson.short(), "seed": 7})
+    short = taken(jupyter, cell(notebook), "# Parameters\nquick = True\ncluster = 'mine'", number=number)
+    assert short.p == lesson.parameters.build({**lesson.defaults, **lesson.short(), "cluster": "mine"})
 
 
 def test_in_a_batch_edited_lines_count_and_papermill_wins(jupyter: Jupyter) -> None:

@@ -1,0 +1,57 @@
+"""What a student sees after each step of lessons 11 and 13, on real servers."""
+
+from __future__ import annotations
+
+import pytest
+
+import labkit
+from labkit.experiments.failover.drill import FailoverDrill
+from labkit.experiments.lessons.failover import LESSON
+from labkit.experiments.promotion_crash.scene import CrashScene
+from labkit.picture import Frame
+
+pytestmark = pytest.mark.long
+
+
+def after(drill: FailoverDrill, *verbs: str) -> Frame:
+    for verb in verbs:
+        getattr(drill, verb)()
+    look = drill.look()
+    assert [summary.step.name for summary in look.summaries] == list(verbs)
+    assert look.frame is not None
+    return look.frame
+
+
+@pytest.mark.usefixtures("provider")
+def test_the_picture_after_each_step_agrees_with_the_audit() -> None:
+    small = {"cluster": "looked-at", "writers": 4, "before_s": 0.1, "behind_s": 1, "after_s": 0.1, "rejoin": False}
+    with FailoverDrill(labkit.Failover.build({**LESSON.in_person, **small})) as drill:
+        lost = after(drill, "write", "lose_primary")
+        assert [server.state for server in lost.servers] == ["dead", "up", "up"]
+        better, other = sorted(lost.servers[1:], key=lambda server: server.lacks)
+        promoted = after(drill, "survey", "decide", "preflight", "fence", "promote")
+        assert [s.name for s in promoted.servers if (s.role, s.state) == ("primary", "up")] == [better.name]
+        held = after(drill, "repair", "route")
+        assert (held.writers.to, held.writers.per_s) == ((better.name,), 0)
+        assert after(drill, "repoint").writers.confirmed > held.writers.confirmed
+        checked = after(drill, "stop_writing", "read_back")
+        assert [server.lacks for server in checked.servers if server.role == "primary"] == [None, 0]
+    assert drill.look().frame is None
+    steps_ms, with_better, with_other = (question.find(drill.run).value for question in LESSON.questions)
+    assert (with_better, with_other) == (0, other.lacks)
+    assert other.lacks > 0
+    assert steps_ms < drill.run.blocks[0].rto_ms - 1000, "the time between the steps is left out"
+
+
+def test_a_student_crashes_a_promotion_finds_the_reason_and_repairs_it() -> None:
+    scene = CrashScene()
+    with scene.running():
+        scene.look().press("rm standby.signal")
+        scene.look().press("SELECT pg_promote()")
+        assert "crashed" in scene.look().says
+        assert "could not remove" not in scene.look().chart.html()
+        scene.look().press("Read the server's log")
+        assert "could not remove" in scene.look().chart.html()
+        scene.look().press("Put the file back, and start")
+        scene.look().press("SELECT pg_promote()")
+        assert scene.look().says == "pg2 is a primary."
