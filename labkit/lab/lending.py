@@ -13,6 +13,7 @@ from labkit.lab import clusters, providers, reservation
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.failover.note import unfinished
 from labkit.lab.managers.managed_cluster import ManagedCluster
+from labkit.lab.providers.checks import MoreReplicas
 from labkit.lab.providers.declared import ProviderName
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.reservation import alone_on, asked_wait_s, forget, note, noted, will_take_down
@@ -82,6 +83,12 @@ def _whole(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
         raise ClusterError(f"cluster {name} is not whole: {cut_off.reason}", remedy=cut_off.remedies)
     try:
         return source.up(spec)
+    except MoreReplicas:
+        if not noted(provider, name, "own"):
+            raise
+        notice(f"Cluster {name}, which only runs have used, has more replicas than this run asks for. It is recreated.")
+        source.down(name, purge=True)
+        return _whole(provider, spec, run)
     except LabkitError:
         if is_new:  # it was removed again
             forget(provider, name, "own", "unfinished")

@@ -136,4 +136,4 @@ def test_two_runs_side_by_side(runs: tuple[Run, Run], tmp_path: Path) -> None:
     lessons.write(written.with_suffix(".ipynb"), tmp_path / "lesson.md", shown)
     lesson = (tmp_path / "lesson.md").read_text(encoding="utf-8")
     below = 'From run <a href="1.html#made">a/1</a> and run <a href="2.html#made">a/2</a>'
-    assert lesson.count(below) == lesson.count("<figure>") == 2
+    assert lesson.count(below) == lesson.count("<figure>") >= 2

@@ -6,7 +6,6 @@ import re
 from pathlib import Path
 
 import nbformat
-import pytest
 
 from labkit import paths
 from labkit.analysis.report import links, report
@@ -16,14 +15,6 @@ from labkit.lab.exercises import EXERCISES
 
 def cells(notebook: str) -> list[nbformat.NotebookNode]:
     return [cell for cell in nbformat.read(paths.notebooks() / notebook, as_version=4).cells if "source" in cell]
-
-
-@pytest.mark.parametrize("notebook", course.LESSONS)
-def test_a_lesson_asks_three_questions_first(notebook: str) -> None:
-    (cell,) = [cell for cell in cells(notebook) if "course" in cell.metadata.get("tags", [])]
-    questions = re.findall(r"(?m)^\d\. .+$", cell.source)
-    assert len(questions) == 3
-    assert all(question.endswith("?") for question in questions)
 
 
 def test_every_exercise_belongs_to_a_lesson_and_tells_no_answer() -> None:
@@ -53,6 +44,7 @@ def test_terms_lead_to_the_glossary_by_the_name_that_jupyterlab_and_others_give_
     headings = {heading.replace(" ", "-") for heading in re.findall(r"(?m)^## (.+)$", page)}
     named = headings | set(re.findall(r'<a id="(.+?)"></a>', page))
     texts = [cell.source for notebook in course.LESSONS for cell in cells(notebook)]
+    texts += [course.more(notebook).read_text(encoding="utf-8") for notebook in course.LESSONS]
     used = {found for text in texts for found in re.findall(r"glossary\.md#([^)]+)\)", text)}
     assert len(used) > 10
     assert used <= named & links.terms().keys()

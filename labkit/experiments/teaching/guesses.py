@@ -20,14 +20,14 @@ _CLOSE = 0.25
 
 
 @dataclass(frozen=True)
-class Questions(Chart):
+class Questions:
     """The questions alone, where nobody can answer them."""
 
     questions: Sequence[Question]
-    title: str = "three questions"
 
-    def html(self) -> Markup:
-        return tag("ol", [tag("li", with_code(each.asks)) for each in self.questions])
+    def _repr_mimebundle_(self, **_: Any) -> dict[str, str]:
+        listed = "\n".join(f"{number}. {each.asks}" for number, each in enumerate(self.questions, start=1))
+        return {"text/plain": listed, "text/markdown": listed}
 
 
 def fields(questions: Sequence[Question], guesses: dict[int, str], changed: Callable[[], None]) -> Any:

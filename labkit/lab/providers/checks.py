@@ -72,10 +72,14 @@ FIXED_SETTINGS = (
 )
 
 
+class MoreReplicas(ClusterError):
+    """A cluster has more replicas than are asked for."""
+
+
 def check_replicas(spec: ClusterSpec, nodes: int, fewer: Remedy) -> None:
-    """Raises ClusterError if the cluster has more nodes than are asked for; `fewer` takes some away."""
+    """Raises MoreReplicas if the cluster has more nodes than are asked for; `fewer` takes some away."""
     if nodes > len(spec.node_names):
-        raise ClusterError(
+        raise MoreReplicas(
             f"cluster {spec.name} has {count(nodes - 1, 'replica')}, but the request is for {spec.replicas}",
             remedy=[advice(f"ask for {nodes - 1}"), advice("take another name"), fewer],
         )
