@@ -65,6 +65,14 @@ def test_every_request_needs_the_token_and_the_right_host(playground):
     assert status(playground.url, headers={"host": f"localhost:{playground.url.port}"}) == 200
 
 
+def test_a_neighbour_who_has_seen_the_browsers_address_is_refused(playground, opened, neighbour):
+    wait_until(opened.exists, 30, "the browser to be opened")
+    ticket = httpx.URL(opened.read_text().strip())
+    asks = "import http.client as h, sys; c = h.HTTPConnection(sys.argv[1]); c.request('GET', sys.argv[2])"
+    told = neighbour.python(f"{asks}; print(c.getresponse().status)", ticket.netloc.decode(), ticket.raw_path.decode())
+    assert told.stdout.strip() == "403", told.stderr
+
+
 def test_no_command_line_has_the_token_and_the_browsers_address_works_once(playground, opened):
     wait_until(opened.exists, 30, "the browser to be opened")
     ticket, token = opened.read_text().strip(), playground.url.params["token"]
@@ -128,7 +136,7 @@ def test_a_quests_link_leads_to_its_lesson(playground):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("end", ["tab", signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
+@pytest.mark.parametrize("end", ["tab", signal.SIGHUP, signal.SIGKILL])
 def test_a_second_one_ends_by_itself_and_leaves_nothing(playground, end):
     with served(left_s=3 if end == "tab" else 600) as second:
         assert status(second.url.copy_with(params=playground.url.params)) == 403

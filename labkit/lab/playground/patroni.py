@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 
 from labkit.errors import ClusterError
@@ -23,7 +24,7 @@ from labkit.lab.temporary import making
 from labkit.picture import Lease
 from labkit.replication import Replication
 
-_LOOK_S = 0.5  # etcd tells whole seconds
+_LOOK_S = 0.4
 _OBEYS_S = 5.0
 
 
@@ -37,18 +38,24 @@ class PatroniMachines(Machines):
         super().__init__(parts.cluster, parts.cluster.links)
         self._parts, self._agents = parts, parts.cluster.agents
         self._told: Replication | None = None
-        self._lease: Lease | None = None
+        self._lease: tuple[str | None, float] | None = None
+        """Who holds it, and until when at least."""
 
     def lease(self) -> Lease | None:
-        return self._lease
+        if (known := self._lease) is None:
+            return None
+        holder, ends = known
+        return Lease(self.manager, holder, max(0.0, ends - time.monotonic()), self._parts.known.all_timings["ttl"])
 
     def watch_lease(self, over: threading.Event) -> None:
         """Ask etcd, again and again."""
-        ttl_s = self._parts.known.all_timings["ttl"]
         while not over.is_set():
             try:
+                asked = time.monotonic()
                 holder, left_s = self._parts.leader_lease()
-                self._lease = Lease(self.manager, holder, left_s, ttl_s)
+                # etcd rounds down to whole seconds: of the same lease, an earlier answer may be the better one.
+                earlier = self._lease[1] if self._lease and self._lease[0] == holder else 0.0
+                self._lease = holder, max(asked + left_s, earlier)
             except ClusterError:
                 self._lease = None
             over.wait(_LOOK_S)
