@@ -39,7 +39,7 @@ class SceneReaders:
         """These loads take the place of those that ran; returns when they have begun. Raises LoadError."""
         self.stop()
         stop, begun = self.folder / "stop", self.folder / "begun"
-        specs = []
+        specs: list[LoadSpec] = []
         for name, (way, when) in loads.items():
             part, live = (self.folder / f"{next(self._numbers)}.{kind}" for kind in ("parquet", "live"))
             terms = when, LONGEST_S, 0.0, self._timeout_s, len(specs), part

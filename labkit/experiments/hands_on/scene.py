@@ -65,6 +65,6 @@ class Scene(ABC):
         if in_jupyter():
             from labkit.experiments.hands_on.card import SceneCard
 
-            display(SceneCard(self).widget)  # type: ignore[no-untyped-call]
+            display(SceneCard(self).widget)
         else:
-            display({"text/plain": repr(self)}, raw=True)  # type: ignore[no-untyped-call]
+            display({"text/plain": repr(self)}, raw=True)

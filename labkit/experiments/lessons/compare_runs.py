@@ -61,6 +61,10 @@ def _recorded(a: ReadScaling, b: ReadScaling) -> tuple[list[Run], list[Run]]:
             for side in in_round(number, (0, 1)):
                 made[side].append(by_name.run((a, b)[side]))
                 bar.update(bar.done + 1)
+    if watched():  # each run has left its live figure
+        from IPython.display import clear_output
+
+        clear_output()
     return made
 
 
@@ -85,7 +89,7 @@ def _spread(a: Side, b: Side) -> Seen:
     if len(alike) < 2 or not min(alike) or compare.mixed(a, b):
         return Seen(None, "It has no two runs with the same parameters.")
     ends = f"the slowest answered {digits.figure(min(alike))} a second and the fastest {digits.figure(max(alike))}"
-    said = f"Of {len(alike)} runs with the same parameters, {ends}. Only the moment was another."
+    said = f"Of {len(alike)} runs with the same parameters, {ends}. Only the moment differed."
     return Seen(100 * (max(alike) / min(alike) - 1), said)
 
 
@@ -101,8 +105,8 @@ def _first_two(a: Side, b: Side) -> Seen:
 
 def _shown(a: Side, b: Side) -> Seen:
     found = two_runs.answer(a, b)
-    if found.short == "cannot tell" or min(len(a), len(b)) < FEWEST:
-        return Seen(None, found.heading.removeprefix("Cannot tell. "))
+    if found.short == "cannot tell":
+        return Seen(_NO, f"{found.heading} That is no proof that they are the same.")
     if all(row.shows == "nothing" for row in found.rows):
         return Seen(_NO, f"{found.heading} A difference counts only if it stands out from that between like runs.")
     alarm = " No parameter differs: a 95 % range misses once in 20, and machines drift." * (not _changed(a, b))

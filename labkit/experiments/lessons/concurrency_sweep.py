@@ -21,7 +21,7 @@ from labkit.units import count
 def _first_arm(run: Run) -> pd.DataFrame:
     """By number of users."""
     levels = findings.levels(run)
-    found = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")
+    found: pd.DataFrame = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")
     if len(found) < 2 or not (found["requests_per_s"] > 0).all():
         raise LookupError("levels")
     return found
@@ -55,7 +55,7 @@ def _latency(run: Run) -> Seen:
 def _left(run: Run) -> Seen:
     rates = _first_arm(run)["requests_per_s"]
     most, connections = int(rates.index.max()), run.parameter("connections", int)
-    said = f"The best was {digits.figure(float(rates.max()))} a second, with {count(int(rates.idxmax()), 'user')}."
+    said = f"The best was {digits.figure(float(rates.max()))} a second, with {count(int(rates.index[int(rates.argmax())]), 'user')}."
     if most > connections:
         said += f" Of {most:,} users, no more than {connections} are in the database at once: the pool shields it."
     return Seen(100 * float(rates.iloc[-1] / rates.max()), said)

@@ -105,6 +105,7 @@ LESSON = Lesson(
         "conditions": "alike",
         "troubles": "killed",
         "trials": 1,
+        "after_s": 4,
     },
     picture=_picture,
 )

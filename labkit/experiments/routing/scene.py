@@ -18,6 +18,7 @@ from labkit.lab.routing import Serving
 from labkit.lab.routing.watch import watching
 from labkit.lab.routing.ways import WatchedNodes, by_libpq
 from labkit.lab.temporary.making import cluster
+from labkit.lab.temporary.node import is_frozen
 
 IN_TURN, WATCHED, LIBPQ = "round-robin", names.watched("least-in-flight"), names.LIBPQ
 _HOW = {IN_TURN: "each in turn", WATCHED: "with a health check", LIBPQ: "once a connection"}
@@ -54,7 +55,7 @@ class StopAReplica(Scene):
                     self._readers.ask({name: (way, Open(_RATE, "constant")) for name, way in ways.items()})
                     yield
                 finally:
-                    if self._state == "frozen":
+                    if is_frozen(self._replica):
                         self._replica.resume()
                     self._readers.stop()  # they read the watch's file
 
