@@ -92,7 +92,7 @@ class Ledger:
             os.fsync(self._file)
 
 
-class Entry(NamedTuple):
+class LedgerEntry(NamedTuple):
     """One record of a ledger. `kind` is INTENT, or how the transaction ended."""
 
     key: int
@@ -110,7 +110,7 @@ class LedgerTail:
         self._file: int | None = None
         self._nodes: list[str] | None = None
 
-    def fresh(self) -> list[Entry]:
+    def fresh(self) -> list[LedgerEntry]:
         """The whole records since the last call, in their order. Raises RunUnreadable."""
         try:
             newest = self._path.stat().st_ino  # before reading: nothing is added to a file that was replaced
@@ -130,7 +130,7 @@ class LedgerTail:
             os.close(self._file)
         self._file, self._nodes, self._unread = None, None, b""
 
-    def _read(self, file: int) -> list[Entry]:
+    def _read(self, file: int) -> list[LedgerEntry]:
         while more := os.read(file, 2**16):
             self._unread += more
         if self._nodes is None:
@@ -142,7 +142,7 @@ class LedgerTail:
             self._nodes, self._unread = json.loads(names), rest
         whole = len(self._unread) - len(self._unread) % _RECORD.size
         records, self._unread = _RECORD.iter_unpack(self._unread[:whole]), self._unread[whole:]
-        return [Entry(key, t_ns, rows, self._nodes[node], kind) for key, t_ns, rows, _, node, kind in records]
+        return [LedgerEntry(key, t_ns, rows, self._nodes[node], kind) for key, t_ns, rows, _, node, kind in records]
 
 
 def read(path: Path) -> tuple[dict[str, Any], int]:

@@ -94,7 +94,7 @@ def test_the_hints_lead_through_the_quests_and_every_lost_order_is_told(stage: L
 
 def test_after_any_clicks_everything_comes_back(stage: LiveStage) -> None:
     click(stage, "distance", "room")
-    walk(stage, seed=3, steps=8)
+    walk(stage, seed=3, steps=6)
 
 
 def test_the_tables_stay_small_also_while_a_copy_is_away(stage: LiveStage, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ import pytest
 from labkit import BadInput, paths
 from labkit.errors import RunUnreadable
 from labkit.lab.playground import framing, verbs
-from labkit.lab.playground.quests import GOALS, Quests
+from labkit.lab.playground.quests import GOALS, QuestBoard
 from labkit.lab.playground.settings import QUESTS, Settings
 from labkit.lab.playground.situation import Post, Situation
 from labkit.picture import Readers, Writers, spoken
@@ -76,7 +76,7 @@ def test_in_every_situation_the_hint_names_a_button_that_is_there(manager: str) 
         )
         now = Situation(0, posts, posts[: 1 + rival], Settings().switches, Writers(9, 9), Readers((), 0), manager)
         for names in ((), *((name,) for name in QUESTS)):
-            move = Quests(names, managed=bool(manager)).move(now)
+            move = QuestBoard(names, managed=bool(manager)).move(now)
             assert spoken(move.hint)
             if move.click and move.click[0] in verbs.DEEDS:
                 assert not verbs.refusal(now, *move.click), now

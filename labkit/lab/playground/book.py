@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from labkit.run.ledger import FAIL, OK, Entry, Keys
+from labkit.run.ledger import FAIL, OK, Keys, LedgerEntry
 
 
 class Book:
@@ -36,7 +36,7 @@ class Book:
         """How many keys the tables may hold."""
         return self.confirmed.bit_length()
 
-    def note(self, entry: Entry) -> None:
+    def note(self, entry: LedgerEntry) -> None:
         """How an order has ended."""
         if entry.key < self.floor:
             self._earlier += entry.kind == OK

@@ -14,7 +14,7 @@ from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.endless import ENDLESS_S, EndlessLoad
 from labkit.lab.load.spec import LoadSpec, Target
 from labkit.lab.playground.orders import Orders
-from labkit.run.ledger import INTENT, OK, Entry, LedgerTail
+from labkit.run.ledger import INTENT, OK, LedgerEntry, LedgerTail
 
 WRITERS = 10
 _THINK_S = 0.048  # so ten writers never exceed 210 orders a second
@@ -59,7 +59,7 @@ class Customers:
             route.point(self._route, *(servers or [_NOBODY]))
             self.to = tuple(servers)
 
-    def answered(self) -> list[Entry]:
+    def answered(self) -> list[LedgerEntry]:
         """The orders that have ended since the last call, well or not. Raises LoadError."""
         self._load.check()
         ended = []

@@ -17,7 +17,7 @@ _WORDS = {each.name: each.values for each in SWITCHES}
 
 
 @dataclass
-class Memory:
+class Recollection:
     """What quests must know of earlier moments."""
 
     was_broken: bool = False
@@ -43,8 +43,8 @@ class Goal:
     words: str
     explanation: str
     notebook: str
-    is_done: Callable[[Situation, Memory], bool]
-    move: Callable[[Situation, Memory], Move | None]
+    is_done: Callable[[Situation, Recollection], bool]
+    move: Callable[[Situation, Recollection], Move | None]
 
 
 def _switch(now: Situation, name: str, value: str, lead: str) -> Move | None:
@@ -65,14 +65,14 @@ def _cut(name: str, why: str) -> Move:
     return Move((why, strong(f"Cut {name} off.")), ("cut", name))
 
 
-def _lose(now: Situation, _: Memory) -> Move | None:
+def _lose(now: Situation, _: Recollection) -> Move | None:
     if not now.is_whole:
         return None
     alone = _switch(now, "confirm", "primary", "Take a risk: have orders confirmed by ")
     return alone or _far(now) or _unplug(now, "What if {} dies right now? ")
 
 
-def _keep(now: Situation, memory: Memory) -> Move | None:
+def _keep(now: Situation, memory: Recollection) -> Move | None:
     if now.serving and not now.is_split and not now.waits_for_copy:
         lost = now.news and now.reckoning and now.reckoning.lost
         lead = "Could that be prevented? Choose " if lost else "Make every order safe: choose "
@@ -84,14 +84,14 @@ def _keep(now: Situation, memory: Memory) -> Move | None:
     return _far(now) or _unplug(now, "Orders take longer now. What if {} dies? ")
 
 
-def _kept(now: Situation, _: Memory) -> bool:
+def _kept(now: Situation, _: Recollection) -> bool:
     found = now.reckoning
     if found is None or found.after != "promotion" or not found.old_died:
         return False
     return found.lost == 0 and found.switches["distance"] == "continent" and found.switches["confirm"] != "primary"
 
 
-def _wait(now: Situation, _: Memory) -> Move | None:
+def _wait(now: Situation, _: Recollection) -> Move | None:
     if now.is_split or not now.serving:
         return None
     if not now.waits_for_copy:
@@ -102,7 +102,7 @@ def _wait(now: Situation, _: Memory) -> Move | None:
     return Move(("No copy is left. Watch the customers.",))
 
 
-def _split(now: Situation, _: Memory) -> Move | None:
+def _split(now: Situation, _: Recollection) -> Move | None:
     alone = _switch(now, "confirm", "primary", "For two primaries, have orders confirmed by ")
     if now.is_split:
         out = [each for each in now.primaries if each.state != "up"]
@@ -115,7 +115,7 @@ def _split(now: Situation, _: Memory) -> Move | None:
     return None
 
 
-def _behind(now: Situation, memory: Memory) -> Move | None:
+def _behind(now: Situation, memory: Recollection) -> Move | None:
     if memory.was_behind:
         return None
     if now.is_whole:
@@ -124,19 +124,19 @@ def _behind(now: Situation, memory: Memory) -> Move | None:
     return Move((f"Watch {away[0].name} fall behind.",)) if away and now.following and now.writers.per_s else None
 
 
-def _past(now: Situation, _: Memory) -> Move | None:
+def _past(now: Situation, _: Recollection) -> Move | None:
     asks = _switch(now, "readers", "copies", "Spare the primary: have readers ask ")
     if any(each.cut and each.state == "up" for each in now.copies) and now.writers.per_s:
         return asks or Move(("Watch the readers.",))
     return asks or _cut(now.copies[-1].name, "A copy answers even if it is behind. ") if now.is_whole else None
 
 
-def _saw_past(now: Situation, _: Memory) -> bool:
+def _saw_past(now: Situation, _: Recollection) -> bool:
     asked = [now.post(name) for name in now.readers.ask]
     return bool(now.readers.stale_share) and any(each.cut and each.lacks >= _FAR_BEHIND for each in asked)
 
 
-def _fresh(now: Situation, _: Memory) -> Move | None:
+def _fresh(now: Situation, _: Recollection) -> Move | None:
     if now.is_split or not now.serving or not now.writers.per_s:
         return None
     return _switch(now, "readers", "primary", "Who always has the newest order? Ask ") or Move(("Watch the readers.",))
@@ -214,13 +214,13 @@ GOALS = {
 }
 
 
-class Quests:
+class QuestBoard:
     """Those that are shown, and which of them are done. Under a manager there are no two primaries."""
 
     def __init__(self, names: Sequence[str], *, managed: bool) -> None:
         self._names = [name for name in names if not (managed and name == "split")]
         self._done: set[str] = set()
-        self._memory = Memory()
+        self._memory = Recollection()
         self.shown = self._shown()
 
     def note(self, now: Situation) -> None:

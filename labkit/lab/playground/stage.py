@@ -25,7 +25,7 @@ from labkit.lab.playground import framing, verbs
 from labkit.lab.playground.customers import Customers
 from labkit.lab.playground.machines import Supply, plain
 from labkit.lab.playground.onlooker import Errand, Onlooker
-from labkit.lab.playground.quests import Quests
+from labkit.lab.playground.quests import QuestBoard
 from labkit.lab.playground.settings import DELAY_MS, SWITCHES, Settings, replication
 from labkit.lab.playground.situation import Situation
 from labkit.picture import Doing, Frame, Happening, bad
@@ -85,7 +85,7 @@ class LiveStage:
             )
             self._apply(self._switches, self._customers.to[0])
             self._onlooker = ending.enter_context(contextlib.closing(Onlooker(machines, self._customers)))
-            self._quests = Quests(self._settings.quests, managed=bool(machines.manager))
+            self._quests = QuestBoard(self._settings.quests, managed=bool(machines.manager))
             self._watcher = threading.Thread(target=self._watch, name="labkit-stage", daemon=True)
             self._watcher.start()
             ending.callback(self._stop)
