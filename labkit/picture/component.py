@@ -15,6 +15,7 @@ With `fill: true` it takes the height of the window. `lessonHref(link)` may turn
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -31,9 +32,15 @@ _PARTS = ("dom", "film", "cards", "panels", "wires", "scene", "strip", "hands", 
 @cache
 def script() -> str:
     """JavaScript that sets `labkitPicture` and starts the replays above it. It may run twice, and in a module."""
-    style = (_HERE / "picture.css").read_text(encoding="utf-8")
-    parts = "\n".join((_HERE / "js" / f"{name}.js").read_text(encoding="utf-8") for name in _PARTS)
+    style = _bare(_HERE / "picture.css")
+    parts = "".join(_bare(_HERE / "js" / f"{name}.js") for name in _PARTS)
     return f'(() => {{\n"use strict";\nconst STYLE = {json.dumps(style)};\n{parts}}})();\n'
+
+
+def _bare(file: Path) -> str:
+    """Without indentation and lines of comment, since every report carries it."""
+    lines = (line.strip() for line in file.read_text(encoding="utf-8").splitlines())
+    return "".join(f"{line}\n" for line in lines if line and not re.fullmatch(r"//.*|/\*.*\*/", line))
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,14 +26,24 @@ function newCard(name) {
   };
   const { caption, ...lines } = parts;
   const attributes = { role: "group", "aria-label": name, tabindex: -1, "data-server": name };
-  const card = make("div.card", attributes, make("p.title", {}, make("b.name", {}, name), " ", caption), ...Object.values(lines));
+  const card = make(
+    "div.card",
+    attributes,
+    make("p.title", {}, make("b.name", {}, name), " ", caption),
+    ...Object.values(lines),
+  );
   return Object.assign(card, { parts });
 }
 
 function drawCard(card, server, { leads, rivals, busy }) {
   const { caption, bar, holds, detail, forecast, offers } = card.parts;
   const role = server.role === "primary" && leads ? (rivals ? "rival" : "primary") : "copy";
-  set(card, { "data-state": server.state, "data-role": role, "data-cut": server.cut_off || null, "data-busy": busy || null });
+  set(card, {
+    "data-state": server.state,
+    "data-role": role,
+    "data-cut": server.cut_off || null,
+    "data-busy": busy || null,
+  });
   if (card.drawn === server) return;
   card.drawn = server;
   write(caption, server.caption);
@@ -44,7 +54,13 @@ function drawCard(card, server, { leads, rivals, busy }) {
   show(forecast, server.forecast.length);
   say(forecast, server.forecast);
   show(offers, server.offers.length);
-  each(offers, paired(server.offers), (offer) => offer.verb, (offer) => newOffer(offer, server.name), drawOffer);
+  each(
+    offers,
+    paired(server.offers),
+    (offer) => offer.verb,
+    (offer) => newOffer(offer, server.name),
+    drawOffer,
+  );
 }
 
 /** To take over without a fence stands beside the usual way, whose price it shares. */
@@ -58,7 +74,8 @@ function drawBar(bar, server) {
   const lacking = Math.min(cellsFor(server.lacks ?? 0), alone ? 6 : CELLS);
   const there = CELLS - lacking;
   const known = server.has !== null || server.lacks !== null;
-  const kind = (at) => (!known ? "unknown" : at >= there ? "lacking" : at >= Math.max(2, there - alone) && alone ? "alone" : null);
+  const kind = (at) =>
+    !known ? "unknown" : at >= there ? "lacking" : at >= Math.max(2, there - alone) && alone ? "alone" : null;
   [...bar.children].forEach((cell, at) => set(cell, { class: kind(at) }));
 }
 
@@ -68,13 +85,22 @@ function details(server) {
   return [
     server.wal_lsn && `WAL ${server.wal_lsn}`,
     server.timeline && `timeline ${server.timeline}`,
-    server.role === "replica" && bytes ? `${size} to replay` : server.state !== "dead" && server.pid && `pid ${server.pid}`,
-  ].filter(Boolean).join(" · ");
+    server.role === "replica" && bytes
+      ? `${size} to replay`
+      : server.state !== "dead" && server.pid && `pid ${server.pid}`,
+  ]
+    .filter(Boolean)
+    .join(" · ");
 }
 
 function newOffer(offer, name) {
   const words = make("span.words", {}, newSign(), make("span"));
-  return make("button.offer", { type: "button", "data-verb": offer.verb, "data-argument": name }, words, make("span.note"));
+  return make(
+    "button.offer",
+    { type: "button", "data-verb": offer.verb, "data-argument": name },
+    words,
+    make("span.note"),
+  );
 }
 
 function drawOffer(button, offer) {

@@ -41,7 +41,10 @@ function each(parent, items, key, create, update) {
   });
   for (const [name, [child]] of before) if (!now.has(name)) child.remove();
   const entries = [...now.values()];
-  arrange(parent, entries.map(([child]) => child));
+  arrange(
+    parent,
+    entries.map(([child]) => child),
+  );
   for (const [child, item] of entries) update(child, item);
 }
 
@@ -57,10 +60,16 @@ const spoken = (phrase) => phrase.map(textOf).join("");
 function say(node, phrase) {
   if (node.said === phrase) return;
   node.said = phrase;
-  each(node, phrase, (_, at) => at, () => make("span"), (span, piece) => {
-    set(span, { class: piece.tone });
-    write(span, textOf(piece));
-  });
+  each(
+    node,
+    phrase,
+    (_, at) => at,
+    () => make("span"),
+    (span, piece) => {
+      set(span, { class: piece.tone });
+      write(span, textOf(piece));
+    },
+  );
 }
 
 const NUMBERS = new Intl.NumberFormat("en-US");
@@ -75,7 +84,16 @@ function boxOf(node, outer) {
     top += at.offsetTop;
   }
   const [width, height] = [node.offsetWidth, node.offsetHeight];
-  return { left, top, width, height, right: left + width, bottom: top + height, x: left + width / 2, y: top + height / 2 };
+  return {
+    left,
+    top,
+    width,
+    height,
+    right: left + width,
+    bottom: top + height,
+    x: left + width / 2,
+    y: top + height / 2,
+  };
 }
 
 // Drawn, because fonts differ in which symbols they have. Those that begin with "F" are filled.
@@ -99,7 +117,8 @@ const SIGNS = {
   done: "M4 13l5 6L20 5",
 };
 
-const newSign = (name = "") => sign(make("svg:svg.sign", { viewBox: "0 0 24 24", "aria-hidden": true }, make("svg:path")), name);
+const newSign = (name = "") =>
+  sign(make("svg:svg.sign", { viewBox: "0 0 24 24", "aria-hidden": true }, make("svg:path")), name);
 
 function sign(node, name) {
   const path = SIGNS[name] ?? "";

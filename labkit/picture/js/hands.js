@@ -4,7 +4,9 @@ const SETTLING_MS = 500; // a hand cannot stop sooner
 const LONGEST_PRESS_MS = 3000;
 const VERBS = "button[data-verb]";
 
-const overlap = (a, b) => Math.min(a.right, b.right) - Math.max(a.left, b.left) > 8 && Math.min(a.bottom, b.bottom) - Math.max(a.top, b.top) > 8;
+const overlap = (a, b) =>
+  Math.min(a.right, b.right) - Math.max(a.left, b.left) > 8 &&
+  Math.min(a.bottom, b.bottom) - Math.max(a.top, b.top) > 8;
 
 class Hands {
   /** `picture` has press(verb, argument), note(words) and redraw(). */
@@ -21,7 +23,8 @@ class Hands {
       this.pressedUnsettled = this.unsettled(button);
     });
     // On a touch screen the click comes a little after the finger has left.
-    for (const name of ["pointerup", "pointercancel", "pointerleave"]) body.addEventListener(name, () => this.pressing && this.hold(100));
+    for (const name of ["pointerup", "pointercancel", "pointerleave"])
+      body.addEventListener(name, () => this.pressing && this.hold(100));
     body.addEventListener("click", (event) => this.click(event));
   }
 
@@ -46,7 +49,8 @@ class Hands {
     this.hold(0);
     if (!button || button.getAttribute("aria-pressed") === "true" || button.closest("[data-off]")) return;
     if (this.hindrance) this.picture.note(this.hindrance);
-    else if (byPointer && this.pressedUnsettled) this.picture.note("The buttons have just changed. Look again, then click.");
+    else if (byPointer && this.pressedUnsettled)
+      this.picture.note("The buttons have just changed. Look again, then click.");
     else this.picture.press(button.dataset.verb, button.dataset.argument);
   }
 
@@ -54,7 +58,10 @@ class Hands {
   measure() {
     const now = performance.now();
     const places = [...this.body.querySelectorAll(VERBS)].map((button) => ({ button, ...boxOf(button, this.body) }));
-    this.left = [...this.left.filter((place) => place.until > now), ...this.places.map((place) => ({ ...place, until: now + SETTLING_MS }))];
+    this.left = [
+      ...this.left.filter((place) => place.until > now),
+      ...this.places.map((place) => ({ ...place, until: now + SETTLING_MS })),
+    ];
     this.places = places;
     for (const place of places) {
       const others = this.left.filter((old) => old.button !== place.button && overlap(old, place));
@@ -68,7 +75,9 @@ class Hands {
   draw(hindrance) {
     this.hindrance = hindrance;
     for (const { button } of this.places) {
-      set(button, { "aria-disabled": Boolean(hindrance || this.unsettled(button) || button.closest("[data-off]")) || null });
+      set(button, {
+        "aria-disabled": Boolean(hindrance || this.unsettled(button) || button.closest("[data-off]")) || null,
+      });
     }
   }
 

@@ -22,9 +22,14 @@ function startReplay(element) {
     picture.add(chosen.textContent);
     picture.seek(Number(startS));
     if (note) picture.body.append(make("p.source", {}, note));
-    const buttons = reels.map((reel) => make("button", { type: "button", "aria-pressed": reel === chosen }, reel.dataset.label));
-    buttons.forEach((button, at) => button.addEventListener("click", () => open(reels[at])[at].focus({ preventScroll: true })));
-    if (reels.length > 1) picture.body.prepend(make("div.reels", { role: "group", "aria-label": "Replays" }, ...buttons));
+    const buttons = reels.map((reel) =>
+      make("button", { type: "button", "aria-pressed": reel === chosen }, reel.dataset.label),
+    );
+    buttons.forEach((button, at) =>
+      button.addEventListener("click", () => open(reels[at])[at].focus({ preventScroll: true })),
+    );
+    if (reels.length > 1)
+      picture.body.prepend(make("div.reels", { role: "group", "aria-label": "Replays" }, ...buttons));
     picture.draw();
     return buttons;
   };

@@ -3,14 +3,18 @@
 function newClients(kind, label) {
   const parts = { icon: newSign(), number: make("b.number"), words: make("span.what"), trouble: make("b.trouble") };
   const text = make("p", {}, parts.words, " ", parts.trouble);
-  return Object.assign(make(`div.clients.${kind}`, { role: "group", "aria-label": label }, parts.icon, parts.number, text), { parts });
+  return Object.assign(
+    make(`div.clients.${kind}`, { role: "group", "aria-label": label }, parts.icon, parts.number, text),
+    { parts },
+  );
 }
 
 function drawWriters(node, { writers, noun }) {
   if (!show(node, writers)) return;
   const { icon, number, words, trouble } = node.parts;
   const { per_s, latency_ms, waiting } = writers;
-  const took = latency_ms === null || !per_s ? "" : latency_ms < 1 ? `${latency_ms.toFixed(1)} ms` : `${figure(latency_ms)} ms`;
+  const took =
+    latency_ms === null || !per_s ? "" : latency_ms < 1 ? `${latency_ms.toFixed(1)} ms` : `${figure(latency_ms)} ms`;
   const who = noun === "order" ? "customer" : "writer";
   sign(icon, noun);
   write(number, per_s === null ? "?" : figure(per_s));
@@ -32,20 +36,33 @@ function drawReaders(node, { readers, noun }) {
 function drawListings(node, listings) {
   const create = () => make("div.listing", { role: "group" }, make("b"), make("ul", { tabindex: 0 }));
   show(node, listings.length);
-  each(node, listings, (listing) => listing.title, create, (box, listing) => {
-    if (box.drawn === listing) return;
-    box.drawn = listing;
-    const more = listing.count - listing.rows.length;
-    const rows = more > 0 && listing.rows.length ? [...listing.rows, `and ${figure(more)} more`] : listing.rows;
-    set(box, { "data-tone": listing.tone });
-    write(box.firstChild, `${listing.title}: ${figure(listing.count)}`);
-    set(box.lastChild, { "aria-label": listing.title });
-    show(box.lastChild, rows.length);
-    each(box.lastChild, rows, (_, at) => at, () => make("li"), write);
-  });
+  each(
+    node,
+    listings,
+    (listing) => listing.title,
+    create,
+    (box, listing) => {
+      if (box.drawn === listing) return;
+      box.drawn = listing;
+      const more = listing.count - listing.rows.length;
+      const rows = more > 0 && listing.rows.length ? [...listing.rows, `and ${figure(more)} more`] : listing.rows;
+      set(box, { "data-tone": listing.tone });
+      write(box.firstChild, `${listing.title}: ${figure(listing.count)}`);
+      set(box.lastChild, { "aria-label": listing.title });
+      show(box.lastChild, rows.length);
+      each(
+        box.lastChild,
+        rows,
+        (_, at) => at,
+        () => make("li"),
+        write,
+      );
+    },
+  );
 }
 
-const newLease = () => make("div.lease", {}, make("p", {}, make("span"), " ", make("b")), make("div.fuse", {}, make("i")));
+const newLease = () =>
+  make("div.lease", {}, make("p", {}, make("span"), " ", make("b")), make("div.fuse", {}, make("i")));
 
 function drawLease(node, { lease, servers }) {
   if (!show(node, lease)) return;
@@ -61,19 +78,36 @@ function drawLease(node, { lease, servers }) {
 function drawSwitches(node, switches) {
   if (node.drawn === switches) return;
   node.drawn = switches;
-  const create = () => make("div.switch", { role: "group", tabindex: -1 }, make("span", { "aria-hidden": true }), make("div.notches"));
+  const create = () =>
+    make("div.switch", { role: "group", tabindex: -1 }, make("span", { "aria-hidden": true }), make("div.notches"));
   show(node, switches.length);
-  each(node, switches, (one) => one.name, create, (group, one) => {
-    const button = (notch) => make("button", { type: "button", "data-verb": one.name, "data-argument": notch.value });
-    set(group, { "aria-label": one.words, "data-off": !one.enabled || null });
-    write(group.firstChild, one.words);
-    each(group.lastChild, one.notches, (notch) => notch.value, button, (child, notch) => {
-      const chosen = notch.value === one.value;
-      set(child, { "aria-label": `${one.words} ${notch.words}` });
-      set(child, { "aria-pressed": chosen, "data-urged": (notch.urged && !chosen) || null, title: notch.explanation || null });
-      write(child, notch.words);
-    });
-  });
+  each(
+    node,
+    switches,
+    (one) => one.name,
+    create,
+    (group, one) => {
+      const button = (notch) => make("button", { type: "button", "data-verb": one.name, "data-argument": notch.value });
+      set(group, { "aria-label": one.words, "data-off": !one.enabled || null });
+      write(group.firstChild, one.words);
+      each(
+        group.lastChild,
+        one.notches,
+        (notch) => notch.value,
+        button,
+        (child, notch) => {
+          const chosen = notch.value === one.value;
+          set(child, { "aria-label": `${one.words} ${notch.words}` });
+          set(child, {
+            "aria-pressed": chosen,
+            "data-urged": (notch.urged && !chosen) || null,
+            title: notch.explanation || null,
+          });
+          write(child, notch.words);
+        },
+      );
+    },
+  );
 }
 
 /** The quests, and the explanation of the one that was done last or that the reader chose. */
@@ -88,7 +122,12 @@ class Quests {
     this.words = make("span");
     this.link = make("a", { target: "_blank", rel: "noopener noreferrer" });
     this.moral = make("p.moral", {}, this.words, " ", this.link);
-    this.node = make("div.quests", { role: "group", "aria-label": "Quests" }, make("div.chips", {}, this.count, this.list), this.moral);
+    this.node = make(
+      "div.quests",
+      { role: "group", "aria-label": "Quests" },
+      make("div.chips", {}, this.count, this.list),
+      this.moral,
+    );
   }
 
   /** Gives those that are done since the last call. */
@@ -105,10 +144,16 @@ class Quests {
     if (this.drawn === quests && this.told === told) return;
     [this.drawn, this.told] = [quests, told];
     write(this.count, `Quests: ${done.length} of ${quests.length}`);
-    each(this.list, quests, (quest) => `${quest.name} ${quest.done}`, (quest) => this.newChip(quest), (chip, quest) => {
-      write(chip.lastChild, quest.words);
-      if (quest.done) set(chip, { "aria-pressed": quest === told, "aria-label": `Done: ${quest.words}` });
-    });
+    each(
+      this.list,
+      quests,
+      (quest) => `${quest.name} ${quest.done}`,
+      (quest) => this.newChip(quest),
+      (chip, quest) => {
+        write(chip.lastChild, quest.words);
+        if (quest.done) set(chip, { "aria-pressed": quest === told, "aria-label": `Done: ${quest.words}` });
+      },
+    );
     set(this.moral, { "data-told": told ? told.name : null });
     write(this.words, told?.explanation ?? "");
     write(this.link, told?.lesson ?? "");

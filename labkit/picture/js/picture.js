@@ -25,7 +25,13 @@ class Picture {
     this.voice = new Voice();
     const header = make("div.header", {}, this.story, make("div.second", {}, this.hint, this.notice));
     this.parts = [this.scene.node, this.switches, this.strip.node, this.quests.node];
-    this.body = make("div.picture", { role: "region", "aria-label": label, lang: "en", tabindex: -1 }, header, ...this.parts, this.voice.node);
+    this.body = make(
+      "div.picture",
+      { role: "region", "aria-label": label, lang: "en", tabindex: -1 },
+      header,
+      ...this.parts,
+      this.voice.node,
+    );
     this.hands = new Hands(this.body, this);
     // JupyterLab would take the arrow keys and Enter for its own commands.
     this.host = Object.assign(make("labkit-picture", { "data-lm-suppress-shortcuts": true }), { picture: this });
@@ -153,7 +159,11 @@ class Picture {
     const resized = this.resized || readers !== this.readers;
     [this.resized, this.readers] = [false, readers];
     if (resized) this.fit();
-    set(this.body, { "data-status": this.state.kind, "data-past": (this.live && !following) || null, "data-replay": !this.live || null });
+    set(this.body, {
+      "data-status": this.state.kind,
+      "data-past": (this.live && !following) || null,
+      "data-replay": !this.live || null,
+    });
     this.drawHeader(frame, following);
     show(scene.node, frame);
     show(this.strip.node, this.live ? frame?.servers.length || !following : film.frames.length > 1);
@@ -163,7 +173,8 @@ class Picture {
       this.quests.draw(film.last.quests);
       return scene.draw(frame, !CALM.matches && (following || this.playedAt));
     });
-    if (!this.strip.node.hidden) this.strip.draw(frame, { moment, following, playing: Boolean(this.playedAt), slow: this.speed < 1, connected });
+    if (!this.strip.node.hidden)
+      this.strip.draw(frame, { moment, following, playing: Boolean(this.playedAt), slow: this.speed < 1, connected });
     if (resized || places !== this.places || frame.switches !== this.switched) {
       [this.places, this.switched] = [places, frame.switches];
       scene.keepHeight(this.fill ? null : `${this.layout} ${this.em}`);
@@ -194,10 +205,13 @@ class Picture {
     const story = frame?.story ?? [trouble || words || "Waiting for the playground …"];
     const doing = frame?.doing;
     const [tone, notice] =
-      trouble && frame && following ? [kind, trouble]
-      : this.noted ? ["refused", this.noted.words]
-      : doing ? [doing.refused ? "refused" : "doing", doing.words]
-      : [null, ""];
+      trouble && frame && following
+        ? [kind, trouble]
+        : this.noted
+          ? ["refused", this.noted.words]
+          : doing
+            ? [doing.refused ? "refused" : "doing", doing.words]
+            : [null, ""];
     say(this.story, story);
     this.story.style.setProperty("--letters", spoken(story).length);
     say(this.hint, frame?.hint ?? []);
@@ -213,7 +227,13 @@ class Picture {
   tick() {
     const { wires } = this.scene;
     const ahead = (performance.now() - this.arrivedAt) / 1000;
-    const flowing = this.moment === null && this.state.kind === "live" && ahead < 1 && this.seen && wires.moving.length && !CALM.matches;
+    const flowing =
+      this.moment === null &&
+      this.state.kind === "live" &&
+      ahead < 1 &&
+      this.seen &&
+      wires.moving.length &&
+      !CALM.matches;
     // Frames arrive unevenly; the dots go by the clock, so that they do not jerk.
     if (flowing) wires.move(performance.now() / 1000);
     else if (this.moment !== null || CALM.matches) wires.move(CALM.matches ? 0 : this.moment);

@@ -15,7 +15,17 @@ class Scene {
     this.above = make("div.audit.above");
     this.below = make("div.audit.below");
     const middle = make("div.middle", {}, this.leading, this.lease);
-    this.node = make("div.scene", {}, this.wires.node, this.writers, middle, this.copies, this.readers, this.above, this.below);
+    this.node = make(
+      "div.scene",
+      {},
+      this.wires.node,
+      this.writers,
+      middle,
+      this.copies,
+      this.readers,
+      this.above,
+      this.below,
+    );
     for (const node of [this.node, this.writers, this.readers, middle]) watch.observe(node);
   }
 
@@ -32,12 +42,17 @@ class Scene {
       "data-readers": Boolean(frame.readers),
       "data-split": (leading.length > 1 && copies.length < 2) || null,
     });
-    const stood = glide && seats !== this.seats ? [...this.cards.values()].map((card) => [card, boxOf(card, this.node)]) : [];
+    const stood =
+      glide && seats !== this.seats ? [...this.cards.values()].map((card) => [card, boxOf(card, this.node)]) : [];
     if (seats !== this.seats) this.seat(leading, copies);
     this.seats = seats;
     for (const server of servers) {
       const busy = frame.doing?.server === server.name && !frame.doing.refused;
-      drawCard(this.cards.get(server.name), server, { leads: leading.includes(server), rivals: leading.length > 1, busy });
+      drawCard(this.cards.get(server.name), server, {
+        leads: leading.includes(server),
+        rivals: leading.length > 1,
+        busy,
+      });
     }
     drawWriters(this.writers, frame);
     drawReaders(this.readers, frame);
@@ -58,8 +73,14 @@ class Scene {
       card.remove();
     }
     for (const card of this.cards.values()) this.watch.observe(card);
-    arrange(this.leading, leading.map(({ name }) => this.cards.get(name)));
-    arrange(this.copies, copies.map(({ name }) => this.cards.get(name)));
+    arrange(
+      this.leading,
+      leading.map(({ name }) => this.cards.get(name)),
+    );
+    arrange(
+      this.copies,
+      copies.map(({ name }) => this.cards.get(name)),
+    );
   }
 
   glide(card, old) {
@@ -77,7 +98,9 @@ class Scene {
   }
 
   measure(em, upright) {
-    const nodes = [...this.cards, [WRITERS, this.writers], [READERS, this.readers]].filter(([, node]) => node.offsetWidth);
+    const nodes = [...this.cards, [WRITERS, this.writers], [READERS, this.readers]].filter(
+      ([, node]) => node.offsetWidth,
+    );
     this.wires.place(new Map(nodes.map(([name, node]) => [name, boxOf(node, this.node)])), em, upright);
   }
 }

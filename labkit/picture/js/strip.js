@@ -14,13 +14,23 @@ class Strip {
     this.cursor = make("div.cursor");
     const chart = make("svg:svg.chart", { viewBox: `0 0 ${COLUMNS} 100`, preserveAspectRatio: "none" }, ...this.areas);
     const slider = { role: "slider", tabindex: 0, "aria-label": "Time", "aria-valuemin": 0, "aria-valuemax": 100 };
-    const keys = { "aria-description": "Arrow keys move in time, Page Up and Page Down from event to event. Space plays and pauses." };
+    const keys = {
+      "aria-description": "Arrow keys move in time, Page Up and Page Down from event to event. Space plays and pauses.",
+    };
     this.track = make("div.track", { ...slider, ...keys }, chart, ...this.peaks, this.marks, this.cursor);
     this.clock = make("b.clock");
     this.legends = [make("span.legend.rate"), make("span.legend.risk")];
     this.play = make("button.play", { type: "button" }, newSign(), make("span"));
-    this.other = live ? make("button.live", { type: "button" }, newSign("dot"), make("span")) : make("button.slow", { type: "button" }, "Slow motion");
-    const head = make("div.head", {}, this.clock, make("span.legends", {}, ...this.legends), make("span.buttons", {}, this.play, this.other));
+    this.other = live
+      ? make("button.live", { type: "button" }, newSign("dot"), make("span"))
+      : make("button.slow", { type: "button" }, "Slow motion");
+    const head = make(
+      "div.head",
+      {},
+      this.clock,
+      make("span.legends", {}, ...this.legends),
+      make("span.buttons", {}, this.play, this.other),
+    );
     this.node = make("div.strip", {}, head, this.track);
     this.play.addEventListener("click", () => player.toggle());
     this.other.addEventListener("click", () => (live ? player.goLive() : player.slower()));
@@ -70,7 +80,10 @@ class Strip {
   /** The time of the first frame that can show what a mark tells. */
   shownFrom(mark) {
     const at = this.film.indexAt(mark.time_s);
-    return Math.max(mark.time_s, this.film.frames[at].time_s < mark.time_s ? (this.film.frames[at + 1]?.time_s ?? 0) : 0);
+    return Math.max(
+      mark.time_s,
+      this.film.frames[at].time_s < mark.time_s ? (this.film.frames[at + 1]?.time_s ?? 0) : 0,
+    );
   }
 
   draw(frame, { moment, following, playing, slow, connected }) {
@@ -81,8 +94,12 @@ class Strip {
     if (stale && !this.held) this.drawChart();
     const share = within(0, (moment - this.begin) / this.span, 1);
     this.cursor.style.left = `${(100 * share).toFixed(2)}%`;
-    const near = [...this.film.marks.values()].findLast((mark) => mark.time_s <= moment && moment - mark.time_s < this.span / 40);
-    const time = this.live ? `${(last.time_s - moment).toFixed(1)} s ${connected ? "ago" : "before the end"}` : `${moment.toFixed(2)} s`;
+    const near = [...this.film.marks.values()].findLast(
+      (mark) => mark.time_s <= moment && moment - mark.time_s < this.span / 40,
+    );
+    const time = this.live
+      ? `${(last.time_s - moment).toFixed(1)} s ${connected ? "ago" : "before the end"}`
+      : `${moment.toFixed(2)} s`;
     write(this.clock, following ? "Drag to go back in time." : time);
     set(this.track, { title: near?.words });
     write(this.legends[0], `${frame.noun}s a second`);
@@ -96,7 +113,11 @@ class Strip {
     const told = following ? "live" : playing ? "playing" : moment;
     if (told === this.told) return;
     this.told = told;
-    const text = following ? "now" : playing ? "playing" : `${time}. ${near ? `${near.words}. ` : ""}${spoken(frame.story)}`;
+    const text = following
+      ? "now"
+      : playing
+        ? "playing"
+        : `${time}. ${near ? `${near.words}. ` : ""}${spoken(frame.story)}`;
     const percent = following ? 100 : (100 * (moment - first.time_s)) / (last.time_s - first.time_s || 1);
     set(this.track, { "aria-valuenow": percent.toFixed(1), "aria-valuetext": text });
   }
@@ -114,10 +135,17 @@ class Strip {
     set(this.areas[1], { d: area(risks, (value) => Math.sqrt(value / Math.max(risk, 80)) * 36) });
     write(this.peaks[0], rate ? `up to ${figure(rate)}` : "");
     write(this.peaks[1], risk ? `up to ${figure(risk)}` : "");
-    const create = ([, mark]) => make("span.mark", { title: mark.words, "data-sign": mark.sign }, newSign(mark.sign || "dot"));
-    each(this.marks, [...marks], ([key]) => key, create, (node, [, mark]) => {
-      node.style.left = `${within(0.6, (100 * (mark.time_s - this.begin)) / this.span, 99.4).toFixed(2)}%`;
-    });
+    const create = ([, mark]) =>
+      make("span.mark", { title: mark.words, "data-sign": mark.sign }, newSign(mark.sign || "dot"));
+    each(
+      this.marks,
+      [...marks],
+      ([key]) => key,
+      create,
+      (node, [, mark]) => {
+        node.style.left = `${within(0.6, (100 * (mark.time_s - this.begin)) / this.span, 99.4).toFixed(2)}%`;
+      },
+    );
   }
 
   /** The highest value in each column. A frame holds until the next one, as in the picture. */
@@ -134,6 +162,8 @@ class Strip {
 }
 
 function area(values, height) {
-  const steps = values.map((value, x) => (x && value === values[x - 1] ? "" : `H${x}V${(LINE + height(value)).toFixed(1)}`));
+  const steps = values.map((value, x) =>
+    x && value === values[x - 1] ? "" : `H${x}V${(LINE + height(value)).toFixed(1)}`,
+  );
   return `M0 ${LINE}${steps.join("")}H${values.length}V${LINE}z`;
 }

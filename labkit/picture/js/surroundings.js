@@ -15,7 +15,11 @@ function isDark() {
 /** The layout and the size of the type for a width, and for a height if the picture must fit into one. */
 function fitting(width, height, readers) {
   const wide = readers ? 80 : 64;
-  if (width >= 13.2 * wide) return { layout: "wide", em: height ? within(13, Math.min(width / wide, height / 52), 48) : Math.min(width / wide, 15) };
+  if (width >= 13.2 * wide)
+    return {
+      layout: "wide",
+      em: height ? within(13, Math.min(width / wide, height / 52), 48) : Math.min(width / wide, 15),
+    };
   if (width >= (readers ? 700 : 560)) return { layout: "medium", em: within(11.5, width / (readers ? 63 : 52), 13.5) };
   return { layout: "narrow", em: within(12, width / 29, 15) };
 }
@@ -35,7 +39,9 @@ function watchPage(picture) {
   if (!watchPage.begun) {
     watchPage.begun = true;
     const redraw = () => everyPicture((one) => one.redraw(true));
-    new MutationObserver(redraw).observe(document.body, { attributeFilter: ["data-jp-theme-light", "data-vscode-theme-kind", "data-theme"] });
+    new MutationObserver(redraw).observe(document.body, {
+      attributeFilter: ["data-jp-theme-light", "data-vscode-theme-kind", "data-theme"],
+    });
     for (const query of [DARK, CALM]) query.addEventListener("change", redraw);
     addEventListener("resize", redraw);
     // No script runs once the page is laid out for paper, so the wires are measured before, at a width that fits there.

@@ -25,14 +25,22 @@ function wiresOf(frame, recent) {
     // One late row in one frame would make the wire flicker.
     const late = recent.every((earlier) => earlier.servers[at]?.lacks > 0);
     const fed = writing && (!frame.writers.to.length || frame.writers.to.includes(source.name));
-    if (server.wire === "cut" || ends.some((end) => gone(end) || end.cut_off)) wires.push({ ...wire, flow: "cut", rows, sign: "cut" });
+    if (server.wire === "cut" || ends.some((end) => gone(end) || end.cut_off))
+      wires.push({ ...wire, flow: "cut", rows, sign: "cut" });
     else if (ends.some((end) => end.state === "frozen")) wires.push({ ...wire, flow: "still", rows, sign: "freeze" });
     else wires.push({ ...wire, flow: late ? "slow" : fed ? "quick" : "still" });
   });
   for (const server of (frame.readers?.ask ?? []).map((name) => named.get(name))) {
     if (!server) continue;
-    const stale = frame.readers.stale_share > 0 && recent.every((earlier) => earlier.servers.find((one) => one.name === server.name)?.lacks > 0);
-    wires.push({ kind: "read", from: server.name, to: READERS, flow: gone(server) ? "cut" : server.state !== "up" ? "still" : stale ? "slow" : "quick" });
+    const stale =
+      frame.readers.stale_share > 0 &&
+      recent.every((earlier) => earlier.servers.find((one) => one.name === server.name)?.lacks > 0);
+    wires.push({
+      kind: "read",
+      from: server.name,
+      to: READERS,
+      flow: gone(server) ? "cut" : server.state !== "up" ? "still" : stale ? "slow" : "quick",
+    });
   }
   return wires;
 }
@@ -40,17 +48,26 @@ function wiresOf(frame, recent) {
 function bend(a, b, c, d) {
   return Array.from({ length: 25 }, (_, step) => {
     const [t, u] = [step / 24, 1 - step / 24];
-    return [0, 1].map((axis) => u * u * u * a[axis] + 3 * u * u * t * b[axis] + 3 * u * t * t * c[axis] + t * t * t * d[axis]);
+    return [0, 1].map(
+      (axis) => u * u * u * a[axis] + 3 * u * u * t * b[axis] + 3 * u * t * t * c[axis] + t * t * t * d[axis],
+    );
   });
 }
 
 const across = (a, d) => bend(a, [(a[0] + d[0]) / 2, a[1]], [(a[0] + d[0]) / 2, d[1]], d);
-const corner = (a, b, d) => bend(a, a.map((value, axis) => 0.35 * value + 0.65 * b[axis]), d.map((value, axis) => 0.35 * value + 0.65 * b[axis]), d);
+const corner = (a, b, d) =>
+  bend(
+    a,
+    a.map((value, axis) => 0.35 * value + 0.65 * b[axis]),
+    d.map((value, axis) => 0.35 * value + 0.65 * b[axis]),
+    d,
+  );
 const down = (a, d) => bend(a, [a[0], (a[1] + d[1]) / 2], [d[0], (a[1] + d[1]) / 2], d);
 
 /** The points of a wire from one box to another, around the `others`. */
 function route(from, to, others, em, upright) {
-  const between = (left, right, top, bottom) => others.filter((box) => box.left < right && box.right > left && box.top < bottom && box.bottom > top);
+  const between = (left, right, top, bottom) =>
+    others.filter((box) => box.left < right && box.right > left && box.top < bottom && box.bottom > top);
   if (!upright && to.left >= from.right) {
     const y = within(from.top + 1.5 * em, from.y + (to.y - from.y) * 0.25, from.bottom - 1.5 * em);
     const crossed = between(from.right + 1, to.left - 1, -Infinity, Infinity);
@@ -63,22 +80,36 @@ function route(from, to, others, em, upright) {
     const gaps = crossed.flatMap((box) => [box.top - 0.6 * em, box.bottom + 0.6 * em]);
     const gap = gaps.sort((a, b) => Math.abs(a - to.y) - Math.abs(b - to.y))[0];
     const past = crossed.some((box) => box.top - 0.5 * em < to.y && to.y < box.bottom + 0.5 * em) ? gap : to.y;
-    return [...across([from.right, from.y], [crossed[0].left, past]), ...across([crossed[0].right, past], [to.left, to.y])];
+    return [
+      ...across([from.right, from.y], [crossed[0].left, past]),
+      ...across([crossed[0].right, past], [to.left, to.y]),
+    ];
   }
   if (upright && to.left > from.left + 4 * em && to.left < from.x - 2 * em && to.right >= from.right - 1) {
     // One trunk, with a branch for each of many copies.
     const trunk = from.left + 0.9 * em;
-    const points = [[trunk, from.bottom], ...corner([trunk, to.y - em], [trunk, to.y], [trunk + em, to.y]), [to.left, to.y]];
+    const points = [
+      [trunk, from.bottom],
+      ...corner([trunk, to.y - em], [trunk, to.y], [trunk + em, to.y]),
+      [to.left, to.y],
+    ];
     return Object.assign(points, { own: to.left - trunk });
   }
   if (to.top >= from.bottom) {
     const start = [within(from.left + em, from.x + (to.x - from.x) * 0.4, from.right - em), from.bottom];
-    const end = [from.width < to.width ? within(to.left + em, to.x + (from.x - to.x) * 0.4, to.right - em) : to.x, to.top];
-    if (!between(Math.min(start[0], end[0]) - 1, Math.max(start[0], end[0]) + 1, from.bottom + 1, to.top - 1).length) return down(start, end);
+    const end = [
+      from.width < to.width ? within(to.left + em, to.x + (from.x - to.x) * 0.4, to.right - em) : to.x,
+      to.top,
+    ];
+    if (!between(Math.min(start[0], end[0]) - 1, Math.max(start[0], end[0]) + 1, from.bottom + 1, to.top - 1).length)
+      return down(start, end);
   }
   const side = Math.min(from.left, to.left) - 0.65 * em;
   const turn = Math.sign(to.y - from.y) * em;
-  return [...corner([from.left, from.y], [side, from.y], [side, from.y + turn]), ...corner([side, to.y - turn], [side, to.y], [to.left, to.y])];
+  return [
+    ...corner([from.left, from.y], [side, from.y], [side, from.y + turn]),
+    ...corner([side, to.y - turn], [side, to.y], [to.left, to.y]),
+  ];
 }
 
 /** A line of points that can be walked along. */
@@ -87,7 +118,9 @@ class Course {
     this.points = points;
     this.marks = [0];
     for (let at = 1; at < points.length; at++) {
-      this.marks.push(this.marks[at - 1] + Math.hypot(points[at][0] - points[at - 1][0], points[at][1] - points[at - 1][1]));
+      this.marks.push(
+        this.marks[at - 1] + Math.hypot(points[at][0] - points[at - 1][0], points[at][1] - points[at - 1][1]),
+      );
     }
     this.length = this.marks.at(-1);
     this.own = points.own ?? this.length; // the end of it that no other wire shares
@@ -96,7 +129,10 @@ class Course {
 
   /** The point that far along, and that far to the side. */
   at(far, aside = 0) {
-    const next = Math.max(1, this.marks.findIndex((mark) => mark >= Math.min(far, this.length)));
+    const next = Math.max(
+      1,
+      this.marks.findIndex((mark) => mark >= Math.min(far, this.length)),
+    );
     const [a, b] = [this.points[next - 1], this.points[next]];
     const step = this.marks[next] - this.marks[next - 1] || 1;
     const [dx, dy, on] = [(b[0] - a[0]) / step, (b[1] - a[1]) / step, far - this.marks[next - 1]];
@@ -112,7 +148,9 @@ function queue(course, end, rows, em) {
   const ranks = Math.max(1, Math.floor((end - (course.length - course.own) + 0.3 * em) / pitch));
   const lanes = within(1, Math.ceil(Math.min(rows, MOST_DOTS) / ranks), 5);
   const dot = (_, at) => course.at(end - Math.floor(at / lanes) * pitch, ((at % lanes) - (lanes - 1) / 2) * pitch);
-  return Array.from({ length: Math.min(rows, MOST_DOTS, ranks * lanes) }, dot).map((point) => `M${pair(point)}h.01`).join("");
+  return Array.from({ length: Math.min(rows, MOST_DOTS, ranks * lanes) }, dot)
+    .map((point) => `M${pair(point)}h.01`)
+    .join("");
 }
 
 class Wires {
@@ -128,9 +166,24 @@ class Wires {
 
   draw(wires) {
     const placed = wires.filter((wire) => this.boxes.has(wire.from) && this.boxes.has(wire.to));
-    const create = () => make("svg:g", {}, make("svg:path.line"), make("svg:path.dots"), make("svg:path.rows"), make("svg:circle"), newSign());
+    const create = () =>
+      make(
+        "svg:g",
+        {},
+        make("svg:path.line"),
+        make("svg:path.dots"),
+        make("svg:path.rows"),
+        make("svg:circle"),
+        newSign(),
+      );
     this.moving = [];
-    each(this.node, placed, (wire) => `${String(wire.from)} ${String(wire.to)}`, create, (group, wire) => this.drawWire(group, wire));
+    each(
+      this.node,
+      placed,
+      (wire) => `${String(wire.from)} ${String(wire.to)}`,
+      create,
+      (group, wire) => this.drawWire(group, wire),
+    );
   }
 
   drawWire(group, wire) {
@@ -141,7 +194,15 @@ class Wires {
     if (group.boxes === boxes && group.state === state) return;
     if (group.boxes !== boxes) {
       const others = [...boxes].filter(([name]) => typeof name === "string" && name !== wire.from && name !== wire.to);
-      group.course = new Course(route(boxes.get(wire.from), boxes.get(wire.to), others.map(([, box]) => box), em, this.upright));
+      group.course = new Course(
+        route(
+          boxes.get(wire.from),
+          boxes.get(wire.to),
+          others.map(([, box]) => box),
+          em,
+          this.upright,
+        ),
+      );
     }
     Object.assign(group, { boxes, state });
     const { course } = group;
@@ -152,7 +213,13 @@ class Wires {
     set(dots, { d: course.path });
     set(rows, { d: wire.rows ? queue(course, broken - 1.1 * em, wire.rows, em) : null });
     set(patch, { cx: x, cy: y, r: wire.sign ? 0.8 * em : 0 });
-    set(sign(icon, wire.sign), { x: x - 0.65 * em, y: y - 0.65 * em, width: 1.3 * em, height: 1.3 * em, "data-sign": wire.sign });
+    set(sign(icon, wire.sign), {
+      x: x - 0.65 * em,
+      y: y - 0.65 * em,
+      width: 1.3 * em,
+      height: 1.3 * em,
+      "data-sign": wire.sign,
+    });
   }
 
   /** Puts the dots where they are at a moment. */
