@@ -165,7 +165,7 @@ class Desk:
             is_busy=self._doing not in ("", "open"),
             problem=page.problem,
             remarks=[Remark(point.right, point.said) for point in page.points],
-            hints=list(dict.fromkeys([task.guide.hint, *missed])) if page.wants_hint else [],
+            hints=list(dict.fromkeys([*missed, task.guide.hint])) if page.wants_hint else [],
             reward=_reward(task, solved) if page.is_right or (task.name in solved and not page.points) else None,
         )
 

@@ -70,11 +70,12 @@ class ServerWork:
         return [ServerLine(node.name, node.port, node.control.running()) for node in nodes]
 
     def ask(self, server: str, typed: str) -> None:
-        """Give psql these lines on one server, or on each if none is named."""
+        """Give psql these lines on one server, or on each that runs if none is named."""
         if not typed.strip():
             raise BadInput("type a statement first")
         with self._lock:
-            nodes = [self._cluster().node(server)] if server else self._cluster().nodes
+            running = [node for node in self._cluster().nodes if node.control.running()]
+            nodes = [self._cluster().node(server)] if server else running
             self.printed = [Printout(node.name, console.psql(node, typed)) for node in nodes]
 
     def read_log(self, server: str) -> None:

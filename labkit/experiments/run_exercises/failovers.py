@@ -151,11 +151,12 @@ def _longest_phase(run: Run, answer: Sequence[str]) -> list[Point]:
 
 
 def _audited(run: Run) -> Worksheet:
-    audits = failover.audits(run)
-    counts = {server: audit.counts for server in ("promoted", "other") if (audit := audits.get(server)) is not None}
-    rows = [[f"the {name} replica", f"{n['kept'] + n['lost']:,}", f"{n['kept']:,}"] for name, n in counts.items()]
-    heads = ["looked up on", "rows that were acknowledged", "found there"]
-    return Worksheet("Each replica is asked for the rows that were acknowledged before it was looked at.", heads, rows)
+    other = failover.audits(run).get("other")
+    if other is None:
+        raise not_shown(run, "what the other replica had", "with two replicas does")
+    kept, lost = other.counts["kept"], other.counts["lost"]
+    heads = ["acknowledged by the old primary", "of them on the other replica"]
+    return Worksheet("Rows, looked up key by key.", heads, [[f"{kept + lost:,}", f"{kept:,}"]])
 
 
 def _tried_ways(run: Run) -> Worksheet:
@@ -238,8 +239,7 @@ EXERCISES = (
             "different amounts of it. What the promoted one has not received is lost, even if another replica has it. "
             "That is why a failover compares the positions of all replicas first, and promotes the one that is "
             "furthest.",
-            solution="In the line of the other replica, subtract the rows that were found from those that were "
-            "acknowledged.",
+            solution="Subtract the rows that the other replica has from those that were acknowledged.",
         ),
     ),
     RunExercise(

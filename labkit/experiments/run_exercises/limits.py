@@ -96,8 +96,8 @@ EXERCISES = (
     ),
     RunExercise(
         name="say-what-grew",
-        task="Just above that rate the p99 latency is too long. What makes up most of it: the query, or waiting for a "
-        "connection? Answer query or connection.",
+        task="Just above the highest rate that holds, the p99 latency is too long. What makes up most of it: the "
+        "query, or waiting for a connection? Answer query or connection.",
         experiment="max-throughput",
         check=word(
             "most of it is the {}",
@@ -122,7 +122,8 @@ EXERCISES = (
     ),
     RunExercise(
         name="find-the-plateau",
-        task="On the first arm: how many users does it take until more of them get no more requests per second?",
+        task="How many users does it take until more of them get no more requests per second? Of several arms, take "
+        "the first.",
         experiment="concurrency-sweep",
         check=_enough_users,
         answer=("USERS",),
@@ -139,7 +140,7 @@ EXERCISES = (
     ),
     RunExercise(
         name="work-out-the-latency",
-        task="On the first arm, with the most users that were tried: what is the mean latency, in milliseconds? The "
+        task="With the most users that were tried, on the first arm: what is the mean latency, in milliseconds? The "
         "requests per second are all that you need; within 5 % is right.",
         experiment="concurrency-sweep",
         check=figure(

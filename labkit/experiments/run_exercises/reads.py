@@ -69,8 +69,8 @@ def _false_alarms(run: Run) -> tuple[float, float]:
 EXERCISES = (
     RunExercise(
         name="more-or-not",
-        task="Of the first load: did two replicas answer more requests per second than the primary alone with as many "
-        f"connections, or fewer, or can this run not tell? Answer {', '.join(MORE[:-1])} or {MORE[-1]}.",
+        task="Did two replicas answer more requests per second than the primary alone, or fewer, or can this run not "
+        f"tell? Of several loads, take the first. Answer {', '.join(MORE[:-1])} or {MORE[-1]}.",
         experiment="read-scaling",
         check=word(
             "the answer is `{}`",
@@ -93,8 +93,8 @@ EXERCISES = (
     ),
     RunExercise(
         name="find-the-queue",
-        task="More users ask than there are connections. Of the first load, on the primary alone: how many percent of "
-        "its latency does a request wait for a connection?",
+        task="More users ask than there are connections. On the primary alone, for how many percent of its latency "
+        "does a request wait for a connection? Of several loads, take the first.",
         experiment="read-scaling",
         check=figure(
             "a request waits for {} % of its latency",

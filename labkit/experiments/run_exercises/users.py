@@ -10,13 +10,20 @@ from labkit import names
 from labkit.analysis.frames.rows import each
 from labkit.checkers.points import Guide, Point
 from labkit.errors import BadInput
-from labkit.experiments.read_consistency.promises import ANOMALIES, DEFAULT_POLICIES, WORDS
+from labkit.experiments.read_consistency.promises import ANOMALIES, DEFAULT_POLICIES
 from labkit.experiments.read_consistency.tables import guesses
 from labkit.experiments.routing.troubles import routes
 from labkit.experiments.run_exercises.judging import Blank, RunExercise, Worksheet, made_before, not_shown, word
 from labkit.experiments.service import attribution, pool_size
 from labkit.run.store import Run
 
+_ANOMALIES: Mapping[str, str] = {
+    "stale-own-write": "Own write missed: I save, and do not see it",
+    "older-than-before": "Older than before: I reload, and time runs backwards",
+    "reply-before-original": "Reply without original: I see an answer, and then not its question",
+    "long-fork": "Commits in opposite orders: two readers disagree about which came first",
+    "unseen-write": "Old write missed: I do not see what somebody saved a while ago",
+}
 _PARTS: Mapping[str, str] = {
     "way_in": "way-in",
     "handler": "framework",
@@ -126,10 +133,11 @@ def _route_costs(run: Run) -> Worksheet:
 EXERCISES = (
     RunExercise(
         name="foresee-the-anomalies",
-        task="Which read policies show which anomaly? Say it before the run, as the parameters `expect_…`.",
+        task="Which read policies show which anomaly? Name them before the run, which keeps your answer in "
+        "its parameters `expect_…`. docs/consistency.md says what each policy does.",
         experiment="read-consistency",
         check=_expected,
-        blanks=tuple(Blank(names.expectation(each), WORDS[each], DEFAULT_POLICIES) for each in ANOMALIES),
+        blanks=tuple(Blank(names.expectation(each), _ANOMALIES[each], DEFAULT_POLICIES) for each in ANOMALIES),
         shorter=(f"policies={','.join(DEFAULT_POLICIES)}",),
         guide=Guide(
             difficulty="hard",
