@@ -4,17 +4,16 @@ of an experiment's notebook also the question."""
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Mapping
 from typing import Any
 
 from generate import pages
 from generate.declared import experiments, lessons
 from generate.marks import filled
-from generate.parameter_cells import list_of_all, parameter_cell, shown_cell
+from generate.parameter_cells import list_of_all, shown_cell
 from labkit import paths
 from labkit.experiments import course
-from labkit.experiments.teaching.declared import declared, is_declared
+from labkit.experiments.teaching.declared import declared
 
 PARTS: Mapping[str, str] = {
     "01": "Reads",
@@ -42,11 +41,8 @@ def written(lesson: str) -> str:
             source = shown_cell(declared(lesson))
         elif "parameters" in tags and cell["cell_type"] == "markdown":
             source = list_of_all(declared(lesson))
-        elif experiment and "parameters" in tags:
-            source = parameter_cell(experiment.parameters)
         elif "course" in tags:
-            own = [part for part in source.split("\n\n") if not re.match(r"\*(Before|After) this", part)]
-            source = "\n\n".join([_way(lesson), *filter(None, own)])
+            source = _way(lesson)
         elif cell["cell_type"] == "markdown":
             source = filled(source, {**pages.TEXTS, "map": _map})
         cell["source"] = source.splitlines(keepends=True)
@@ -62,10 +58,7 @@ def _way(lesson: str) -> str:
 
 
 def _map() -> str:
-    rows = [
-        (PARTS.get(each.split("_")[0], ""), _link(each), f"{declared(each).quick_s} s" if is_declared(each) else "")
-        for each in lessons()[1:]
-    ]
+    rows = [(PARTS.get(each.split("_")[0], ""), _link(each), f"{declared(each).quick_s} s") for each in lessons()[1:]]
     return pages.table(("part", "question", "runs for"), rows).replace("|---", "|:--")
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import html
 import json
-from collections.abc import Mapping
 from typing import get_origin
 
 from generate.pages import listed
@@ -22,7 +21,7 @@ def shown_cell(lesson: Lesson) -> str:
 def list_of_all(lesson: Lesson) -> str:
     """Markdown that is folded to one line. It has the tag `parameters`: papermill reads its names line by line, warns
     of none of them, and sets them after it. The last line has an `=`, or papermill would add it to the last default."""
-    lines = ["quick = False  # the short version", *parameter_cell(lesson.parameters, lesson.defaults).splitlines()]
+    lines = ["quick = False  # the short version", *_lines(lesson)]
     return "\n".join(
         [
             f"<details><summary>All {len(lines)} parameters: any of them can be added to the cell above</summary><pre>",
@@ -33,9 +32,10 @@ def list_of_all(lesson: Lesson) -> str:
     )
 
 
-def parameter_cell(kind: type[Parameters], own: Mapping[str, object] | None = None) -> str:
-    defaults = {row["name"]: row["default"] for row in kind.table()} | dict(own or {})
-    return "\n".join(f"{name} = {_literal(value)}  # {_meaning(kind, name)}" for name, value in defaults.items())
+def _lines(lesson: Lesson) -> list[str]:
+    kind = lesson.parameters
+    defaults = {row["name"]: row["default"] for row in kind.table()} | dict(lesson.defaults)
+    return [f"{name} = {_literal(value)}  # {_meaning(kind, name)}" for name, value in defaults.items()]
 
 
 def _meaning(kind: type[Parameters], name: str) -> str:

@@ -47,7 +47,7 @@ def _said(error: BaseException) -> str:
 
 
 def original_cells() -> list[list[str]]:
-    """The code of each original notebook, cell by cell; the first is its parameter cell."""
+    """The code of each original notebook, cell by cell."""
     notebooks = (json.loads(path.read_text(encoding="utf-8")) for path in paths.notebooks().glob("[0-9]*.ipynb"))
     return [["".join(cell["source"]) for cell in each["cells"] if cell["cell_type"] == "code"] for each in notebooks]
 

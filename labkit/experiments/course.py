@@ -59,7 +59,7 @@ def defaults(notebook: Path) -> dict[str, Any]:
 
 def takes(notebook: str) -> str:
     """How long the full version of a lesson runs, in its own words: `four minutes`."""
-    text = more(notebook).read_text(encoding="utf-8") if more(notebook).exists() else "\n".join(_texts(notebook))
+    text = more(notebook).read_text(encoding="utf-8")
     found = re.search(r"takes about (.+?)(?= on 2 cores|[.;,])", text.partition("## What you need")[2])
     assert found is not None, notebook
     return found[1]

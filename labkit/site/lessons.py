@@ -45,15 +45,8 @@ def samples_for(notebook: Path, samples: Sequence[Run]) -> dict[str, Run]:
     asked = course.defaults(notebook)
     if "run_id" not in asked:
         return dict(zip(("runs_a", "runs_b"), _most_alike(samples), strict=False))
-    text = notebook.read_text(encoding="utf-8")
-    found = re.search(r"labkit\.from_notebook\(\W+([\w-]+)", text) or re.search(r"labkit\.(\w+)\.from_notebook", text)
-    kinds = {word: name for name, kind in catalogue.EXPERIMENTS.items() for word in (name, kind.parameters.__name__)}
-    experiment = kinds.get(found[1]) if found else None
-    if "labkit.lesson(" in text:
-        lesson = declared(notebook.name)
-        experiment, samples = lesson.experiment, [run for run in samples if lesson.sample in run.id] or samples
-    if experiment is None:
-        return {}
+    lesson = declared(notebook.name)
+    experiment, samples = lesson.experiment, [run for run in samples if lesson.sample in run.id] or samples
     asked = catalogue.defaults(experiment) | asked
 
     def differs(run: Run) -> int:

@@ -41,7 +41,7 @@ def _waiting(run: Run) -> Seen:
     share = float(frames.utilisation(run).set_index("arm").loc[[PRIMARY_ONLY], "wait_share"].iloc[0])
     if math.isnan(share):
         return Seen(None, "The wait for a connection was not recorded.")
-    users, connections = (int(run.parameters[name]) for name in ("vus", "connections"))
+    users, connections = (int(run.parameters[name] or 0) for name in ("vus", "connections"))
     spent = f"With the primary alone, {digits.percent(share)} of a request's time was spent in the queue."
     if share < 0.5:
         return Seen(_WORKING, f"{spent} Most requests found a free connection.")
@@ -64,7 +64,7 @@ def _idle(run: Run) -> Seen:
 
 
 def _picture(run: Run) -> Chart:
-    rows, replicas = _rows(run), int(run.parameters["replicas"])
+    rows, replicas = _rows(run), int(run.parameters["replicas"] or 0)
     most = max(replicas, *(1 + (row.high or 0.0) for row in rows))
     return Below([_bars(row, replicas, most) for row in rows])
 

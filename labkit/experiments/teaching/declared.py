@@ -88,7 +88,3 @@ def declared(notebook: str) -> Lesson:
     """The lesson of a notebook's file."""
     lesson: Lesson = importlib.import_module(f"labkit.experiments.lessons.{course.more(notebook).stem}").LESSON
     return lesson
-
-
-def is_declared(notebook: str) -> bool:
-    return course.more(notebook).with_suffix(".py").exists()

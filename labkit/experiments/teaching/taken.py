@@ -49,7 +49,7 @@ class TakenLesson:
         """Show something from within an `if` or a loop, where a cell shows nothing by itself."""
         from IPython.display import display
 
-        display(*things)  # type: ignore[no-untyped-call]
+        display(*things)
 
     def guess(self) -> object:
         """The three questions, with fields for a person's guesses."""
@@ -94,7 +94,7 @@ class TakenLesson:
             return self._replies(found)
         from IPython.display import display
 
-        self._answered = display(self._replies(found), display_id=True), found  # type: ignore[no-untyped-call]
+        self._answered = display(self._replies(found), display_id=True), found
         return None
 
     def more(self) -> object:
@@ -110,7 +110,7 @@ class TakenLesson:
 
         if not progress.watched():
             for each in more.outputs(cells, Cells([], echo=False, variables=variables)):
-                display(each["data"], metadata=each["metadata"], raw=True)  # type: ignore[no-untyped-call]
+                display(each["data"], metadata=each["metadata"], raw=True)
             return None
         self.show(more.closed(cells, variables, self._note))
         if self._run is not None and self.p.fail_if != "never":
