@@ -61,7 +61,7 @@ class NodeSample:
 
 
 @dataclass(frozen=True)
-class Missed:
+class NotFound:
     """The rows that were looked up on a node and not found there, by the node that had acknowledged them.
 
     `lsn` is how far the node had come, and `since_ns` from when nothing more arrived there, where these are known.
@@ -110,7 +110,7 @@ class Takeover:
     """The run keeps counts and spans only: its rows are spread evenly over these."""
     lost: int | None = None
     """By the audit; None without one."""
-    missed: Mapping[str, Missed] = field(default_factory=dict)
+    missed: Mapping[str, NotFound] = field(default_factory=dict)
     promoted_ns: int | None = None
     fenced_ns: int = NEVER
     healed_ns: int = NEVER

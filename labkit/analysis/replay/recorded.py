@@ -11,7 +11,7 @@ import pandas as pd
 
 from labkit import names
 from labkit.analysis.replay import tables
-from labkit.analysis.replay.facts import NEVER, Confirmed, Harm, Missed, NodeSample, Takeover
+from labkit.analysis.replay.facts import NEVER, Confirmed, Harm, NodeSample, NotFound, Takeover
 from labkit.checkers import audit
 from labkit.run import steps
 from labkit.run.layout import View
@@ -111,9 +111,9 @@ def _audited(run: Run, block: TrialBlock | ManagedBlock, spans: list[tuple[str, 
         present = None if writes is None else audit.present_keys(run, view, block.block)
         if node and writes is not None and present is not None:
             read = run.table("survivors", ["node"], block.block, view)["node"]
-            missed[str(read.iloc[0]) if len(read) else node] = Missed(tables.confirmed(writes, present))
+            missed[str(read.iloc[0]) if len(read) else node] = NotFound(tables.confirmed(writes, present))
         elif node and rows is not None:
-            missed[node] = Missed(_last_rows(block, confirmed, rows))
+            missed[node] = NotFound(_last_rows(block, confirmed, rows))
     return dataclasses.replace(found, missed=missed)
 
 
@@ -148,7 +148,7 @@ def _by_steps(run: Run, block: TrialBlock) -> Takeover:
         lsn, at_ns = max(seen.received or -1, seen.replayed or -1), ended[steps.SURVEY]
         if seen.node in missed:
             since_ns = held.get(seen.node, at_ns)
-            missed[seen.node] = Missed(missed[seen.node].rows, lsn if lsn > 0 else None, since_ns)
+            missed[seen.node] = NotFound(missed[seen.node].rows, lsn if lsn > 0 else None, since_ns)
         if seen.answers and seen.node in samples:  # a failover may take less time than lies between two samples
             surveyed = NodeSample(at_ns, at_ns, "replica", seen.timeline, seen.received or -1, seen.replayed or -1)
             bisect.insort(samples[seen.node], surveyed, key=lambda sample: sample.asked_ns)

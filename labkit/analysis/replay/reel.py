@@ -10,7 +10,7 @@ import numpy as np
 from labkit.analysis.replay import story
 from labkit.analysis.replay.facts import MS, SECOND, Takeover
 from labkit.analysis.replay.lacking import Lacking
-from labkit.analysis.replay.scene import Scene
+from labkit.analysis.replay.scene import Tableau
 from labkit.picture import Frame, Reel, ServerView, Writers
 
 _EVENLY = 70
@@ -22,7 +22,7 @@ _ROWS_OF_A_RATE = 40
 
 def reel(of: Takeover, label: str, about: str = "") -> Reel:
     """It opens while there are two primaries, else just before the promotion, else when most was at risk."""
-    scene = Scene(Lacking(of))
+    scene = Tableau(Lacking(of))
     times = moments(scene)
     marks = tuple(mark for mark in story.happenings(scene, times[0]) if mark.time_s <= (times[-1] - times[0]) / 1e9)
     frames = []
@@ -48,7 +48,7 @@ def reel(of: Takeover, label: str, about: str = "") -> Reel:
     return Reel(label, frames, (divided or [opens])[-1].time_s, f"{about} {story.how_known(scene)}".strip())
 
 
-def moments(scene: Scene) -> list[int]:
+def moments(scene: Tableau) -> list[int]:
     """When something happened, and times at which the nodes were asked: between these less is known."""
     of, later = scene.of, scene.lacking.tenures[1:]
     turns = [of.fault_ns, *of.held_ns.values(), *(each.from_ns for each in later)]
@@ -82,7 +82,7 @@ def moments(scene: Scene) -> list[int]:
     return kept[::-1]
 
 
-def _writers(scene: Scene, servers: Sequence[ServerView], before_ns: int, at_ns: int) -> Writers:
+def _writers(scene: Tableau, servers: Sequence[ServerView], before_ns: int, at_ns: int) -> Writers:
     """The rate is that since the frame before; of a slow load over a longer time, or it would be mostly chance."""
     of, per_s, to = scene.of, 0.0, []
     for server in servers:

@@ -14,7 +14,7 @@ _AWAY_NS = 300 * MS
 _ASKED_EVERY_NS = 150 * MS  # by those who note claims
 
 
-class Scene:
+class Tableau:
     """The servers at any moment. `recovered_ns`: when the node that the fault stopped answered again."""
 
     def __init__(self, lacking: Lacking) -> None:

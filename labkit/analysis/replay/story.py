@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from labkit.analysis.answers.digits import duration
 from labkit.analysis.replay.facts import MS, NEVER, Takeover
 from labkit.analysis.replay.lacking import Bounds
-from labkit.analysis.replay.scene import Scene
+from labkit.analysis.replay.scene import Tableau
 from labkit.picture import Happening, Phrase, Piece, ServerView, bad, good, spoken, strong
 from labkit.units import all_of, count
 
 
-def told(scene: Scene, servers: Sequence[ServerView], at_ns: int) -> tuple[Phrase, Phrase]:
+def told(scene: Tableau, servers: Sequence[ServerView], at_ns: int) -> tuple[Phrase, Phrase]:
     """The story and the hint."""
     of, tenure = scene.of, scene.lacking.tenure(at_ns)
     serving = [each.name for each in servers if each.role == "primary" and each.state == "up"]
@@ -37,7 +37,7 @@ def told(scene: Scene, servers: Sequence[ServerView], at_ns: int) -> tuple[Phras
     return (strong(harm),), (doing or f"{of.old} is the primary.",)
 
 
-def _before(scene: Scene, at_ns: int) -> tuple[Phrase, Phrase]:
+def _before(scene: Tableau, at_ns: int) -> tuple[Phrase, Phrase]:
     of = scene.of
     copies = [node for node in of.nodes if node != of.old]
     waits = of.replication.promises if of.replication else None
@@ -76,7 +76,7 @@ def _loss(gone: Bounds | None) -> Piece | str:
     return bad(f"{between}{count(gone.most, 'confirmed row is', 'confirmed rows are')} gone.")
 
 
-def _afterwards(scene: Scene, servers: Sequence[ServerView], at_ns: int) -> str:
+def _afterwards(scene: Tableau, servers: Sequence[ServerView], at_ns: int) -> str:
     of, tenure = scene.of, scene.lacking.tenure(at_ns)
     if any(each.name == of.old and each.follows == tenure.node and each.wire == "whole" for each in servers):
         return f"{of.old} is back, as a copy of {tenure.node}."
@@ -93,7 +93,7 @@ def _outcome(of: Takeover) -> str:
     return f"Nobody took over. {spoken((_loss(Bounds(of.lost, of.lost)),))}"
 
 
-def happenings(scene: Scene, zero_ns: int) -> list[Happening]:
+def happenings(scene: Tableau, zero_ns: int) -> list[Happening]:
     """The marks on the strip of time, in seconds since `zero_ns`."""
     of = scene.of
     found = [Happening(of.fault_ns, of.harm.sign, of.harm.words.format(of.victim))]
@@ -108,7 +108,7 @@ def happenings(scene: Scene, zero_ns: int) -> list[Happening]:
     return sorted(marks, key=lambda mark: mark.time_s)
 
 
-def how_known(scene: Scene) -> str:
+def how_known(scene: Tableau) -> str:
     """What stands below the strip."""
     of = scene.of
     if of.samples:
