@@ -27,7 +27,7 @@ _WAITS = {
     "end": "Deleting the servers",
     "sql": "Waiting for the answer (10 s at most for each server)",
     "log": "Reading the log",
-    "make": "Making a short run on real servers (up to a minute)",
+    "make": "Making a short run on real servers (a minute or two)",
     "check": "Checking",
 }
 _TRYING = "Checking: it tries your solution on the servers, and may stop or freeze one meanwhile (up to 20 s)"
@@ -196,7 +196,7 @@ def _about(work: ServerWork | RunWork) -> str:
         return ""
     if work.lacks:
         return f"This task needs another run: {work.lacks}."
-    return "This task needs a short run, which takes up to a minute."
+    return "This task needs a short run, which takes a minute or two."
 
 
 def _sentence(text: str, end: str = ".") -> str:
