@@ -25,7 +25,7 @@ from labkit.picture import Lease
 from labkit.replication import Replication
 
 _LOOK_S = 0.4
-_OBEYS_S = 5.0
+_OBEYS_S = 10.0
 
 
 class PatroniMachines(Machines):
@@ -99,9 +99,14 @@ class PatroniMachines(Machines):
                 now = synchronize.current(connection)
             return (now.mode, now.level) == (replication.mode, replication.level)
 
-        reached = [node for node in primaries if node.name not in self.links.are_cut()]
+        cut = self.links.are_cut()
+        reached = [node for node in self.cluster.nodes if node.name not in cut and self.process(node)[0] == "up"]
+        leading = [node for node in reached if node in primaries]
         with contextlib.suppress(ClusterError):  # Patroni may be changing the primary, and does it afterwards
-            wait_until(lambda: all(map(obeys, reached)), _OBEYS_S, "Patroni to change what commits wait for")
+            wait_until(lambda: all(map(obeys, leading)), _OBEYS_S, "Patroni to change what commits wait for")
+            if replication.mode != "off" and 0 < len(leading) < len(reached):
+                # It notes that a cycle later. If the primary dies before, it promotes nobody.
+                wait_until(self._parts.has_synchronous, _OBEYS_S, "Patroni to name a synchronous copy", interval_s=0.1)
 
 
 @contextlib.contextmanager

@@ -80,6 +80,10 @@ class Parts:
         """The node that holds the leader's lease, and the whole seconds that are left of it. Raises ClusterError."""
         return self.etcd.leased(self._key("leader"))
 
+    def has_synchronous(self) -> bool:
+        """Whether etcd names a replica that has every commit. Raises ClusterError."""
+        return bool(json.loads(self.etcd.get(self._key("sync")) or "{}").get("sync_standby"))
+
     def configure(self, changes: Mapping[str, object]) -> None:
         """Change the cluster's configuration in etcd itself, which needs no Patroni to answer. Raises ClusterError."""
         config = json.loads(self.etcd.get(self._key("config")) or "{}")
