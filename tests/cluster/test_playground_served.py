@@ -65,7 +65,8 @@ def test_every_request_needs_the_token_and_the_right_host(playground):
     assert status(playground.url, headers={"host": f"localhost:{playground.url.port}"}) == 200
 
 
-def test_a_neighbour_who_has_seen_the_browsers_address_is_refused(playground, opened, neighbour):
+@pytest.mark.usefixtures("playground")
+def test_a_neighbour_who_has_seen_the_browsers_address_is_refused(opened, neighbour):
     wait_until(opened.exists, 30, "the browser to be opened")
     ticket = httpx.URL(opened.read_text().strip())
     asks = "import http.client as h, sys; c = h.HTTPConnection(sys.argv[1]); c.request('GET', sys.argv[2])"
