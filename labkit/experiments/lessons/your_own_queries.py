@@ -78,5 +78,5 @@ LESSON = Lesson(
         "repeat_disturbed": 0,
         "interventions_s": 0,
     },
-    sample="406775",
+    sample="bda1f1",
 )

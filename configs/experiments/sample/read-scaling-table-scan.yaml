@@ -1,0 +1,1 @@
+../../../labkit/experiments/read_scaling/sample-table-scan.yaml
