@@ -131,11 +131,12 @@ class _Explaining:
     def _all_visible(self, scan: _PlanNode) -> int:
         names = [scan[key].encode() for key in ("Schema", "Relation Name")]
         share = float(self._ask(SentStatement(_ALL_VISIBLE, names)))
-        return round(share * (scan["Actual Rows"] + scan.get("Rows Removed by Filter", 0)) * scan["Actual Loops"])
+        rows: float = (scan["Actual Rows"] + scan.get("Rows Removed by Filter", 0)) * scan["Actual Loops"]
+        return round(share * rows)
 
     def _ask(self, statement: SentStatement) -> str:
         """The first column of the answer, a line for each row. With parameters a server takes only one statement."""
-        pgconn, answers = self._connection.pgconn, []
+        pgconn, answers = self._connection.pgconn, list[pq.abc.PGresult]()
         pgconn.send_query_params(statement.text.encode(errors="surrogateescape"), statement.values, statement.types)
         while pgconn.flush():  # a long statement leaves in pieces
             sql.answered(self._connection, 0.01)

@@ -55,7 +55,8 @@ def _latency(run: Run) -> Seen:
 def _left(run: Run) -> Seen:
     rates = _first_arm(run)["requests_per_s"]
     most, connections = int(rates.index.max()), run.parameter("connections", int)
-    said = f"The best was {digits.figure(float(rates.max()))} a second, with {count(int(rates.index[int(rates.argmax())]), 'user')}."
+    best = int(rates.index[int(rates.argmax())])
+    said = f"The best was {digits.figure(float(rates.max()))} a second, with {count(best, 'user')}."
     if most > connections:
         said += f" Of {most:,} users, no more than {connections} are in the database at once: the pool shields it."
     return Seen(100 * float(rates.iloc[-1] / rates.max()), said)
