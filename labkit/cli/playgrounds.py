@@ -7,7 +7,7 @@ from collections.abc import Callable
 import click
 
 from labkit.lab.playground.settings import QUESTS, SWITCHES, USUAL_QUESTS
-from labkit.playing.plan import MANAGERS, Plan
+from labkit.playing.plan import MANAGERS, PlaygroundPlan
 
 
 def _switches(command: Callable[..., None]) -> Callable[..., None]:
@@ -50,7 +50,7 @@ def playground(
     The last four options say how the page's switches stand at the start.
     """
     given = {name: value for name, value in switches.items() if value is not None}
-    plan = Plan(given, ",".join(quests) or None, manager, port)
+    plan = PlaygroundPlan(given, ",".join(quests) or None, manager, port)
     from labkit.playing.in_browser import serve  # with psycopg and uvicorn
 
     serve(plan, browser=not no_browser, say=click.echo)

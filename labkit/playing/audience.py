@@ -11,7 +11,7 @@ FIRST_S = 600.0
 _LONGEST_STEP_S = 2.0
 
 
-class Audience:
+class Attendance:
     """Counts the time without a page. Time in which this process did not run, as while a laptop slept, is left out."""
 
     def __init__(self) -> None:

@@ -24,7 +24,7 @@ _ALWAYS = [
 ]
 
 
-class Door:
+class Entrance:
     """The secrets of one playground. No cookie holds them: a browser sends its cookies to every port of a host."""
 
     def __init__(self, port: int) -> None:

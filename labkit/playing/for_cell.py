@@ -20,7 +20,7 @@ from typing import BinaryIO
 from labkit import interrupts
 from labkit.errors import LabkitError
 from labkit.picture import to_json
-from labkit.playing.plan import Plan
+from labkit.playing.plan import PlaygroundPlan
 from labkit.playing.show import LOOK_S, Feed, Show, ended_by_signals
 
 _Message = Mapping[str, object]
@@ -33,7 +33,7 @@ def main() -> None:
     os.dup2(2, 1)  # whatever else is printed is no message
     if not (line := asked.readline()):
         return
-    show, messages = Show(Plan(**json.loads(line))), queue.SimpleQueue[_Message]()
+    show, messages = Show(PlaygroundPlan(**json.loads(line))), queue.SimpleQueue[_Message]()
     telling = threading.Thread(target=_tell, args=(show, messages, told), daemon=True)
     with contextlib.suppress(KeyboardInterrupt, LabkitError), interrupts.sigterm(then_end=False), ended_by_signals():
         telling.start()

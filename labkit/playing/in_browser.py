@@ -19,15 +19,15 @@ from labkit.errors import BadInput
 from labkit.lab import managers
 from labkit.lab.system.local_ports import HOST
 from labkit.playing.connections import Impatient
-from labkit.playing.door import Door
+from labkit.playing.door import Entrance
 from labkit.playing.lesson_pages import LessonPages
-from labkit.playing.plan import Plan
+from labkit.playing.plan import PlaygroundPlan
 from labkit.playing.show import LOOK_S, Show, ended_by_signals
 from labkit.playing.web import make_app
 from labkit.remedies import advice
 
 
-def serve(plan: Plan, *, browser: bool, say: Callable[[str], object]) -> None:
+def serve(plan: PlaygroundPlan, *, browser: bool, say: Callable[[str], object]) -> None:
     """Returns when it has ended, also by Ctrl-C; call it within `interrupts.sigterm()`. Raises LabkitError."""
     if plan.manager:
         managers.manager(plan.manager).check()
@@ -38,7 +38,7 @@ def serve(plan: Plan, *, browser: bool, say: Callable[[str], object]) -> None:
             say(f"{show.ended} Deleting its servers." if show.stage else "The playground has not started.")
 
     with ended_by_signals(), contextlib.suppress(KeyboardInterrupt), _listening(plan.port or 0) as listener:
-        door = Door(listener.getsockname()[1])
+        door = Entrance(listener.getsockname()[1])
         with contextlib.closing(lessons), _served(door.before(make_app(show, lessons)), listener):
             say(f"The playground is at {door.address}")
             say("Ctrl-C ends it. So does closing its page, after a minute.")

@@ -19,7 +19,7 @@ import traitlets
 
 from labkit import forks, paths, picture
 from labkit.experiments import course
-from labkit.playing.plan import Plan
+from labkit.playing.plan import PlaygroundPlan
 
 _AGAIN = "Run this cell again to play on."
 _ENDS_S = 30.0
@@ -33,7 +33,7 @@ class PlaygroundWidget(anywidget.AnyWidget):  # type: ignore[misc]
     still = traitlets.Unicode("[]").tag(sync=True)
     ended = traitlets.Unicode().tag(sync=True)
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: PlaygroundPlan) -> None:
         super().__init__(lessons=[lesson for lesson in course.LESSONS if Path(lesson).is_file()])
         self._why, self._writing, self._held = "", threading.Lock(), contextlib.ExitStack()
         self._log = tempfile.TemporaryFile()  # noqa: SIM115

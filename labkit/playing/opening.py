@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from labkit import interrupts, progress
 from labkit.lab import quiet
-from labkit.playing.plan import Plan
+from labkit.playing.plan import PlaygroundPlan
 
 _IN_A_BATCH = "Here stands the playground, when this notebook is run by hand. `labkit playground` opens it too."
 
@@ -54,7 +54,7 @@ def playground(
     `switches` say how it begins, and `quests` which of them it shows: docs/playground.md lists both. With
     `manager="patroni"` Patroni promotes. Raises BadInput; outside a notebook also ClusterError.
     """
-    plan = Plan(switches, quests, manager, port)
+    plan = PlaygroundPlan(switches, quests, manager, port)
     if progress.watched():
         return _in_cell(plan)
     if progress.in_batch():
@@ -66,7 +66,7 @@ def playground(
     return Playground()
 
 
-def _in_cell(plan: Plan) -> Playground:
+def _in_cell(plan: PlaygroundPlan) -> Playground:
     from IPython.display import display
 
     from labkit.playing.in_cell import PlaygroundWidget

@@ -12,7 +12,7 @@ MANAGERS = ("patroni",)
 
 
 @dataclass(frozen=True)
-class Plan:
+class PlaygroundPlan:
     """As it was given. Raises BadInput with all that is wrong."""
 
     switches: Mapping[str, str]

@@ -13,8 +13,8 @@ from labkit.errors import LabkitError
 from labkit.lab.playground import machines
 from labkit.lab.playground.stage import LiveStage
 from labkit.picture import Frame, to_json
-from labkit.playing.audience import Audience
-from labkit.playing.plan import Plan
+from labkit.playing.audience import Attendance
+from labkit.playing.plan import PlaygroundPlan
 
 LOOK_S = 0.025
 """How often a page's connection looks for a new frame."""
@@ -25,8 +25,8 @@ _BEFORE_S = -1000.0  # what is said while the servers start lies before all fram
 class Show:
     """`play` is for the main thread, all else for any. `ended` says why it is over; empty until then."""
 
-    def __init__(self, plan: Plan) -> None:
-        self.audience, self.ended = Audience(), ""
+    def __init__(self, plan: PlaygroundPlan) -> None:
+        self.audience, self.ended = Attendance(), ""
         self.stage: LiveStage | None = None
         self.waiting: list[Frame] = []
         self._plan = plan

@@ -41,7 +41,7 @@ def test_a_report_starts_nothing(tmp_path):
 def test_the_minute_without_a_page_does_not_pass_while_a_laptop_sleeps(monkeypatch):
     now = [0.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
-    watchers = audience.Audience()
+    watchers = audience.Attendance()
 
     def left_within(seconds: int, step_s: int = 1) -> bool:
         for _ in range(seconds // step_s):
