@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from labkit.analysis.answers import digits
 from labkit.analysis.frames.cells import waiting
-from labkit.analysis.statistics.intervals import share_at_most, trials_for
+from labkit.analysis.statistics.intervals import share_at_most
 from labkit.experiments.durability_matrix import findings
 from labkit.experiments.durability_matrix.findings import KINDS
 from labkit.experiments.teaching.declared import Lesson, Question, Seen
@@ -47,10 +47,11 @@ def _still_possible(run: Run) -> Seen:
     if clean.empty:
         return Seen(None, "No setting came through without a loss.")
     fewest = int(clean["judged"].min())
+    enough = next(trials for trials in range(1, 1000) if share_at_most(0, trials) < 0.01)
     return Seen(
         100 * share_at_most(0, fewest),
         f"That is all that {count(fewest, 'clean trial')} can show, with 95 % certainty. To get below 1 % takes "
-        f"{trials_for(0.01):,}. So rely on a setting because of how it works, and test it on a bad day.",
+        f"{enough}. So rely on a setting because of how it works, and test it on a bad day.",
     )
 
 

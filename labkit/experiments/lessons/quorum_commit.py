@@ -69,5 +69,7 @@ LESSON = Lesson(
         Question("One of two replicas stops. With which mode do commits hang?", _hang, choices=(*_MODES, _ALL, _NONE)),
         Question("A commit hangs, and you cancel it. Is the row there?", _cancelled, choices=(_YES, _NO)),
     ),
-    quick_s=30,
+    quick_s=35,
+    # Many short rounds: the range of three is too wide to show a cost of a fifth.
+    quick={"modes": "async,ANY 1", "rounds": 6, "block_s": 0.3, "warmup_s": 0.1},
 )
