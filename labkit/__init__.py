@@ -26,7 +26,7 @@ __getattr__, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
 _SHOWN = (
     *("run", "open_run", "runs", "compare", "Run", "Answer"),
     *("playground", "cluster", "TemporaryCluster", "up", "down", "Cluster", "Node", "command"),
-    *("lesson", "from_notebook", "sides_of", "exercises", "FailoverDrill", "verdicts", "collect"),
+    *("lesson", "sides_of", "exercises", "FailoverDrill", "verdicts", "collect"),
     *("replay", "over_time", "changes_chart", "throughput_chart", "frames", "tables", "plots"),
     *("LabkitError", "BadInput"),
 )
