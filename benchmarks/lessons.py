@@ -26,7 +26,7 @@ from labkit.lab.cluster.waiting import wait_until
 
 CELL_S = 900.0
 CLICKS: Mapping[str, Sequence[str]] = {"00": ("pull the plug", "takes over")}
-"""By lesson: the words of what a student clicks, in this order, each as soon as the page offers it."""
+"""By lesson: the words of what a student clicks in its playground, each as soon as the page offers it."""
 _SET = {"shown", "parameters"}
 """The tags of cells in which parameters are set."""
 _PICTURE = """deep(".jp-OutputArea", "img, svg, canvas")
@@ -130,7 +130,8 @@ def main(
         with chromium(place / "browser") as browser, jupyterlab(browser, place) as lab:
             for notebook in notebooks:
                 try:
-                    usual = CLICKS.get(notebook.name[:2], ()) if not folder and not asked else ()
+                    has_playground = "labkit.playground(" in notebook.read_text(encoding="utf-8")
+                    usual = CLICKS.get(notebook.name[:2], ()) if has_playground else ()
                     played = play(lab, notebook.name, clicks or usual)
                 except (AssertionError, WaitTimeout) as error:
                     failed += 1

@@ -154,7 +154,7 @@ def _audited(run: Run) -> Worksheet:
     other = failover.audits(run).get("other")
     if other is None:
         raise not_shown(run, "what the other replica had", "with two replicas does")
-    kept, lost = other.counts["kept"], other.counts["lost"]
+    kept, lost = other.counts["kept"] or 0, other.counts["lost"] or 0
     heads = ["acknowledged by the old primary", "of them on the other replica"]
     return Worksheet("Rows, looked up key by key.", heads, [[f"{kept + lost:,}", f"{kept:,}"]])
 

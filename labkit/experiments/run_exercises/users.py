@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import pandas as pd
 
 from labkit import names
-from labkit.analysis.frames.rows import each
+from labkit.analysis.frames.rows import each, matching
 from labkit.checkers.points import Guide, Point
 from labkit.errors import BadInput
 from labkit.experiments.read_consistency.promises import ANOMALIES, DEFAULT_POLICIES
@@ -87,13 +87,13 @@ def _first_shares(run: Run) -> pd.DataFrame:
     found = attribution.shares(run)
     if found.empty:
         raise not_shown(run, "where the time went", "with a `checked_share` above 0 does")
-    return found[(found["workload"] == found["workload"].iloc[0]) & (found["arm"] == found["arm"].iloc[0])]
+    return matching(found, workload=found["workload"].iloc[0], arm=found["arm"].iloc[0])
 
 
 def _largest_part(run: Run) -> set[str]:
     """Of the first load on the first arm; also those parts whose interval reaches into the largest one's."""
     mine = _first_shares(run)
-    largest = mine.loc[mine["share"].idxmax()]
+    largest = mine.iloc[int(mine["share"].argmax())]
     return {_PARTS[row.part] for row in each(mine) if row.part == largest["part"] or row.high > largest["low"]}
 
 
