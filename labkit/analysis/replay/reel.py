@@ -44,7 +44,7 @@ def reel(of: Takeover, label: str, about: str = "") -> Reel:
     opens = max(frames[bisect.bisect_left(times, of.fault_ns) :], key=lambda frame: frame.at_risk or 0)
     for successor in scene.lacking.tenures[1:2]:
         opens = frames[max(0, bisect.bisect_left(times, successor.from_ns) - 1)]
-    divided = [frame for frame in frames if sum(each.alone > 0 for each in frame.servers) > 1]
+    divided = [frame for frame in frames if any(each.alone for each in frame.servers if each.name != of.new)]
     return Reel(label, frames, (divided or [opens])[-1].time_s, f"{about} {story.how_known(scene)}".strip())
 
 

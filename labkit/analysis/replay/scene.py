@@ -72,9 +72,14 @@ class Tableau:
             return dataclasses.replace(view, state="dead", caption="dead, and fenced")
         if stopped or (harmed and of.harm.cuts == "everything"):
             return dataclasses.replace(view, state=of.harm.state, cut_off=of.harm.cuts == "everything")
-        if sample is not None and seen is None:
+        if sample is not None and (seen is None or (is_primary and self._has_ended(node, at_ns))):
             return dataclasses.replace(view, state="dead", caption="does not answer")
         return view
+
+    def _has_ended(self, node: str, at_ns: int) -> bool:
+        """An answer from before a promotion, however recent, does not make an old primary a second one."""
+        tenure, last = self.lacking.tenure(at_ns), self.lacking.last(node, at_ns + _AWAY_NS)
+        return node != tenure.node and last is not None and last.t_ns < tenure.from_ns
 
     def _claims(self, node: str, at_ns: int) -> bool:
         """Without positions: whether one that was a primary still is."""

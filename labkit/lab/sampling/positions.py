@@ -65,7 +65,7 @@ class PositionRecorder:
 
     def __init__(self, nodes: Sequence[Node], run: Run, block: int) -> None:
         self._run, self._block = run, block
-        self._lines = [_Asking(node) for node in nodes]
+        self._lines = [_AskedNode(node) for node in nodes]
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._work, name="labkit-positions", daemon=True)
         self._buffer: list[_Row] = []
@@ -140,7 +140,7 @@ class PositionRecorder:
                 self._writer.close()
 
 
-class _Asking:
+class _AskedNode:
     """The connection to one node, with at most one question under way. Logins wait in threads of their own."""
 
     def __init__(self, node: Node) -> None:
