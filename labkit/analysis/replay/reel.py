@@ -36,7 +36,7 @@ def reel(of: Takeover, label: str, about: str = "") -> Reel:
                 hint,
                 servers,
                 _writers(scene, servers, before_ns, at_ns),
-                at_risk=_at_risk(servers),
+                at_risk=_at_risk(servers, of.new),
                 marks=marks,
                 noun="row",
             )
@@ -102,8 +102,8 @@ def _writers(scene: Tableau, servers: Sequence[ServerView], before_ns: int, at_n
     return Writers(scene.lacking.confirmed(at_ns), round(per_s), tuple(to))
 
 
-def _at_risk(servers: Sequence[ServerView]) -> int:
-    """What the best copy lacks for certain; beside two primaries, what the one with less of its own would lose."""
-    alone = [each.alone for each in servers if each.alone]
+def _at_risk(servers: Sequence[ServerView], stays: str | None) -> int:
+    """What the best copy lacks for certain; beside two primaries, what only the one has that does not stay."""
+    alone = [each.alone for each in servers if each.alone and each.name != stays]
     lacking = [each.lacks for each in servers if each.role == "replica" and each.lacks is not None]
-    return max(alone) if len(alone) == 1 else min(alone or lacking, default=0)
+    return min(alone or lacking, default=0)
