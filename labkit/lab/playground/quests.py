@@ -31,9 +31,16 @@ class Recollection:
         self.was_behind |= any(each.trouble and not each.astray and each.lacks >= _FAR_BEHIND for each in now.copies)
         self.is_safe = now.waits_for_copy and (self.is_safe or any(not each.lacks for each in now.following))
         # Copies in the same room are nearly always in time: that is luck, and no quest.
-        assured = now.switches["readers"] == "primary" or now.switches["stored"] == "visible"
-        if now.readers.stale_share != 0 or not now.writers.per_s or not assured or self.stale_at_s is None:
+        if now.readers.stale_share != 0 or not now.writers.per_s or not _is_assured(now) or self.stale_at_s is None:
             self.stale_at_s = now.time_s
+
+
+def _is_assured(now: Situation) -> bool:
+    """Whether readers are sure to see every confirmed order. A commit waits for one copy at most, never for both."""
+    if now.switches["readers"] == "primary":
+        return True
+    only = len(now.following) == 1 and now.readers.ask == (now.following[0].name,)
+    return only and now.waits_for_copy and now.switches["stored"] == "visible"
 
 
 @dataclass(frozen=True)
@@ -145,8 +152,8 @@ def _fresh(now: Situation, _: Recollection) -> Move | None:
 GOALS = {
     "lose": Goal(
         "Lose an order",
-        "The primary confirmed these orders before any copy had them: replication is asynchronous by default. "
-        "What had not reached the server that went on is gone, although the customers were told yes.",
+        "These orders had not reached the server that went on, so they are gone, although the customers were told "
+        "yes. By default a commit waits for no copy; if it waits for one, a copy that has it must take over.",
         "11_failover.ipynb",
         lambda now, _: bool(now.reckoning and now.reckoning.lost),
         _lose,
@@ -206,7 +213,7 @@ GOALS = {
     "fresh": Goal(
         "Let every reader see the newest order",
         "Only the primary is sure to have every confirmed order. "
-        "A copy has it in time only if it is very near, or if the commit waits until the order is visible there.",
+        "A copy, however near, is sure to show one only if the commit waited until it was visible on that very copy.",
         "07_what_users_see.ipynb",
         lambda now, memory: memory.stale_at_s is not None and now.time_s - memory.stale_at_s >= _STEADY_S,
         _fresh,
