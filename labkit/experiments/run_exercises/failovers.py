@@ -192,8 +192,8 @@ EXERCISES = (
             "the writers to find it. Here it is short, because a killed server refuses connections at once and the "
             "replica has little WAL left to replay. In production the first part is usually the largest, since a "
             "manager waits for seconds to be sure that a silent primary is dead.",
-            solution="Add up the steps: almost nothing to notice, a tenth of a second or two to promote, and a "
-            "little to reconnect. Predict about 200 ms; a busy machine takes longer.",
+            solution="Add up the steps: almost nothing to notice, some tens of milliseconds to choose and promote, "
+            "and as many to reconnect. Predict about 150 ms; a busy machine takes longer.",
         ),
     ),
     RunExercise(

@@ -35,7 +35,7 @@ def _waiting_percent(run: Run) -> tuple[float, float]:
 
 
 def _helpful_budget(run: Run) -> set[str]:
-    """Under which all nodes together surely answered more than the primary alone."""
+    """Under which the most nodes surely answered more than the primary alone."""
     found = cpu_budget.speedup(run)
     most = found[found["nodes"] == found["nodes"].max()]
     shared = most["node_cpus"].isna()
@@ -117,7 +117,7 @@ EXERCISES = (
     ),
     RunExercise(
         name="choose-the-budget",
-        task="Under which CPU budget did all nodes together clearly answer more than the primary alone? Answer "
+        task="Under which CPU budget did the most nodes clearly answer more than the primary alone? Answer "
         f"{', '.join(BUDGETS[:-1])} or {BUDGETS[-1]}.",
         experiment="cpu-budget",
         check=word(
@@ -141,11 +141,11 @@ EXERCISES = (
     ),
     RunExercise(
         name="count-the-nodes",
-        task="Each node has a CPU budget of its own. How many times as much as the primary alone did all nodes answer? "
-        "Work it out from the requests per second; within a tenth is right.",
+        task="Each node has a CPU budget of its own. How many times as much as the primary alone did the most nodes "
+        "answer? Work it out from the requests per second; within a tenth is right.",
         experiment="cpu-budget",
         check=figure(
-            "all nodes answered {} times as much",
+            "the most nodes answered {} times as much",
             _times_as_much,
             "Compare the two arms under the budget `limited`, not with what they do when they share the machine.",
         ),
@@ -154,7 +154,7 @@ EXERCISES = (
         guide=Guide(
             difficulty="easy",
             minutes=2,
-            hint="Divide the requests per second of all nodes by those of the primary alone.",
+            hint="Divide the requests per second of the line with the most nodes by those of the primary alone.",
             explanation="If the server's CPU is the limit and reads are spread evenly, n equal nodes answer up to n "
             "times as many. They answer fewer as soon as something that they share becomes the limit, such as the "
             "client or the network. Writes do not scale in this way, because every replica has to replay all of them.",

@@ -181,6 +181,8 @@ SURVIVE = Exercise(
     "two servers before it is acknowledged, and have commits go on while any one of the two replicas is down or hangs.",
     prepare=lambda cluster: cluster.synchronous("off"),
     check=_check,
+    caution="ALTER SYSTEM is not replicated: set it on the replicas too, or a promoted one waits for nobody. With both "
+    "replicas away, no commit returns.",
     first_sql="SELECT application_name, state, sync_state FROM pg_stat_replication;",
     guide=Guide(
         difficulty="medium",
@@ -237,7 +239,7 @@ STILL = Exercise(
         minutes=10,
         hint="On the new primary, compare `SHOW synchronous_standby_names` with who is in "
         "`pg_stat_replication`. Then look at `primary_conninfo` and `primary_slot_name` on the other server.",
-        explanation="The promoted server has the same `synchronous_standby_names` as the old primary, so every commit "
+        explanation="`synchronous_standby_names` had been set on all servers, so on the promoted one too every commit "
         "waits for a replica, and there is no timeout for that wait. The other replica still looked for the old "
         "primary, because a promotion tells nobody. Pointing it at the new primary ends the wait and keeps the "
         "promise, while clearing the setting would end the wait by giving the promise up.",

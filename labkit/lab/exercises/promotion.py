@@ -151,6 +151,8 @@ UNPROMOTABLE = Exercise(
     "out which and why, and repair it while the servers run.",
     prepare=_delete_signal,
     check=_both_can_be_promoted,
+    caution="COPY … TO PROGRAM only stands in for a shell here. In production, create the file in a shell, as the "
+    "user that the server runs as.",
     first_sql="SELECT pg_is_in_recovery(), current_setting('data_directory');",
     guide=Guide(
         difficulty="hard",
