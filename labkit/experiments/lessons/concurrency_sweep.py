@@ -38,7 +38,9 @@ def _plateau(run: Run) -> Seen:
     if enough == most:
         return Seen(None, f"Throughput was still rising at {count(most, 'user')}, the most that were tried.")
     got = [f"{digits.figure(float(rates.loc[users]))} answers a second" for users in (enough, most)]
-    return Seen(enough, f"{count(enough, 'user')} got {got[0]}. {most:,} got {got[1]}.")
+    return Seen(
+        enough, f"Of the numbers tried, {enough:,} was the first to do so, with {got[0]}. {most:,} got {got[1]}."
+    )
 
 
 def _latency(run: Run) -> Seen:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 from labkit.analysis.answers import digits
 from labkit.analysis.frames.cells import waiting
 from labkit.analysis.statistics.intervals import share_at_most
@@ -25,7 +27,13 @@ def _losers(run: Run) -> Seen:
         for waited, of in kinds.items()
         if of["judged"].any()
     )
-    return Seen(_ALSO_WAITED if kinds[True]["losing"].any() else _UNWAITED if every["losing"].any() else _NONE, said)
+    if kinds[True]["losing"].any():
+        return Seen(_ALSO_WAITED, said)
+    if not all(of["judged"].any() for of in kinds.values()):
+        return Seen(None, f"{said} It takes trials of commits that wait, and of commits that do not.")
+    if not every["losing"].any():
+        return Seen(None, f"{said} Nothing promises that of those that do not wait: try `kill-all-behind`.")
+    return Seen(_UNWAITED, said)
 
 
 def _price(run: Run) -> Seen:
@@ -47,11 +55,11 @@ def _still_possible(run: Run) -> Seen:
     if clean.empty:
         return Seen(None, "No setting came through without a loss.")
     fewest = int(clean["judged"].min())
-    enough = next(trials for trials in range(1, 1000) if share_at_most(0, trials) < 0.01)
+    enough = next(trials for trials in itertools.count(1) if share_at_most(0, trials) < 0.01)
     return Seen(
         100 * share_at_most(0, fewest),
-        f"That is all that {count(fewest, 'clean trial')} can show, with 95 % certainty. To get below 1 % takes "
-        f"{enough}. So rely on a setting because of how it works, and test it on a bad day.",
+        f"That is all that {count(fewest, 'clean trial')} of one setting and fault can show, with 95 % confidence. To "
+        f"get below 1 % takes {enough:,}. So rely on a setting because of how it works, and test it on a bad day.",
     )
 
 
@@ -65,7 +73,7 @@ LESSON = Lesson(
     },
     questions=(
         Question("Which commits lose confirmed rows?", _losers, choices=(_NONE, _UNWAITED, _ALSO_WAITED)),
-        Question("How many times as long does a commit take that waits for a replica?", _price, unit="times"),
+        Question("How many times as long does a commit take that waits for a replica?", _price, unit="times", same=1),
         Question(
             "A setting loses nothing in this run. How many of 100 failovers could still lose rows, for all we know?",
             _still_possible,

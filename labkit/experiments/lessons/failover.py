@@ -18,7 +18,8 @@ def outage(run: Run) -> Seen:
         took_ms = float(findings.steps(run)["took_ms"].sum())
         return Seen(
             took_ms,
-            f"That is the steps alone. With you at the keyboard, nobody could write for {digits.duration(rto_ms)}.",
+            "That is the steps alone, without noticing the fault and the writers' return. With you at the keyboard, "
+            f"nobody could write for {digits.duration(rto_ms)}.",
         )
     return Seen(
         rto_ms,
@@ -36,12 +37,17 @@ def lost(run: Run) -> Seen:
     said = f"{count(judged.acknowledged or 0, 'confirmed row was', 'confirmed rows were')} looked up on {trial.new}. "
     if gone:
         said += "Commits were to wait for a replica, yet " if waited else "No commit waited for a replica, and "
-        said += f"{gone:,} never reached it."
+        said += f"{gone:,} never reached {trial.new}."
+    elif waited:
+        said += "Each was on a replica before it was confirmed."
+    elif run.parameters.get("fault") == "switchover":
+        said += "No commit waited, but a primary that is shut down cleanly first sends all its WAL."
     else:
-        said += "Each was on a replica before it was confirmed." if waited else "That was luck: no commit waited."
+        said += "That was luck: no commit waited."
     if unanswered := len(judged.recovered) + len(judged.gone):
         there = f"{len(judged.recovered):,}" if len(judged.recovered) else "none"
         said += f" For {count(unanswered, 'row')} the writer got no answer, and {there} of them survived."
+        said += " Without an answer, a writer has to look: the row may be there or not."
     return Seen(gone, said)
 
 

@@ -21,7 +21,7 @@ def _rate(run: Run) -> Seen:
     if above.empty:
         return Seen(rate, "No higher rate failed, so the limit may lie further up.")
     failed = f"At {digits.figure(float(above.min()))} a second a trial failed."
-    return Seen(rate, f"{failed} This is a figure of this machine and this query: measure yours.")
+    return Seen(rate, f"{failed} That holds for this query, this machine and its load test: measure yours.")
 
 
 def _what_grew(run: Run) -> Seen:

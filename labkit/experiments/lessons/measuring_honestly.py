@@ -32,7 +32,7 @@ def _false_alarms(run: Run) -> Seen:
     wrong = int(same["differs"].sum())
     said = f"It was {wrong} of {count(len(same), 'comparison')}."
     if wrong > most_by_chance(len(same)):
-        return Seen(100 * wrong / len(same), f"{said} That is more than chance explains: the machine was not steady.")
+        return Seen(100 * wrong / len(same), f"{said} That is more than chance explains. Was the machine steady?")
     return Seen(
         100 * wrong / len(same), f"{said} A 95 % range misses once in 20: compare often, and you find something."
     )

@@ -36,6 +36,8 @@ def _hang(run: Run) -> Seen:
     deadline = digits.duration(1e3 * run.parameter("deadline_s", float))
     said = [f"With {all_of(hung)} a commit still waited after {deadline}."] if hung else []
     said += [f"With {all_of(went_on)} another replica stepped in."] if went_on else []
+    if "FIRST 1" in went_on:
+        said += ["Had the first replica hung instead, `FIRST 1` would have waited until `wal_sender_timeout`."]
     return Seen(all_of(hung) if hung and went_on else _ALL if hung else _NONE, " ".join(said))
 
 
@@ -65,8 +67,11 @@ LESSON = Lesson(
             _times,
             unit="times",
             parameter="expect_times",
+            same=1,
         ),
-        Question("One of two replicas stops. With which mode do commits hang?", _hang, choices=(*_MODES, _ALL, _NONE)),
+        Question(
+            "One of two replicas is shut down. With which mode do commits hang?", _hang, choices=(*_MODES, _ALL, _NONE)
+        ),
         Question("A commit hangs, and you cancel it. Is the row there?", _cancelled, choices=(_YES, _NO)),
     ),
     quick_s=35,

@@ -43,10 +43,8 @@ def _waiting(run: Run) -> Seen:
         return Seen(None, "The wait for a connection was not recorded.")
     users, connections = (int(run.parameters[name] or 0) for name in ("vus", "connections"))
     spent = f"With the primary alone, {digits.percent(share)} of a request's time was spent in the queue."
-    if share < 0.5:
-        return Seen(_WORKING, f"{spent} Most requests found a free connection.")
     crowd = f" {count(users, 'user')} share {count(connections, 'connection')}, and each carries one request at a time."
-    return Seen(_WAITING, spent + crowd * bool(users))
+    return Seen(_WORKING if share < 0.5 else _WAITING, spent + crowd * (users > connections))
 
 
 def _idle(run: Run) -> Seen:
@@ -60,7 +58,7 @@ def _idle(run: Run) -> Seen:
         used += f" Other programs took {digits.rough(account.taken)}."
     if account.used_up:
         return Seen(100 * idle, f"{used} A replica on this machine brings no core along: it has to share these.")
-    return Seen(100 * idle, f"{used} The primary was free to take what was left, and did not need it.")
+    return Seen(100 * idle, f"{used} The primary was free to take what was left, so a replica here has no CPU to add.")
 
 
 def _picture(run: Run) -> Chart:

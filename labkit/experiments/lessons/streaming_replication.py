@@ -11,7 +11,7 @@ from labkit.run.store import Run
 from labkit.units import MIB
 
 _DEFAULT, _APPLY, _NONE = "on", "remote_apply", "none of them"
-_STOPS, _LOST, _KEPT = "the primary stops", "the replica can never catch up", "the slot keeps it all the same"
+_STOPS, _LOST, _KEPT = "the primary stops", "the replica cannot catch up", "the slot keeps it all the same"
 
 
 def _missed(run: Run) -> Seen:
@@ -22,7 +22,7 @@ def _missed(run: Run) -> Seen:
     missed = reads - round(float((rows["visible_share"] * rows["commits"]).sum()))
     said = f"At the level `{level}`, {missed:,} of {reads:,} reads missed it"
     if not missed:
-        return Seen(0, f"{said}. The replicas were faster than the reader this time.")
+        return Seen(0, f"{said}. Only `{_APPLY}` promises that, and only of the replica that commits wait for.")
     return Seen(100 * missed / reads, f"{said}, for {digits.duration(float(rows['max_ms'].max()))} at most.")
 
 
@@ -47,7 +47,8 @@ def _slot(run: Run) -> Seen:
     return Seen(
         _LOST,
         f"{kept}, then the primary deleted that WAL. {rebuilt.node} had to be copied anew, which took "
-        f"{digits.duration(1e3 * rebuilt.seconds)}. Without a limit, the primary's disk would fill up.",
+        f"{digits.duration(1e3 * rebuilt.seconds)}; an archive of the WAL would have spared that. By default a slot "
+        "has no limit, and the primary's disk fills up instead.",
     )
 
 

@@ -22,7 +22,9 @@ def _where(run: Run) -> Seen:
     whole, pool, query = float(mine.sum()), float(mine["pool"]), float(mine["query"])
     took = {_POOL: pool, _QUERY: query, _HTTP: whole - pool - query}
     said = ", ".join(f"{digits.duration(ms)} {where}" for where, ms in took.items())
-    return Seen(max(took, key=took.__getitem__), f"With the primary alone a request spent {said}.")
+    longest = max(took, key=took.__getitem__)
+    ahead = " That does not clear the database: a request waits for those that hold the connections."
+    return Seen(longest, f"With the primary alone a request spent {said}.{ahead * (longest == _POOL)}")
 
 
 def _replicas(run: Run) -> Seen:

@@ -44,9 +44,9 @@ def _times(row: Row, gain: str, none: str) -> Seen:
 def _limited(run: Run) -> Seen:
     block = _blocks(run, "limited", REPLICAS)[0]
     cpus = block.node_cpus or 0.0
-    gain = f"The primary alone had {cpus:g} of a core, {count(len(block.nodes), 'replica')}"
-    gain += f" had {cpus * len(block.nodes):g}."
-    return _times(_row(run, "limited"), gain, "More CPU for the servers showed no gain: was something else the limit?")
+    budgets = f"In cores, the budget was {cpus:g} for the primary alone, and {cpus * len(block.nodes):g} for"
+    budgets += f" {count(len(block.nodes), 'replica')}."
+    return _times(_row(run, "limited"), budgets, f"{budgets} A budget helps only if it is the limit.")
 
 
 def _shared(run: Run) -> Seen:
@@ -79,6 +79,7 @@ LESSON = Lesson(
             "Each server has its own CPU budget. How many times as many reads will the replicas answer as the primary?",
             _limited,
             unit="times",
+            same=1,
         ),
         Question("And how many times as many when all servers share the machine's CPU?", _shared, unit="times"),
         Question("When will more of the machine's CPU be idle?", _left, choices=(_SHARED, _LIMITED)),

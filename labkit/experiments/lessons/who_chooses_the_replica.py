@@ -89,7 +89,10 @@ LESSON = Lesson(
         ),
         Question("The replica is back. Will libpq send it reads again?", _comes_back, choices=(_YES, _NO)),
         Question(
-            "While all is well, how many reads does a balancer answer, if round-robin's are 100 %?", _price, unit="%"
+            "While all is well, how many reads does a balancer answer, if round-robin's are 100 %?",
+            _price,
+            unit="%",
+            same=100,
         ),
     ),
     quick_s=35,

@@ -67,13 +67,18 @@ def _longest(run: Run) -> Seen:
 def _lost(run: Run) -> Seen:
     every = cells(run)
     waited = every[waiting(every)]
+    unwaited, others = every[~waiting(every)], ""
+    if tried := int(unwaited["judged"].sum()):
+        others = f" Where no commit waited, rows were lost in {unwaited['losing'].sum()} of {count(tried, 'trial')}."
     if not (judged := int(waited["judged"].sum())):
-        return Seen(None, "No trial was checked in which commits waited for a replica.")
+        return Seen(None, f"No trial was checked in which commits waited for a replica.{others}")
     losing = int(waited["losing"].sum())
     said = f"Every confirmed row was looked up. Rows were lost in {losing} of {count(judged, 'such trial')}."
     for row in list(each(waited[waited["losing"] > 0]))[:1]:
         said += f" It happened with {_name(row)}, after `{row.fault}`."
-    return Seen(_YES if losing else _NO, said)
+    if not losing:
+        said += " That lasts only as long as the manager promotes a replica that has them all."
+    return Seen(_YES if losing else _NO, said + others)
 
 
 LESSON = Lesson(

@@ -53,9 +53,14 @@ LESSON = Lesson(
         "vus": "users; each asks again as soon as it has its answer",
     },
     questions=(
-        Question("How many queries will the replicas answer, if the primary's are 100 %?", _share, unit="%"),
+        Question("How many queries will the replicas answer, if the primary's are 100 %?", _share, unit="%", same=100),
         Question("Which plan will a replica choose for the query?", _plan, choices=(_SAME, _OTHER)),
-        Question("With nobody else there, how many times as long will the query take on a replica?", _longer, unit="×"),
+        Question(
+            "With nobody else there, how many times as long will the query take on a replica?",
+            _longer,
+            unit="×",
+            same=1,
+        ),
     ),
     quick_s=35,
     defaults={

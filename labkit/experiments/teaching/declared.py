@@ -34,6 +34,8 @@ class Question:
     choices: tuple[str, ...] = ()
     parameter: str = ""
     """A parameter that stands for the guess where it is set."""
+    same: float | None = None
+    """The number that means "no difference". To guess it, or the wrong side of it, is never near a clear difference."""
 
 
 @dataclass(frozen=True)

@@ -17,6 +17,7 @@ from labkit.experiments.teaching.cards import card
 from labkit.experiments.teaching.declared import Question, Seen
 
 _CLOSE = 0.25
+_CLEAR = 0.1
 
 
 @dataclass(frozen=True)
@@ -83,7 +84,12 @@ class Reply:
         value = self.seen.value
         if value is None or isinstance(value, str):
             return self.guess == value
-        return (number := _number(self.guess)) is not None and abs(number - value) <= _CLOSE * abs(value)
+        if (number := _number(self.guess)) is None:
+            return False
+        same = self.question.same
+        if same is not None and abs(value - same) > _CLEAR * same and (number - same) * (value - same) <= 0:
+            return False
+        return abs(number - value) <= _CLOSE * abs(value)
 
     def _words(self, value: float | str) -> str:
         if isinstance(value, str):

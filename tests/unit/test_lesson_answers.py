@@ -1,0 +1,53 @@
+"""A lesson praises no guess that its run refutes or cannot judge, and a quest no luck."""
+
+from __future__ import annotations
+
+import pytest
+
+import labkit
+from labkit.experiments.durability_matrix import findings
+from labkit.experiments.lessons import durability_matrix, your_own_queries
+from labkit.experiments.teaching.declared import Seen
+from labkit.experiments.teaching.guesses import Reply
+from labkit.lab.playground.quests import QuestBoard
+from labkit.lab.playground.settings import Settings
+from labkit.lab.playground.situation import Post, Situation
+from labkit.picture import Readers, Writers
+
+
+@pytest.mark.parametrize(("guess", "was", "close"), [("100", 82, False), ("90", 82, True), ("100", 97, True)])
+def test_no_difference_is_not_close_to_a_clear_one(guess: str, was: float, close: bool) -> None:
+    assert Reply(your_own_queries.LESSON.questions[0], guess, Seen(was, "")).hit == close
+
+
+@pytest.mark.parametrize("kept", ["losing == 0", "mode == 'async'", "mode == 'ANY 1' and level == 'on'"])
+def test_luck_or_one_kind_of_commit_does_not_say_which_lose_rows(kept: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    run, losers = labkit.open_run("9ba61c"), durability_matrix.LESSON.questions[0]
+    assert losers.find(run).value == "only those that wait for no replica"
+    some = findings.cells(run).query(kept)
+    assert some["judged"].any()
+    monkeypatch.setattr(findings, "cells", lambda _: some)
+    assert losers.find(run).value is None
+
+
+def test_the_trials_that_it_takes_are_those_of_the_rule_of_three() -> None:
+    assert "takes 299." in durability_matrix.LESSON.questions[2].find(labkit.open_run("9ba61c")).says
+
+
+@pytest.mark.parametrize(
+    ("switches", "ask", "done"),
+    [
+        ({"readers": "primary"}, ("pg1",), True),
+        ({"stored": "visible"}, ("pg2",), False),
+        ({"stored": "visible", "confirm": "any"}, ("pg2", "pg3"), False),
+        ({"stored": "visible", "confirm": "any"}, ("pg2",), True),
+    ],
+)
+def test_readers_who_are_only_lucky_end_no_quest(switches: dict[str, str], ask: tuple[str, ...], done: bool) -> None:
+    copies = (Post(name, "up" if name in ask else "dead", follows="pg1", streams=True) for name in ("pg2", "pg3"))
+    posts, board = (Post("pg1", "up", leads=True), *copies), QuestBoard(["fresh"], managed=False)
+    for time_s in (0, 5):
+        board.note(
+            Situation(time_s, posts, posts[:1], {**Settings().switches, **switches}, Writers(9, 9), Readers(ask, 0))
+        )
+    assert board.shown[0].done == done
