@@ -9,8 +9,9 @@ import nbformat
 
 from labkit import paths
 from labkit.analysis.report import links, report
-from labkit.experiments import course
+from labkit.experiments import catalogue, course
 from labkit.lab.exercises import EXERCISES
+from labkit.run.store import open_run
 
 
 def cells(notebook: str) -> list[nbformat.NotebookNode]:
@@ -53,8 +54,8 @@ def test_terms_lead_to_the_glossary_by_the_name_that_jupyterlab_and_others_give_
 
 def test_in_a_report_a_term_is_explained_on_the_page_itself(tmp_path: Path) -> None:
     """A report is one file that is sent by mail: no link in it leads to another."""
-    page = report.export(paths.notebooks() / "11_failover.ipynb", tmp_path / "page.html").read_text(encoding="utf-8")
-    targets = set(re.findall(r'<a href="([^"]*)"', page))
+    page = catalogue.report_at(open_run("422c93"), tmp_path / "page.html").read_text(encoding="utf-8")
+    targets = set(re.findall(r'<a href="(?!data:)([^"]*)"', page))
     assert {"#term-lsn", "#term-slot"} <= targets
     for target in targets:
         assert f'id="{target.removeprefix("#")}"' in page, target

@@ -15,7 +15,7 @@ from labkit import paths
 from labkit.analysis.answers import text
 from labkit.analysis.statistics.intervals import FEWEST
 from labkit.errors import RunUnreadable
-from labkit.experiments import catalogue
+from labkit.experiments import catalogue, course
 from labkit.run.schema.answer import MOST_SHORT, Answer
 from labkit.run.store import Run, RunStore, read_run
 
@@ -58,8 +58,9 @@ def test_a_sample_has_a_valid_answer_whose_links_lead_somewhere(path: Path) -> N
     assert len(kind.findings.headline(run))
     assert 2 <= len(answer.next) <= 3
     for lesson in (kind.notebook_path, *(paths.notebooks() / name for name in ALSO_SHOWN_IN.get(run.experiment, ()))):
-        cells = nbformat.read(lesson, as_version=4).cells
-        headings = {cell.source.splitlines()[0].removeprefix("## ") for cell in cells if cell.source.startswith("## ")}
+        texts = [cell.source for cell in nbformat.read(lesson, as_version=4).cells]
+        texts.append(course.more(lesson.name).read_text(encoding="utf-8"))
+        headings = set(re.findall(r"(?m)^## (.+)$", "\n".join(texts)))
         assert {each.section for each in answer.next if each.section} <= headings, lesson.name
     shown = run._repr_mimebundle_()
     assert answer.says in shown["text/plain"].replace("\n", " ")

@@ -37,5 +37,5 @@ def terms() -> dict[str, tuple[str, str]]:
     for section in re.split(r"(?m)^## ", page)[1:]:
         name, said = section.split("\n", 1)
         text = re.sub(r"<a id=.*?></a>", "", said).strip()
-        found[name.lower().replace(" ", "-").replace("'", "")] = (name, _LINK.sub(r"\1", text))
+        found[name.lower().replace(" ", "-").replace("'", "")] = (name, re.sub(r"\[([^\]]+)\]\((?!https?://)[^)\s]*\)", r"\1", text))
     return found
