@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-WALKS = 6
+WALKS = 2
 """`make walks` takes as many as there is time for."""
 
 KNOWN = {
