@@ -177,7 +177,7 @@ class _InNotebook:
 
         self._drawn_at, data = time.monotonic(), {"text/plain": plain, "text/html": marked}
         if self._handle is None:
-            self._handle = display(data, raw=True, display_id=True)  # type: ignore[no-untyped-call]
+            self._handle = display(data, raw=True, display_id=True)
         else:
             self._handle.update(data, raw=True)
 

@@ -8,6 +8,7 @@ from labkit import paths
 
 # [text](place), where the place is no address and no heading of the page itself.
 _LINK = re.compile(r"\[([^\]]+)\]\((?!https?://|#)([^)#\s]*)(?:#([^)\s]+))?\)")
+_ANY_OF_OURS = re.compile(r"\[([^\]]+)\]\((?!https?://)[^)\s]*\)")
 _GLOSSARY = "glossary.md"
 
 
@@ -37,5 +38,5 @@ def terms() -> dict[str, tuple[str, str]]:
     for section in re.split(r"(?m)^## ", page)[1:]:
         name, said = section.split("\n", 1)
         text = re.sub(r"<a id=.*?></a>", "", said).strip()
-        found[name.lower().replace(" ", "-").replace("'", "")] = (name, re.sub(r"\[([^\]]+)\]\((?!https?://)[^)\s]*\)", r"\1", text))
+        found[name.lower().replace(" ", "-").replace("'", "")] = (name, _ANY_OF_OURS.sub(r"\1", text))
     return found
