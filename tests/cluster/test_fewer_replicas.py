@@ -14,7 +14,9 @@ from labkit.lab.providers.provisioning import ClusterSpec
 def test_a_cluster_of_runs_is_recreated_with_fewer_replicas_and_one_of_the_user_s_is_not() -> None:
     try:
         for replicas in (1, 0):
-            with lending.lent("embedded", ClusterSpec("fewer", replicas), "a run", stays=False, by_hand=False) as cluster:
+            with lending.lent(
+                "embedded", ClusterSpec("fewer", replicas), "a run", stays=False, by_hand=False
+            ) as cluster:
                 assert len(cluster.nodes) == replicas + 1
         with lending.lent("embedded", ClusterSpec("fewer", 1), "a run", stays=False, by_hand=True):
             pass
