@@ -194,6 +194,10 @@ def test_a_replica_with_more_wal_than_the_new_primary_does_not_hang_the_failover
     with contextlib.closing(FailoverSteps(cluster, cluster.node("pg1"), policy)) as steps:
         assert steps.run().name == "pg2"
     assert steps.left_behind["pg3"].remedy == cluster.remedy("rejoin", "takes them back", node="pg3")
+    # Connected to pg2, it would report its own WAL, and so confirm commits that it has not.
+    assert (
+        f"port={cluster.node('pg2').port}" not in cluster.node("pg3").settings(["primary_conninfo"])["primary_conninfo"]
+    )
     with cluster.node("pg2").session() as connection:
         connection.execute("CREATE TABLE after ()")
     for node in ("pg3", "pg1"):

@@ -27,6 +27,8 @@ class Followers:
     def __init__(self, cluster: Cluster, sessions: Mapping[str, sql.Connection]) -> None:
         self._cluster, self._sessions = cluster, sessions
         self._all: list[str] = []
+        self._unable: set[str] = set()
+        """Those that only a rejoin brings back."""
         self.left_behind: dict[str, ClusterError] = {}
 
     @property
@@ -42,15 +44,20 @@ class Followers:
         there = [s for s in survivors if s.answers and s.name != new.name]
         self._all, source = [s.name for s in there], self._sessions[new.name]
         self.left_behind.clear()
+        self._unable.clear()
         for survivor in there:
             with self._asking(survivor.name) as (node, session):
-                if why := never(self._cluster, survivor, session, new, source) or held_up(node, session, new, source):
+                if why := never(self._cluster, survivor, session, new, source):
+                    self._unable.add(survivor.name)
+                    raise why
+                if why := held_up(node, session, new, source):
                     raise why
 
     def repoint(self, new: Node, deadline_s: float) -> None:
-        """Tell all but strays to follow `new`, and wait for those that are counted until they stream."""
+        """Tell all that can to follow `new`, and wait for those that are counted until they stream."""
         source = self._sessions[new.name]
-        apart = strays.noted(self._cluster)  # they would confirm WAL that they cannot replay
+        # One with other WAL would report how far its own goes, and so confirm commits that it never gets.
+        apart = {*strays.noted(self._cluster), *self._unable}
         for name in [*self.counted, *(name for name in self.left_behind if name not in apart)]:
             with self._asking(name) as (node, session):
                 node.follow(new, session, source)

@@ -222,8 +222,8 @@ class FailoverSteps:
     def repoint(self) -> list[str]:
         """Have the other survivors follow the new primary, slot first, and wait until they stream; their names.
 
-        Those in `left_behind` are told to, but not waited for. A replica that does not stream in time is left behind as
-        well, and no commit waits for it.
+        Those in `left_behind` are not waited for, and not told to if they need a rejoin. A replica that does not stream
+        in time is left behind as well, and no commit waits for it.
         """
         with self._step(steps.REPOINT) as details:
             new = self._chosen()
