@@ -64,6 +64,30 @@ def test_the_end_of_a_server_reaches_its_caller(
     assert heard == last_words or reset, "a reset may overtake what came before it"
 
 
+def test_over_a_slow_link_a_reset_does_not_overtake_what_is_on_the_way(behind: socket.socket) -> None:
+    async def heard() -> bytes:
+        loop = asyncio.get_running_loop()
+        behind.setblocking(False)
+        with socket.create_server(("127.0.0.1", 0)) as front, socket.create_connection(front.getsockname()) as near:
+            near.setblocking(False)
+            passage = Passage(
+                Door("pg1", "server", front.getsockname(), behind.getsockname()), *front.accept(), closed=lambda _: None
+            )
+            passage.known, passage.between = True, frozenset({"pg1", "pg2"})
+            passage.obey(Rules(delay_ms={"pg2": 50}))
+            with (await loop.sock_accept(behind))[0] as server:
+                await loop.sock_sendall(near, b"start")
+                await loop.sock_recv(server, 5)
+                server.sendall(b"WAL")
+                server.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            said = await loop.sock_recv(near, 5)
+            with pytest.raises(ConnectionResetError):
+                await loop.sock_recv(near, 5)
+            return said
+
+    assert asyncio.run(asyncio.wait_for(heard(), DEADLINE_S)) == b"WAL"
+
+
 def test_rules_that_come_while_a_connection_is_being_made_do_not_stop_it() -> None:
     """On a busy machine that takes a moment, here until there is room in the queue of whoever is called."""
 

@@ -101,6 +101,11 @@ class Stream:
             self._frozen = False
             self._write()
 
+    def stop_reading(self) -> None:
+        """What it has read is still passed on."""
+        self._read_all = True
+        self._listen()
+
     def _read(self) -> None:
         """Pass on all that is there. uvloop calls once for last words and a reset, never for the reset behind them."""
         for _ in range(_READS_AT_ONCE):
@@ -242,7 +247,12 @@ class Passage:
         self.obey(self._rules)
 
     def _ended(self, broken: bool) -> None:
-        if broken or all(stream.over for stream in self._streams):
+        if broken and (delay_s := self._streams[0].delay_s):
+            # A reset travels behind what was sent before it.
+            for stream in self._streams:
+                stream.stop_reading()
+            asyncio.get_running_loop().call_later(delay_s + 0.005, self.close)
+        elif broken or all(stream.over for stream in self._streams):
             self.close(reset=broken)
 
     def close(self, *, reset: bool = True) -> None:
