@@ -170,7 +170,10 @@ def _managed(run: Run, block: ManagedBlock) -> Takeover:
     found = _audited(run, block, [(s.node, s.from_ns, s.to_ns, s.rows) for s in block.acknowledged])
     title = next((each.title for each in run.record.managers if each.manager == block.manager), block.manager)
     doing = [] if block.manager == "external" else [(block.fault_ns, f"What happens now is up to {title}.")]
-    doing += [(each.at_ns, _PHASES[each.phase]) for each in block.phases if each.phase in _PHASES]
+    words = _PHASES | (
+        {"elected": "The manager has chosen who is to be the primary."} if block.new == block.old else {}
+    )
+    doing += [(each.at_ns, words[each.phase]) for each in block.phases if each.phase in words]
     return dataclasses.replace(
         found,
         healed_ns=block.healed_ns or NEVER,

@@ -52,7 +52,7 @@ def _before(scene: Tableau, at_ns: int) -> tuple[Phrase, Phrase]:
     if waits:
         enough = "one copy" if waits == 1 else f"{waits} copies"
         return story, (f"A row is confirmed once it is on {enough} too ({of.replication}).",)
-    return story, ("A row is confirmed before any copy has it. " * (waits == 0) + f"What if {of.old} dies now?",)
+    return story, ("A row is confirmed without waiting for a copy. " * (waits == 0) + f"What if {of.old} dies now?",)
 
 
 def _failed_ns(of: Takeover) -> int:
