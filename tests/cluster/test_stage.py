@@ -92,6 +92,34 @@ def test_the_hints_lead_through_the_quests_and_every_lost_order_is_told(stage: L
     make_whole(stage)
 
 
+def test_while_orders_need_a_copy_none_is_confirmed_without_one(stage: LiveStage) -> None:
+    old, (ahead, behind) = stage.situation.primary.name, (each.name for each in stage.situation.copies)
+
+    def confirmed(holds: str) -> int:
+        frame = until(stage, lambda each: holds in spoken(each.story) and each.writers and not each.writers.per_s)
+        assert frame.writers is not None
+        return frame.writers.confirmed
+
+    # The primary is away when the switch changes.
+    for step in (("confirm", "primary"), ("cut", behind)):
+        click(stage, *step)
+    until(stage, lambda frame: (shown(frame, behind).lacks or 0) > (shown(frame, ahead).lacks or 0) + 30)
+    for step in (("cut", ahead), ("freeze", old), ("confirm", "any")):
+        click(stage, *step)
+    before = confirmed("frozen")
+    click(stage, "thaw", old)
+    assert confirmed("Every customer waits") == before
+
+    # The other copy has come too far to follow: it must not answer for orders that it never gets.
+    for step in (("unplug", old), ("reconnect", ahead), ("reconnect", behind), ("promote", behind)):
+        click(stage, *step)
+    waiting_s = until(stage, lambda each: "Every customer waits" in spoken(each.story)).time_s
+    until(stage, lambda each: each.time_s > waiting_s + 1)  # it would have connected by now
+    assert confirmed("Every customer waits") == before
+    click(stage, "distance", "room")
+    make_whole(stage)
+
+
 def test_after_any_clicks_everything_comes_back(stage: LiveStage) -> None:
     click(stage, "distance", "room")
     walk(stage, seed=3, steps=6)

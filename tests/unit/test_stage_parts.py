@@ -9,7 +9,7 @@ import pytest
 
 from labkit import BadInput, paths
 from labkit.errors import RunUnreadable
-from labkit.lab.playground import framing, verbs
+from labkit.lab.playground import framing, story, verbs
 from labkit.lab.playground.quests import GOALS, QuestBoard
 from labkit.lab.playground.settings import QUESTS, Settings
 from labkit.lab.playground.situation import Post, Situation
@@ -68,8 +68,6 @@ def test_in_every_situation_the_hint_names_a_button_that_is_there(manager: str) 
     troubles = (("up", False), ("up", True), ("dead", True), ("frozen", False))
     roles = ((True, False, False), (True, False, True), (True, True, False), (False, False, False))
     for states, (leads, rival, astray) in itertools.product(itertools.product(troubles, repeat=3), roles):
-        if manager and rival:
-            continue
         posts = tuple(
             Post(name, state, cut, its, None if its else "pg1", state == "up" and not cut, astray and not its)  # type: ignore[arg-type]
             for name, (state, cut), its in zip(("pg1", "pg2", "pg3"), states, (leads, rival, False), strict=True)
@@ -82,3 +80,22 @@ def test_in_every_situation_the_hint_names_a_button_that_is_there(manager: str) 
                 assert not verbs.refusal(now, *move.click), now
             assert move.click or names or now.is_whole or manager, now
         assert spoken(framing.frame(now, move).story)
+
+
+def test_a_manager_is_said_to_wait_for_the_lease_only_while_it_does() -> None:
+    def after(old: Post, vacant_s: float = 0.0) -> Situation:
+        posts = (old, Post("pg2", "up", follows="pg1"), Post("pg3", "up", follows="pg1"))
+        switches, readers = Settings().switches, Readers((), 0)
+        return Situation(0, posts, posts[:1], switches, Writers(9, 0), readers, "Patroni", vacant_s=vacant_s)
+
+    killed, unplugged, cut = (
+        Post("pg1", "dead", leads=True),
+        Post("pg1", "dead", True, True),
+        Post("pg1", "up", True, True),
+    )
+    waits = ["waits until the lease" in spoken(story.repair(now).hint) for now in map(after, (killed, unplugged, cut))]
+    assert waits == [False, True, True]
+    assert "Nobody holds the lease" in spoken(story.repair(after(unplugged, 1)).hint)
+    assert story.repair(after(unplugged, 30)).click == ("start", "pg1")
+    assert verbs.switch_refusal(after(cut), "confirm") == "pg1 is cut off, so Patroni cannot tell it."
+    assert not verbs.switch_refusal(after(cut), "distance")

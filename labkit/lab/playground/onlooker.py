@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 
@@ -81,8 +81,13 @@ class Onlooker:
         self._lost: list[int] = []
         self._recovered: list[int] = []
 
-    def look(self, time_s: float, switches: Mapping[str, str], errand: Errand | None, *, routes: bool) -> Situation:
-        """Takes 60 ms at most. Without `routes` the writers stay where they are. Raises LoadError."""
+    def look(
+        self, time_s: float, switches: Mapping[str, str], errand: Errand | None, *, routes: bool, shuns: Collection[str]
+    ) -> Situation:
+        """Takes 60 ms at most. Raises LoadError.
+
+        Without `routes` the writers stay where they are. They are not sent to the servers in `shuns`.
+        """
         for entry in self._customers.answered():
             self._book.note(entry)
         if errand and errand.target in self._all:
@@ -95,7 +100,8 @@ class Onlooker:
         primaries = tuple(posts[name] for name in self._leaders or [self._last])
         full = self._keep_small(primaries)
         if routes:
-            self._customers.send_to([] if full else [p.name for p in primaries if p.state == "up"] or [self._last])
+            open_for_orders = [] if full else [p.name for p in primaries if p.state == "up"] or [self._last]
+            self._customers.send_to([name for name in open_for_orders if name not in shuns])
         customers = self._customers
         return Situation(
             time_s,

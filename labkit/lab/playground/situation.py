@@ -70,7 +70,7 @@ class Situation:
     """`primaries` are those that lead, the newest last; where none does, the last that did.
 
     `news`: nothing was done to a server since the `reckoning`. `full`: the writers pause, as the tables must not grow.
-    `returning`: the server that is being made a copy.
+    `returning`: the server that is being made a copy. `vacant_s`: for how long nobody has held a manager's lease.
     """
 
     time_s: float
@@ -85,6 +85,7 @@ class Situation:
     listings: tuple[Listing, ...] = ()
     full: bool = False
     returning: str = ""
+    vacant_s: float = 0.0
 
     def post(self, name: str) -> Post:
         return next(each for each in self.posts if each.name == name)

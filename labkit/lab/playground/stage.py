@@ -69,7 +69,10 @@ class LiveStage:
         self._wake, self._closing = threading.Event(), threading.Event()
         self._errand: Errand | None = None
         self._errand_is_over = self._holds_writers = False
+        self._untold: frozenset[str] = frozenset()
+        """Primaries that were away when a switch changed: they would confirm orders as it stood before."""
         self._over_s: float | None = None
+        self._leased_s = 0.0
         self._worker: threading.Thread | None = None
         self._refusal: tuple[float, Doing] | None = None
         self._marks: list[Happening] = []
@@ -133,7 +136,9 @@ class LiveStage:
             return f"That takes one of {', '.join(known)}."
         if self._errand is not None:
             return f"One thing at a time. {_doing(self._errand).words}."
-        return "" if verb in _SWITCHES else verbs.refusal(self.situation, verb, target)
+        if verb in _SWITCHES:
+            return verbs.switch_refusal(self.situation, verb)
+        return verbs.refusal(self.situation, verb, target)
 
     def _work(self, errand: Errand, now: Situation) -> None:
         failed = None
@@ -158,6 +163,8 @@ class LiveStage:
             self.machines.spread(DELAY_MS[value], now.primary.name)
         elif switch != "readers":
             self._confirm(wanted)
+            if not now.manager and replication(wanted) != replication(self._switches):
+                self._untold |= {each.name for each in now.primaries if each.state in ("dead", "frozen")}
         self._switches = wanted
         words = _SWITCHES[switch]
         self._mark(Happening(now.time_s, "switch", f"{words.label.capitalize()} {words.values[value]}"))
@@ -170,7 +177,8 @@ class LiveStage:
             nonlocal primary
             primary = new.name
             self._confirm(self._switches)  # the failover lowers it where no copy follows
-            self._holds_writers = False
+            # And again if the copy then fails to follow. Until it does, no order could be confirmed anyway.
+            self._holds_writers = now.waits_for_copy
             self._wake.set()
 
         self._mark(Happening(now.time_s, deed.sign, deed.done.format(node.name)))
@@ -186,7 +194,10 @@ class LiveStage:
                 getattr(machines, deed.name)(node)
         finally:
             if deed.name in _BRING_BACK and not self._closing.is_set():
-                self._apply(self._switches, primary)
+                try:
+                    self._apply(self._switches, primary)
+                finally:
+                    self._untold -= {node.name}
 
     def _apply(self, switches: Mapping[str, str], primary: str) -> None:
         self.machines.spread(DELAY_MS[switches["distance"]], primary)
@@ -227,7 +238,11 @@ class LiveStage:
     def _make_frame(self, time_s: float) -> None:
         with self._changed:  # a verb is over for the page only when a look has begun after its end
             errand, is_over, switches = self._errand, self._errand_is_over, self._switches
-        now = self._onlooker.look(time_s, switches, errand, routes=not self._holds_writers)
+        now = self._onlooker.look(time_s, switches, errand, routes=not self._holds_writers, shuns=self._untold)
+        lease = self.machines.lease()
+        if lease is None or lease.holder:
+            self._leased_s = time_s
+        now = replace(now, vacant_s=time_s - self._leased_s)
         if not self._made and not now.is_whole:
             return
         if is_over:
@@ -237,7 +252,7 @@ class LiveStage:
         frame = replace(
             framing.frame(now, self._quests.move(now), is_safe=self._quests.is_safe),
             quests=self._quests.shown,
-            lease=self.machines.lease(),
+            lease=lease,
         )
         with self._changed:
             if is_over:

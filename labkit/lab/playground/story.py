@@ -5,9 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from labkit.lab.playground import verbs
+from labkit.lab.playground.customers import WRITERS
 from labkit.lab.playground.situation import Post, Reckoning, Situation
 from labkit.picture import Phrase, bad, good, strong
 from labkit.units import all_of, count
+
+_ELECTION_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -25,7 +28,7 @@ def story(now: Situation) -> Phrase:
     if now.is_split:
         return _of_split(now)
     if primary.state != "up":
-        who = "Every customer waits." if primary.state == "frozen" else "Nobody can order."
+        who = "Nobody gets an answer." if primary.state == "frozen" else "Nobody can order."
         return (bad(f"{primary.name} is {primary.state}. {who}"),)
     if not primary.leads:
         return (bad("There is no primary. Nobody can order."),)
@@ -57,6 +60,8 @@ def _of_copy(now: Situation, copy: Post) -> str:
 def _of_split(now: Situation) -> Phrase:
     old, new = now.primaries[0], now.primaries[-1]
     if old.state == new.state == "up":
+        if now.waits_for_copy and now.writers.waiting == WRITERS:
+            return bad("Two primaries!"), " Every customer waits at one that no copy answers."
         if now.waits_for_copy:
             return bad("Two primaries!"), " Each confirms orders only if a copy follows it."
         return bad("Two primaries!"), f" {old.name} and {new.name} confirm different orders."
@@ -92,7 +97,8 @@ def repair(now: Situation) -> Move:
             hint = f"{copy.name} does not follow {now.primary.name}. ", strong("Make it a copy.")
             return Move(hint, ("rejoin", copy.name))
         if copy.trouble:
-            return revive(copy, "One copy is enough. " if now.all_wait else f"{copy.name} misses every new order. ")
+            enough = "A second copy does not stand in for it yet. " if now.following else "One copy is enough. "
+            return revive(copy, enough if now.all_wait else f"{copy.name} misses every new order. ")
     return Move(("Watch the copies catch up.",))
 
 
@@ -107,8 +113,8 @@ def revive(post: Post, why: str) -> Move:
 def _find_primary(now: Situation) -> Move:
     old = now.primary
     fresh = [each for each in now.candidates if not each.astray]
-    if now.manager and (fresh or not old.trouble):
-        return Move((f"{now.manager} waits until the lease has run out. ", strong("Watch who takes over.")))
+    if now.manager and (now.candidates or not old.trouble):
+        return _await_manager(now)
     if fresh or (now.candidates and not old.leads):
         best = (fresh or now.candidates)[0]
         if old.state == "dead":
@@ -123,8 +129,22 @@ def _find_primary(now: Situation) -> Move:
     return revive(next(each for each in now.copies if each.trouble), "No copy answers. ")
 
 
+def _await_manager(now: Situation) -> Move:
+    old, watch = now.primary, strong("Watch who takes over.")
+    away = [each for each in (old, *now.copies) if each.trouble]
+    if now.vacant_s > _ELECTION_S and away:
+        return revive(away[0], f"{now.manager} finds no copy that is fit to take over. ")
+    if now.vacant_s:
+        return Move(("Nobody holds the lease. ", watch))
+    if old.cut or old.state == "frozen":
+        return Move((f"{now.manager} waits until the lease has run out. ", watch))
+    return Move((f"{now.manager} is alive, and need not wait for the lease to run out. ", watch))
+
+
 def _end_split(now: Situation) -> Move:
     old, new = now.primaries[0], now.primaries[-1]
+    if now.manager:
+        return Move((f"Only one of them holds the lease. {now.manager} will stop the other.",))
     for post in (old, new):
         if not verbs.refusal(now, "rejoin", post.name):
             return Move(("One must give up its orders. ", strong(f"Make {post.name} a copy.")), ("rejoin", post.name))

@@ -179,5 +179,13 @@ def refusal(now: Situation, verb: str, server: str) -> str:
     return DEEDS[verb].why_not(now, now.post(server)).format(server)
 
 
+def switch_refusal(now: Situation, switch: str) -> str:
+    """Why a switch cannot be set; empty if it can. A manager tells a primary through its store, or not at all."""
+    deaf = [each for each in now.primaries if each.leads and each.state != "dead" and each.trouble]
+    if now.manager and deaf and switch in ("confirm", "stored"):
+        return f"{deaf[0].name} is {deaf[0].trouble}, so {now.manager} cannot tell it."
+    return ""
+
+
 def fitting(now: Situation, server: str) -> list[Deed]:
     return [deed for deed in DEEDS.values() if not refusal(now, deed.name, server)]
