@@ -61,9 +61,7 @@ def running(time_s: float, copies: int = 2) -> Frame:
         Writers(confirmed, 178 + wobble, ("pg1",), 4.2),
         Readers(tuple(each.name for each in others), 0.15),
         switches=(
-            _switch(
-                "confirm", "An order is confirmed when it is on", "the primary", "+ any one copy", "+ the first copy"
-            ),
+            _switch("confirm", "An order is confirmed by", "the primary", "primary + any copy", "primary + first copy"),
             _switch("distance", "The copies are in", "the same room", "the same country", "another continent"),
             _switch("readers", "Readers ask", "the copies", "the primary"),
         ),

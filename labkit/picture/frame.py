@@ -55,6 +55,8 @@ class Offer:
     """The button that the hint speaks of."""
     explanation: str = ""
     """One sentence, for a tooltip and for screen readers."""
+    spare: bool = False
+    """Beside the point at the moment: it is shown when the reader asks for more."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -89,6 +89,7 @@ def test_a_moment_looks_the_same_however_one_came_to_it(live: Watcher) -> None:
 
     live.add(made.split(21))
     assert seen() == first
+    assert "looking back" in live.text(".notice")
     live.click(verb("promote", "pg2"), anyway=True)
     live.sees(".notice", "This is the past")
     assert live.clicks == []
@@ -136,6 +137,23 @@ def test_a_click_goes_to_the_button_that_was_seen(live: Watcher) -> None:
     live.browser.drag(at, at)
     live.sees(".notice", "pg1 runs already.")
     assert live.clicks[1:] == [["start", "pg1"]]
+
+
+def test_spare_buttons_are_shown_on_request_and_until_the_trouble_is_over(live: Watcher) -> None:
+    def verbs() -> list[str]:
+        return live.each("[data-server=pg1] .offer", "one.dataset.verb")
+
+    offers = [Offer("thaw", "Thaw it", wide=True), Offer("kill", "kill -9", spare=True)]
+    live.add(with_offers(made.running(1), offers))
+    assert (verbs(), len(live.each(".more", "0"))) == (["thaw"], 1)
+    live.click(".more")
+    live.add(with_offers(made.running(2), offers))
+    assert verbs() == ["thaw", "kill"]
+    live.click(verb("kill", "pg1"))
+    assert live.clicks == [["kill", "pg1"]]
+    live.add(made.running(3))
+    live.add(with_offers(made.running(4), offers))
+    assert verbs() == ["thaw"]
 
 
 def test_a_screen_reader_hears_names_and_news_but_not_every_figure(live: Watcher) -> None:

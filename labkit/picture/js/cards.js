@@ -23,6 +23,7 @@ function newCard(name) {
     detail: make("p.detail"),
     forecast: make("p.forecast"),
     offers: make("div.offers"),
+    more: make("button.more", { type: "button", "aria-label": `More buttons: ${name}` }),
   };
   const { caption, ...lines } = parts;
   const attributes = { role: "group", "aria-label": name, tabindex: -1, "data-server": name };
@@ -32,11 +33,15 @@ function newCard(name) {
     make("p.title", {}, make("b.name", {}, name), " ", caption),
     ...Object.values(lines),
   );
+  parts.more.addEventListener("click", () => {
+    card.unfolded = !card.unfolded;
+    drawOffers(card, card.drawn);
+  });
   return Object.assign(card, { parts });
 }
 
 function drawCard(card, server, { leads, rivals, busy }) {
-  const { caption, bar, holds, detail, forecast, offers } = card.parts;
+  const { caption, bar, holds, detail, forecast } = card.parts;
   const role = server.role === "primary" && leads ? (rivals ? "rival" : "primary") : "copy";
   set(card, {
     "data-state": server.state,
@@ -53,17 +58,27 @@ function drawCard(card, server, { leads, rivals, busy }) {
   write(detail, details(server));
   show(forecast, server.forecast.length);
   say(forecast, server.forecast);
+  drawOffers(card, server);
+}
+
+function drawOffers(card, server) {
+  const { offers, more } = card.parts;
+  if (!show(more, server.offers.some(isSpare))) card.unfolded = false;
+  set(more, { "aria-expanded": Boolean(card.unfolded) });
+  write(more, card.unfolded ? "fewer" : "more …");
   show(offers, server.offers.length);
   each(
     offers,
-    paired(server.offers),
+    paired(server.offers.filter((offer) => card.unfolded || !isSpare(offer))),
     (offer) => offer.verb,
     (offer) => newOffer(offer, server.name),
     drawOffer,
   );
 }
 
-/** To take over without a fence stands beside the usual way, whose price it shares. */
+const isSpare = (offer) => offer.spare;
+
+/** To take over without a fence stands below the usual way, whose price it shares. */
 function paired(offers) {
   const rank = (offer) => (offer.sign === "crown" ? 0 : offer.sign === "fence" ? 1 : 2);
   return [...offers].sort((a, b) => rank(a) - rank(b));

@@ -30,7 +30,7 @@ function drawReaders(node, { readers, noun }) {
   sign(icon, "eye");
   write(number, share === null ? "–" : `${share > 0 && share < 0.005 ? "<1" : figure(100 * share)}\u00a0%`);
   set(number, { "data-tone": share === null ? "bad" : share ? "late" : "good" });
-  write(words, share === null ? "no reader gets an answer" : `of readers do not see the newest ${noun}`);
+  write(words, share === null ? "no reader gets an answer" : `of readers miss the newest ${noun}`);
 }
 
 function drawListings(node, listings) {
@@ -151,6 +151,7 @@ class Quests {
       (quest) => this.newChip(quest),
       (chip, quest) => {
         write(chip.lastChild, quest.words);
+        set(chip, { "aria-current": quest === quests.find((one) => !one.done) ? "step" : null });
         if (quest.done) set(chip, { "aria-pressed": quest === told, "aria-label": `Done: ${quest.words}` });
       },
     );

@@ -211,7 +211,9 @@ class Picture {
           ? ["refused", this.noted.words]
           : doing
             ? [doing.refused ? "refused" : "doing", doing.words]
-            : [null, ""];
+            : this.live && !following && kind === "live"
+              ? ["past", "You are looking back. The servers go on meanwhile."]
+              : [null, ""];
     say(this.story, story);
     this.story.style.setProperty("--letters", spoken(story).length);
     say(this.hint, frame?.hint ?? []);

@@ -28,6 +28,7 @@ class Strip {
       "div.head",
       {},
       this.clock,
+      ...(live ? [] : [make("b.invitation", {}, "Drag to move in time.")]),
       make("span.legends", {}, ...this.legends),
       make("span.buttons", {}, this.play, this.other),
     );
