@@ -8,7 +8,7 @@ from labkit.lab.playground import story, verbs
 from labkit.lab.playground.settings import SWITCHES
 from labkit.lab.playground.situation import Post, Situation
 from labkit.lab.playground.story import Move
-from labkit.picture import Frame, Notch, Offer, Price, ServerView, Sign, Switch, Tone, bad, counted, price_words
+from labkit.picture import Frame, Notch, Offer, Phrase, Price, ServerView, Sign, Switch, Tone, bad, counted, price_words
 
 _EXPLAINED = {
     ("confirm", "primary"): "Asynchronous replication: synchronous_standby_names is empty.",
@@ -46,7 +46,6 @@ def frame(now: Situation, move: Move, *, is_safe: bool = False) -> Frame:
 
 def _server(now: Situation, post: Post, move: Move) -> ServerView:
     is_primary = post in now.primaries and (post.leads or post.state != "up")
-    is_silent_copy = post.follows is not None and post.state != "up" and not post.astray
     source = now.post(post.follows) if post.follows and not is_primary else None
     return ServerView(
         post.name,
@@ -63,16 +62,29 @@ def _server(now: Situation, post: Post, move: Move) -> ServerView:
         lacks=post.lacks,
         alone=post.alone,
         price=Price(post.lacks) if not is_primary and post.state == "up" else None,
-        # It may have got some more between its last answer and its end.
-        holds=("up to ", bad(counted(post.lacks, "order")), " missing") if is_silent_copy and post.lacks else (),
+        holds=_holds(post),
         caption="becomes a copy" if post.name == now.returning else "",
-        offers=()
-        if post.name == now.returning
-        else tuple(_button(now, post, deed, move) for deed in verbs.fitting(now, post.name)),
+        offers=() if post.name == now.returning else _buttons(now, post, move),
     )
 
 
-def _button(now: Situation, post: Post, deed: verbs.Deed, move: Move) -> Offer:
+def _holds(post: Post) -> Phrase:
+    """Of a server that does not answer. The picture has words for the others."""
+    if post.state == "up" or not post.lacks:
+        return ()
+    if post.astray and not post.leads:
+        return (f"{counted(post.lacks, 'order')} behind",)  # in red it would be taken for the loss
+    # It may have got some more between its last answer and its end.
+    return ("up to ", bad(counted(post.lacks, "order")), " missing") if post.follows and not post.astray else ()
+
+
+def _buttons(now: Situation, post: Post, move: Move) -> tuple[Offer, ...]:
+    deeds = verbs.fitting(now, post.name)
+    has_way_out = any(deed.wide for deed in deeds)
+    return tuple(_button(now, post, deed, move, is_aside=has_way_out and not deed.wide) for deed in deeds)
+
+
+def _button(now: Situation, post: Post, deed: verbs.Deed, move: Move, *, is_aside: bool) -> Offer:
     words, urged = deed.words.format(post.name), move.click == (deed.name, post.name)
     sign: Sign = deed.sign
     if deed.name == "promote" or (deed.name == "rejoin" and post.leads):
@@ -80,7 +92,7 @@ def _button(now: Situation, post: Post, deed: verbs.Deed, move: Move) -> Offer:
         note = price_words(Price(rows), "order")
         return Offer(deed.name, words, sign, note, "bad" if rows else "good", deed.wide, urged, deed.explanation)
     tone: Tone = "bad" if deed.name == "unplug" and post in now.primaries else "plain"
-    return _offer(deed.name, words, sign, "", tone, deed.wide, urged, deed.explanation)
+    return _offer(deed.name, words, sign, "", tone, deed.wide, urged, deed.explanation, is_aside and not urged)
 
 
 @cache

@@ -82,8 +82,8 @@ def _lose(now: Situation, _: Recollection) -> Move | None:
 def _keep(now: Situation, memory: Recollection) -> Move | None:
     if now.serving and not now.is_split and not now.waits_for_copy:
         lost = now.news and now.reckoning and now.reckoning.lost
-        lead = "Could that be prevented? Choose " if lost else "Make every order safe: choose "
-        return _switch(now, "confirm", "any", lead)
+        lead = "Could that be prevented? " if lost else "Make every order safe. "
+        return _switch(now, "confirm", "any", f"{lead}Below, have orders confirmed by ")
     if not now.is_whole:
         return None
     if not memory.is_safe:
@@ -102,7 +102,7 @@ def _wait(now: Situation, _: Recollection) -> Move | None:
     if now.is_split or not now.serving:
         return None
     if not now.waits_for_copy:
-        return _switch(now, "confirm", "any", "Have every order wait for a copy: choose ")
+        return _switch(now, "confirm", "any", "Make orders wait for a copy. Below, have them confirmed by ")
     if reached := [each for each in now.copies if each.reached]:
         last = len(reached) == 1
         return _cut(reached[0].name, "What if the last copy is away? " if last else "Orders need one copy. ")
@@ -115,8 +115,8 @@ def _split(now: Situation, _: Recollection) -> Move | None:
         out = [each for each in now.primaries if each.state != "up"]
         return alone or (story.revive(out[0], "What will it do? ") if out else Move(("Watch the two drift apart.",)))
     if now.candidates and now.primary.leads and now.primary.state == "up":
-        hint = f"The copies think that {now.primary.name} is dead. ", strong("Take over with no fence.")
-        return Move(hint, ("promote_unfenced", now.candidates[0].name))
+        why = f"The copies think that {now.primary.name} is dead. What if nobody stops it? "
+        return Move((why, strong("Take over with no fence.")), ("promote_unfenced", now.candidates[0].name))
     if now.is_whole:
         return alone or _cut(now.primary.name, "What if the primary only seems dead? ")
     return None
@@ -177,7 +177,7 @@ GOALS = {
     "split": Goal(
         "Have two primaries",
         "Nothing tells an old primary that it was replaced, so both confirmed orders that the other never got. "
-        "PostgreSQL cannot merge them, which is why a failover fences the old primary first.",
+        "PostgreSQL cannot merge them, so a failover first fences the old primary: it stops it, and keeps it down.",
         "14_who_should_promote.ipynb",
         lambda now, _: sum(each.alone > 0 and each.state == "up" for each in now.primaries) > 1,
         _split,

@@ -22,11 +22,11 @@ class Selector:
 SWITCHES = (
     Selector(
         "confirm",
-        "An order is confirmed when it is on",
-        {"primary": "the primary", "any": "+ any one copy", "first": "+ the first copy"},
+        "An order is confirmed by",
+        {"primary": "the primary", "any": "primary + any copy", "first": "primary + first copy"},
         "primary",
     ),
-    Selector("stored", "and there", {"memory": "in memory", "disk": "on disk", "visible": "visible"}, "disk"),
+    Selector("stored", "once it is", {"memory": "in memory", "disk": "on disk", "visible": "visible"}, "disk"),
     Selector(
         "distance",
         "The copies are in",
