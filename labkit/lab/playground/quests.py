@@ -153,7 +153,8 @@ GOALS = {
     "lose": Goal(
         "Lose an order",
         "These orders had not reached the server that went on, so they are gone, although the customers were told "
-        "yes. By default a commit waits for no copy; if it waits for one, a copy that has it must take over.",
+        "yes. By default a commit waits for no copy, which is called asynchronous; if it waits for one, a copy that "
+        "has it must take over.",
         "11_failover.ipynb",
         lambda now, _: bool(now.reckoning and now.reckoning.lost),
         _lose,
