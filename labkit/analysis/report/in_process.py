@@ -16,6 +16,8 @@ from labkit.remedies import advice
 from labkit.run.store import Run, RunStore, read_run
 
 _RECORDED = ("run_id", "runs_a", "runs_b")  # parameters with which a notebook drives nothing
+_NEED_SERVERS = {"hands-on", "exercises"}
+"""Tags of cells that no page shows, and that import what the slim distribution and Windows lack."""
 
 
 def execute(notebook: Path, parameters: Mapping[str, Any], output: Path | None = None) -> Executed:
@@ -58,7 +60,8 @@ def _draw(notebook: Path, parameters: Mapping[str, Any], cells: Cells) -> None:
     cells.document = executed.read(notebook)
     _inject(cells.document["cells"], parameters)
     for cell in cells.document["cells"]:
-        cells.execute(cell)
+        if _NEED_SERVERS.isdisjoint(executed.tags(cell)):
+            cells.execute(cell)
 
 
 def _inject(cells: list[dict[str, Any]], parameters: Mapping[str, Any]) -> None:
