@@ -10,7 +10,7 @@ from typing import ClassVar
 
 from labkit.analysis.charts import Chart
 from labkit.errors import BadInput
-from labkit.lab.load.live_view import in_jupyter
+from labkit.progress import watched
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ class Scene(ABC):
     def _ipython_display_(self) -> None:
         from IPython.display import display
 
-        if in_jupyter():
+        if watched():
             from labkit.experiments.hands_on.card import SceneCard
 
             display(SceneCard(self).widget)
