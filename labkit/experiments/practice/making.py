@@ -13,11 +13,9 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-import yaml
-
 from labkit import forks, interrupts, paths
 from labkit.errors import BadInput, LabkitError
-from labkit.experiments import by_name, catalogue
+from labkit.experiments import by_name, catalogue, quick
 from labkit.experiments.run_exercises.judging import RunExercise
 from labkit.run.store import Run, read_run
 
@@ -28,8 +26,8 @@ _ENDED = "labkit-ended "
 @contextlib.contextmanager
 def parameters(task: RunExercise, filled: Mapping[str, str]) -> Iterator[dict[str, object]]:
     """Of the run for what the student has `filled` in; its files are there within the block. Raises BadInput."""
-    quick = paths.configs() / "experiments" / "quick" / f"{task.experiment}.yaml"
-    values: dict[str, object] = yaml.safe_load(quick.read_text(encoding="utf-8"))
+    kind = catalogue.experiment(task.experiment).parameters
+    values: dict[str, object] = quick.preset(kind)
     values |= dict(_pair(each) for each in (*task.parameters, *task.shorter))
     with tempfile.TemporaryDirectory(prefix="labkit-") as folder:
         for blank in task.blanks:
@@ -42,7 +40,7 @@ def parameters(task: RunExercise, filled: Mapping[str, str]) -> Iterator[dict[st
         needed = [blank for blank in task.blanks if blank.parameter]
         if needed and not any(blank.parameter in values for blank in needed):
             raise BadInput("fill in your answer first: it has to be given before the run")
-        catalogue.experiment(task.experiment).parameters.build(values)
+        kind.build(values)
         yield values
 
 
