@@ -65,8 +65,9 @@ def holdings(server: ServerView, frame: Frame) -> Phrase:
 
 
 def _is_fed(server: ServerView, frame: Frame) -> bool:
-    """Whether all that it lacks will come over its wire. What only another primary has never does."""
+    """Whether all that it lacks will come over its wire. What its own primary does not have never does."""
     ends = [each for each in frame.servers if each.name in (server.name, server.follows)]
     others = [each for each in frame.servers if each.role == "primary" and each.state == "up" and each not in ends]
     reached = len(ends) == 2 and all(each.state == "up" and not each.cut_off for each in ends)
-    return reached and server.wire == "whole" and not others
+    is_lost = any(each.lacks for each in ends if each.name == server.follows and each.role == "primary")
+    return reached and server.wire == "whole" and not others and not is_lost

@@ -34,3 +34,10 @@ def test_orders_are_on_the_way_only_if_they_can_arrive() -> None:
     assert spoken(holdings(replace(copy, wire="cut"), running)) == "26 orders missing"
     assert spoken(holdings(dead.servers[1], dead)) == "26 orders missing"
     assert spoken(holdings(replace(split.servers[2], lacks=212), split)) == "212 orders missing"
+
+
+def test_orders_that_the_primary_has_lost_are_not_on_the_way() -> None:
+    running = made.running(10)
+    primary, copy, other = running.servers
+    lost = replace(running, servers=(replace(primary, lacks=26), copy, other))
+    assert spoken(holdings(copy, lost)) == "26 orders missing"
