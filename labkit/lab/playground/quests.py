@@ -140,7 +140,8 @@ def _past(now: Situation, _: Recollection) -> Move | None:
 
 def _saw_past(now: Situation, _: Recollection) -> bool:
     asked = [now.post(name) for name in now.readers.ask]
-    return bool(now.readers.stale_share) and any(each.cut and each.lacks >= _FAR_BEHIND for each in asked)
+    behind = [each for each in asked if each.lacks >= _FAR_BEHIND]
+    return bool(now.readers.stale_share) and any(each.cut or now.primary.cut for each in behind)
 
 
 def _fresh(now: Situation, _: Recollection) -> Move | None:
