@@ -149,7 +149,7 @@ class Desk:
         offers = self._offers(work)
         missed = [point.hint for point in page.points if not point.right]
         return CardView(
-            tally=f"{tasks.tally(solved)} solved",
+            tally=f"{tasks.tally(solved)} solved in all lessons",
             tabs=[_tab(each.work.task, name in solved) for name, each in self._pages.items()],
             name=task.name,
             task=task.task,

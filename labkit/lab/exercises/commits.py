@@ -29,17 +29,17 @@ def _check(cluster: Cluster, _: Sequence[str]) -> list[Point]:
         waits = _is_kept_waiting(primary, 0)
     return [
         Point(
-            "while one replica hangs, whichever it is, commits are acknowledged",
+            "while one replica hangs, whichever it is, commits are confirmed",
             goes_on,
             "A commit waited for the replica that hangs, which is still connected. How many have to confirm a commit, "
             "and does it matter which?",
             "while one replica hangs, a commit waits for it",
         ),
         Point(
-            "while no replica is up, no commit is acknowledged: it would be on one server only",
+            "while no replica is up, no commit is confirmed: it would be on one server only",
             waits,
-            "The primary acknowledged a commit by itself. Which settings decide what a commit waits for, and where?",
-            "with no replica up, a commit is acknowledged all the same",
+            "The primary confirmed a commit by itself. Which settings decide what a commit waits for, and where?",
+            "with no replica up, a commit is confirmed all the same",
         ),
     ]
 
@@ -60,14 +60,14 @@ def _seen_by_all(cluster: Cluster, _: Sequence[str]) -> list[Point]:
             break
     return [
         Point(
-            "no commit is acknowledged while a replica, whichever it is, would still answer without it",
+            "no commit is confirmed while a replica, whichever it is, would still answer without it",
             all(waits),
             "A replica may have received a commit, and even have it on disk, and not show it. How many replicas does a "
             "commit wait for, and for what?",
-            "a commit is acknowledged while a replica does not show it",
+            "a commit is confirmed while a replica does not show it",
         ),
         Point(
-            "with all replicas up, commits are acknowledged",
+            "with all replicas up, commits are confirmed",
             not _waits(primary, PATIENCE_S),
             "A commit waited for a replica that is not there, or does not replay. Who is named, and who streams?",
             "commits wait although all replicas are up",
@@ -102,7 +102,7 @@ def _commits_end(cluster: Cluster, _: Sequence[str]) -> list[Point]:
             alone = not _is_kept_waiting(primary, 0)
     return [
         Point(
-            "commits are acknowledged",
+            "commits are confirmed",
             not waits,
             "Ask the primary what its sessions wait for, and which replicas it knows. Where does the other one look?",
             "commits still wait",
@@ -110,8 +110,8 @@ def _commits_end(cluster: Cluster, _: Sequence[str]) -> list[Point]:
         Point(
             "none is on one server only",
             not alone,
-            "The primary acknowledges a commit that no other server has. The next failure would lose it.",
-            "a commit is acknowledged that is on one server only",
+            "The primary confirms a commit that no other server has. The next failure would lose it.",
+            "a commit is confirmed that is on one server only",
         ),
     ]
 
@@ -177,8 +177,8 @@ def _start(replica: Node, primary: Node) -> None:
 SURVIVE = Exercise(
     name="survive-a-replica",
     lesson="10_quorum_commit.ipynb",
-    task="Commits wait for no replica: a row that was acknowledged is lost with its primary. Have every commit be on "
-    "two servers before it is acknowledged, and have commits go on while any one of the two replicas is down or hangs.",
+    task="Commits wait for no replica: a row that was confirmed is lost with its primary. Have every commit be on "
+    "two servers before it is confirmed, and have commits go on while any one of the two replicas is down or hangs.",
     prepare=lambda cluster: cluster.synchronous("off"),
     check=_check,
     caution="ALTER SYSTEM is not replicated: set it on the replicas too, or a promoted one waits for nobody. With both "
@@ -188,7 +188,8 @@ SURVIVE = Exercise(
         difficulty="medium",
         minutes=5,
         hint="`synchronous_standby_names` on the primary says whom a commit waits for. It knows two methods, "
-        "FIRST and ANY. Change it with `ALTER SYSTEM`, then call `pg_reload_conf()`.",
+        "FIRST and ANY. Begin with `ALTER SYSTEM SET synchronous_standby_names = 'FIRST 1 (pg2)'`, then "
+        "`SELECT pg_reload_conf()`, and see what the check says.",
         explanation="With `ANY 1`, a commit returns as soon as either replica has flushed it to disk, so it is on two "
         "servers and no single replica can hold it up. `FIRST 1` waits for one particular replica, and turns to the "
         "next only when that one is disconnected, which for a replica that hangs takes until `wal_sender_timeout`. "
@@ -204,7 +205,7 @@ VISIBLE = Exercise(
     name="be-seen-by-all",
     lesson="07_what_users_see.ipynb",
     task="Users save on the primary and read from either replica a moment later; some of them see what was there "
-    "before. Have no commit be acknowledged before readers of every replica see it.",
+    "before. Change the primary's settings so that a commit is confirmed only when both replicas show it.",
     prepare=lambda cluster: cluster.synchronous("off"),
     check=_seen_by_all,
     caution="Now no commit returns while a replica is down or hangs. Where writes must go on, send the reads that need "
@@ -214,8 +215,8 @@ VISIBLE = Exercise(
         difficulty="medium",
         minutes=5,
         hint="Two settings of the primary work together: `synchronous_standby_names` says for how many "
-        "replicas a commit waits, and `synchronous_commit` for what. Change them with `ALTER SYSTEM`, then call "
-        "`pg_reload_conf()`.",
+        "replicas a commit waits, as in `'ANY 1 (pg2, pg3)'`, and `synchronous_commit` for what: `remote_write`, `on` "
+        "or `remote_apply`. Change each with `ALTER SYSTEM SET name = value`, then `SELECT pg_reload_conf()`.",
         explanation="With `synchronous_commit = on`, a commit waits until a replica has it on disk, but queries there "
         "see it only after it was replayed. `remote_apply` waits for the replay too. It covers only the replicas "
         "that the commit waits for, so readers who may ask either replica need a commit that waits for both.",

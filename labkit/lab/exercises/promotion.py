@@ -62,11 +62,11 @@ def _writes_go_on(cluster: Cluster, _: Sequence[str]) -> list[Point]:
             "the server that accepts writes was never promoted",
         ),
         Point(
-            "it has every row that was acknowledged",
+            "it has every row that was confirmed",
             whole,
             "The other replica had more. Before a promotion, ask each survivor how far it has *received* and, if it "
             "was restarted, replayed. A promotion cannot be taken back, so begin the exercise again.",
-            "the new primary lacks rows that were acknowledged",
+            "the new primary lacks rows that were confirmed",
         ),
         Point(
             "another server follows it",
@@ -118,7 +118,7 @@ BY_HAND = Exercise(
     name="promote-by-hand",
     lesson="11_failover.ipynb",
     task="The primary was killed and will not come back. Both replicas run, and one of them received less than the "
-    "other. Have one server accept writes again, without losing an acknowledged row of the table `exercise`, "
+    "other. Have one server accept writes again, without losing a confirmed row of the table `exercise`, "
     "and have the other replica follow it.",
     prepare=_lose_the_primary,
     check=_writes_go_on,
