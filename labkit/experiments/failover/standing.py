@@ -88,6 +88,9 @@ def _story(trial: TrialSteps, last: Step, writers: Writers, servers: tuple[Serve
     if not _reached(last, steps.PROMOTE):
         return (strong(f"{new} is chosen."), " No replica has received more."), _behind(trial)
     if not _reached(last, steps.STOP_WRITING):
+        is_followed = any(each.follows == new and each.wire == "whole" for each in servers)
+        if writers.per_s and last is steps.REPOINT and is_followed and not trial.trial.replication.promises:
+            return (f"{new} has a replica again.",), ("The writers did not wait for that: no commit waits for one.",)
         if writers.per_s:
             return (good(f"The shop is open again: {new} confirms {rate}."),), ("But is every old row there?",)
         if not _reached(last, steps.ROUTE):
@@ -95,10 +98,13 @@ def _story(trial: TrialSteps, last: Step, writers: Writers, servers: tuple[Serve
         return (f"The writers reach {new}, and ", bad("their commits hang.")), ("They wait for a replica.",)
     if trial.facts is None:
         return ("The writers have stopped.",), ()
-    if last is steps.REJOIN and trial.facts.rejoined:
-        alone = count(trial.facts.ghosts, "row") if trial.facts.ghosts else "no row"
-        return (f"{old} is back, as a replica of {new}.",), (f"It had {alone} that {new} never got.",)
     judged = trial.run.events_of(happened.Audited)[-1]
+    if last is steps.REJOIN and trial.facts.rejoined:
+        back = (f"{old} is back, as a replica of {new}.",)
+        if not trial.facts.ghosts:
+            return back, (f"It had no row that {new} never got.",)
+        harmless = " Nothing of that had been confirmed to a writer." if judged.verdict == "true" else ""
+        return back, (f"It had to drop {count(trial.facts.ghosts, 'row')} that {new} never got.{harmless}",)
     if judged.verdict == "unknown":
         return ("Whether rows are lost is unknown.",), (judged.reason,)
     checked = (f"{count(writers.confirmed, 'row was', 'rows were')} looked up on {new}.",)

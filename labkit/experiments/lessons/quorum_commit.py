@@ -37,7 +37,10 @@ def _hang(run: Run) -> Seen:
     said = [f"With {all_of(hung)} a commit still waited after {deadline}."] if hung else []
     said += [f"With {all_of(went_on)} another replica stepped in."] if went_on else []
     if "FIRST 1" in went_on:
-        said += ["Had the first replica hung instead, `FIRST 1` would have waited until `wal_sender_timeout`."]
+        said += [
+            "Had the first replica hung instead, `FIRST 1` would have waited until the primary gave it up, by default "
+            "after a minute (`wal_sender_timeout`)."
+        ]
     return Seen(all_of(hung) if hung and went_on else _ALL if hung else _NONE, " ".join(said))
 
 
@@ -49,7 +52,7 @@ def _cancelled(run: Run) -> Seen:
         return Seen(_NO, "The primary did not have the row afterwards.")
     return Seen(
         _YES,
-        "The primary commits first, and waits then. The cancel ended only the wait: the client got a warning, and the "
+        "The primary commits first, and then waits. The cancel ended only the wait: the client got a warning, and the "
         "row was on one server.",
     )
 

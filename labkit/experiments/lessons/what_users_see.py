@@ -60,8 +60,9 @@ def _same_order(run: Run) -> Seen:
         )
     return Seen(
         _NO,
-        f"In {found:,} of {looks:,} looks, one reader saw A without B while another saw B without A. A replica shows "
-        "commits in the order of the log, the primary in the order in which they finish.",
+        f"Readers looked {looks:,} times at two rows that were being written. In {found:,} of these looks, one reader "
+        "saw only the first change, and another only the second. A replica shows commits in the order in which the "
+        "primary logged them, the primary in the order in which they finish.",
     )
 
 
@@ -83,7 +84,7 @@ LESSON = Lesson(
     shown={
         "policies": "where users read",
         "think_s": "seconds that a user waits before each write and read",
-        "levels": '"on": a commit waits for the disk of a replica; "off": for nothing',
+        "levels": 'synchronous_commit: "on" waits for the disk of a replica, "off" for nothing',
     },
     questions=(
         Question(
