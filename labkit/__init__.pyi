@@ -64,7 +64,7 @@ from .experiments.service.parameters import ThroughAService as ThroughAService
 from .experiments.sides import sides_of as sides_of
 from .experiments.streaming_replication.drive import streaming_replication as streaming_replication
 from .experiments.streaming_replication.parameters import StreamingReplication as StreamingReplication
-from .experiments.teaching.taken import lesson as lesson
+from .experiments.teaching.opening import lesson as lesson
 from .lab.cluster.cluster import Cluster as Cluster
 from .lab.cluster.node import Node as Node
 from .lab.clusters import down as down

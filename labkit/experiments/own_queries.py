@@ -25,7 +25,7 @@ from labkit.lab.workloads.script.commands import Script, ValuesFrom
 from labkit.lab.workloads.script.mix import definitions, read_setup
 from labkit.lab.workloads.script.tables import make_tables, mark_visible
 from labkit.lab.workloads.script.workload import Scripted
-from labkit.progress import notice
+from labkit.progress import notice, waiting
 from labkit.remedies import Remedy, advice
 from labkit.run.scripts import keep_script
 from labkit.run.store import Run
@@ -111,7 +111,8 @@ def _make_ready(p: TakesScripts, run: Run, cluster: Cluster) -> None:
     if setup := _setup(p, cluster):
         if not DECLARED[p.provider].owns:
             notice(f"makes tables on {cluster.primary().name}, which stay: {setup}")
-        set_up(setup, cluster)
+        with waiting("making the tables", about_s=3):
+            set_up(setup, cluster)
 
 
 def _setup(p: TakesScripts, cluster: Cluster) -> str:

@@ -15,6 +15,8 @@ from labkit.experiments.teaching.cards import card
 _FENCE = re.compile(r"(?ms)^```python\n(.*?)\n```$")
 _FOR_REPORTS = ("About this experiment", "The run", "Parameters")
 """Sections that say again what the notebook has said, unless they hold a table or a figure."""
+_BEFOREHAND = ("What you need", *_FOR_REPORTS)
+"""Offered last: who has come this far has made the run."""
 _ANSWERED = "What we learned"
 _WAIT = {"output_type": "display_data", "data": {"text/plain": "computing it from the run …"}, "metadata": {}}
 NotebookCell = dict[str, Any]
@@ -60,7 +62,8 @@ def closed(cells: Sequence[NotebookCell], variables: Mapping[str, Any], note: st
         button.observe(pressed, "value")
         return button, place
 
-    made = [section(heading, own) for heading, own in _sections(cells).items() if _adds(heading, own)]
+    offered = sorted(_sections(cells).items(), key=lambda each: each[0] in _BEFOREHAND)
+    made = [section(heading, own) for heading, own in offered if _adds(heading, own)]
     buttons = ipywidgets.HBox([button for button, _ in made], layout={"flex_flow": "row wrap"})
     offer = ipywidgets.HTML(f"<b>More</b> tables and figures, if you want them. {with_code(note)}")
     return card([offer, buttons, *(place for _, place in made)])

@@ -13,20 +13,12 @@ from labkit.analysis.report.cells import Cells, Further
 from labkit.errors import LabkitError
 from labkit.experiments import by_name, catalogue, course
 from labkit.experiments.teaching import given, guesses, more, pictures
-from labkit.experiments.teaching.declared import Question, Seen, declared, notebook_of
+from labkit.experiments.teaching.declared import Question, Seen, declared
 from labkit.run.store import Run, RunStore, read_run
 
 _NOT_THERE = Seen(None, "With these parameters it did not measure that.")
 _GUESSES: dict[str, dict[int, str]] = {}
 """By lesson and question: they outlast the cell, which is run again after each change of a parameter."""
-
-
-def lesson(number: str, namespace: Mapping[str, Any]) -> TakenLesson:
-    """The lesson of that number, with the parameters that its notebook's cells have set; pass `globals()`.
-
-    Raises BadInput with all that is wrong, misspelt names too.
-    """
-    return TakenLesson(notebook_of(number), namespace)
 
 
 class TakenLesson:
