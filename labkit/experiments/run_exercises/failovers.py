@@ -178,7 +178,7 @@ EXERCISES = (
     RunExercise(
         name="predict-the-outage",
         lesson="00_start_here.ipynb",
-        task="For how many milliseconds will no row be acknowledged after the primary is killed? Say it "
+        task="The primary is killed once more. For how many milliseconds will no row be confirmed? Say it "
         "before the run, as `expect_outage_ms`; within a factor of two is right.",
         experiment="failover",
         check=prediction("expect_outage_ms", "ms", _outage, "Which step of a failover takes the longest?"),

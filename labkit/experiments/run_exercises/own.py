@@ -189,14 +189,15 @@ EXERCISES = (
     RunExercise(
         name="ask-your-own-question",
         lesson="15_your_own_queries.ipynb",
-        task="What would replicas do for your queries? Write a script with one of them, and have read-scaling answer.",
+        task="What would replicas do for a query of yours? A script is the SQL that each user sends again and again. "
+        "Write one that reads an order: `\\set` draws a new `:id` each time.",
         experiment="read-scaling",
         check=_own_question,
         blanks=(_TABLES, _SCRIPT),
         shorter=_SHORTER,
         guide=Guide(
-            difficulty="medium",
-            minutes=5,
+            difficulty="easy",
+            minutes=3,
             hint="A script is SQL in pgbench's language: `\\set` draws a value, and `:id` puts it into a "
             "statement. Only a script that reads can go to replicas.",
             explanation="What replicas add depends on the query: one that costs the server much CPU can gain from "
@@ -209,7 +210,8 @@ EXERCISES = (
     RunExercise(
         name="look-at-the-answers",
         lesson="15_your_own_queries.ipynb",
-        task="A server that fails quickly looks fast. Have your script say what a right answer is, and run it again.",
+        task="A query that finds nothing is fast, and proves nothing. Write a script that reads an order, and have "
+        "every answer checked: a comment such as `-- expect rows=3` after a statement says what is right.",
         experiment="read-scaling",
         check=_checked_answers,
         blanks=(_TABLES, _SCRIPT),
@@ -217,7 +219,7 @@ EXERCISES = (
         guide=Guide(
             difficulty="medium",
             minutes=4,
-            hint="A comment after a statement, such as `-- expect rows=1`, is checked for every answer.",
+            hint="How many rows does a query by the primary key return? Put `-- expect rows=1` on the line after it.",
             explanation="A load test counts answers, and an error or an empty result is usually the quickest answer "
             "that a server can give. A wrong key, a missing table or a replica that is behind can therefore look like "
             "a gain. With an expectation in the script, such answers count as failures and not as throughput.",

@@ -69,32 +69,31 @@ def _false_alarms(run: Run) -> tuple[float, float]:
 EXERCISES = (
     RunExercise(
         name="more-or-not",
-        task="Did two replicas answer more requests per second than the primary alone, or fewer, or can this run not "
-        f"tell? Of several loads, take the first. Answer {', '.join(MORE[:-1])} or {MORE[-1]}.",
+        task="Did the replicas answer more requests per second than the primary alone, or fewer? Say unknown if this "
+        "run cannot tell. If it has several queries, the first counts.",
         experiment="read-scaling",
         check=word(
             "the answer is `{}`",
             lambda _: MORE,
             _what_replicas_did,
-            "A difference has an interval. What does it mean if zero lies inside it, or outside?",
+            "The change has a range. What does it mean if zero lies inside it, or outside?",
         ),
         answer=("ANSWER",),
         worksheet=worksheets.changes,
         guide=Guide(
             difficulty="easy",
             minutes=2,
-            hint="Do not look at the change alone. The interval holds all the changes that fit the rounds.",
+            hint="Do not look at the change alone. The range holds all the changes that fit the rounds.",
             explanation="Rounds differ by chance, so a run gives a range of changes that fit it, not a single one. "
             "Only if all of that range lies on one side of zero does the run show a gain or a loss. If zero is "
             "inside, the answer is not that both are equal, but that this run cannot tell.",
-            solution="The whole interval above 0 %: more. The whole interval below 0 %: fewer. Zero inside it: "
-            "unknown.",
+            solution="The whole range above 0 %: more. The whole range below 0 %: fewer. Zero inside it: unknown.",
         ),
     ),
     RunExercise(
         name="find-the-queue",
-        task="More users ask than there are connections. On the primary alone, for how many percent of its latency "
-        "does a request wait for a connection? Of several loads, take the first.",
+        task="More users ask than there are connections. On the primary alone, for how many percent of its time "
+        "does a request wait for a connection? If the run has several queries, the first counts.",
         experiment="read-scaling",
         check=figure(
             "a request waits for {} % of its latency",

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit.analysis import frames
+from labkit.analysis.answers import digits
+from labkit.analysis.answers.changes import of_arms
 from labkit.analysis.frames.rows import each, matching
 from labkit.analysis.frames.single_blocks import blocks
-from labkit.analysis.statistics import compare
 from labkit.checkers.comparisons import OPEN
 from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.experiments.cpu_budget import findings as cpu_budget
@@ -30,18 +31,18 @@ def _interval(low: float, high: float) -> str:
 
 
 def changes(run: Run) -> Worksheet:
-    found = matching(compare.arms(run, ["requests_per_s"]), arm=REPLICAS, against=PRIMARY_ONLY)
+    """With the figures of the lesson's picture: plain means would not agree with the change."""
     rows = [
         [
-            row.workload,
-            f"{row.baseline:,.0f}",
-            f"{row.other:,.0f}",
-            _change(row.relative),
-            _interval(row.relative_low, row.relative_high),
+            row.label,
+            digits.figure(row.before),
+            digits.figure(row.value),
+            "none" if row.change is None else _change(row.change),
+            "none" if row.low is None or row.high is None else _interval(row.low, row.high),
         ]
-        for row in each(found.iloc[:1])
+        for row in of_arms(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[:1]
     ]
-    heads = ["load", "primary alone", "replicas", "change", "95 % interval"]
+    heads = ["query", "primary alone", "replicas", "change", "range of the change (95 %)"]
     return Worksheet("Requests per second.", heads, rows, {"ANSWER": MORE})
 
 
