@@ -58,8 +58,9 @@ def _way(lesson: str) -> str:
 
 
 def _map() -> str:
-    rows = [(PARTS.get(each.split("_")[0], ""), _link(each), f"{declared(each).quick_s} s") for each in lessons()[1:]]
-    return pages.table(("part", "question", "runs for"), rows).replace("|---", "|:--")
+    numbered = [(each.partition("_")[0], each) for each in lessons()[1:]]
+    rows = [(PARTS.get(number, ""), number, _link(each), f"{declared(each).quick_s} s") for number, each in numbered]
+    return pages.table(("part", "lesson", "question", "runs for"), rows).replace("|---", "|:--")
 
 
 def _link(lesson: str) -> str:

@@ -23,8 +23,8 @@ def outage(run: Run) -> Seen:
         )
     return Seen(
         rto_ms,
-        "That is from the old primary's last row to the new one's first. A cluster manager takes longer: it waits "
-        "until it is sure that the primary is dead (lesson 14).",
+        "That is from the old primary's last row to the new one's first. In real life it takes longer: whoever "
+        "watches the primary must first be sure that it is dead (lesson 14).",
     )
 
 

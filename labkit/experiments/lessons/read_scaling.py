@@ -42,8 +42,8 @@ def _waiting(run: Run) -> Seen:
     if math.isnan(share):
         return Seen(None, "The wait for a connection was not recorded.")
     users, connections = (int(run.parameters[name] or 0) for name in ("vus", "connections"))
-    spent = f"With the primary alone, {digits.percent(share)} of a request's time was spent in the queue."
-    crowd = f" {count(users, 'user')} share {count(connections, 'connection')}, and each carries one request at a time."
+    spent = f"With the primary alone, {digits.percent(share)} of a read's time was spent in the queue."
+    crowd = f" {count(users, 'user')} share {count(connections, 'connection')}, and each carries one read at a time."
     return Seen(_WORKING if share < 0.5 else _WAITING, spent + crowd * (users > connections))
 
 
@@ -61,20 +61,22 @@ def _idle(run: Run) -> Seen:
     return Seen(100 * idle, f"{used} The primary was free to take what was left, so a replica here has no CPU to add.")
 
 
-def _picture(run: Run) -> Chart:
+def picture(run: Run, *, promise: bool = True) -> Chart:
+    """The replicas' reads beside the primary's; with `promise` also as many times these as there are replicas."""
     rows, replicas = _rows(run), int(run.parameters["replicas"] or 0)
-    most = max(replicas, *(1 + (row.high or 0.0) for row in rows))
-    return Below([_bars(row, replicas, most) for row in rows])
+    most = max(replicas if promise else 1, *(1 + (row.high or row.change or 0.0) for row in rows))
+    return Below([_bars(row, replicas, most, promise) for row in rows])
 
 
-def _bars(row: Row, replicas: int, most: float) -> Bars:
+def _bars(row: Row, replicas: int, most: float, promise: bool) -> Bars:
     times, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
     text = "no range" if times is None else f"{digits.figure(times)} ×"
     bars = [
         Bar("the primary alone", 1.0, "1 ×", f"{digits.figure(row.before)}/s", tone="blue"),
         Bar(count(replicas, "replica"), times, text, f"{digits.figure(row.value)}/s", low, high, "red"),
-        Bar("what was promised", float(replicas), f"{replicas} ×", tone="grey"),
     ]
+    if promise:
+        bars.append(Bar("what was promised", float(replicas), f"{replicas} ×", tone="grey"))
     return Bars("Reads per second", bars, hint=row.label, most=most)
 
 
@@ -87,7 +89,7 @@ LESSON = Lesson(
     },
     questions=(
         Question("How many times as many reads will the replicas answer as the primary alone?", _times, unit="times"),
-        Question("What will a request spend most of its time on?", _waiting, choices=(_WAITING, _WORKING)),
+        Question("What will a read spend most of its time on?", _waiting, choices=(_WAITING, _WORKING)),
         Question("While the primary answers alone, how much of this machine's CPU will be idle?", _idle, unit="%"),
     ),
     quick_s=30,
@@ -103,6 +105,6 @@ LESSON = Lesson(
         "repeat_disturbed": 0,
         "interventions_s": 0,
     },
-    picture=_picture,
+    picture=picture,
     sample="bda1f1",
 )

@@ -8,7 +8,7 @@ from labkit.experiments.teaching.declared import Lesson, Question, Seen
 from labkit.run.store import Run
 from labkit.units import count
 
-_BY_NAME, _MOST_WAL, _LEAST_BUSY = "the first of the list", "the one that has received most", "the least busy one"
+_BY_NAME, _MOST_WAL, _LEAST_BUSY = "the first by name", "the one that has received most", "the least busy one"
 
 
 def _successor(run: Run) -> Seen:
@@ -17,14 +17,14 @@ def _successor(run: Run) -> Seen:
     behind = {row.node: row.behind_best_bytes for row in trial.decision if row.node != trial.new and row.answers}
     others = [f"{name} had {count(by, 'byte')} less" if by else f"{name} had as much" for name, by in behind.items()]
     how = f"; {', '.join(others)}" if others else ", the only one that answered"
-    return Seen(_MOST_WAL, f"What it has not received of the primary's log is lost. {trial.new} took over{how}.")
+    return Seen(_MOST_WAL, f"Whatever had not reached the new primary is lost. {trial.new} took over{how}.")
 
 
 LESSON = Lesson(
     experiment="failover",
     shown={
         "mode": 'which replicas a commit waits for: "ANY 1" is any one, "async" is none',
-        "fault": 'how the primary dies: "kill-all-behind" cuts its replicas off first',
+        "fault": 'how the primary dies: "kill" at once; "kill-all-behind" cuts its replicas off first',
     },
     questions=(
         Question(
