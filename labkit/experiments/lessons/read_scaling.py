@@ -30,7 +30,7 @@ def _times(run: Run) -> Seen:
     row = _rows(run)[0]
     if row.change is None or row.low is None or row.high is None:
         return Seen(None, changes.no_range(len(row.rounds)))
-    between = f"between {digits.figure(1 + row.low, 2, math.floor)} and {digits.figure(1 + row.high, 2, math.ceil)}"
+    between = f"between {digits.figure(1 + row.low, 3, math.floor)} and {digits.figure(1 + row.high, 3, math.ceil)}"
     if changes.gain([row]).shown == "nothing":
         return Seen(None, f"The rounds disagree: the replicas answered anything {between} times as much.")
     rates = f"The primary alone answered {digits.figure(row.before)} reads a second, the replicas"
@@ -63,7 +63,7 @@ def _idle(run: Run) -> Seen:
 
 def picture(run: Run, *, promise: bool = True) -> Chart:
     """The replicas' reads beside the primary's; with `promise` also as many times these as there are replicas."""
-    rows, replicas = _rows(run), int(run.parameters["replicas"] or 0)
+    rows, replicas = _rows(run), sum(node.role != "primary" for node in run.record.nodes)
     most = max(replicas if promise else 1, *(1 + (row.high or row.change or 0.0) for row in rows))
     return Below([_bars(row, replicas, most, promise) for row in rows])
 

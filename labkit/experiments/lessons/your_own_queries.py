@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import functools
+
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits
 from labkit.analysis.answers.explained import Explanation, scans
+from labkit.experiments.lessons.read_scaling import picture
 from labkit.experiments.read_scaling.findings import explanations
 from labkit.experiments.teaching.declared import Lesson, Question, Seen
 from labkit.lab.workloads.script import examples
@@ -33,7 +36,8 @@ def _plan(run: Run) -> Seen:
     if (found := _longest(run)) is None:
         return _UNEXPLAINED
     sides = found.measured.primary, found.measured.replica
-    said = " ".join(f"On {side.node}: {scans(side)}, {side.hit + side.read:,} pages." for side in sides)
+    named = zip(("primary", "replica"), sides, strict=True)
+    said = " ".join(f"On the {role}: {scans(side)}, {side.hit + side.read:,} pages." for role, side in named)
     if sides[0].plan == sides[1].plan:
         return Seen(_SAME, f"{said} A replica has the primary's tables, indexes and statistics.")
     return Seen(_OTHER, f"{said} Compare the settings of the two.")
@@ -53,8 +57,10 @@ LESSON = Lesson(
         "vus": "users; each asks again as soon as it has its answer",
     },
     questions=(
-        Question("How many queries will the replicas answer, if the primary's are 100 %?", _share, unit="%", same=100),
-        Question("Which plan will a replica choose for the query?", _plan, choices=(_SAME, _OTHER)),
+        Question("In the time that the primary answers 100 queries, how many will the replicas?", _share, same=100),
+        Question(
+            "A server finds the rows by a plan. Will a replica choose the primary's?", _plan, choices=(_SAME, _OTHER)
+        ),
         Question(
             "With nobody else there, how many times as long will the query take on a replica?",
             _longer,
@@ -83,5 +89,6 @@ LESSON = Lesson(
         "repeat_disturbed": 0,
         "interventions_s": 0,
     },
+    picture=functools.partial(picture, promise=False),
     sample="bda1f1",
 )

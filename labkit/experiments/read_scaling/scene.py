@@ -27,9 +27,9 @@ class _Plans(Chart):
     texts: Mapping[str, str]
 
     def html(self) -> Markup:
-        return tag(
-            "div.beside", [titled("plan", who, tag("pre", text, style=_PRE)) for who, text in self.texts.items()]
-        )
+        once = "one more turn: a single time says little"
+        plans = [titled("plan", who, tag("pre", text, style=_PRE), hint=once) for who, text in self.texts.items()]
+        return tag("div.beside", plans)
 
 
 class ExplainOnBoth(Scene):
