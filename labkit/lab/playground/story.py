@@ -94,7 +94,8 @@ def repair(now: Situation) -> Move:
         return _find_primary(now)
     for copy in now.copies:
         if copy.astray and not verbs.refusal(now, "rejoin", copy.name):
-            hint = f"{copy.name} does not follow {now.primary.name}. ", strong("Make it a copy.")
+            why = "is dead" if copy.state == "dead" else f"does not follow {now.primary.name}"
+            hint = f"{copy.name} {why}. ", strong("Make it a copy.")
             return Move(hint, ("rejoin", copy.name))
         if copy.trouble:
             enough = "A second copy does not stand in for it yet. " if now.following else "One copy is enough. "
