@@ -140,7 +140,7 @@ def _by_steps(run: Run, block: TrialBlock) -> Takeover:
     noticed = [event.t_ns for event in events if isinstance(event, happened.Detected)]
     begun = [noticed[0] if noticed else block.fault_ns, *(ended[step] for step in _DOING)]
     doing = [
-        (at_ns, f"Step {number} of {len(_DOING)}: {words}")
+        (at_ns, f"The failover is at step {number} of {len(_DOING)}: {words[0].lower()}{words[1:]}")
         for number, (at_ns, words) in enumerate(zip(begun, _DOING.values(), strict=False), start=1)
     ]
     samples, missed = {node: list(mine) for node, mine in found.samples.items()}, dict(found.missed)

@@ -103,6 +103,8 @@ class Tableau:
             since_ns = of.back_ns if view.name == of.old else of.follow_ns
             if view.name == of.old and at_ns < since_ns and view.state == "up":
                 return dataclasses.replace(view, caption=_DEMOTED)
+            if len(serving) > 1:
+                return dataclasses.replace(view, caption="copy of either: not recorded")
             if not first and at_ns < since_ns < NEVER:
                 follows = None
         cut = self.is_harmed(at_ns) and of.harm.cuts and of.victim in (view.name, follows)

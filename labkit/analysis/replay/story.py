@@ -114,10 +114,10 @@ def how_known(scene: Tableau) -> str:
     if of.samples:
         said = "Each server was asked 20 times a second how far it had come; a range is what that leaves open."
     elif of.missed:
-        said = "This run has no positions of its servers. While a copy receives, its figure is a lower bound: "
+        said = "This run did not record how far each copy had come. While one receives, its figure is a lower bound: "
         said += "the rows that it turned out to lack."
     else:
-        said = "This run has no positions of its servers, so what a copy lacked is not known."
+        said = "This run did not record how far each copy had come, so what it lacked is not known."
     said += " Commits waited, so the copy that has come furthest lacks nothing." * scene.lacking.trusts
     if of.estimated:
         said += " It keeps counts but no single rows, so rates are averages."
