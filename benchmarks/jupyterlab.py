@@ -89,9 +89,7 @@ class JupyterLab:
 
     def end_kernels(self) -> None:
         """As the menu's Shut Down All Kernels does."""
-        self.browser.value(
-            f"if (window.jupyterapp && {_PANEL}) {_PANEL}.context.model.dirty = false"
-        )
+        self.browser.value(f"if (window.jupyterapp && {_PANEL}) {_PANEL}.context.model.dirty = false")
         with httpx.Client(base_url=self._address, params={"token": self._token}, timeout=60, trust_env=False) as server:
             for session in server.get("/api/sessions").json():
                 server.delete(f"/api/sessions/{session['id']}")

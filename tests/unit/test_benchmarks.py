@@ -61,7 +61,10 @@ def test_the_manual_and_the_evidence_have_the_same_commands() -> None:
 
 def test_every_picture_of_the_manual_can_be_drawn_again() -> None:
     drawn = {name for of_experiment in figures.FIGURES.values() for name in of_experiment}
-    assert {*drawn, figures.REPORT} == {picture.stem for picture in (paths.home() / "docs").glob("*.png")}
+    photographed = {Path(step.options.split()[-1]).stem for step in evidence.STEPS if "--screenshot" in step.options}
+    assert {*drawn, *photographed, figures.REPORT} == {
+        picture.stem for picture in (paths.home() / "docs").glob("*.png")
+    }
 
 
 def test_a_step_of_the_evidence_that_fails_keeps_no_other_from_being_done(

@@ -113,8 +113,8 @@ def test_progress_outlasts_writers_beside_each_other_and_damage() -> None:
     names = list(tasks.every())
     checks.file().write_bytes(b'\xff\x00\n[]\n{"exercise": [], "solved": true}\n' + b"[" * 5000 + b'\n{"exercise": "fi')
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(lambda name: checks.note(name, checks.Attempt([]), solved=True), names))
-    checks.note(names[0], checks.Attempt([]), solved=False)
+        list(pool.map(lambda name: checks.note(name, checks.Submission([]), solved=True), names))
+    checks.note(names[0], checks.Submission([]), solved=False)
     assert checks.solved() == set(names)
     assert tasks.after(tasks.named(names[0]), checks.solved()) is None
 

@@ -22,7 +22,7 @@ _LAST_LINES = 100_000
 
 
 @dataclass(frozen=True)
-class Attempt:
+class Submission:
     """A student's answer, and what it is about: the cluster of that name, or a run, if not the newest.
 
     `cluster` is None for the servers of a lesson, which nobody can ask again.
@@ -41,7 +41,7 @@ def file() -> Path:
     return path
 
 
-def note(exercise: str, attempt: Attempt, *, solved: bool) -> None:
+def note(exercise: str, attempt: Submission, *, solved: bool) -> None:
     """Raises OSError, BadInput."""
     with file().open("a+b", buffering=0) as opened:
         is_torn = opened.tell() and os.pread(opened.fileno(), 1, opened.tell() - 1) != b"\n"
@@ -49,13 +49,13 @@ def note(exercise: str, attempt: Attempt, *, solved: bool) -> None:
         opened.write((f"\n{line}\n" if is_torn else f"{line}\n").encode())
 
 
-def last(exercise: str) -> Attempt | None:
+def last(exercise: str) -> Submission | None:
     """The last answer that can be judged again. Raises OSError, BadInput."""
     for line in _newest_first():
         match line:
             case {"exercise": of, "answer": list(words), "cluster": str(name), "run": str() | None as run}:
                 if of == exercise:
-                    return Attempt([str(word) for word in words], name, run)
+                    return Submission([str(word) for word in words], name, run)
     return None
 
 

@@ -13,7 +13,7 @@ from labkit import paths
 from labkit.checkers.points import Point
 from labkit.errors import BadInput, RunError
 from labkit.experiments.practice import making
-from labkit.experiments.practice.checks import Attempt
+from labkit.experiments.practice.checks import Submission
 from labkit.experiments.practice.view import Printout, ServerLine
 from labkit.experiments.run_exercises.judging import RunExercise, Worksheet, made_before
 from labkit.lab import quiet
@@ -81,9 +81,9 @@ class ServerWork:
     def read_log(self, server: str) -> None:
         self.printed = [Printout(f"the log of {server}", self._cluster().node(server).control.log_tail(_LOG_LINES))]
 
-    def check(self, answer: Sequence[str]) -> tuple[Attempt, list[Point]]:
+    def check(self, answer: Sequence[str]) -> tuple[Submission, list[Point]]:
         with self._lock:
-            return Attempt(answer, cluster=None), self.task.check(self._cluster(), answer)
+            return Submission(answer, cluster=None), self.task.check(self._cluster(), answer)
 
     def _cluster(self) -> Cluster:
         if (begun := ServerWork._begun) is None or begun.name != self.task.name:
@@ -142,14 +142,14 @@ class RunWork:
         if self._maker is not None:
             self._maker.stop()
 
-    def check(self, answer: Sequence[str]) -> tuple[Attempt, list[Point]]:
+    def check(self, answer: Sequence[str]) -> tuple[Submission, list[Point]]:
         if self.run is not None:
             run, points = self.run, self.task.check(self.run, answer)
         elif (store := RunStore(paths.runs())).ids(self.task.experiment):
             run, points = self.task.judge_own(store, answer)
         else:
             raise BadInput("there is no run of yours to check; make one first")
-        return Attempt(answer, run=str(run.path)), points
+        return Submission(answer, run=str(run.path)), points
 
     def _newest(self, store: RunStore) -> Run | None:
         for name in store.ids(self.task.experiment)[::-1]:
