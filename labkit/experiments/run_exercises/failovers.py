@@ -74,7 +74,7 @@ class _Way:
     def is_safe(self) -> Point:
         hint = "Count the trials that lost rows, of all faults."
         return Point(
-            f"{self.name} lost no acknowledged row in this run",
+            f"{self.name} lost no confirmed row in this run",
             self.safe,
             hint,
             f"this run does not show {self.name} without a loss",
@@ -155,7 +155,7 @@ def _audited(run: Run) -> Worksheet:
     if other is None:
         raise not_shown(run, "what the other replica had", "with two replicas does")
     kept, lost = other.counts["kept"] or 0, other.counts["lost"] or 0
-    heads = ["acknowledged by the old primary", "of them on the other replica"]
+    heads = ["confirmed by the old primary", "of them on the other replica"]
     return Worksheet("Rows, looked up key by key.", heads, [[f"{kept + lost:,}", f"{kept:,}"]])
 
 
@@ -198,11 +198,11 @@ EXERCISES = (
     ),
     RunExercise(
         name="predict-the-cost",
-        task="How many times as long does a commit take that waits for a replica? Say it before the run, as "
-        "`expect_times`; the part above 1 may be off by a factor of two.",
+        task="How many times as long does a commit take that waits for a replica? Say it before the run "
+        "(`expect_times`). The extra time may be off by a factor of two: if it is 1.4, then 1.2 to 1.8 are right.",
         experiment="quorum-commit",
         check=prediction(
-            "expect_times", "times", _waiting, "Where does such a commit go before it is acknowledged?", above=1.0
+            "expect_times", "times", _waiting, "Where does such a commit go before it is confirmed?", above=1.0
         ),
         blanks=(Blank("expect_times", "I expect it to take (times as long)"),),
         guide=Guide(
@@ -220,13 +220,13 @@ EXERCISES = (
     ),
     RunExercise(
         name="promote-the-other",
-        task="Make a run with `fault=kill-one-behind`. It promoted the replica that had received most. How many "
-        "acknowledged rows would have been lost with the other one?",
+        task="With `fault=kill-one-behind`, one replica is cut off before the primary dies. The failover promotes the "
+        "one that has received most. How many confirmed rows would have been lost with the other one?",
         experiment="failover",
         check=figure(
             "{} rows would have been lost",
             _not_on_the_other,
-            "Every row that was acknowledged was looked up on both replicas.",
+            "Every row that was confirmed was looked up on both replicas.",
         ),
         answer=("ROWS",),
         parameters=("fault=kill-one-behind",),
@@ -234,17 +234,17 @@ EXERCISES = (
         guide=Guide(
             difficulty="easy",
             minutes=3,
-            hint="A row is lost if its commit was acknowledged and the new primary does not have it.",
+            hint="A row is lost if its commit was confirmed and the new primary does not have it.",
             explanation="Each replica receives the same WAL at its own pace, so when the primary dies they have "
             "different amounts of it. What the promoted one has not received is lost, even if another replica has it. "
             "That is why a failover compares the positions of all replicas first, and promotes the one that is "
             "furthest.",
-            solution="Subtract the rows that the other replica has from those that were acknowledged.",
+            solution="Subtract the rows that the other replica has from those that were confirmed.",
         ),
     ),
     RunExercise(
         name="pay-for-safety",
-        task="Of the modes and levels that lost no acknowledged row in this run: which has the shortest commits? "
+        task="Of the modes and levels that lost no confirmed row in this run: which has the shortest commits? "
         "Answer with mode and level, such as 'async/local'.",
         experiment="durability-matrix",
         check=_safe_and_cheap,
