@@ -16,7 +16,7 @@ from labkit.cli.options import as_json_option, tell
 from labkit.errors import BadInput, LabkitError, RunNotFound
 from labkit.experiments import course
 from labkit.experiments.practice import checks, tasks
-from labkit.experiments.practice.checks import CLUSTER, Attempt
+from labkit.experiments.practice.checks import CLUSTER, Submission
 from labkit.lab import clusters
 from labkit.lab.exercises.exercise import REPLICAS, Exercise, begin, begun_on, note_solved, unsolved_on
 from labkit.lab.reservation import alone_on, keep
@@ -102,7 +102,7 @@ def check(chosen: str, answer: tuple[str, ...], name: str, run_name: str | None,
     """
     with _or_not_judged(chosen, as_json):
         task = tasks.named(chosen)
-        question = Attempt(answer, name, run_name)
+        question = Submission(answer, name, run_name)
         question = _last(task, question) if again else question
         asked, points = _judged(task, question)
     solved = all(point.right for point in points)
@@ -134,7 +134,7 @@ def _or_not_judged(name: str, as_json: bool) -> Iterator[None]:
         raise
 
 
-def _judged(task: tasks.Task, question: Attempt) -> tuple[str, list[Point]]:
+def _judged(task: tasks.Task, question: Submission) -> tuple[str, list[Point]]:
     """What was asked, and what it said."""
     answer, name, run_name = question.answer, question.cluster or CLUSTER, question.run
     if len(answer) != len(task.answer):
@@ -168,7 +168,7 @@ def _judged(task: tasks.Task, question: Attempt) -> tuple[str, list[Point]]:
     return f"run {run.id}", points
 
 
-def _note(task: tasks.Task, question: Attempt, points: Sequence[Point]) -> None:
+def _note(task: tasks.Task, question: Submission, points: Sequence[Point]) -> None:
     """Keep what is judged, where there is a folder for data: whoever asks about a sample may have none."""
     if not paths.data().is_dir():
         return
@@ -178,7 +178,7 @@ def _note(task: tasks.Task, question: Attempt, points: Sequence[Point]) -> None:
         click.echo(f"this answer could not be saved for --again: {error}", err=True)
 
 
-def _last(task: tasks.Task, asked: Attempt) -> Attempt:
+def _last(task: tasks.Task, asked: Submission) -> Submission:
     """What was judged last; what is `asked` if nothing was and it takes no answer. Raises BadInput."""
     if asked.answer or asked.run:
         raise BadInput("--again repeats the last check: give no answer and no --run")

@@ -4,35 +4,35 @@ from __future__ import annotations
 
 from labkit.analysis.answers import digits
 from labkit.experiments.failover import findings
-from labkit.experiments.teaching.declared import Lesson, Question, Seen
+from labkit.experiments.teaching.declared import Lesson, Question, Said
 from labkit.run.store import Run
 from labkit.units import count
 
 
-def outage(run: Run) -> Seen:
+def outage(run: Run) -> Said:
     """In ms. By hand, the time between the steps is left out."""
     rto_ms = findings.facts(run).rto_ms
     if rto_ms is None:
-        return Seen(None, "No row was confirmed before the fault or after it, so there is no gap to measure.")
+        return Said(None, "No row was confirmed before the fault or after it, so there is no gap to measure.")
     if run.parameters.get("by_hand"):
         took_ms = float(findings.steps(run)["took_ms"].sum())
-        return Seen(
+        return Said(
             took_ms,
             "That is the steps alone, without noticing the fault and the writers' return. With you at the keyboard, "
             f"nobody could write for {digits.duration(rto_ms)}.",
         )
-    return Seen(
+    return Said(
         rto_ms,
         "That is from the old primary's last row to the new one's first. In real life it takes longer: whoever "
         "watches the primary must first be sure that it is dead (lesson 14).",
     )
 
 
-def lost(run: Run) -> Seen:
+def lost(run: Run) -> Said:
     """Confirmed rows that the new primary lacks."""
     trial, judged = findings.facts(run), findings.audits(run)["promoted"]
     if judged.verdict == "unknown":
-        return Seen(None, f"It is unknown, because {judged.reason}.")
+        return Said(None, f"It is unknown, because {judged.reason}.")
     waited, gone = trial.replication.promises, len(judged.lost)
     said = f"{count(judged.acknowledged or 0, 'confirmed row was', 'confirmed rows were')} looked up on {trial.new}. "
     if gone:
@@ -48,18 +48,18 @@ def lost(run: Run) -> Seen:
         there = f"{len(judged.recovered):,}" if len(judged.recovered) else "none"
         said += f" For {count(unanswered, 'row')} the writer got no answer, and {there} of them survived."
         said += " Without an answer, a writer has to look: the row may be there or not."
-    return Seen(gone, said)
+    return Said(gone, said)
 
 
-def _lost_with_the_other(run: Run) -> Seen:
+def _lost_with_the_other(run: Run) -> Said:
     """Confirmed rows that the replica which was not promoted lacked."""
     trial, other = findings.facts(run), findings.audits(run).get("other")
     if other is None or other.verdict == "unknown":
-        return Seen(None, "No other replica could be read.")
+        return Said(None, "No other replica could be read.")
     more = len(other.lost) - len(findings.audits(run)["promoted"].lost)
     if more > 0:
-        return Seen(len(other.lost), f"Choosing {trial.new} saved {count(more, 'row')}. So ask every replica first.")
-    return Seen(len(other.lost), f"This time it was as good as {trial.new}. One knows that only after asking both.")
+        return Said(len(other.lost), f"Choosing {trial.new} saved {count(more, 'row')}. So ask every replica first.")
+    return Said(len(other.lost), f"This time it was as good as {trial.new}. One knows that only after asking both.")
 
 
 LESSON = Lesson(

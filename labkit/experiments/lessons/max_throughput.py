@@ -5,7 +5,7 @@ from __future__ import annotations
 from labkit.analysis.answers import digits
 from labkit.analysis.frames.rows import each
 from labkit.analysis.frames.single_blocks import blocks
-from labkit.experiments.teaching.declared import Lesson, Question, Seen
+from labkit.experiments.teaching.declared import Lesson, Question, Said
 from labkit.run.store import Run
 from labkit.units import count
 
@@ -13,24 +13,24 @@ _QUERY, _WAIT = "the time of a query", "the wait before it is sent"
 _ALWAYS, _NOT_ALWAYS = "every time", "not every time"
 
 
-def _rate(run: Run) -> Seen:
+def _rate(run: Run) -> Said:
     rate, trials = run.record.found_per_s, blocks(run)
     if rate is None:
-        return Seen(None, run.answer.heading)
+        return Said(None, run.answer.heading)
     above = trials.loc[~trials["holds"] & (trials["offered_per_s"] > 1.001 * rate), "offered_per_s"]
     if above.empty:
-        return Seen(rate, "No higher rate failed, so the limit may lie further up.")
+        return Said(rate, "No higher rate failed, so the limit may lie further up.")
     failed = f"At {digits.figure(float(above.min()))} a second a trial failed."
-    return Seen(rate, f"{failed} That holds for this query, this machine and its load test: measure yours.")
+    return Said(rate, f"{failed} That holds for this query, this machine and its load test: measure yours.")
 
 
-def _what_grew(run: Run) -> Seen:
+def _what_grew(run: Run) -> Said:
     """From the highest rate that held to the slowest trial: just above the limit, a failure may be bad luck."""
     trials = blocks(run).dropna(subset=["p99_ms"])
     held = next(each(trials[trials["holds"]].sort_values("offered_per_s", ascending=False)))
     worst = next(each(trials.sort_values("p99_ms", ascending=False)))
     if worst.holds:
-        return Seen(None, "No trial was too slow.")
+        return Said(None, "No trial was too slow.")
     query_ms = worst.service_p99_ms - held.service_p99_ms
     whole, sent = (
         " to ".join(digits.duration(getattr(trial, figure)) for trial in (held, worst))
@@ -39,20 +39,20 @@ def _what_grew(run: Run) -> Seen:
     said = f"In the slowest trial, at {digits.figure(worst.offered_per_s)} a second, the p99 went from {whole}."
     said += f" Without the wait it went from {sent}."
     if query_ms > (worst.p99_ms - held.p99_ms) / 2:
-        return Seen(_QUERY, f"{said} The queries themselves were held up.")
-    return Seen(_WAIT, f"{said} The rest was spent in the queue.")
+        return Said(_QUERY, f"{said} The queries themselves were held up.")
+    return Said(_WAIT, f"{said} The rest was spent in the queue.")
 
 
-def _again(run: Run) -> Seen:
+def _again(run: Run) -> Said:
     trials = blocks(run)
     rates = trials["offered_per_s"].round(3)
     repeats = trials.loc[trials["holds"].groupby(rates).cumsum() - trials["holds"] > 0, "holds"]
     if repeats.empty:
-        return Seen(None, "No rate that held was tried again.")
+        return Said(None, "No rate that held was tried again.")
     said = f"A rate that had held was tried again in {count(len(repeats), 'trial')}, and held in {int(repeats.sum())}."
     if repeats.all():
-        return Seen(_ALWAYS, f"{said} Leave a margin all the same: a longer trial meets more rare delays.")
-    return Seen(_NOT_ALWAYS, f"{said} Near the limit one hiccup is enough, so promise less than you measured.")
+        return Said(_ALWAYS, f"{said} Leave a margin all the same: a longer trial meets more rare delays.")
+    return Said(_NOT_ALWAYS, f"{said} Near the limit one hiccup is enough, so promise less than you measured.")
 
 
 LESSON = Lesson(

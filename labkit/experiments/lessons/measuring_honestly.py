@@ -6,34 +6,34 @@ from labkit.analysis.answers import digits
 from labkit.analysis.statistics.intervals import most_by_chance
 from labkit.checkers.comparisons import CLOSED, OPEN
 from labkit.experiments.measuring_honestly import answer, findings
-from labkit.experiments.teaching.declared import Lesson, Question, Seen
+from labkit.experiments.teaching.declared import Lesson, Question, Said
 from labkit.run.store import Run
 from labkit.units import count
 
 
-def _p99(run: Run, arm: str) -> Seen:
+def _p99(run: Run, arm: str) -> Said:
     if (when := findings.stall(run, arm)) is None:
-        return Seen(None, "The stall did not fall into the measured part.")
+        return Said(None, "The stall did not fall into the measured part.")
     load, stall_ms = findings.headline(run).set_index("arm").loc[arm].to_dict(), 1e3 * (when[1] - when[0])
     slow, every = findings.slower(run, arm, answer.SLOW * stall_ms), int(load["requests"])
     said = f"The server stalled for {digits.duration(stall_ms)}, and {slow:,} of {every:,} requests were slow"
     said += f": {digits.percent(slow / every)}."
     if slow < every / 100:
         why = " A user who waits sends nothing." * (arm == CLOSED)
-        return Seen(load["p99_ms"], f"{said}{why} The p99 ignores the slowest 1 %, and with them the stall.")
+        return Said(load["p99_ms"], f"{said}{why} The p99 ignores the slowest 1 %, and with them the stall.")
     why = " Requests kept coming, and each had to wait for the stall's end." * (arm == OPEN)
-    return Seen(load["p99_ms"], f"{said}{why} That is at least 1 %, so the p99 shows it.")
+    return Said(load["p99_ms"], f"{said}{why} That is at least 1 %, so the p99 shows it.")
 
 
-def _false_alarms(run: Run) -> Seen:
+def _false_alarms(run: Run) -> Said:
     same = findings.self_comparisons(run)
     if same.empty:
-        return Seen(None, "No comparison of the server with itself was finished.")
+        return Said(None, "No comparison of the server with itself was finished.")
     wrong = int(same["differs"].sum())
     said = f"It was {wrong} of {count(len(same), 'comparison')}."
     if wrong > most_by_chance(len(same)):
-        return Seen(100 * wrong / len(same), f"{said} That is more than chance explains. Was the machine steady?")
-    return Seen(
+        return Said(100 * wrong / len(same), f"{said} That is more than chance explains. Was the machine steady?")
+    return Said(
         100 * wrong / len(same), f"{said} A 95 % range misses once in 20: compare often, and you find something."
     )
 

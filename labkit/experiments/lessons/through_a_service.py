@@ -8,15 +8,15 @@ from labkit.analysis.answers import changes, digits
 from labkit.analysis.charts import Chart
 from labkit.experiments.service import answer, attribution, mutex
 from labkit.experiments.service.findings import PRIMARY, REPLICAS
-from labkit.experiments.teaching.declared import Lesson, Question, Seen
+from labkit.experiments.teaching.declared import Lesson, Question, Said
 from labkit.run.store import Run
 
 _POOL, _QUERY, _HTTP = "waiting for a connection", "in the query", "in HTTP and on the way"
 
 
-def _where(run: Run) -> Seen:
+def _where(run: Run) -> Said:
     if answer.time_bars(run) is None:
-        return Seen(None, "The parts of the requests that were timed are missing, or do not add up to the latency.")
+        return Said(None, "The parts of the requests that were timed are missing, or do not add up to the latency.")
     parts = attribution.shares(run)
     mine = parts[(parts["workload"] == parts["workload"].iloc[0]) & (parts["arm"] == PRIMARY)].set_index("part")["ms"]
     whole, pool, query = float(mine.sum()), float(mine["pool"]), float(mine["query"])
@@ -24,25 +24,25 @@ def _where(run: Run) -> Seen:
     said = ", ".join(f"{digits.duration(ms)} {where}" for where, ms in took.items())
     longest = max(took, key=took.__getitem__)
     ahead = " That does not clear the database: a request waits for those that hold the connections."
-    return Seen(longest, f"With the primary alone a request spent {said}.{ahead * (longest == _POOL)}")
+    return Said(longest, f"With the primary alone a request spent {said}.{ahead * (longest == _POOL)}")
 
 
-def _replicas(run: Run) -> Seen:
+def _replicas(run: Run) -> Said:
     row = changes.of_arms(run, REPLICAS, PRIMARY, "requests_per_s")[0]
     if row.change is None or changes.gain([row]).shown == "nothing":
-        return Seen(None, "The rounds disagree too much.")
+        return Said(None, "The rounds disagree too much.")
     said = f"The primary alone gave {digits.figure(row.before)} a second, the replicas {digits.figure(row.value)}"
     same = " Every request still passes through the same one process of the service." * (row.shows != "better")
-    return Seen(100 * row.change, f"{said} (range: {digits.range_of(row)} %).{same}")
+    return Said(100 * row.change, f"{said} (range: {digits.range_of(row)} %).{same}")
 
 
-def _lock(run: Run) -> Seen:
+def _lock(run: Run) -> Said:
     if (pick_ns := mutex.slowest_pick_ns(run)) is None:
-        return Seen(None, "No pick with a lock was timed.")
+        return Said(None, "No pick with a lock was timed.")
     needed_ns = mutex.claim().needed_ns
     pick, needed = digits.figure(pick_ns / 1e3, 2, math.ceil), digits.rough(needed_ns / 1e3)
     said = f"At most: a pick with a lock takes up to {pick} µs here, and that loss needs {needed} µs a request."
-    return Seen(100 * min(pick_ns / needed_ns, 1), f"{said} Time a suspect before you blame it.")
+    return Said(100 * min(pick_ns / needed_ns, 1), f"{said} Time a suspect before you blame it.")
 
 
 def _picture(run: Run) -> Chart | None:

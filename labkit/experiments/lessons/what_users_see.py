@@ -9,7 +9,7 @@ from labkit.analysis.charts import Bar, Bars, Beside, Chart
 from labkit.analysis.frames.rows import each
 from labkit.checkers.comparisons import IN_TURN
 from labkit.experiments.read_consistency.rates import anomalies, costs, first_scenario
-from labkit.experiments.teaching.declared import Lesson, Question, Seen
+from labkit.experiments.teaching.declared import Lesson, Question, Said
 from labkit.names import Anomaly
 from labkit.run.store import Run
 
@@ -26,39 +26,39 @@ def _on_primary(run: Run) -> dict[str, float]:
     return {row.policy: row.on_primary for row in each(first_scenario(costs(run)))}
 
 
-def _uncounted(policy: str) -> Seen:
-    return Seen(None, f"This run counted no reads with `{policy}`.")
+def _uncounted(policy: str) -> Said:
+    return Said(None, f"This run counted no reads with `{policy}`.")
 
 
-def _missed(run: Run) -> Seen:
+def _missed(run: Run) -> Said:
     row = _by_policy(run, _OWN).get(IN_TURN)
     if row is None or not row.chances:
         return _uncounted(IN_TURN)
     said = f"With `{IN_TURN}`, {row.count:,} of {row.chances:,} reads missed the user's own write"
     if not row.count:
-        return Seen(0, f"{said}. That is no promise: a replica that falls behind brings it back.")
-    return Seen(100 * row.share, f"{said}, on healthy servers without a network between them.")
+        return Said(0, f"{said}. That is no promise: a replica that falls behind brings it back.")
+    return Said(100 * row.share, f"{said}, on healthy servers without a network between them.")
 
 
-def _cured(run: Run) -> Seen:
+def _cured(run: Run) -> Said:
     row = _by_policy(run, _OWN).get(_WAITS)
     if row is None or not row.chances:
         return _uncounted(_WAITS)
-    return Seen(
+    return Said(
         _YES if row.count else _NO,
         f"With `{_WAITS}`, {row.count:,} of {row.chances:,} reads missed it. The primary answered "
         f"{digits.percent(_on_primary(run)[_WAITS])} of the reads. The price is that some reads wait.",
     )
 
 
-def _same_order(run: Run) -> Seen:
+def _same_order(run: Run) -> Said:
     rows = _by_policy(run, "long-fork").values()
     found, looks = sum(row.count for row in rows), sum(row.chances for row in rows)
     if not found:
-        return Seen(
+        return Said(
             None, f"None of {looks:,} looks contradicted another one. It is rare, so that does not rule it out."
         )
-    return Seen(
+    return Said(
         _NO,
         f"Readers looked {looks:,} times at two rows that were being written. In {found:,} of these looks, one reader "
         "saw only the first change, and another only the second. A replica shows commits in the order in which the "

@@ -10,7 +10,7 @@ from labkit.analysis.frames.cells import waiting
 from labkit.analysis.frames.managed import FLOOR
 from labkit.analysis.frames.rows import each
 from labkit.experiments.managed_failover.findings import cells
-from labkit.experiments.teaching.declared import Lesson, Question, Seen
+from labkit.experiments.teaching.declared import Lesson, Question, Said
 from labkit.lab.managers.declared import FASTEST
 from labkit.run.store import Run
 from labkit.units import count
@@ -29,17 +29,17 @@ def _name(row: Any) -> str:
     return str(row.arm).removesuffix(f" {FASTEST}")
 
 
-def _untimed(run: Run) -> Seen:
+def _untimed(run: Run) -> Said:
     every = cells(run)
     managers = every[every["manager"] != FLOOR]
     if managers.empty:
-        return Seen(None, "No manager was tried. `labkit doctor` says how to install one.")
+        return Said(None, "No manager was tried. `labkit doctor` says how to install one.")
     if managers["timed"].any():
-        return Seen(None, "Writes did not come back.")
-    return Seen(None, "Other programs disturbed every trial of a manager, so none was timed.")
+        return Said(None, "Writes did not come back.")
+    return Said(None, "Other programs disturbed every trial of a manager, so none was timed.")
 
 
-def _outage(run: Run) -> Seen:
+def _outage(run: Run) -> Said:
     rows = _timed(run)
     if (row := next((row for row in rows if row.manager != FLOOR), None)) is None:
         return _untimed(run)
@@ -47,10 +47,10 @@ def _outage(run: Run) -> Seen:
     for floor in rows:
         if (floor.manager, floor.fault, floor.mode) == (FLOOR, row.fault, row.mode):
             said += f" labkit's own steps, which wait for no lease, took {digits.duration(floor.net_p50_ms)}."
-    return Seen(row.net_p50_ms / 1e3, said)
+    return Said(row.net_p50_ms / 1e3, said)
 
 
-def _longest(run: Run) -> Seen:
+def _longest(run: Run) -> Said:
     if (row := next((row for row in _timed(run) if row.manager != FLOOR), None)) is None:
         return _untimed(run)
     took = {
@@ -59,26 +59,26 @@ def _longest(run: Run) -> Seen:
         _PROMOTE: row.promoted_ms - row.elected_ms,
     }
     if not all(map(math.isfinite, took.values())):
-        return Seen(None, f"The log of {_name(row)} does not show all three in this run.")
+        return Said(None, f"The log of {_name(row)} does not show all three in this run.")
     parts = ", ".join(f"{digits.duration(max(ms, 0.0))} on {name}" for name, ms in took.items())
-    return Seen(max(took, key=took.__getitem__), f"{_name(row)} spent {parts}.")
+    return Said(max(took, key=took.__getitem__), f"{_name(row)} spent {parts}.")
 
 
-def _lost(run: Run) -> Seen:
+def _lost(run: Run) -> Said:
     every = cells(run)
     waited = every[waiting(every)]
     unwaited, others = every[~waiting(every)], ""
     if tried := int(unwaited["judged"].sum()):
         others = f" Where no commit waited, rows were lost in {unwaited['losing'].sum()} of {count(tried, 'trial')}."
     if not (judged := int(waited["judged"].sum())):
-        return Seen(None, f"No trial was checked in which commits waited for a replica.{others}")
+        return Said(None, f"No trial was checked in which commits waited for a replica.{others}")
     losing = int(waited["losing"].sum())
     said = f"Every confirmed row was looked up. Rows were lost in {losing} of {count(judged, 'such trial')}."
     for row in list(each(waited[waited["losing"] > 0]))[:1]:
         said += f" It happened with {_name(row)}, after `{row.fault}`."
     if not losing:
         said += " That lasts only as long as the manager promotes a replica that has them all."
-    return Seen(_YES if losing else _NO, said + others)
+    return Said(_YES if losing else _NO, said + others)
 
 
 LESSON = Lesson(
