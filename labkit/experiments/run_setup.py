@@ -141,8 +141,9 @@ def held(p: OnACluster, *, by_hand: bool = False) -> Iterator[tuple[Run, Cluster
 def _starting(p: OnServers, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
     if not providers.provider(p.provider).declared.owns:
         return waiting("connecting to your servers", about_s=2)
-    which = count(servers, "server") if servers else "new servers"
-    return waiting(f"creating {which}", about_s=5 if p.provider == EMBEDDED.name else 15)
+    # "Starting" is true of servers that are made first, and of those that a run before has left.
+    doing = f"starting {count(servers, 'server')}" if servers else "creating new servers"
+    return waiting(doing, about_s=5 if p.provider == EMBEDDED.name else 15)
 
 
 @contextlib.contextmanager

@@ -16,10 +16,11 @@ from fix_cli import invoke
 from fix_cluster import write_wal
 
 import labkit
-from labkit.errors import ClusterError, RunUnreadable
+from labkit.errors import BadInput, ClusterError, RunUnreadable
 from labkit.experiments.failover import findings as recovery
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.step_summary import StepSummary
+from labkit.experiments.lessons.failover import LESSON
 from labkit.lab import providers
 from labkit.lab.cluster import synchronize
 from labkit.lab.cluster.waiting import wait_until
@@ -29,6 +30,7 @@ from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.system import procfs
 from labkit.run import ledger
+from labkit.run.schema.trial_events import HeldBack
 from labkit.run.store import RunStore
 
 NAME = "drill-test"
@@ -97,6 +99,35 @@ def test_every_step_by_hand(drill: FailoverDrill) -> None:
     shown = FailoverDrill(labkit.Failover.build({"run_id": drill.run.id, "by_hand": True}))
     assert str(shown.promote()) == str(promoted)
     assert shown.close().status == "complete"
+
+
+def test_the_wrong_replica_is_refused_until_the_loss_is_accepted(provider: EmbeddedProvider) -> None:
+    assert NAME not in provider.names()
+    with FailoverDrill(labkit.Failover.build(SMALL | {"fault": "kill-one-behind", "think_s": 0.02})) as drill:
+        drill.write()
+        drill.lose_primary()
+        drill.survey()
+        [wrong] = drill.run.events_of(HeldBack)[0].nodes
+        [right] = {"pg2", "pg3"} - {wrong}
+        with pytest.raises(BadInput, match="'pg1' is no replica; there are: pg2, pg3"):
+            drill.decide(to="pg1")
+        with pytest.raises(Refused, match=f"{wrong} has .* of WAL less than {right}"):
+            drill.decide(to=wrong)
+        assert f"{right} is chosen" in str(drill.decide(to=right))
+        drill.decide(to=wrong, accept_data_loss=True)
+        assert f"{wrong} is chosen. Another replica has received more." in str(drill.look())
+        for verb in ("preflight", "fence", "promote", "repair", "route", "repoint"):
+            taken(drill, verb, 20)
+        assert f"{right} cannot follow it" in str(drill.look())
+        drill.take_all()
+        assert drill.cluster is not None
+        assert drill.cluster.roles() == {"pg1": "replica", right: "replica", wrong: "primary"}
+    lost = len(recovery.audits(drill.run)["promoted"].lost)
+    _, better, other = (question.find(drill.run) for question in LESSON.questions)
+    assert lost > 0
+    assert not drill.run.answer.problems, "a loss that was accepted is a finding"
+    assert (better.value, other.value) == (0, lost)
+    assert f"although {right} had received more" in other.says
 
 
 def test_a_second_drill_of_the_cluster_ends_the_first_and_goes_on_after_a_refusal(drill: FailoverDrill) -> None:

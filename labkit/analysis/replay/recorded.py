@@ -42,11 +42,11 @@ _HARMS: Mapping[str, Harm] = {
 """By how the name of a fault begins."""
 _OTHER = Harm("The operator has the servers", "switch")
 _DOING = {
-    steps.SURVEY: "Ask every copy how much it has.",
-    steps.DECIDE: "Choose the copy that has the most.",
-    steps.PREFLIGHT: "Look whether it can be promoted.",
-    steps.FENCE: "Make sure that the old primary cannot come back as a second one.",
-    steps.PROMOTE: "Promote the chosen copy.",
+    steps.SURVEY: "Every copy is asked how much it has.",
+    steps.DECIDE: "A copy is being chosen.",
+    steps.PREFLIGHT: "The chosen copy is checked once more.",
+    steps.FENCE: "The old primary is being fenced, so that it cannot come back as a second one.",
+    steps.PROMOTE: "The chosen copy is being promoted.",
 }
 _PHASES = {"detected": "The manager has noticed it.", "elected": "The manager has chosen a copy, and promotes it."}
 
@@ -139,10 +139,7 @@ def _by_steps(run: Run, block: TrialBlock) -> Takeover:
     held = {node: event.t_ns for event in events if isinstance(event, happened.HeldBack) for node in event.nodes}
     noticed = [event.t_ns for event in events if isinstance(event, happened.Detected)]
     begun = [noticed[0] if noticed else block.fault_ns, *(ended[step] for step in _DOING)]
-    doing = [
-        (at_ns, f"The failover is at step {number} of {len(_DOING)}: {words[0].lower()}{words[1:]}")
-        for number, (at_ns, words) in enumerate(zip(begun, _DOING.values(), strict=False), start=1)
-    ]
+    doing = zip(begun, _DOING.values(), strict=False)
     samples, missed = {node: list(mine) for node, mine in found.samples.items()}, dict(found.missed)
     for seen in block.decision:
         lsn, at_ns = max(seen.received or -1, seen.replayed or -1), ended[steps.SURVEY]

@@ -83,7 +83,9 @@ def _why(run: Run, trial: TrialBlock, judged: audit.Audit) -> Next:
     why = f"Commits were to wait for {count(waited, 'replica')}, yet {trial.new} lacks them"
     why = why if waited else "No commit waited for a replica"
     # One replica that is cut off explains no loss where another one could be promoted.
-    if trial.fault.endswith("-behind") and ("-all-" in trial.fault or len(trial.decision) == 1):
+    if better := findings.passed_over(trial):
+        why += f": {better} had received more, and was not chosen"
+    elif trial.fault.endswith("-behind") and ("-all-" in trial.fault or len(trial.decision) == 1):
         who = "the replicas" if len(trial.decision) > 1 else "the replica"
         why += f", and this test cuts {who} off {run.parameters.get('behind_s')} s before the kill"
     return Next(question="Why were rows lost?", answer=f"{why}.", section=_LOST)

@@ -12,15 +12,16 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from labkit import interrupts
-from labkit.errors import ClusterError, LabkitError, RunError
+from labkit.errors import BadInput, ClusterError, LabkitError, RunError
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.step_summary import DrillLook, StepSummary, step_summary
 from labkit.experiments.recorded import recorded
 from labkit.lab.failover import Policy
-from labkit.progress import Progress, waiting
+from labkit.progress import Progress, notice, waiting
 from labkit.remedies import advice
 from labkit.run import steps
 from labkit.run.schema.events import ClosingFailed
+from labkit.run.schema.trial_events import Decide
 from labkit.run.steps import Step
 from labkit.run.store import Run
 
@@ -65,7 +66,7 @@ class FailoverDrill:
 
     `run` is the run directory, `cluster` its servers (None for a recorded run). Out of order, a verb raises
     ClusterError and does nothing. After a step of the failover that failed or was refused, nothing is torn down: look
-    at it, repair it, and go on with `survey`, or with `decide(accept_data_loss=True)`. A drill that is left before
+    at it, repair it, and go on with `survey`, or with another `decide`. A drill that is left before
     `close`, by the end of Python (SIGTERM is one too) or by another drill of the same cluster, closes as failed.
     Raises LabkitError.
     """
@@ -109,11 +110,16 @@ class FailoverDrill:
 
     # --- the verbs: those that are not here are made of the table --------------------------------------------------
 
-    def decide(self, *, accept_data_loss: bool = False) -> StepSummary:
-        """Choose the candidate. Raises Refused; `accept_data_loss` overrides that, and asks the survivors again."""
-        if accept_data_loss and self._trouble:
+    def decide(self, *, to: str | None = None, accept_data_loss: bool = False) -> StepSummary:
+        """Choose the replica `to`, or else the one that has the most. Until `fence`, another one can be named.
+
+        Raises BadInput, and Refused unless `accept_data_loss`. The next try asks the survivors again.
+        """
+        if to is not None:
+            self._make_way_for(to)
+        if self._trouble and self._steps is not None:
             self._verb(steps.SURVEY)
-        return self._verb(steps.DECIDE, accept_data_loss=accept_data_loss)
+        return self._verb(steps.DECIDE, to=to, accept_data_loss=accept_data_loss)
 
     def look(self) -> DrillLook:
         """What the verbs since the last look did. While the servers run, also their picture: that takes a second."""
@@ -178,6 +184,20 @@ class FailoverDrill:
             self._end(error)
 
     # --- parts ----------------------------------------------------------------------------------------------------
+
+    def _make_way_for(self, to: str) -> None:
+        """Take back the choice of another replica, or say that it is too late for that."""
+        if self._steps is not None:
+            replicas = [node.name for node in self._steps.cluster.nodes if node.name != self._steps.old.name]
+            if to not in replicas:
+                raise BadInput(f"to: {to!r} is no replica; there are: {', '.join(replicas)}")
+        decided = self.run.events_of(Decide)
+        if not decided or decided[-1].chosen == to:
+            return
+        if self._steps is None or steps.FENCE in self._taken:
+            notice(f"It is too late to choose {to}: this failover has gone on with {decided[-1].chosen}.")
+        else:
+            self._taken = [step for step in self._taken if step not in (steps.DECIDE, steps.PREFLIGHT)]
 
     def _verb(self, step: Step, **how: Any) -> StepSummary:
         if self._steps is not None and step not in self._taken:

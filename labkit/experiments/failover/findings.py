@@ -14,6 +14,7 @@ from labkit.checkers import audit, evidence
 from labkit.errors import RunUnreadable
 from labkit.lsn import lsn_text
 from labkit.names import APPEND_ROWS
+from labkit.replication import Replication
 from labkit.run import ledger
 from labkit.run.layout import View
 from labkit.run.schema import CANNOT_CONNECT, VERDICT_WORDS, Event, Standing, TrialBlock
@@ -48,6 +49,13 @@ def facts(run: Run) -> TrialBlock:
     if not trials:
         raise _too_early(run, READ_BACK)
     return trials[0]
+
+
+def passed_over(trial: TrialBlock) -> str | None:
+    """The replica that had more WAL than the promoted one, and could have been promoted in its place."""
+    best = trial.choices.get("labkit")
+    behind = {row.node: row.behind_best_bytes or 0 for row in trial.decision}
+    return best if best in behind and behind[best] < behind.get(trial.new, 0) else None
 
 
 def _too_early(run: Run, step: Step) -> RunUnreadable:
@@ -256,7 +264,10 @@ def validity(run: Run) -> list[str]:
     """What makes the run worthless as a proof, or proves something wrong; a loss that replication allows is neither."""
     block = facts(run)
     judged = _promoted(run)
-    fine = judged.verdict == "true" or audit.allowed(judged, block.replication)
+    other = audits(run).get("other") if passed_over(block) else None
+    # Where the replica that was passed over had every row, the promise was kept, and given up by the choice.
+    promised = Replication() if other is not None and other.verdict == "true" else block.replication
+    fine = judged.verdict == "true" or audit.allowed(judged, promised)
     return [] if fine else [f"the audit {VERDICT_WORDS[judged.verdict]}: {judged.reason}"]
 
 

@@ -86,9 +86,15 @@ def _story(trial: TrialSteps, last: Step, writers: Writers, servers: tuple[Serve
         return (bad(f"{old} is gone."), " Nobody can write."), (told,)
     new = trial.new.name
     if not _reached(last, steps.PROMOTE):
-        return (strong(f"{new} is chosen."), " No replica has received more."), _behind(trial)
+        return _choice(trial)
     if not _reached(last, steps.STOP_WRITING):
         is_followed = any(each.follows == new and each.wire == "whole" for each in servers)
+        if last is steps.REPOINT and (left := ", ".join(trial.failover.left_behind)):
+            why = " ".join(
+                f"{error.reason[:1].upper()}{error.reason[1:]}." for error in trial.failover.left_behind.values()
+            )
+            alone = "" if is_followed else f" New rows are on {new} alone."
+            return (f"{new} confirms {rate}, but ", bad(f"{left} cannot follow it.")), (why + alone,)
         if writers.per_s and last is steps.REPOINT and is_followed and not trial.trial.replication.promises:
             return (f"{new} has a replica again.",), ("The writers did not wait for that: no commit waits for one.",)
         if writers.per_s:
@@ -113,13 +119,16 @@ def _story(trial: TrialSteps, last: Step, writers: Writers, servers: tuple[Serve
     return (good("No confirmed row is lost.") if judged.verdict == "true" else bad(judged.reason),), checked
 
 
-def _behind(trial: TrialSteps) -> Phrase:
-    assert trial.failover.decision is not None
-    others = [row for row in trial.failover.decision.table() if row.node != trial.new.name and row.answers]
+def _choice(trial: TrialSteps) -> tuple[Phrase, Phrase]:
+    decision = trial.failover.decision
+    assert decision is not None
+    assert decision.chosen is not None
+    new = decision.chosen
+    more = {s.name: s.has - new.has for s in decision.survivors if s.name != new.name and s.answers and not s.stray}
     said = [
-        f"{row.node} has {count(row.behind_best_bytes, 'byte')} of WAL less."
-        if row.behind_best_bytes
-        else f"{row.node} has as much."
-        for row in others
+        f"{name} has {count(abs(n), 'byte')} of WAL {'more' if n > 0 else 'less'}." if n else f"{name} has as much."
+        for name, n in more.items()
     ]
-    return (" ".join(said),)
+    is_behind = any(n > 0 for n in more.values())
+    verdict = bad(" Another replica has received more.") if is_behind else " No replica has received more."
+    return (strong(f"{new.name} is chosen."), verdict), (" ".join(said),)

@@ -15,7 +15,7 @@ from labkit.errors import ClusterError
 from labkit.experiments.failover.parameters import LosesPrimary
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
-from labkit.lab.failover import faults, ghosts, readback, rejoining
+from labkit.lab.failover import faults, ghosts, readback, rejoining, rules
 from labkit.lab.failover.fault import PrimaryFault
 from labkit.lab.failover.policy import Policy
 from labkit.lab.failover.steps import FailoverSteps
@@ -126,9 +126,9 @@ class TrialSteps:
                 known["sessions"] = watch.take_sessions()
         self._failover = FailoverSteps(self.cluster, self.old, self.trial.policy, log=self._noted.event, **known)
 
-    def decide(self, *, accept_data_loss: bool = False) -> None:
-        if accept_data_loss:
-            self.failover.policy = dataclasses.replace(self.failover.policy, accept_data_loss=True)
+    def decide(self, *, to: str | None = None, accept_data_loss: bool = False) -> None:
+        accepted = accept_data_loss or self.trial.policy.accept_data_loss
+        self.failover.policy = dataclasses.replace(self.failover.policy, accept_data_loss=accepted, to=to)
         self.failover.decide()
 
     def route(self) -> None:
@@ -194,6 +194,9 @@ class TrialSteps:
             self._noted.views["old"] = (self.old.name, own[0], own[1])
             readback.record(self.run, self.trial.block, "old", *self._noted.views["old"])
             self.facts = self.facts.changed(views=list(self._noted.views), ghosts=rows)
+        for ahead in rules.ahead_of(decision.chosen, decision.survivors):
+            if ahead.name in self.failover.left_behind and rules.may_be_promoted(ahead):  # it was passed over
+                rejoining.rejoin(self.cluster, self.cluster.node(ahead.name), self.new, deadline_s=_DEADLINE_S)
         how = rejoining.rejoin(self.cluster, self.old, self.new, self.trial.replication, _DEADLINE_S, self._noted.event)
         self.cluster.wait_for_catchup(_DEADLINE_S)
         self.facts = self.facts.changed(rejoined=how, back_ns=self.run.now_ns())
@@ -248,4 +251,6 @@ class TrialSteps:
         """The survivors that were not promoted and replay at once, with what each has received."""
         assert self.failover.decision is not None
         survivors = [s for s in self.failover.decision.survivors if not s.replay_paused and not s.delayed]
+        if self.failover.policy.to:  # the one that would have been chosen comes first
+            survivors.sort(key=lambda s: -s.has)
         return [(self.cluster.node(s.name), s.received) for s in survivors if s.answers and s.name != self.new.name]

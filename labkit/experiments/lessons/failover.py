@@ -35,7 +35,9 @@ def lost(run: Run) -> Said:
         return Said(None, f"It is unknown, because {judged.reason}.")
     waited, gone = trial.replication.promises, len(judged.lost)
     said = f"{count(judged.acknowledged or 0, 'confirmed row was', 'confirmed rows were')} looked up on {trial.new}. "
-    if gone:
+    if gone and (better := findings.passed_over(trial)):
+        said += f"You chose it although {better} had received more, and {gone:,} had never reached it."
+    elif gone:
         said += "Commits were to wait for a replica, yet " if waited else "No commit waited for a replica, and "
         said += f"{gone:,} never reached {trial.new}."
     elif waited:
@@ -51,9 +53,22 @@ def lost(run: Run) -> Said:
     return Said(gone, said)
 
 
-def _lost_with_the_other(run: Run) -> Said:
-    """Confirmed rows that the replica which was not promoted lacked."""
+def _lost_with_the_better(run: Run) -> Said:
+    """Confirmed rows that the replica with the most WAL lacked, whether it was promoted or not."""
     trial, other = findings.facts(run), findings.audits(run).get("other")
+    if not (better := findings.passed_over(trial)):
+        return lost(run)
+    if other is None or other.verdict == "unknown":
+        return Said(None, f"You chose {trial.new}, and {better} could not be read.")
+    said = f"That would have been {better}, but you chose {trial.new}."
+    return Said(len(other.lost), f"{said} The rows that {trial.old} had confirmed were looked up on {better} too.")
+
+
+def _lost_with_the_other(run: Run) -> Said:
+    """Confirmed rows that the replica with less WAL lacked, whether it was promoted or not."""
+    trial, other = findings.facts(run), findings.audits(run).get("other")
+    if findings.passed_over(trial):
+        return lost(run)
     if other is None or other.verdict == "unknown":
         return Said(None, "No other replica could be read.")
     more = len(other.lost) - len(findings.audits(run)["promoted"].lost)
@@ -76,7 +91,9 @@ LESSON = Lesson(
             unit="ms",
             parameter="expect_outage_ms",
         ),
-        Question("How many confirmed rows are lost if you choose the better replica?", lost, unit="rows"),
+        Question(
+            "How many confirmed rows are lost if you choose the better replica?", _lost_with_the_better, unit="rows"
+        ),
         Question("And how many if you choose the other one?", _lost_with_the_other, unit="rows"),
     ),
     quick_s=15,

@@ -20,11 +20,12 @@ Task: TypeAlias = "Exercise | RunExercise"
 
 @cache
 def every() -> Mapping[str, Task]:
-    """By name; lesson by lesson, the easier one first."""
+    """By name; lesson by lesson, the easier one first, unless its lesson has just answered it."""
     from labkit.experiments.run_exercises import RUN_EXERCISES  # with pandas
 
-    def place(task: Task) -> tuple[str, int, int]:
-        return task.lesson, get_args(Difficulty).index(task.guide.difficulty), task.guide.minutes
+    def place(task: Task) -> tuple[str, bool, int, int]:
+        repeats = not isinstance(task, Exercise) and task.repeats
+        return task.lesson, repeats, get_args(Difficulty).index(task.guide.difficulty), task.guide.minutes
 
     both: list[Task] = [*EXERCISES.values(), *RUN_EXERCISES.values()]
     return {task.name: task for task in sorted(both, key=place)}

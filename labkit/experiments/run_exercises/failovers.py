@@ -198,6 +198,7 @@ EXERCISES = (
     ),
     RunExercise(
         name="predict-the-cost",
+        repeats=True,
         task="How many times as long does a commit take that waits for a replica? Say it before the run "
         "(`expect_times`). The extra time may be off by a factor of two: if it is 1.4, then 1.2 to 1.8 are right.",
         experiment="quorum-commit",
@@ -220,6 +221,7 @@ EXERCISES = (
     ),
     RunExercise(
         name="promote-the-other",
+        repeats=True,
         task="With `fault=kill-one-behind`, one replica is cut off before the primary dies. The failover promotes the "
         "one that has received most. How many confirmed rows would have been lost with the other one?",
         experiment="failover",

@@ -62,6 +62,8 @@ class RunExercise:
     parameters: tuple[str, ...] = ()
     caution: str = ""
     lesson: str = ""  # the notebook that sets it, where that is not the one of its experiment
+    repeats: bool = False
+    """It asks what its lesson has just answered, so the lesson's other exercise comes first."""
 
     def judge_own(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[Point]]:
         """The run that is meant where none is named, and its points. Raises RunError if no run can be judged.

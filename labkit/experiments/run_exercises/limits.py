@@ -97,7 +97,7 @@ EXERCISES = (
     RunExercise(
         name="say-what-grew",
         task="Just above the highest rate that holds, the p99 latency is too long. What makes up most of it: the "
-        "query, or waiting for a connection? Answer query or connection.",
+        "query, or the wait until it is sent on a connection? Answer query or connection.",
         experiment="max-throughput",
         check=word(
             "most of it is the {}",
@@ -106,18 +106,20 @@ EXERCISES = (
             "Compare the time of the query with the whole latency, at the lowest rate that failed.",
         ),
         answer=("PART",),
+        caution="The wait counts from when a request was due. On a busy machine the load generator itself may be "
+        "late, and then a request waits although a connection is free.",
         worksheet=worksheets.trial_times,
         guide=Guide(
             difficulty="medium",
             minutes=3,
-            hint="Latency is the wait for a connection plus the query. Find the lowest rate that failed above "
+            hint="Latency is the wait until a request is sent, plus the query. Find the lowest rate that failed above "
             "the one that holds, and compare the two times there.",
             explanation="Requests that arrive at a rate do not slow down when the server does. Once they come about "
             "as fast as they are answered, they queue for a connection, and that wait can grow without limit while "
             "each query takes as long as before. If the query itself grew, the queue is inside the server, where too "
             "many connections share the CPU or a lock.",
             solution="Just above the rate that holds, divide the p99 of the query by the p99 of the whole latency. "
-            "Above a half it is the query; below, the wait for a connection.",
+            "Above a half it is the query; below, the wait until it is sent.",
         ),
     ),
     RunExercise(

@@ -101,16 +101,19 @@ def decide(
     primary_lsn: int | None = None,
     max_lag_bytes: int = Policy.max_lag_bytes,
     evidence: Evidence | None = None,
+    to: str | None = None,
 ) -> Decision:
     """Choose among all replicas the dead primary had, those that do not answer included.
 
-    `replication` is what the primary promised, `primary_lsn` its last known position.
+    `replication` is what the primary promised, `primary_lsn` its last known position. `to` is judged in place of the
+    best one.
     """
     known = evidence or Evidence()
     choices = {manager: rule(survivors, primary_lsn, replication) for manager, rule in RULES.items()}
-    chosen = rules.best(survivors)
+    best = rules.best(survivors)
+    chosen = best if to is None else rules.best(s for s in survivors if s.name == to)
     if chosen is None:
-        impossible, remedies = _nobody(survivors)
+        impossible, remedies = _nobody(survivors) if best is None else _not_that(str(to), best)
         return Decision(None, tuple(survivors), choices, (), impossible, remedies, primary_lsn)
     promised = known.promised or (replication,)
     behind = max(0, primary_lsn - chosen.has) if primary_lsn is not None else 0
@@ -126,13 +129,15 @@ def decide(
         reason = f"{chosen.name} is {behind:,} bytes of WAL behind the last known position of the primary"
         refusals.append(Rule.PROOF.refuses(f"{reason}, allowed are {max_lag_bytes:,} (max_lag_bytes)"))
     if refusals and loss is not None:
-        refusals.append(f"a failover would lose what only the primary has, {loss}")
+        what = "what only the primary has" if chosen is best else f"what {chosen.name} lacks"
+        refusals.append(f"a failover would lose {what}, {loss}")
     if known.rivals:
         refusals = [*refusals, rules.rivalled(known.rivals)]
         loss = Loss(0, node=" or ".join(sorted({*known.rivals, *([loss.node] if loss else [])})))
     missing = [s.name for s in survivors if not s.answers]
     helps = [advice("start the old primary again")] if old else []
     helps += [advice(f"start {' and '.join(missing)}")] if refusals and missing else []
+    helps += [advice(f"choose {best.name}")] if refusals and best and best.has > chosen.has else []
     return Decision(
         chosen, tuple(survivors), choices, tuple(refusals), (), tuple(helps), primary_lsn, loss, unconfirmed
     )
@@ -163,6 +168,11 @@ def _nobody(survivors: Sequence[SurveyedReplica]) -> tuple[tuple[str, ...], tupl
     helps = [s.resumes("makes it eligible") for s in there if s.replay_paused]
     helps += [advice(f"raise the priority of {s.name}") for s in there if s.priority <= 0]
     return (Rule.PROMOTED.refuses(f"no replica is eligible ({reasons})"),), tuple(helps)
+
+
+def _not_that(name: str, best: SurveyedReplica) -> tuple[tuple[str, ...], tuple[Remedy, ...]]:
+    reason = f"{name} is not eligible: it does not answer, its replay is paused, or its priority is 0"
+    return (Rule.PROMOTED.refuses(reason),), (advice(f"choose {best.name}"),)
 
 
 def _labkit(survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication) -> str | None:

@@ -100,10 +100,10 @@ class OldPrimary:
         """The timelines of it and of all other nodes."""
         return max(self._timeline or 1, *(survivor.timeline or 1 for survivor in survivors))
 
-    def judge(self, survivors: Sequence[SurveyedReplica], max_lag_bytes: int) -> Decision:
+    def judge(self, survivors: Sequence[SurveyedReplica], max_lag_bytes: int, to: str | None = None) -> Decision:
         """Which of them may take its place."""
         assert self.promised is not None
-        return candidates.decide(survivors, self.promised, self.lsn, max_lag_bytes, self._evidence)
+        return candidates.decide(survivors, self.promised, self.lsn, max_lag_bytes, self._evidence, to)
 
     def judge_promoted(self, decision: Decision, promoted: sql.Connection, *, by_hand: bool) -> Decision:
         """What is lost with a node that is a primary already, counted from where the two timelines part.

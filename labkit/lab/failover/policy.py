@@ -21,6 +21,7 @@ class Policy:
         deadline_s: of each step.
         old_returns: the old primary is brought back at once, as in a switchover: commits wait for it if they need it.
         fences: without it the old primary is left as it is, and is a second primary as soon as it answers again.
+        to: the replica to promote, in place of the one that has the most.
     """
 
     max_lag_bytes: int = 16 * MIB
@@ -30,3 +31,4 @@ class Policy:
     deadline_s: float = 30.0
     old_returns: bool = False
     fences: bool = True
+    to: str | None = None

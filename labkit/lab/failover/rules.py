@@ -168,7 +168,10 @@ def doubts(
         where = f"{silent}, so the only copy of one may be there" if missing else "so they may be nowhere else"
         waited = f"commits waited for {least}" if least.promises else "some commits may have waited for no replica"
         found.append(f"the quorum cannot be proven: {waited}, and {where}")
-    if ahead := ahead_of(chosen, survivors):
+    ahead = ahead_of(chosen, survivors)
+    if better := best(ahead):
+        found.append(f"{chosen.name} has {count(better.has - chosen.has, 'byte')} of WAL less than {better.name}")
+    elif ahead:
         paused = [s.why_paused for s in ahead if s.replay_paused]
         found.append(
             f"{chosen.name} is the best that may be promoted, but {', '.join(s.name for s in ahead)} has "

@@ -335,7 +335,7 @@ class FailoverSteps:
         self.primary_lsn, self.replication = self._known.lsn, self._known.promised
 
     def _judge(self) -> Decision:
-        decision = self._known.judge(self._survivors, self.policy.max_lag_bytes)
+        decision = self._known.judge(self._survivors, self.policy.max_lag_bytes, self.policy.to)
         if self._promoted is None:
             return candidates.as_begun(decision, self._note_on_disk.promoting)
         by_hand = self._promoted.name != self._note_on_disk.promoting

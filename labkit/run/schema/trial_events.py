@@ -131,7 +131,9 @@ class Decide(StepTaken):
 
     def says(self) -> str:
         overridden = [f"overridden: {reason}" for reason in self.refusals]
-        lost = [f"lost: {self.loss}, which only the old primary has"] if self.loss else []
+        is_behind = any(row.node == self.chosen and row.behind_best_bytes for row in self.table)
+        which = f"{self.chosen} lacks" if is_behind else "only the old primary has"
+        lost = [f"lost: {self.loss}, which {which}"] if self.loss else []
         others = [f"{manager} {name or 'none'}" for manager, name in self.choices.items()]
         rules = f"; by each rule: {', '.join(others)}" if others else ""
         return "\n".join([f"{self.chosen} is chosen{rules}", *lost, *overridden])
