@@ -90,5 +90,5 @@ LESSON = Lesson(
         "interventions_s": 0,
     },
     picture=functools.partial(picture, promise=False),
-    sample="bda1f1",
+    sample="f6a087",
 )
