@@ -29,7 +29,7 @@ CLICKS: Mapping[str, Sequence[str]] = {"00": ("pull the plug", "takes over")}
 """By lesson: the words of what a student clicks in its playground, each as soon as the page offers it."""
 _SET = {"shown", "parameters"}
 """The tags of cells in which parameters are set."""
-_PICTURE = """deep(".jp-OutputArea", "img, svg, canvas")
+_PICTURE = """deep(".jp-OutputArea", "img, svg:not(.chart, .wires), svg.wires:has(path), canvas, .lk")
     .some(each => each.checkVisibility() && each.getBoundingClientRect().width > 200)"""
 
 
