@@ -179,13 +179,17 @@ def columns(blocks: Sequence[LoadBlock], colours: Mapping[str, str]) -> str:
     scale, width = _Scale.linear(rates), (_WIDTH - _LEFT) / max(len(blocks), _COLUMNS[0])
     title = f"{blocks[-1].workload} · round {blocks[-1].round + 1}"
     body = f'<text x="8" y="16" font-weight="bold">{escape(title)}</text>'
-    body += _legend([block.arm for block in blocks], colours) + _panel(_TOP, "requests/s", [], scale, colours, (0, 1))
+    body += _panel(_TOP, "requests/s", [], scale, colours, (0, 1))
     for place, (block, rate) in enumerate(zip(blocks, rates, strict=True)):
         high = scale.height(rate) * _HEIGHT
         at = f'x="{_LEFT + place * width:.1f}" y="{_TOP + _HEIGHT - high:.1f}" width="{0.8 * width:.1f}"'
         said = f"<title>{escape(block.workload)}, {escape(block.arm)}: {rate:,.0f}/s</title>"
         body += f'<rect {at} height="{high:.1f}" fill="{colours[block.arm]}">{said}</rect>'
-    return _framed(body, _TOP + _HEIGHT + 10)
+    arms, y = list(dict.fromkeys(block.arm for block in blocks)), _TOP + _HEIGHT
+    for first in range(0, len(arms), 2):  # more of their names do not fit a line
+        y += 18
+        body += _legend(arms[first : first + 2], colours, y)
+    return _framed(body, y + 10)
 
 
 def _framed(body: str, height: int) -> str:
@@ -202,9 +206,9 @@ def _heading(now: ShownBlock, arms: Sequence[str], colours: Mapping[str, str]) -
     return text + _legend(arms, colours)
 
 
-def _legend(arms: Sequence[str], colours: Mapping[str, str]) -> str:
+def _legend(arms: Sequence[str], colours: Mapping[str, str], y: int = 34) -> str:
     spans = "".join(f'<tspan fill="{colours[arm]}">━ {escape(arm)}  </tspan>' for arm in dict.fromkeys(arms))
-    return f'<text x="8" y="34" xml:space="preserve">{spans}</text>'
+    return f'<text x="8" y="{y}" xml:space="preserve">{spans}</text>'
 
 
 _Lines = Sequence[tuple[ShownBlock, Mapping[int, float]]]
