@@ -77,7 +77,7 @@ LESSON = Lesson(
         ),
         Question("A commit hangs, and you cancel it. Is the row there?", _cancelled, choices=(_YES, _NO)),
     ),
-    quick_s=35,
+    quick_s=45,
     # Many short rounds: the range of three is too wide to show a cost of a fifth.
     quick={"modes": "async,ANY 1", "rounds": 6, "block_s": 0.3, "warmup_s": 0.1},
 )

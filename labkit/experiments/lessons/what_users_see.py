@@ -103,6 +103,6 @@ LESSON = Lesson(
             choices=(_YES, _NO),
         ),
     ),
-    quick_s=25,
+    quick_s=30,
     picture=_picture,
 )

@@ -84,7 +84,7 @@ LESSON = Lesson(
         Question("And how many times as many when all servers share the machine's CPU?", _shared, unit="times"),
         Question("When will more of the machine's CPU be idle?", _left, choices=(_SHARED, _LIMITED)),
     ),
-    quick_s=50,
+    quick_s=40,
     quick={
         "users": 20_000,
         "arms": f"{PRIMARY_ONLY},{REPLICAS}",

@@ -97,6 +97,6 @@ LESSON = Lesson(
         Question("What takes longest?", _longest, choices=(_NOTICE, _CHOOSE, _PROMOTE)),
         Question("Commits wait for one replica. Are confirmed rows lost?", _lost, choices=(_YES, _NO)),
     ),
-    quick_s=70,
+    quick_s=60,
     quick={"manager": "labkit,patroni", "faults": "node-killed", "modes": "ANY 1", "before_s": 1, "after_s": 1},
 )
