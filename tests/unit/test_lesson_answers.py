@@ -7,7 +7,7 @@ import pytest
 import labkit
 from labkit.experiments.durability_matrix import findings
 from labkit.experiments.lessons import durability_matrix, your_own_queries
-from labkit.experiments.teaching.declared import Said
+from labkit.experiments.teaching.declared import Told
 from labkit.experiments.teaching.guesses import Reply
 from labkit.lab.playground.quests import QuestBoard
 from labkit.lab.playground.settings import Settings
@@ -17,7 +17,7 @@ from labkit.picture import Readers, Writers
 
 @pytest.mark.parametrize(("guess", "was", "close"), [("100", 82, False), ("90", 82, True), ("100", 97, True)])
 def test_no_difference_is_not_close_to_a_clear_one(guess: str, was: float, close: bool) -> None:
-    assert Reply(your_own_queries.LESSON.questions[0], guess, Said(was, "")).hit == close
+    assert Reply(your_own_queries.LESSON.questions[0], guess, Told(was, "")).hit == close
 
 
 @pytest.mark.parametrize("kept", ["losing == 0", "mode == 'async'", "mode == 'ANY 1' and level == 'on'"])

@@ -16,7 +16,7 @@ from labkit.experiments import by_name, cells
 from labkit.experiments.paired import in_round
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.sides import sides_of
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.names import PRIMARY_ONLY
 from labkit.progress import Progress, watched
 from labkit.run.store import Run
@@ -83,34 +83,34 @@ def _changed(a: Side, b: Side) -> list[str]:
     return [str(name) for name in compare.parameters(a, b)["parameter"]]
 
 
-def _spread(a: Side, b: Side) -> Said:
+def _spread(a: Side, b: Side) -> Told:
     _, of_a, of_b = _rates(a, b)
     alike = max([of_a, of_b], key=len) if _changed(a, b) else of_a + of_b
     if len(alike) < 2 or not min(alike) or compare.mixed(a, b):
-        return Said(None, "It has no two runs with the same parameters.")
+        return Told(None, "It has no two runs with the same parameters.")
     ends = f"the slowest answered {digits.figure(min(alike))} a second and the fastest {digits.figure(max(alike))}"
     said = f"Of {len(alike)} runs with the same parameters, {ends}. Only the moment differed."
-    return Said(100 * (max(alike) / min(alike) - 1), said)
+    return Told(100 * (max(alike) / min(alike) - 1), said)
 
 
-def _first_two(a: Side, b: Side) -> Said:
+def _first_two(a: Side, b: Side) -> Told:
     _, (before, *_), (after, *_) = _rates(a, b)
     if not before:
-        return Said(None, "The first run of A answered nothing.")
+        return Told(None, "The first run of A answered nothing.")
     changed = _changed(a, b)
     said = f'Somebody who stops there reports "{digits.change(after / before - 1)} with B".'
     why = f" {count(len(changed), 'parameter differs', 'parameters differ')}, but so does the moment."
-    return Said(100 * abs(after / before - 1), said + (why if changed else " But no parameter differs."))
+    return Told(100 * abs(after / before - 1), said + (why if changed else " But no parameter differs."))
 
 
-def _shown(a: Side, b: Side) -> Said:
+def _shown(a: Side, b: Side) -> Told:
     found = two_runs.answer(a, b)
     if found.short == "cannot tell":
-        return Said(_NO, f"{found.heading} That is no proof that they are the same.")
+        return Told(_NO, f"{found.heading} That is no proof that they are the same.")
     if all(row.shows == "nothing" for row in found.rows):
-        return Said(_NO, f"{found.heading} A difference counts only if it stands out from that between like runs.")
+        return Told(_NO, f"{found.heading} A difference counts only if it stands out from that between like runs.")
     alarm = " No parameter differs: a 95 % range misses once in 20, and machines drift." * (not _changed(a, b))
-    return Said(_YES, found.heading + alarm)
+    return Told(_YES, found.heading + alarm)
 
 
 def _picture(a: Side, b: Side) -> Chart | None:

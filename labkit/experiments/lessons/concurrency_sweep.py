@@ -12,7 +12,7 @@ from labkit.analysis.charts.markup import arm_tones
 from labkit.analysis.words import arm_words
 from labkit.experiments.concurrency_sweep import findings
 from labkit.experiments.concurrency_sweep.answer import NEARLY
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.names import PRIMARY_ONLY
 from labkit.run.store import Run
 from labkit.units import count
@@ -32,36 +32,36 @@ def _enough(levels: pd.DataFrame) -> int:
     return int(rates.index[rates >= NEARLY * rates.max()].min())
 
 
-def _plateau(run: Run) -> Said:
+def _plateau(run: Run) -> Told:
     levels = _first_arm(run)
     rates, enough, most = levels["requests_per_s"], _enough(levels), int(levels.index.max())
     if enough == most:
-        return Said(None, f"Throughput was still rising at {count(most, 'user')}, the most that were tried.")
+        return Told(None, f"Throughput was still rising at {count(most, 'user')}, the most that were tried.")
     got = [f"{digits.figure(float(rates.loc[users]))} answers a second" for users in (enough, most)]
-    return Said(
+    return Told(
         enough, f"Of the numbers tried, {enough:,} was the first to do so, with {got[0]}. {most:,} got {got[1]}."
     )
 
 
-def _latency(run: Run) -> Said:
+def _latency(run: Run) -> Told:
     levels = _first_arm(run)
     fewer, most = map(int, levels.index[-2:])
     if _enough(levels) > fewer:
-        return Said(None, "Too few numbers of users were measured beyond that point.")
+        return Told(None, "Too few numbers of users were measured beyond that point.")
     before, after = map(float, levels["mean_ms"].iloc[-2:])
     said = f"From {fewer:,} to {most:,} users the mean went from {digits.duration(before)} to {digits.duration(after)}."
     law = "Users = answers per second × time of a request. If the answers stay, the time must follow the users."
-    return Said((after / before) ** (1 / math.log2(most / fewer)), f"{said} {law}")
+    return Told((after / before) ** (1 / math.log2(most / fewer)), f"{said} {law}")
 
 
-def _left(run: Run) -> Said:
+def _left(run: Run) -> Told:
     rates = _first_arm(run)["requests_per_s"]
     most, connections = int(rates.index.max()), run.parameter("connections", int)
     best = int(rates.index[int(rates.argmax())])
     said = f"The best was {digits.figure(float(rates.max()))} a second, with {count(best, 'user')}."
     if most > connections:
         said += f" Of {most:,} users, no more than {connections} are in the database at once: the pool shields it."
-    return Said(100 * float(rates.iloc[-1] / rates.max()), said)
+    return Told(100 * float(rates.iloc[-1] / rates.max()), said)
 
 
 def _picture(run: Run) -> Chart:

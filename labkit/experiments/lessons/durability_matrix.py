@@ -9,17 +9,17 @@ from labkit.analysis.frames.cells import waiting
 from labkit.analysis.statistics.intervals import share_at_most
 from labkit.experiments.durability_matrix import findings
 from labkit.experiments.durability_matrix.findings import KINDS
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.run.store import Run
 from labkit.units import count
 
 _NONE, _UNWAITED, _ALSO_WAITED = "none", "only those that wait for no replica", "also those that wait for one"
 
 
-def _losers(run: Run) -> Said:
+def _losers(run: Run) -> Told:
     every = findings.cells(run)
     if not every["judged"].any():
-        return Said(None, "No trial could be checked.")
+        return Told(None, "No trial could be checked.")
     waits = waiting(every)
     kinds = {True: every[waits], False: every[~waits]}
     said = " ".join(
@@ -28,35 +28,35 @@ def _losers(run: Run) -> Said:
         if of["judged"].any()
     )
     if kinds[True]["losing"].any():
-        return Said(_ALSO_WAITED, said)
+        return Told(_ALSO_WAITED, said)
     if not all(of["judged"].any() for of in kinds.values()):
-        return Said(None, f"{said} It takes trials of commits that wait, and of commits that do not.")
+        return Told(None, f"{said} It takes trials of commits that wait, and of commits that do not.")
     if not every["losing"].any():
-        return Said(None, f"{said} Nothing promises that of those that do not wait: try `kill-all-behind`.")
-    return Said(_UNWAITED, said)
+        return Told(None, f"{said} Nothing promises that of those that do not wait: try `kill-all-behind`.")
+    return Told(_UNWAITED, said)
 
 
-def _price(run: Run) -> Said:
+def _price(run: Run) -> Told:
     quiet = findings.undisturbed(run).dropna(subset="commit_p50_ms")
     waits = waiting(quiet)
     if waits.all() or not waits.any():
-        return Said(None, "It takes undisturbed trials of commits that wait, and of commits that do not.")
+        return Told(None, "It takes undisturbed trials of commits that wait, and of commits that do not.")
     with_ms, without_ms = (float(of["commit_p50_ms"].median()) for of in (quiet[waits], quiet[~waits]))
-    return Said(
+    return Told(
         with_ms / without_ms,
         f"{digits.duration(with_ms)} instead of {digits.duration(without_ms)}, the medians of the trials. "
         "Lesson 10 measures it with a range.",
     )
 
 
-def _still_possible(run: Run) -> Said:
+def _still_possible(run: Run) -> Told:
     every = findings.cells(run)
     clean = every[(every["judged"] > 0) & (every["losing"] == 0)]
     if clean.empty:
-        return Said(None, "No setting came through without a loss.")
+        return Told(None, "No setting came through without a loss.")
     fewest = int(clean["judged"].min())
     enough = next(trials for trials in itertools.count(1) if share_at_most(0, trials) < 0.01)
-    return Said(
+    return Told(
         100 * share_at_most(0, fewest),
         f"That is all that {count(fewest, 'clean trial')} of one setting and fault can show, with 95 % confidence. To "
         f"get below 1 % takes {enough:,}. So rely on a setting because of how it works, and test it on a bad day.",

@@ -4,35 +4,35 @@ from __future__ import annotations
 
 from labkit.analysis.answers import digits
 from labkit.experiments.failover import findings
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.run.store import Run
 from labkit.units import count
 
 
-def outage(run: Run) -> Said:
+def outage(run: Run) -> Told:
     """In ms. By hand, the time between the steps is left out."""
     rto_ms = findings.facts(run).rto_ms
     if rto_ms is None:
-        return Said(None, "No row was confirmed before the fault or after it, so there is no gap to measure.")
+        return Told(None, "No row was confirmed before the fault or after it, so there is no gap to measure.")
     if run.parameters.get("by_hand"):
         took_ms = float(findings.steps(run)["took_ms"].sum())
-        return Said(
+        return Told(
             took_ms,
             "That is the steps alone, without noticing the fault and the writers' return. With you at the keyboard, "
             f"nobody could write for {digits.duration(rto_ms)}.",
         )
-    return Said(
+    return Told(
         rto_ms,
         "That is from the old primary's last row to the new one's first. In real life it takes longer: whoever "
         "watches the primary must first be sure that it is dead (lesson 14).",
     )
 
 
-def lost(run: Run) -> Said:
+def lost(run: Run) -> Told:
     """Confirmed rows that the new primary lacks."""
     trial, judged = findings.facts(run), findings.audits(run)["promoted"]
     if judged.verdict == "unknown":
-        return Said(None, f"It is unknown, because {judged.reason}.")
+        return Told(None, f"It is unknown, because {judged.reason}.")
     waited, gone = trial.replication.promises, len(judged.lost)
     said = f"{count(judged.acknowledged or 0, 'confirmed row was', 'confirmed rows were')} looked up on {trial.new}. "
     if gone and (better := findings.passed_over(trial)):
@@ -50,31 +50,31 @@ def lost(run: Run) -> Said:
         there = f"{len(judged.recovered):,}" if len(judged.recovered) else "none"
         said += f" For {count(unanswered, 'row')} the writer got no answer, and {there} of them survived."
         said += " Without an answer, a writer has to look: the row may be there or not."
-    return Said(gone, said)
+    return Told(gone, said)
 
 
-def _lost_with_the_better(run: Run) -> Said:
+def _lost_with_the_better(run: Run) -> Told:
     """Confirmed rows that the replica with the most WAL lacked, whether it was promoted or not."""
     trial, other = findings.facts(run), findings.audits(run).get("other")
     if not (better := findings.passed_over(trial)):
         return lost(run)
     if other is None or other.verdict == "unknown":
-        return Said(None, f"You chose {trial.new}, and {better} could not be read.")
+        return Told(None, f"You chose {trial.new}, and {better} could not be read.")
     said = f"That would have been {better}, but you chose {trial.new}."
-    return Said(len(other.lost), f"{said} The rows that {trial.old} had confirmed were looked up on {better} too.")
+    return Told(len(other.lost), f"{said} The rows that {trial.old} had confirmed were looked up on {better} too.")
 
 
-def _lost_with_the_other(run: Run) -> Said:
+def _lost_with_the_other(run: Run) -> Told:
     """Confirmed rows that the replica with less WAL lacked, whether it was promoted or not."""
     trial, other = findings.facts(run), findings.audits(run).get("other")
     if findings.passed_over(trial):
         return lost(run)
     if other is None or other.verdict == "unknown":
-        return Said(None, "No other replica could be read.")
+        return Told(None, "No other replica could be read.")
     more = len(other.lost) - len(findings.audits(run)["promoted"].lost)
     if more > 0:
-        return Said(len(other.lost), f"Choosing {trial.new} saved {count(more, 'row')}. So ask every replica first.")
-    return Said(len(other.lost), f"This time it was as good as {trial.new}. One knows that only after asking both.")
+        return Told(len(other.lost), f"Choosing {trial.new} saved {count(more, 'row')}. So ask every replica first.")
+    return Told(len(other.lost), f"This time it was as good as {trial.new}. One knows that only after asking both.")
 
 
 LESSON = Lesson(

@@ -6,34 +6,34 @@ from labkit.analysis.answers import digits
 from labkit.analysis.statistics.intervals import most_by_chance
 from labkit.checkers.comparisons import CLOSED, OPEN
 from labkit.experiments.measuring_honestly import answer, findings
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.run.store import Run
 from labkit.units import count
 
 
-def _p99(run: Run, arm: str) -> Said:
+def _p99(run: Run, arm: str) -> Told:
     if (when := findings.stall(run, arm)) is None:
-        return Said(None, "The stall did not fall into the measured part.")
+        return Told(None, "The stall did not fall into the measured part.")
     load, stall_ms = findings.headline(run).set_index("arm").loc[arm].to_dict(), 1e3 * (when[1] - when[0])
     slow, every = findings.slower(run, arm, answer.SLOW * stall_ms), int(load["requests"])
     said = f"The server stalled for {digits.duration(stall_ms)}, and {slow:,} of {every:,} requests were slow"
     said += f": {digits.percent(slow / every)}."
     if slow < every / 100:
         why = " A user who waits sends nothing." * (arm == CLOSED)
-        return Said(load["p99_ms"], f"{said}{why} The p99 ignores the slowest 1 %, and with them the stall.")
+        return Told(load["p99_ms"], f"{said}{why} The p99 ignores the slowest 1 %, and with them the stall.")
     why = " Requests kept coming, and each had to wait for the stall's end." * (arm == OPEN)
-    return Said(load["p99_ms"], f"{said}{why} That is at least 1 %, so the p99 shows it.")
+    return Told(load["p99_ms"], f"{said}{why} That is at least 1 %, so the p99 shows it.")
 
 
-def _false_alarms(run: Run) -> Said:
+def _false_alarms(run: Run) -> Told:
     same = findings.self_comparisons(run)
     if same.empty:
-        return Said(None, "No comparison of the server with itself was finished.")
+        return Told(None, "No comparison of the server with itself was finished.")
     wrong = int(same["differs"].sum())
     said = f"It was {wrong} of {count(len(same), 'comparison')}."
     if wrong > most_by_chance(len(same)):
-        return Said(100 * wrong / len(same), f"{said} That is more than chance explains. Was the machine steady?")
-    return Said(
+        return Told(100 * wrong / len(same), f"{said} That is more than chance explains. Was the machine steady?")
+    return Told(
         100 * wrong / len(same), f"{said} A 95 % range misses once in 20: compare often, and you find something."
     )
 

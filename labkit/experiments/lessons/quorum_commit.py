@@ -6,7 +6,7 @@ from labkit.analysis.answers import changes, digits
 from labkit.analysis.frames.rows import each
 from labkit.experiments.quorum_commit import findings
 from labkit.experiments.quorum_commit.findings import ALONE
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.run.store import Run
 from labkit.units import all_of
 
@@ -14,24 +14,24 @@ _MODES, _ALL, _NONE = ("FIRST 1", "ANY 1", "ANY 2"), "all three", "none"
 _YES, _NO = "yes", "no"
 
 
-def _times(run: Run) -> Said:
+def _times(run: Run) -> Told:
     step = next((row for row in each(findings.steps(run)) if row.before == ALONE and row.low > 0), None)
     if step is None:
-        return Said(None, f"It takes three rounds of `{ALONE}` and of a setting that waits.")
+        return Told(None, f"It takes three rounds of `{ALONE}` and of a setting that waits.")
     within = digits.value_range(step.low, step.high)
     if step.low <= 1 <= step.high:
-        return Said(None, f"The rounds disagree: waiting took {within} times as long.")
+        return Told(None, f"The rounds disagree: waiting took {within} times as long.")
     alone, waiting = (digits.duration(changes.typical(findings.paired(run)[name])) for name in (ALONE, step.after))
-    return Said(
+    return Told(
         step.ratio,
         f"{alone} became {waiting} with `{step.after}` (range: {within} times). A network adds its round trip.",
     )
 
 
-def _hang(run: Run) -> Said:
+def _hang(run: Run) -> Told:
     one = [commit for commit in run.record.demonstrations if len(commit.stopped) == 1]
     if not one:
-        return Said(None, "The run ended before a replica was stopped.")
+        return Told(None, "The run ended before a replica was stopped.")
     hung, went_on = ([c.mode for c in one if (c.commit_ms is None) == hangs] for hangs in (True, False))
     deadline = digits.duration(1e3 * run.parameter("deadline_s", float))
     said = [f"With {all_of(hung)} a commit still waited after {deadline}."] if hung else []
@@ -41,16 +41,16 @@ def _hang(run: Run) -> Said:
             "Had the first replica hung instead, `FIRST 1` would have waited until the primary gave it up, by default "
             "after a minute (`wal_sender_timeout`)."
         ]
-    return Said(all_of(hung) if hung and went_on else _ALL if hung else _NONE, " ".join(said))
+    return Told(all_of(hung) if hung and went_on else _ALL if hung else _NONE, " ".join(said))
 
 
-def _cancelled(run: Run) -> Said:
+def _cancelled(run: Run) -> Told:
     commit = next((commit for commit in run.record.demonstrations if commit.cancelled is not None), None)
     if commit is None:
-        return Said(None, "No waiting commit was cancelled in this run.")
+        return Told(None, "No waiting commit was cancelled in this run.")
     if not commit.on_primary:
-        return Said(_NO, "The primary did not have the row afterwards.")
-    return Said(
+        return Told(_NO, "The primary did not have the row afterwards.")
+    return Told(
         _YES,
         "The primary commits first, and then waits. The cancel ended only the wait: the client got a warning, and the "
         "row was on one server.",

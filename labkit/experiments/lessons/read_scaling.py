@@ -9,7 +9,7 @@ from labkit.analysis.answers import changes, digits
 from labkit.analysis.charts import Bar, Bars, Below, Chart
 from labkit.analysis.frames.host_cpu import account_of
 from labkit.analysis.frames.recorded import counted
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.names import PRIMARY_ONLY, REPLICAS
 from labkit.run.schema.answer import Row
 from labkit.run.store import Run
@@ -26,39 +26,39 @@ def _rows(run: Run) -> list[Row]:
     return rows
 
 
-def _times(run: Run) -> Said:
+def _times(run: Run) -> Told:
     row = _rows(run)[0]
     if row.change is None or row.low is None or row.high is None:
-        return Said(None, changes.no_range(len(row.rounds)))
+        return Told(None, changes.no_range(len(row.rounds)))
     between = f"between {digits.figure(1 + row.low, 3, math.floor)} and {digits.figure(1 + row.high, 3, math.ceil)}"
     if changes.gain([row]).shown == "nothing":
-        return Said(None, f"The rounds disagree: the replicas answered anything {between} times as much.")
+        return Told(None, f"The rounds disagree: the replicas answered anything {between} times as much.")
     rates = f"The primary alone answered {digits.figure(row.before)} reads a second, the replicas"
-    return Said(1 + row.change, f"{rates} {digits.figure(row.value)}. The true factor is probably {between}.")
+    return Told(1 + row.change, f"{rates} {digits.figure(row.value)}. The true factor is probably {between}.")
 
 
-def _waiting(run: Run) -> Said:
+def _waiting(run: Run) -> Told:
     share = float(frames.utilisation(run).set_index("arm").loc[[PRIMARY_ONLY], "wait_share"].iloc[0])
     if math.isnan(share):
-        return Said(None, "The wait for a connection was not recorded.")
+        return Told(None, "The wait for a connection was not recorded.")
     users, connections = (int(run.parameters[name] or 0) for name in ("vus", "connections"))
     spent = f"With the primary alone, {digits.percent(share)} of a read's time was spent in the queue."
     crowd = f" {count(users, 'user')} share {count(connections, 'connection')}, and each carries one read at a time."
-    return Said(_WORKING if share < 0.5 else _WAITING, spent + crowd * (users > connections))
+    return Told(_WORKING if share < 0.5 else _WAITING, spent + crowd * (users > connections))
 
 
-def _idle(run: Run) -> Said:
+def _idle(run: Run) -> Told:
     account = account_of(run, [block for block in counted(run) if block.arm == PRIMARY_ONLY])
     if account is None or not account.servers:
-        return Said(None, "It has no account of the servers' CPU.")
+        return Told(None, "It has no account of the servers' CPU.")
     idle, cores = account.idle / account.cores, count(account.cores, "core")
     used = f"Of {cores}, the servers used {digits.rough(sum(account.servers.values()))}"
     used += f" and the program that plays the users {digits.rough(account.generator)}."
     if account.disturbed:
         used += f" Other programs took {digits.rough(account.taken)}."
     if account.used_up:
-        return Said(100 * idle, f"{used} A replica on this machine brings no core along: it has to share these.")
-    return Said(100 * idle, f"{used} The primary was free to take what was left, so a replica here has no CPU to add.")
+        return Told(100 * idle, f"{used} A replica on this machine brings no core along: it has to share these.")
+    return Told(100 * idle, f"{used} The primary was free to take what was left, so a replica here has no CPU to add.")
 
 
 def picture(run: Run, *, promise: bool = True) -> Chart:

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from labkit.experiments.failover import findings
 from labkit.experiments.lessons.failover import lost, outage
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.run.store import Run
 from labkit.units import count
 
 _BY_NAME, _MOST_WAL, _LEAST_BUSY = "the first by name", "the one that has received most", "the least busy one"
 
 
-def _successor(run: Run) -> Said:
+def _successor(run: Run) -> Told:
     """Which replica had to take over, by what each had received."""
     trial = findings.facts(run)
     behind = {row.node: row.behind_best_bytes for row in trial.decision if row.node != trial.new and row.answers}
     others = [f"{name} had {count(by, 'byte')} less" if by else f"{name} had as much" for name, by in behind.items()]
     how = f"; {', '.join(others)}" if others else ", the only one that answered"
-    return Said(_MOST_WAL, f"Whatever had not reached the new primary is lost. {trial.new} took over{how}.")
+    return Told(_MOST_WAL, f"Whatever had not reached the new primary is lost. {trial.new} took over{how}.")
 
 
 LESSON = Lesson(

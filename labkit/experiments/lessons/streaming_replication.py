@@ -5,7 +5,7 @@ from __future__ import annotations
 from labkit.analysis.answers import digits
 from labkit.analysis.frames.rows import each
 from labkit.experiments.streaming_replication import findings
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.run.schema.events import Rebuilt, SlotStep
 from labkit.run.store import Run
 from labkit.units import MIB
@@ -14,7 +14,7 @@ _DEFAULT, _APPLY, _NONE = "on", "remote_apply", "none of them"
 _STOPS, _LOST, _KEPT = "the primary stops", "the replica cannot catch up", "the slot keeps it all the same"
 
 
-def _missed(run: Run) -> Said:
+def _missed(run: Run) -> Told:
     every = findings.differences(run)
     level = _DEFAULT if (every["level"] == _DEFAULT).any() else every["level"].iloc[0]
     rows = every[every["level"] == level]
@@ -22,29 +22,29 @@ def _missed(run: Run) -> Said:
     missed = reads - round(float((rows["visible_share"] * rows["commits"]).sum()))
     said = f"At the level `{level}`, {missed:,} of {reads:,} reads missed it"
     if not missed:
-        return Said(0, f"{said}. Only `{_APPLY}` promises that, and only of the replica that commits wait for.")
-    return Said(100 * missed / reads, f"{said}, for {digits.duration(float(rows['max_ms'].max()))} at most.")
+        return Told(0, f"{said}. Only `{_APPLY}` promises that, and only of the replica that commits wait for.")
+    return Told(100 * missed / reads, f"{said}, for {digits.duration(float(rows['max_ms'].max()))} at most.")
 
 
-def _promise(run: Run) -> Said:
+def _promise(run: Run) -> Told:
     every = findings.differences(run)
     waited_for = every[(every["level"] == _APPLY) & every["synchronous"]]
     if waited_for.empty:
-        return Said(None, f"This run did not try `{_APPLY}`.")
+        return Told(None, f"This run did not try `{_APPLY}`.")
     row = next(each(waited_for))
     found = f"On {row.node}, {round(row.visible_share * row.commits):,} of {row.commits:,} rows were found at once."
     if row.visible_share < 1:
-        return Said(_NONE, found)
-    return Said(_APPLY, f"It waits for the replay, `on` only for the disk. {found} Other replicas promise nothing.")
+        return Told(_NONE, found)
+    return Told(_APPLY, f"It waits for the replay, `on` only for the disk. {found} Other replicas promise nothing.")
 
 
-def _slot(run: Run) -> Said:
+def _slot(run: Run) -> Told:
     steps = findings.noted(run, SlotStep)
     kept = f"The slot kept {digits.figure(max(step.retained_bytes or 0 for step in steps) / MIB)} MiB"
     if steps[-1].wal_status != "lost":
-        return Said(None, f"{kept}, and the run ended before it was lost.")
+        return Told(None, f"{kept}, and the run ended before it was lost.")
     rebuilt = findings.noted(run, Rebuilt)[0]
-    return Said(
+    return Told(
         _LOST,
         f"{kept}, then the primary deleted that WAL. {rebuilt.node} had to be copied anew, which took "
         f"{digits.duration(1e3 * rebuilt.seconds)}; an archive of the WAL would have spared that. By default a slot "

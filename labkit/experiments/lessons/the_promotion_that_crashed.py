@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from labkit.experiments.promotion_crash import findings
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.run.schema import AttemptBlock
 from labkit.run.store import Run
 from labkit.units import count
@@ -18,34 +18,34 @@ def _crashes(run: Run) -> list[AttemptBlock]:
     return [block for block in findings.tried(run) if block.crashed]
 
 
-def _outcome(run: Run) -> Said:
+def _outcome(run: Run) -> Told:
     tried = _crashes(run) or findings.tried(run)
     if not tried:
-        return Said(None, "This machine or this user allows none of these set-ups.")
+        return Told(None, "This machine or this user allows none of these set-ups.")
     block = tried[0]
     where = f"Here {findings.MEANING[block.cause]}."
     if block.crashed:
-        return Said(_CRASHES, f"{where} A promotion ends by deleting that file, and stops the server if it cannot.")
-    return Said(_PROMOTES if block.promoted else _REFUSES, f"{where} The server kept running.")
+        return Told(_CRASHES, f"{where} A promotion ends by deleting that file, and stops the server if it cannot.")
+    return Told(_PROMOTES if block.promoted else _REFUSES, f"{where} The server kept running.")
 
 
-def _named(run: Run) -> Said:
+def _named(run: Run) -> Told:
     if not (crashes := _crashes(run)):
-        return Said(None, "Nothing crashed in this run.")
+        return Told(None, "Nothing crashed in this run.")
     block = crashes[0]
     line = next((line.split("  ")[-1] for line in block.log if _FILE in line), "")
     said = f"The log says: `{line}`. " if line else ""
-    return Said(
+    return Told(
         _NAMED.get((_FILE in block.client, bool(line)), _NEITHER),
         f"{said}A session is only told that some other process has died.",
     )
 
 
-def _foreseen(run: Run) -> Said:
+def _foreseen(run: Run) -> Told:
     if not (crashes := _crashes(run)):
-        return Said(None, "Nothing crashed in this run.")
+        return Told(None, "Nothing crashed in this run.")
     warned = sum(bool(block.preflight) for block in crashes)
-    return Said(
+    return Told(
         _YES if warned == len(crashes) else _NO,
         f"The preflight warned of {warned} of {count(len(crashes), 'crash', 'crashes')}. It looks for the file and "
         "tries to replace it, which takes the same right as deleting it.",

@@ -8,15 +8,15 @@ from labkit.analysis.answers import changes, digits
 from labkit.analysis.charts import Chart
 from labkit.experiments.service import answer, attribution, mutex
 from labkit.experiments.service.findings import PRIMARY, REPLICAS
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.run.store import Run
 
 _POOL, _QUERY, _HTTP = "waiting for a connection", "in the query", "in HTTP and on the way"
 
 
-def _where(run: Run) -> Said:
+def _where(run: Run) -> Told:
     if answer.time_bars(run) is None:
-        return Said(None, "The parts of the requests that were timed are missing, or do not add up to the latency.")
+        return Told(None, "The parts of the requests that were timed are missing, or do not add up to the latency.")
     parts = attribution.shares(run)
     mine = parts[(parts["workload"] == parts["workload"].iloc[0]) & (parts["arm"] == PRIMARY)].set_index("part")["ms"]
     whole, pool, query = float(mine.sum()), float(mine["pool"]), float(mine["query"])
@@ -24,25 +24,25 @@ def _where(run: Run) -> Said:
     said = ", ".join(f"{digits.duration(ms)} {where}" for where, ms in took.items())
     longest = max(took, key=took.__getitem__)
     ahead = " That does not clear the database: a request waits for those that hold the connections."
-    return Said(longest, f"With the primary alone a request spent {said}.{ahead * (longest == _POOL)}")
+    return Told(longest, f"With the primary alone a request spent {said}.{ahead * (longest == _POOL)}")
 
 
-def _replicas(run: Run) -> Said:
+def _replicas(run: Run) -> Told:
     row = changes.of_arms(run, REPLICAS, PRIMARY, "requests_per_s")[0]
     if row.change is None or changes.gain([row]).shown == "nothing":
-        return Said(None, "The rounds disagree too much.")
+        return Told(None, "The rounds disagree too much.")
     said = f"The primary alone gave {digits.figure(row.before)} a second, the replicas {digits.figure(row.value)}"
     same = " Every request still passes through the same one process of the service." * (row.shows != "better")
-    return Said(100 * row.change, f"{said} (range: {digits.range_of(row)} %).{same}")
+    return Told(100 * row.change, f"{said} (range: {digits.range_of(row)} %).{same}")
 
 
-def _lock(run: Run) -> Said:
+def _lock(run: Run) -> Told:
     if (pick_ns := mutex.slowest_pick_ns(run)) is None:
-        return Said(None, "No pick with a lock was timed.")
+        return Told(None, "No pick with a lock was timed.")
     needed_ns = mutex.claim().needed_ns
     pick, needed = digits.figure(pick_ns / 1e3, 2, math.ceil), digits.rough(needed_ns / 1e3)
     said = f"At most: a pick with a lock takes up to {pick} µs here, and that loss needs {needed} µs a request."
-    return Said(100 * min(pick_ns / needed_ns, 1), f"{said} Time a suspect before you blame it.")
+    return Told(100 * min(pick_ns / needed_ns, 1), f"{said} Time a suspect before you blame it.")
 
 
 def _picture(run: Run) -> Chart | None:

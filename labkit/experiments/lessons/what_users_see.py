@@ -9,7 +9,7 @@ from labkit.analysis.charts import Bar, Bars, Beside, Chart
 from labkit.analysis.frames.rows import each
 from labkit.checkers.comparisons import IN_TURN
 from labkit.experiments.read_consistency.rates import anomalies, costs, first_scenario
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.names import Anomaly
 from labkit.run.store import Run
 
@@ -26,39 +26,39 @@ def _on_primary(run: Run) -> dict[str, float]:
     return {row.policy: row.on_primary for row in each(first_scenario(costs(run)))}
 
 
-def _uncounted(policy: str) -> Said:
-    return Said(None, f"This run counted no reads with `{policy}`.")
+def _uncounted(policy: str) -> Told:
+    return Told(None, f"This run counted no reads with `{policy}`.")
 
 
-def _missed(run: Run) -> Said:
+def _missed(run: Run) -> Told:
     row = _by_policy(run, _OWN).get(IN_TURN)
     if row is None or not row.chances:
         return _uncounted(IN_TURN)
     said = f"With `{IN_TURN}`, {row.count:,} of {row.chances:,} reads missed the user's own write"
     if not row.count:
-        return Said(0, f"{said}. That is no promise: a replica that falls behind brings it back.")
-    return Said(100 * row.share, f"{said}, on healthy servers without a network between them.")
+        return Told(0, f"{said}. That is no promise: a replica that falls behind brings it back.")
+    return Told(100 * row.share, f"{said}, on healthy servers without a network between them.")
 
 
-def _cured(run: Run) -> Said:
+def _cured(run: Run) -> Told:
     row = _by_policy(run, _OWN).get(_WAITS)
     if row is None or not row.chances:
         return _uncounted(_WAITS)
-    return Said(
+    return Told(
         _YES if row.count else _NO,
         f"With `{_WAITS}`, {row.count:,} of {row.chances:,} reads missed it. The primary answered "
         f"{digits.percent(_on_primary(run)[_WAITS])} of the reads. The price is that some reads wait.",
     )
 
 
-def _same_order(run: Run) -> Said:
+def _same_order(run: Run) -> Told:
     rows = _by_policy(run, "long-fork").values()
     found, looks = sum(row.count for row in rows), sum(row.chances for row in rows)
     if not found:
-        return Said(
+        return Told(
             None, f"None of {looks:,} looks contradicted another one. It is rare, so that does not rule it out."
         )
-    return Said(
+    return Told(
         _NO,
         f"Readers looked {looks:,} times at two rows that were being written. In {found:,} of these looks, one reader "
         "saw only the first change, and another only the second. A replica shows commits in the order in which the "

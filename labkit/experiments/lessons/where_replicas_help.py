@@ -7,7 +7,7 @@ import math
 from labkit.analysis.answers import changes, digits
 from labkit.analysis.frames.host_cpu import account_of
 from labkit.analysis.frames.recorded import counted
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.names import PRIMARY_ONLY, REPLICAS
 from labkit.run.schema import LoadBlock
 from labkit.run.schema.answer import Row
@@ -30,18 +30,18 @@ def _row(run: Run, budget: str) -> Row:
     return next(row for row in rows if row.label.startswith(workload))
 
 
-def _times(row: Row, gain: str, none: str) -> Said:
+def _times(row: Row, gain: str, none: str) -> Told:
     if row.change is None or row.low is None or row.high is None:
-        return Said(None, changes.no_range(len(row.rounds)))
+        return Told(None, changes.no_range(len(row.rounds)))
     between = f"between {digits.figure(1 + row.low, 2, math.floor)} and {digits.figure(1 + row.high, 2, math.ceil)}"
     if changes.gain([row]).shown == "nothing":
-        return Said(None, f"The rounds disagree: the replicas answered anything {between} times as much.")
+        return Told(None, f"The rounds disagree: the replicas answered anything {between} times as much.")
     rates = f"From {digits.figure(row.before)} to {digits.figure(row.value)} reads a second"
     why = gain if row.shows == "better" else none
-    return Said(1 + row.change, f"{rates}; the true factor is probably {between}. {why}")
+    return Told(1 + row.change, f"{rates}; the true factor is probably {between}. {why}")
 
 
-def _limited(run: Run) -> Said:
+def _limited(run: Run) -> Told:
     block = _blocks(run, "limited", REPLICAS)[0]
     cpus = block.node_cpus or 0.0
     budgets = f"In cores, the budget was {cpus:g} for the primary alone, and {cpus * len(block.nodes):g} for"
@@ -49,22 +49,22 @@ def _limited(run: Run) -> Said:
     return _times(_row(run, "limited"), budgets, f"{budgets} A budget helps only if it is the limit.")
 
 
-def _shared(run: Run) -> Said:
+def _shared(run: Run) -> Told:
     gain = "The primary alone could have used every core too, so it was not the amount of CPU that helped here."
     return _times(_row(run, "shared"), gain, "More servers, but the same cores.")
 
 
-def _left(run: Run) -> Said:
+def _left(run: Run) -> Told:
     shared, limited = (account_of(run, _blocks(run, budget, PRIMARY_ONLY)) for budget in ("shared", "limited"))
     if shared is None or limited is None:
-        return Said(None, "It has no account of the machine's CPU.")
+        return Told(None, "It has no account of the machine's CPU.")
     idle = [digits.percent(each.idle / each.cores) for each in (shared, limited)]
     said = f"With the primary alone, {idle[0]} of the CPU was idle when it was shared, and {idle[1]} under a budget."
     if abs(limited.idle - shared.idle) < 0.05 * shared.cores:
-        return Said(None, f"{said} That is too close to call.")
+        return Told(None, f"{said} That is too close to call.")
     if limited.idle < shared.idle:
-        return Said(_SHARED, said)
-    return Said(_LIMITED, f"{said} CPU that the primary may not use is what a replica can add.")
+        return Told(_SHARED, said)
+    return Told(_LIMITED, f"{said} CPU that the primary may not use is what a replica can add.")
 
 
 LESSON = Lesson(

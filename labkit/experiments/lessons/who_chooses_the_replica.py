@@ -13,7 +13,7 @@ from labkit.analysis.words import capital
 from labkit.checkers.comparisons import IN_TURN
 from labkit.experiments.routing.costs import costs, is_balancer
 from labkit.experiments.routing.troubles import troubles, words
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.run.store import Run
 
 _YES, _NO = "yes, soon", "no"
@@ -24,39 +24,39 @@ def _killed(run: Run) -> dict[str, Any]:
     return {row.route: row for row in each(found[found["trouble"] == "killed"])}
 
 
-def _failing(run: Run) -> Said:
+def _failing(run: Run) -> Told:
     routes = _killed(run)
     blind, best = routes[IN_TURN], min(routes.values(), key=lambda row: row.bad_s)
     said = f"Round-robin kept giving the dead replica its turn, and {blind.errors:,.0f} reads failed."
     if best.bad_s < blind.bad_s:
         said += f" On the best route, {best.route}, it was {best.errors:,.0f}."
-    return Said(blind.bad_s, said)
+    return Told(blind.bad_s, said)
 
 
-def _comes_back(run: Run) -> Said:
+def _comes_back(run: Run) -> Told:
     row = _killed(run)[names.LIBPQ]
     if math.isnan(row.even_s):
-        return Said(None, "The replica was not back for long enough.")
+        return Told(None, "The replica was not back for long enough.")
     if math.isinf(row.even_s):
         why = "libpq chooses when it opens a connection. Those that moved to the other replica stay there"
-        return Said(_NO, f"{why}: give pooled connections a limited lifetime.")
-    return Said(
+        return Told(_NO, f"{why}: give pooled connections a limited lifetime.")
+    return Told(
         _YES, f"After {digits.rough(row.even_s)} s it had half of its share: new connections were opened to it."
     )
 
 
-def _price(run: Run) -> Said:
+def _price(run: Run) -> Told:
     found = costs(run)
     alike = found[found["condition"] == "alike"]
     if (row := next((row for row in each(alike) if is_balancer(row.route)), None)) is None:
-        return Said(None, "It tried no balancer. `labkit doctor` says how to install one.")
+        return Told(None, "It tried no balancer. `labkit doctor` says how to install one.")
     low, high = row.relative_low, row.relative_high
     if math.isnan(low) or (low < 0 < high and max(-low, high) > changes.TOO_WIDE):
-        return Said(None, "The rounds disagree too much.")
+        return Told(None, "The rounds disagree too much.")
     limits = digits.change_range(low, high)
     said = f"{row.route} changed the reads per second by {digits.change(row.relative)} (range: {limits} %)."
     why = " Each request passes through one more program, which needs CPU too." * (high < 0)
-    return Said(100 * (1 + row.relative), said + why)
+    return Told(100 * (1 + row.relative), said + why)
 
 
 def _picture(run: Run) -> Chart:

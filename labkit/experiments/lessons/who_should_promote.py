@@ -10,7 +10,7 @@ from labkit.analysis.frames.cells import waiting
 from labkit.analysis.frames.managed import FLOOR
 from labkit.analysis.frames.rows import each
 from labkit.experiments.managed_failover.findings import cells
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.lab.managers.declared import FASTEST
 from labkit.run.store import Run
 from labkit.units import count
@@ -29,17 +29,17 @@ def _name(row: Any) -> str:
     return str(row.arm).removesuffix(f" {FASTEST}")
 
 
-def _untimed(run: Run) -> Said:
+def _untimed(run: Run) -> Told:
     every = cells(run)
     managers = every[every["manager"] != FLOOR]
     if managers.empty:
-        return Said(None, "No manager was tried. `labkit doctor` says how to install one.")
+        return Told(None, "No manager was tried. `labkit doctor` says how to install one.")
     if managers["timed"].any():
-        return Said(None, "Writes did not come back.")
-    return Said(None, "Other programs disturbed every trial of a manager, so none was timed.")
+        return Told(None, "Writes did not come back.")
+    return Told(None, "Other programs disturbed every trial of a manager, so none was timed.")
 
 
-def _outage(run: Run) -> Said:
+def _outage(run: Run) -> Told:
     rows = _timed(run)
     if (row := next((row for row in rows if row.manager != FLOOR), None)) is None:
         return _untimed(run)
@@ -47,10 +47,10 @@ def _outage(run: Run) -> Said:
     for floor in rows:
         if (floor.manager, floor.fault, floor.mode) == (FLOOR, row.fault, row.mode):
             said += f" labkit's own steps, which wait for no lease, took {digits.duration(floor.net_p50_ms)}."
-    return Said(row.net_p50_ms / 1e3, said)
+    return Told(row.net_p50_ms / 1e3, said)
 
 
-def _longest(run: Run) -> Said:
+def _longest(run: Run) -> Told:
     if (row := next((row for row in _timed(run) if row.manager != FLOOR), None)) is None:
         return _untimed(run)
     took = {
@@ -59,26 +59,26 @@ def _longest(run: Run) -> Said:
         _PROMOTE: row.promoted_ms - row.elected_ms,
     }
     if not all(map(math.isfinite, took.values())):
-        return Said(None, f"The log of {_name(row)} does not show all three in this run.")
+        return Told(None, f"The log of {_name(row)} does not show all three in this run.")
     parts = ", ".join(f"{digits.duration(max(ms, 0.0))} on {name}" for name, ms in took.items())
-    return Said(max(took, key=took.__getitem__), f"{_name(row)} spent {parts}.")
+    return Told(max(took, key=took.__getitem__), f"{_name(row)} spent {parts}.")
 
 
-def _lost(run: Run) -> Said:
+def _lost(run: Run) -> Told:
     every = cells(run)
     waited = every[waiting(every)]
     unwaited, others = every[~waiting(every)], ""
     if tried := int(unwaited["judged"].sum()):
         others = f" Where no commit waited, rows were lost in {unwaited['losing'].sum()} of {count(tried, 'trial')}."
     if not (judged := int(waited["judged"].sum())):
-        return Said(None, f"No trial was checked in which commits waited for a replica.{others}")
+        return Told(None, f"No trial was checked in which commits waited for a replica.{others}")
     losing = int(waited["losing"].sum())
     said = f"Every confirmed row was looked up. Rows were lost in {losing} of {count(judged, 'such trial')}."
     for row in list(each(waited[waited["losing"] > 0]))[:1]:
         said += f" It happened with {_name(row)}, after `{row.fault}`."
     if not losing:
         said += " That lasts only as long as the manager promotes a replica that has them all."
-    return Said(_YES if losing else _NO, said + others)
+    return Told(_YES if losing else _NO, said + others)
 
 
 LESSON = Lesson(

@@ -9,44 +9,44 @@ from labkit.analysis.answers import changes, digits
 from labkit.analysis.answers.explained import Explanation, scans
 from labkit.experiments.lessons.read_scaling import picture
 from labkit.experiments.read_scaling.findings import explanations
-from labkit.experiments.teaching.declared import Lesson, Question, Said
+from labkit.experiments.teaching.declared import Lesson, Question, Told
 from labkit.lab.workloads.script import examples
 from labkit.names import PRIMARY_ONLY, REPLICAS
 from labkit.run.store import Run
 
 _SAME, _OTHER = "the same plan", "another plan"
-_UNEXPLAINED = Said(None, "No statement of it was run with EXPLAIN on both servers.")
+_UNEXPLAINED = Told(None, "No statement of it was run with EXPLAIN on both servers.")
 
 
-def _share(run: Run) -> Said:
+def _share(run: Run) -> Told:
     if frames.is_open(run):
-        return Said(None, "At a fixed rate both sides answer what was asked for: compare their latencies.")
+        return Told(None, "At a fixed rate both sides answer what was asked for: compare their latencies.")
     row = changes.of_arms(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
     if row.change is None or changes.gain([row]).shown == "nothing":
-        return Said(None, "The rounds disagree too much.")
+        return Told(None, "The rounds disagree too much.")
     rates = f"The primary alone answered {digits.figure(row.before)} a second, the replicas {digits.figure(row.value)}"
-    return Said(100 * (1 + row.change), f"{rates}: {digits.change(row.change)} (range: {digits.range_of(row)} %).")
+    return Told(100 * (1 + row.change), f"{rates}: {digits.change(row.change)} (range: {digits.range_of(row)} %).")
 
 
 def _longest(run: Run) -> Explanation | None:
     return max(explanations(run), key=lambda found: min(found.measured.primary.took_ms), default=None)
 
 
-def _plan(run: Run) -> Said:
+def _plan(run: Run) -> Told:
     if (found := _longest(run)) is None:
         return _UNEXPLAINED
     sides = found.measured.primary, found.measured.replica
     named = zip(("primary", "replica"), sides, strict=True)
     said = " ".join(f"On the {role}: {scans(side)}, {side.hit + side.read:,} pages." for role, side in named)
     if sides[0].plan == sides[1].plan:
-        return Said(_SAME, f"{said} A replica has the primary's tables, indexes and statistics.")
-    return Said(_OTHER, f"{said} Compare the settings of the two.")
+        return Told(_SAME, f"{said} A replica has the primary's tables, indexes and statistics.")
+    return Told(_OTHER, f"{said} Compare the settings of the two.")
 
 
-def _longer(run: Run) -> Said:
+def _longer(run: Run) -> Told:
     if (found := _longest(run)) is None:
         return _UNEXPLAINED
-    return Said(found.ratio if found.is_ratio_known else None, str(found))
+    return Told(found.ratio if found.is_ratio_known else None, str(found))
 
 
 LESSON = Lesson(

@@ -13,7 +13,7 @@ from labkit.run.schema import Scalar
 
 
 @dataclass(frozen=True)
-class Said:
+class Told:
     """What a run says to a question: a number in its unit or one of its choices, and a sentence or two.
 
     Without a value the run cannot tell, and the sentence says why.
@@ -28,7 +28,7 @@ class Question:
     """What a student guesses before the run: a number in `unit`, or one of `choices`."""
 
     asks: str
-    find: Callable[..., Said]
+    find: Callable[..., Told]
     """Of the run; in a lesson without an experiment, of what its notebook passes."""
     unit: str = ""
     choices: tuple[str, ...] = ()

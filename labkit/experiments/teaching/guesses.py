@@ -14,7 +14,7 @@ from labkit.analysis.answers.html import with_code
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
 from labkit.experiments.teaching.cards import card
-from labkit.experiments.teaching.declared import Question, Said
+from labkit.experiments.teaching.declared import Question, Told
 
 _CLOSE = 0.25
 _CLEAR = 0.1
@@ -61,8 +61,8 @@ class Reply:
 
     question: Question
     guess: str
-    seen: Said
-    recorded: Said | None = None
+    seen: Told
+    recorded: Told | None = None
 
     @property
     def heading(self) -> str:

@@ -13,10 +13,10 @@ from labkit.analysis.report.cells import Cells, Further
 from labkit.errors import LabkitError
 from labkit.experiments import by_name, catalogue, course
 from labkit.experiments.teaching import given, guesses, more, pictures
-from labkit.experiments.teaching.declared import Question, Said, declared
+from labkit.experiments.teaching.declared import Question, Told, declared
 from labkit.run.store import Run, RunStore, read_run
 
-_NOT_THERE = Said(None, "With these parameters it did not measure that.")
+_NOT_THERE = Told(None, "With these parameters it did not measure that.")
 _GUESSES: dict[str, dict[int, str]] = {}
 """By lesson and question: they outlast the cell, which is run again after each change of a parameter."""
 
@@ -27,7 +27,7 @@ class TakenLesson:
     def __init__(self, notebook: str, namespace: Mapping[str, Any]) -> None:
         self._notebook, self._namespace, self._lesson = notebook, namespace, declared(notebook)
         self._guesses = _GUESSES.setdefault(notebook, {})
-        self._answered: tuple[Any, list[tuple[Said, Said | None]]] | None = None
+        self._answered: tuple[Any, list[tuple[Told, Told | None]]] | None = None
         self._run: Run | None = None
         self._note = ""
         self.p: Any = given.parameters(self._lesson, namespace) if self._lesson.experiment else None
@@ -115,15 +115,15 @@ class TakenLesson:
                 return self._lesson.picture(run)
         return catalogue.picture(run)
 
-    def _seen(self, question: Question, *subject: Any) -> Said:
+    def _seen(self, question: Question, *subject: Any) -> Told:
         try:
             if self._lesson.experiment and (problems := subject[0].answer.problems):
-                return Said(None, f"It is not valid: {problems[0]}.")
+                return Told(None, f"It is not valid: {problems[0]}.")
             return question.find(*subject)
         except (LookupError, StopIteration):  # parameters can leave out the arm or the mode that it asks about
             return _NOT_THERE
         except LabkitError as error:
-            return Said(None, f"{error.reason[:1].upper()}{error.reason[1:]}.")
+            return Told(None, f"{error.reason[:1].upper()}{error.reason[1:]}.")
 
     def _sample_for(self, run: Run) -> Run | None:
         """For a person, unless the run is that very sample."""
@@ -136,7 +136,7 @@ class TakenLesson:
         names = [name for name in store.ids(self._lesson.experiment) if self._lesson.sample in name]
         return read_run(store.root / names[-1]) if names else None
 
-    def _replies(self, found: list[tuple[Said, Said | None]]) -> guesses.Replies:
+    def _replies(self, found: list[tuple[Told, Told | None]]) -> guesses.Replies:
         replies = []
         for number, (question, seen) in enumerate(zip(self._lesson.questions, found, strict=True), start=1):
             expected = getattr(self.p, question.parameter) if question.parameter else None
