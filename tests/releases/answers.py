@@ -59,10 +59,15 @@ ELSEWHERE = ("labkit run", "labkit switchover")
 """Commands with --json that have no line: one prints what `report` does, the other is held by the managers' tests."""
 
 
+def _has_no_script(run: Path) -> bool:
+    """A run of a script cannot be compared with one of labkit's own loads."""
+    return not json.loads((run / "run.json").read_bytes()).get("scripts")
+
+
 def look(line: str) -> str:
     """The answer of a line: `exit 0, [].id, …`."""
     oldest = {folder.name: min(folder.iterdir()) for folder in SAMPLES.iterdir()}
-    newest = {f"{folder.name}-newest": max(folder.iterdir()) for folder in SAMPLES.iterdir()}
+    newest = {f"{folder.name}-newest": max(filter(_has_no_script, folder.iterdir())) for folder in SAMPLES.iterdir()}
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "written"
         code, printed = invoke(

@@ -32,8 +32,9 @@ from labkit.run.store import Run, open_run, read_run
 
 
 def sample(experiment: str) -> str:
-    """The last one: of the failovers that in which rows were lost."""
-    return str(max((paths.sample_runs() / experiment).iterdir()))
+    """The last one without a script: of the failovers that in which rows were lost."""
+    newest_first = sorted((paths.sample_runs() / experiment).iterdir(), reverse=True)
+    return str(next(path for path in newest_first if not read_run(path).record.scripts))
 
 
 @pytest.fixture(autouse=True, scope="module")

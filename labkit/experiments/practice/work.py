@@ -16,6 +16,7 @@ from labkit.experiments.practice import making
 from labkit.experiments.practice.checks import Submission
 from labkit.experiments.practice.view import Printout, ServerLine
 from labkit.experiments.run_exercises.judging import RunExercise, Worksheet, made_before
+from labkit.experiments.teaching.declared import declared
 from labkit.lab import quiet
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.exercises import console
@@ -124,7 +125,7 @@ class RunWork:
             self.take(own)
         elif not self.task.of_several_runs:
             lacks = self.lacks  # why a sample does not fit is of no interest
-            self.sample = self._newest(RunStore(paths.sample_runs()))
+            self.sample = self._newest(RunStore(paths.sample_runs()), declared(self.task.lesson).sample)
             self.lacks = lacks
 
     def take(self, run: Run) -> None:
@@ -151,8 +152,9 @@ class RunWork:
             raise BadInput("there is no run of yours to check; make one first")
         return Submission(answer, run=str(run.path)), points
 
-    def _newest(self, store: RunStore) -> Run | None:
-        for name in store.ids(self.task.experiment)[::-1]:
+    def _newest(self, store: RunStore, first: str = "") -> Run | None:
+        """That can judge an answer. One with `first` in its name is tried before the others."""
+        for name in sorted(store.ids(self.task.experiment), key=lambda name: first in name)[::-1]:
             with contextlib.suppress(RunError):
                 made_before(run := store.open(name))
                 self._figures(run)
