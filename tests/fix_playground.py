@@ -19,7 +19,10 @@ from labkit import paths
 from labkit.lab.cluster.waiting import wait_until
 
 _WITH_SHORTER_WAITS = """
-import sys
+import signal, sys
+# As in a terminal: tests that run under nohup or in the background inherit these two as ignored.
+signal.signal(signal.SIGHUP, signal.SIG_DFL)
+signal.signal(signal.SIGINT, signal.default_int_handler)
 from labkit import cli
 from labkit.playing import audience, connections
 audience.LEFT_S, connections.PATIENCE_S = float(sys.argv.pop(1)), float(sys.argv.pop(1))
