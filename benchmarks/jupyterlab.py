@@ -129,15 +129,23 @@ class JupyterLab:
 
     def click(self, words: str, within_s: float = 60, within: str = ".jp-OutputArea") -> None:
         """The first button, link or folded part that has these words, once there is one that is enabled."""
-        found = _with_words(words, within)
-        x, y = self.until(f"({_MIDDLE})({found})", f"something to click that says {words!r}", within_s)
-        self.browser.drag((x, y), (x, y))
+        self._hit(_with_words(words, within), f"something to click that says {words!r}", within_s)
+
+    def _hit(self, element: str, what: str, within_s: float = 60) -> None:
+        """Click until a click has reached it: the page may move between aiming and pressing."""
+
+        def is_hit() -> bool:
+            if not (at := self.browser.value(f"({_AIM})({element})")):
+                return False
+            self.browser.drag((at[0], at[1]), (at[0], at[1]))
+            return bool(self.browser.value("aimed.watch.abort(), aimed.isHit"))
+
+        wait_until(is_hit, within_s, what, interval_s=_LOOK_S)
 
     def fill(self, selector: str, text: str) -> None:
         """Click into a field, and type over what it holds."""
         field = f"deep('.jp-OutputArea', {json.dumps(selector)}).find(each => each.checkVisibility() && !each.disabled)"
-        x, y = self.until(f"({_MIDDLE})({field})", f"the field {selector}")
-        self.browser.drag((x, y), (x, y))
+        self._hit(field, f"the field {selector}")
         self.browser.value("document.activeElement.select()")
         self.browser.type(text)
 
@@ -169,11 +177,20 @@ class JupyterLab:
 
 
 # Only a point at which the element is on top: a page that is still growing moves it.
-_MIDDLE = """element => {
+# A click that misses all the same is stopped, since it could press another button.
+_AIM = """element => {
     if (!element) return null;
     element.scrollIntoView({block: "center", behavior: "instant"});
     const box = element.getBoundingClientRect(), at = [box.x + box.width / 2, box.y + box.height / 2];
-    return element.contains(element.getRootNode().elementFromPoint(...at)) ? at : null;
+    if (!element.contains(element.getRootNode().elementFromPoint(...at))) return null;
+    window.aimed = {isHit: false, watch: new AbortController()};
+    addEventListener("click", event => {
+        aimed.isHit = event.composedPath().includes(element);
+        if (aimed.isHit) return;
+        event.preventDefault();
+        event.stopImmediatePropagation();
+    }, {capture: true, once: true, signal: aimed.watch.signal});
+    return at;
 }"""
 
 
