@@ -87,25 +87,27 @@ def record(folder: Path, requests: int) -> dict[str, Any]:
 
 
 def read(folder: Path, _: int) -> dict[str, Any]:
-    """Run the cells of the read-scaling notebook on that run, and draw every figure that they return."""
-    import ast
-
+    """Run the cells of the read-scaling notebook on that run, and those that its last one adds, as a report does."""
     from labkit import paths
+    from labkit.analysis.report import executed, in_process
+    from labkit.analysis.report.cells import Cells
 
-    cells = json.loads((paths.notebooks() / "01_read_scaling.ipynb").read_text(encoding="utf-8"))["cells"]
-    namespace: dict[str, Any] = {}
     spent: dict[str, float] = {}
-    for i, cell in enumerate("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"):
-        began = time.process_time()
-        body = ast.parse(cell).body
-        if i == 1:
-            namespace["run_id"] = str(next(folder.glob("*/2*")))
-        last = body.pop() if isinstance(body[-1], ast.Expr) else None
-        exec(compile(ast.Module(body, []), "cell", "exec"), namespace)
-        if last is not None:
-            shown = eval(compile(ast.Expression(last.value), "cell", "eval"), namespace)
-            shown.svg() if hasattr(shown, "svg") else str(shown)
-        spent[cell.splitlines()[-1][:60]] = round(time.process_time() - began, 2)
+
+    class TimedCells(Cells):
+        def execute(self, cell: dict[str, Any]) -> None:
+            began = time.process_time()
+            super().execute(cell)
+            if cell["cell_type"] == "code":
+                last = executed.text(cell["source"]).splitlines()[-1][:60]
+                spent[f"{self.number}: {last}"] = round(time.process_time() - began, 2)
+
+    notebook = executed.read(paths.notebooks() / "01_read_scaling.ipynb")["cells"]
+    in_process.inject(notebook, {"run_id": str(next(folder.glob("*/2*")))})
+    cells = TimedCells([], echo=False)
+    for cell in notebook:
+        cells.execute(cell)
+    cells.go_further()
     return {"cpu_seconds": round(time.process_time(), 2), "cells": spent}
 
 

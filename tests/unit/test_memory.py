@@ -24,6 +24,7 @@ def test_four_million_requests_are_recorded_in_little_memory_and_drawn_in_second
     assert found["record"]["peak_rss_mb"] <= 200
     assert found["record"]["bytes_per_request"] <= 12
     assert found["read"]["peak_rss_mb"] <= 350
+    assert any("labkit.over_time(run)" in cell for cell in found["read"]["cells"])
     # Half of that is Matplotlib's, whatever the number of requests. A neighbour who fills the caches slows it down more
     # than he does the probe.
     assert sum(found["read"]["cells"].values()) <= 20 * max(before, slowness())

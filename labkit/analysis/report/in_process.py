@@ -58,13 +58,13 @@ def execute(notebook: Path, parameters: Mapping[str, Any], output: Path | None =
 
 def _draw(notebook: Path, parameters: Mapping[str, Any], cells: Cells) -> None:
     cells.document = executed.read(notebook)
-    _inject(cells.document["cells"], parameters)
+    inject(cells.document["cells"], parameters)
     for cell in cells.document["cells"]:
         if _NEED_SERVERS.isdisjoint(executed.tags(cell)):
             cells.execute(cell)
 
 
-def _inject(cells: list[dict[str, Any]], parameters: Mapping[str, Any]) -> None:
+def inject(cells: list[dict[str, Any]], parameters: Mapping[str, Any]) -> None:
     """Add a cell that sets the parameters, where and as papermill does."""
     plain = {name: ",".join(str(run.path) for run in runs_in(value)) or value for name, value in parameters.items()}
     source = "".join(["# Parameters\n", *(f"{name} = {value!r}\n" for name, value in plain.items())])
