@@ -99,7 +99,8 @@ class JupyterLab:
 
     def start(self, number: int) -> None:
         """Select a cell, counted from 0, and click the button that runs it."""
-        self.browser.value(f"{_PANEL}.content.activeCellIndex = {number}")
+        # An output that has the focus may take it anew when it is redrawn, which selects its own cell again.
+        self.browser.value(f"document.activeElement.blur(), {_PANEL}.content.activeCellIndex = {number}")
         model = f"{_PANEL}.content.widgets[{number}].model"
         before = self.browser.value(f"{model}.executionCount")
         self.browser.click(_RUN)
