@@ -109,14 +109,15 @@ def wait_healthy(compose: Compose, container: str) -> None:
 
 @pytest.fixture
 def led_to(ports: list[int], passwords: Path) -> Callable[..., set[str]]:
-    """The nodes that ten clients at a time are led to by a balancer."""
+    """The nodes that ten clients at a time are led to; none while a balancer changes its mind, which ends sessions."""
     port = dict(zip(BALANCERS, ports[9:], strict=False))
 
     def answering(balancer: str, text: str = "SELECT current_setting('cluster_name')") -> set[str]:
         conninfo = f"host=127.0.0.1 port={port[balancer]} dbname=labkit user=labkit_app passfile={passwords}"
-        with contextlib.ExitStack() as held:
+        with contextlib.suppress(psycopg.OperationalError), contextlib.ExitStack() as held:
             clients = [held.enter_context(psycopg.connect(conninfo, autocommit=True)) for _ in range(10)]
             return {str(answer) for each in clients for (answer,) in each.execute(text.encode())}
+        return set()
 
     return answering
 
@@ -207,7 +208,7 @@ def test_the_service_ends_well(compose: Compose, service: httpx.Client) -> None:
 def test_each_balancer_leads_reads_to_replicas_and_writes_to_the_primary_if_it_can(
     compose: Compose, debian_image: str, led_to: Callable[..., set[str]]
 ) -> None:
-    """Deadlines: 60 s for each to answer, 30 s for it to have found a second replica."""
+    """Deadlines: 60 s for each to answer, 30 s for it to know the roles: on a busy machine its checks time out."""
     assert debian_image
     profiles = [word for name in ("haproxy", "pgbouncer", "pgpool") for word in ("--profile", name)]
     compose(*profiles, "up", "-d", "haproxy", "pgbouncer", "pgpool")
@@ -215,29 +216,21 @@ def test_each_balancer_leads_reads_to_replicas_and_writes_to_the_primary_if_it_c
         wait_healthy(compose, name)
 
     def several(name: str) -> set[str] | None:
-        return found if len(found := led_to(name)) > 1 else None
+        return found if len(found := led_to(name)) > 1 and found <= REPLICAS else None
 
     for name in ("HAPROXY_READ", "PGBOUNCER", "PGPOOL"):
-        assert wait_until(lambda name=name: several(name), 30, f"{name} to lead to several nodes") <= REPLICAS
-    assert led_to("HAPROXY_WRITE") == {"pg1"}
+        wait_until(lambda name=name: several(name), 30, f"{name} to lead to several replicas")
+    wait_until(lambda: led_to("HAPROXY_WRITE") == {"pg1"}, 30, "HAProxy to lead to the primary")
     written = "INSERT INTO users (id) SELECT gen_random_uuid() RETURNING current_setting('cluster_name')"
-    assert led_to("PGPOOL", written) == {"pg1"}
+    assert wait_until(lambda: led_to("PGPOOL", written), 30, "Pgpool-II to take a write") == {"pg1"}
 
 
 def test_pgpool_takes_a_replica_back(compose: Compose, led_to: Callable[..., set[str]]) -> None:
     """Deadlines: 30 s to leave it out, and 60 s after its start."""
-
-    def nodes() -> set[str]:
-        """None while Pgpool-II changes its mind, which ends all sessions."""
-        try:
-            return led_to("PGPOOL")
-        except psycopg.OperationalError:
-            return set()
-
     compose("kill", "pg3")
-    wait_until(lambda: nodes() == {"pg2"}, 30, "Pgpool-II to miss pg3")
+    wait_until(lambda: led_to("PGPOOL") == {"pg2"}, 30, "Pgpool-II to miss pg3")
     docker("start", f"{NAME}-pg3")
-    wait_until(lambda: "pg3" in nodes(), READY_S, "Pgpool-II to take pg3 back")
+    wait_until(lambda: "pg3" in led_to("PGPOOL"), READY_S, "Pgpool-II to take pg3 back")
 
 
 def test_a_killed_container_started_by_hand_comes_back_in_its_role(compose: Compose) -> None:

@@ -17,9 +17,10 @@ from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.lab.providers import provider
 
 
+@pytest.mark.alone
 @needs("docker")
 def test_replicas_add_throughput_when_they_add_cpu(docker_engine: str, lab_data: Path) -> None:
-    """Three rounds of a second; the budget is small, so that a busy machine still has it to give."""
+    """Three rounds of a second; the budget is small, so that a machine with one free core has it to give."""
     assert docker_engine
     assert lab_data
     small = {
