@@ -148,7 +148,13 @@ def _kernel() -> Check:
 
 def _binaries() -> Check:
     found = binaries.find()
-    return Check("binaries", "ok", f"PostgreSQL {found.version} in {found.folder} ({found.source})")
+    supported = f"{binaries.MAJORS[0]} to {binaries.MAJORS[-1]} are supported"
+    said = f"PostgreSQL {found.version} in {found.folder} ({found.source}); {supported}"
+    if not found.lacks:
+        return Check("binaries", "ok", said)
+    follows = "; ".join(dict.fromkeys(binaries.WITHOUT[name] for name in found.lacks))
+    whole = setting("LABKIT_PG_BIN", "a folder that holds them too")
+    return Check("binaries", "warn", f"{said}. It lacks {', '.join(found.lacks)}: {follows}", [whole])
 
 
 def _account() -> Check:

@@ -38,16 +38,16 @@ def test_an_explicit_choice_wins_over_everything(tmp_path: Path, monkeypatch: py
 
 def test_an_explicit_choice_that_cannot_be_used_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", f"{pretend(tmp_path / 'path', '17.1')}:/bin:/usr/bin")
-    monkeypatch.setenv("LABKIT_PG_BIN", str(pretend(tmp_path / "chosen", "15.3", without="pg_basebackup")))
+    monkeypatch.setenv("LABKIT_PG_BIN", str(pretend(tmp_path / "chosen", "14.9", without="pg_basebackup")))
     with pytest.raises(ProviderUnavailable, match="it lacks pg_basebackup"):
         binaries.find()
 
 
-@pytest.mark.parametrize("version", ["13.9", "19.0"])
+@pytest.mark.parametrize("version", ["13.9", "20.0"])
 def test_versions_outside_the_range_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str) -> None:
     monkeypatch.setenv("PATH", "/bin:/usr/bin")
     monkeypatch.setenv("LABKIT_PG_BIN", str(pretend(tmp_path / "chosen", version)))
-    with pytest.raises(ProviderUnavailable, match="is not among 14 to 18"):
+    with pytest.raises(ProviderUnavailable, match="is not among 14 to 19"):
         binaries.find()
 
 
@@ -101,7 +101,7 @@ def test_only_a_folder_with_the_extension_will_do(tmp_path: Path, monkeypatch: p
     with pytest.raises(ProviderUnavailable, match="apt install postgresql-VERSION-repmgr"):
         binaries.find("repmgr")
     (apt := tmp_path / "apt-cache").write_text(
-        "#!/bin/sh\necho postgresql-17-repmgr postgresql-18 postgresql-19-repmgr"
+        "#!/bin/sh\necho postgresql-17-repmgr postgresql-18 postgresql-20-repmgr"
     )
     apt.chmod(0o755)
     with pytest.raises(ProviderUnavailable, match="apt install postgresql-17-repmgr"):

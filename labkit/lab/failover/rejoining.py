@@ -18,7 +18,7 @@ from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster import history, missed, sql, standstill, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Isolatable, Repairable
+from labkit.lab.cluster.powers import Copyable, Isolatable, Repairable
 from labkit.lab.failover import followers, note, offline_state, rules, strays
 from labkit.lab.failover.rules import SurveyedReplica
 from labkit.remedies import advice
@@ -70,6 +70,8 @@ def rejoin(
 
     how = "pg_rewind"
     try:
+        if _lacks(old, "pg_rewind"):
+            raise ClusterError("these binaries have no pg_rewind", node=old.name)
         if begun.replacing:
             raise ClusterError("it was cut off before, which leaves data that cannot be used", node=old.name)
         if begun.stray and not _numbers_tell(old, new):
@@ -82,7 +84,7 @@ def rejoin(
         if log is not None:
             log(happened.RewindFailed.named(), reason=str(error))
         new.role()  # raises if it has failed meanwhile: nothing is deleted then
-        how = "pg_basebackup"
+        how = "a copy" if _lacks(old, "pg_basebackup") else "pg_basebackup"
         note.write_return(cluster, old.name, replace(begun, replacing=True))
         _copy(new, old, control)
         _follow(old, new, control, deadline_s, usable)
@@ -242,6 +244,10 @@ def _stopped(old: Node, new: Node) -> Repairable:
     return control
 
 
+def _lacks(node: Node, program: str) -> bool:
+    return isinstance(node.control, Copyable) and not node.control.has(program)
+
+
 def _numbers_tell(old: Node, new: Node) -> bool:
     """Whether a stray is known by its timeline's number alone: that is all that pg_rewind goes by."""
     with new.session() as connection:
@@ -287,6 +293,9 @@ def _copy(new: Node, old: Node, control: Repairable) -> None:
     with new.session() as connection:
         # Having asked for WAL that is gone, the node may have taken its slot back to there, where that is lost.
         sql.create_slot(connection, old.name)
+        if isinstance(control, Copyable) and not control.has("pg_basebackup"):
+            control.copy_from(connection, old.following(new))
+            return
     source = conninfo_to_dict(old.source(new))
     without = {name: value for name, value in source.items() if name not in ("password", "passfile", "dbname")}
     control.program(

@@ -334,7 +334,7 @@ class TrialBlock(AuditedBlock):
     lost_late: int | None = None  # of the lost rows, those acknowledged after the first signal of the fault
     other_lost: int | None = None  # rows lost had the other replica been promoted
     ghosts: int | None = None  # rows that only the old primary had, if it was looked at
-    rejoined: str | None = None  # how the old primary came back: pg_rewind or pg_basebackup
+    rejoined: str | None = None  # how the old primary came back: pg_rewind, pg_basebackup or a copy
 
     @property
     def cell(self) -> str:

@@ -202,17 +202,17 @@ class EmbeddedProvider:
                     sql.drop_slot(connection, node.name)
                     # Before any copy begins: the checkpoint of one may recycle the WAL of another.
                     sql.create_slot(connection, node.name)
-            password = state.read_passwords(paths.clusters(), recorded.name)[USERS["replication"]]
-            creation.base_backup(
-                nodes,
-                primary.port,
-                USERS["replication"],
-                password,
-                chosen,
-                user,
-                primary.upstream[0],
-                sync=recorded.syncs,
-            )
+            login = USERS["replication"], state.read_passwords(paths.clusters(), recorded.name)[USERS["replication"]]
+            if "pg_basebackup" in chosen.lacks:
+                for node in nodes:
+                    owned_files.make_folder(node.folder, user)
+                    creation.write_passfile(node, user, *login)
+                    with primary.session() as connection:
+                        replica = cluster.node(node.name)
+                        server_of(replica).copy_from(connection, replica.following(primary))
+            else:
+                host = primary.upstream[0]
+                creation.base_backup(nodes, primary.port, *login, chosen, user, host, sync=recorded.syncs)
             for node in nodes:
                 cluster.node(node.name).control.start()
         for node in nodes:

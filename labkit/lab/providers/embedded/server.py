@@ -14,12 +14,14 @@ import psutil
 
 from labkit import files, paths
 from labkit.errors import ClusterError
+from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import KillScope, Signalled, StopMode, Usage
-from labkit.lab.providers.embedded import usage
+from labkit.lab.providers.embedded import copying, usage
 from labkit.lab.providers.embedded.state import NodeState
 from labkit.lab.system import conf_files, processes, shared_memory
 from labkit.lab.system.account import Account
+from labkit.lab.system.binaries import has_program
 from labkit.lab.system.local_ports import HOST, check_port
 from labkit.lab.system.one_moment import signal_together
 from labkit.remedies import Remedy, advice
@@ -253,8 +255,21 @@ class EmbeddedServer:
         except OSError as error:
             raise ClusterError(f"{self.state.data / name}: {error.strerror}", node=self.state.name) from error
 
+    def has(self, program: str) -> bool:
+        """Some builds of PostgreSQL come with the server alone."""
+        return has_program(self.binaries, program)
+
+    def copy_from(self, primary: sql.Connection, settings: Mapping[str, str]) -> None:
+        """Take a base backup without pg_basebackup. Raises ClusterError."""
+        try:
+            copying.base_backup(primary, self.state.data, self.account, settings)
+        except OSError as error:
+            raise ClusterError(f"its primary cannot be copied: {error}", node=self.state.name) from error
+
     def program(self, name: str, *arguments: str, password: str = "") -> str:
         """Run one of PostgreSQL's programs as the server's user; returns its output. Raises ClusterError."""
+        if not self.has(name):
+            raise ClusterError(f"there is no {name} in {self.binaries}", node=self.state.name)
         extra = {"PGPASSWORD": password} if password else None
         ran = processes.run([str(self.binaries / name), *arguments], self.account, self.state.folder, extra)
         if ran.returncode:
