@@ -33,6 +33,7 @@ class _Line(NamedTuple):
     when: dt.datetime | None
     result: str
     note: str
+    label: str
 
 
 @click.command("runs")
@@ -44,7 +45,7 @@ def runs_command(last: int, as_json: bool) -> None:
     """List recorded runs, newest first, each with its answer.
 
     Your own runs come first, then the samples that come with labkit. The first column is a name that `labkit report`
-    accepts. --json lists only your own runs, oldest first.
+    accepts, as it does a label. --json lists only your own runs, oldest first.
     """
     own = layout.runs(paths.runs())
     if as_json:
@@ -81,25 +82,28 @@ def _line(path: Path, name: str, row: Row) -> _Line:
     when = None
     with contextlib.suppress(ValueError):
         when = dt.datetime.fromisoformat(row["when"]).astimezone()
-    texts = (name, path.parent.name, row["result"], row["note"])
-    name, kind, result, note = (printable(text, keep="") for text in texts)
-    return _Line(name, kind, when, result, note)
+    texts = (name, path.parent.name, row["result"], row["note"], row["label"])
+    name, kind, result, note, label = (printable(text, keep="") for text in texts)
+    return _Line(name, kind, when, result, note, label)
 
 
 def _set_out(lines: Sequence[_Line], width: int) -> list[str]:
     """Where the answers need the room, times and long names of experiments are shorter; only then is an answer cut."""
     names = min(_LONGEST_NAME, max(len(line.name) for line in lines))
     kinds = max(len("EXPERIMENT"), *(len(line.experiment) for line in lines))
+    labels = max(len(line.label) for line in lines)
+    labels = labels and min(_LONGEST_NAME, max(len("LABEL"), labels)) + 2  # no column where no run has one
     needed = max(len("RESULT  NOTE"), *(len(f"{line.result}  {line.note}".rstrip()) for line in lines))
-    if brief := names + kinds + len("22 Dec 07:22") + 6 + needed > width:
+    if brief := names + labels + kinds + len("22 Dec 07:22") + 6 + needed > width:
         kinds = min(kinds, _SHORT_KIND)
     cells = [("RUN", "EXPERIMENT", "WHEN", "RESULT", "NOTE")]
     cells += [(line.name, line.experiment, _when(line.when, brief=brief), line.result, line.note) for line in lines]
     times = max(len(each[2]) for each in cells)
-    width = min(width, names + kinds + times + 6 + needed)
+    width = min(width, names + labels + kinds + times + 6 + needed)
     found = []
-    for name, kind, when, result, note in cells:
-        left = f"{name:<{names}}  {cut(kind, kinds):<{kinds}}  {when:<{times}}  "
+    for (name, kind, when, result, note), label in zip(cells, ["LABEL", *(line.label for line in lines)], strict=True):
+        called = cut(label, labels - 2).ljust(labels) if labels else ""
+        left = f"{name:<{names}}  {called}{cut(kind, kinds):<{kinds}}  {when:<{times}}  "
         room = max(min(needed, 20), width - len(left)) - len(f"  {note}".rstrip())
         found.append(f"{left}{cut(result, room):<{room}}  {note}".rstrip())
     return found

@@ -13,6 +13,12 @@ as_json_option = click.option("--json", "as_json", is_flag=True, help="Print JSO
 full_option = click.option("--full", is_flag=True, help="Print the whole answer and the table of all figures.")
 
 
+def label_options(command: Callable[..., None]) -> Callable[..., None]:
+    """`--label` and `--note`, of a command that makes a run."""
+    label = click.option("--label", default="", help="A name for the run; give runs that repeat it the same.")
+    return label(click.option("--note", default="", help="What you want to remember of the run.")(command))
+
+
 def tell(as_json: bool, content: object, *lines: str, indent: int | None = 1) -> None:
     """Print what a command has done: `content` for scripts, else the lines."""
     for line in [json.dumps(content, indent=indent)] if as_json else lines:

@@ -19,10 +19,10 @@ _MEASURED = ("measured", "complete")
 
 def in_words(path: Path) -> dict[str, Any]:
     """A run that has no answer says why."""
-    when = ""
+    when = label = ""
     try:
         run = read_run(path)
-        when, state = run.record.epoch.utc, run.state
+        when, state, label = run.record.epoch.utc, run.state, run.label
         if state == "running":
             result, note = f"{count(len(run.blocks), 'block')} finished so far", "running"
         elif state != "complete":
@@ -33,8 +33,8 @@ def in_words(path: Path) -> dict[str, Any]:
             result, note = "nothing was measured", "not valid"
     except LabkitError as error:
         reason = error.reason.replace(f"{path}/", "")
-        return {"state": "unreadable", "when": when, "result": reason, "note": "unreadable"}
-    return {"state": state, "when": when, "result": result, "note": note}
+        return {"state": "unreadable", "when": when, "result": reason, "note": "unreadable", "label": label}
+    return {"state": state, "when": when, "result": result, "note": note, "label": label}
 
 
 def for_scripts(path: Path) -> dict[str, Any]:
@@ -51,12 +51,13 @@ def for_scripts(path: Path) -> dict[str, Any]:
         "sample": False,
     }
     row |= {"parameters": {}, "headline": [], "problem": None, "answer": None}
-    row |= {"valid": False, "problems": [], "disturbed": None}
+    row |= {"valid": False, "problems": [], "disturbed": None, "label": "", "note": ""}
     try:
         run = read_run(path)
         kind = catalogue.experiment(run.experiment)
         row |= {"status": run.status, "state": run.state, "when": run.record.epoch.utc}
         row |= {"problem": evidence.why_no_end(run) if run.state in ("cut off", "failed") else None}
+        row |= {"label": run.label, "note": run.record.note}
         row["parameters"] = {name: run.parameters.get(name) for name in kind.key_parameters}
         if run.status in _MEASURED:
             kept = _kept(run)

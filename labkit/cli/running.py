@@ -11,13 +11,15 @@ import click
 
 from labkit import interrupts, paths
 from labkit.cli import helps
-from labkit.cli.options import as_json_option, full_option
+from labkit.cli.options import as_json_option, full_option, label_options
 from labkit.errors import BadInput
 from labkit.experiments import course, quick
 from labkit.experiments.parameters import Parameters, assignments, read_yaml
+from labkit.run import labels
 
 if TYPE_CHECKING:
     from labkit.experiments.declared import Experiment
+    from labkit.run.store import Run
 
 
 class _Run(click.Command):
@@ -46,9 +48,21 @@ class _Run(click.Command):
     is_flag=True,
     help="Only show which statements your script would send to which server. Each runs once, read-only.",
 )
+@label_options
+@click.option("--no-report", is_flag=True, help="Write no report; `labkit report` can do so later.")
 @full_option
 @as_json_option
-def run(experiment: str, pairs: tuple[str, ...], file: Path | None, dry_run: bool, full: bool, as_json: bool) -> None:
+def run(
+    experiment: str,
+    pairs: tuple[str, ...],
+    file: Path | None,
+    dry_run: bool,
+    label: str,
+    note: str,
+    no_report: bool,
+    full: bool,
+    as_json: bool,
+) -> None:
     """Run EXPERIMENT, print its answer and write its report. Progress goes to standard error.
 
     \b
@@ -60,24 +74,45 @@ def run(experiment: str, pairs: tuple[str, ...], file: Path | None, dry_run: boo
     """
     if not dry_run:
         click.echo(f"Preparing to run {experiment}.", err=True)
-    kind, parameters = _checked(experiment, file, pairs)
+    kind, parameters = _checked(experiment, file, pairs, label, note)
     if dry_run:
         click.echo(_dry_run(kind, parameters))
         return
-    click.echo(_how_long(kind, parameters), err=True)
+    if not no_report:
+        click.echo(_how_long(kind, parameters), err=True)
     # Loaded late: wrong parameters are refused before.
-    from labkit.analysis.report import report
-    from labkit.cli import iri_grammar, showing
+    from labkit.cli import showing
     from labkit.experiments import catalogue
 
-    iri_grammar.build_on_demand()
     try:
-        with parameters.in_notebooks():  # the scalars are for those who read the executed copy, or run it again
-            executed = report.execute(kind.notebook_path, parameters.as_dict())
+        with labels.given(label, note):
+            made, page = (_unreported(parameters), None) if no_report else _reported(kind, parameters)
     except KeyboardInterrupt as error:
         kept = "what was measured until then, if anything, is kept: `labkit runs` lists it"
         click.echo(f"{interrupts.reason(error)}; {kept}", err=True)
         click.get_current_context().exit(interrupts.exit_code(error))
+    showing.finish(made, page, as_json=as_json, full=full)
+    catalogue.verdicts(made, parameters.fail_if)  # raises for a disturbed run, if that was asked
+
+
+def _unreported(parameters: Parameters) -> Run:
+    from labkit.experiments import by_name, catalogue
+
+    made = by_name.run(parameters)
+    if not parameters.as_dict().get("run_id"):
+        made.keep_summary(catalogue.summary(made))  # `labkit runs` need not read its requests
+    return made
+
+
+def _reported(kind: Experiment, parameters: Parameters) -> tuple[Run, Path]:
+    """The run that the experiment's notebook makes, and its page."""
+    from labkit.analysis.report import report
+    from labkit.cli import iri_grammar
+    from labkit.experiments import catalogue
+
+    iri_grammar.build_on_demand()
+    with parameters.in_notebooks():  # the scalars are for those who read the executed copy, or run it again
+        executed = report.execute(kind.notebook_path, parameters.as_dict())
     assert executed.run is not None  # execute has no place for the copy of a notebook without a run, and says so
     page = report.publish(
         executed,
@@ -86,8 +121,7 @@ def run(experiment: str, pairs: tuple[str, ...], file: Path | None, dry_run: boo
         catalogue.picture(executed.run),
         catalogue.command(executed.run),
     )
-    showing.finish(executed.run, page, as_json=as_json, full=full)
-    catalogue.verdicts(executed.run, parameters.fail_if)  # raises for a disturbed run, if that was asked
+    return executed.run, page
 
 
 def _how_long(kind: Experiment, parameters: Parameters) -> str:
@@ -111,11 +145,13 @@ def _dry_run(kind: Experiment, parameters: Parameters) -> str:
     return own_queries.dry_run(parameters)
 
 
-def _checked(name: str, file: Path | None, pairs: tuple[str, ...]) -> tuple[Experiment, Parameters]:
+def _checked(
+    name: str, file: Path | None, pairs: tuple[str, ...], label: str, note: str
+) -> tuple[Experiment, Parameters]:
     """The experiment and its parameters, validated. Raises BadInput with everything that is wrong."""
     from labkit.experiments import catalogue
 
-    problems: list[str] = []
+    problems = labels.problems(label, note)
     values: dict[str, Any] = {}
     with _noting(problems):
         values |= read_yaml(paths.from_here(file)) if file else {}
@@ -125,6 +161,7 @@ def _checked(name: str, file: Path | None, pairs: tuple[str, ...]) -> tuple[Expe
     with _noting(problems):
         kind = catalogue.experiment(name)
         parameters = kind.parameters.build(quick.shortened(kind.parameters, values))
+    problems += labels.ignored(values, label, note)
     if problems:
         raise BadInput(problems, subject="command")
     return kind, parameters

@@ -21,16 +21,17 @@ LINES = 15
 """What is printed after a run fits so many lines of `WIDTH` columns."""
 
 
-def finish(run: Run, page: Path, *, as_json: bool, full: bool) -> None:
+def finish(run: Run, page: Path | None, *, as_json: bool, full: bool) -> None:
     """Say what a run found. Exits with 1 if it is not valid."""
     if as_json:
         summary = catalogue.summary(run)
-        click.echo(json.dumps(summary.as_json() | {"report": str(page)}, ensure_ascii=False, indent=1))
+        click.echo(json.dumps(summary.as_json() | {"report": page and str(page)}, ensure_ascii=False, indent=1))
         valid = summary.valid
     else:
         answer, findings = catalogue.answer(run), catalogue.experiment(run.experiment).findings
         # Scripts read the lines `run` and `report`, some of them as the last two.
-        ending = {"run": run.id, "report": near(page)}
+        ending = {"label": run.label, "note": " ".join(run.record.note.split()), "run": run.id}
+        ending = {name: text for name, text in ending.items() if text} | ({"report": near(page)} if page else {})
         if full:
             show_all(answer, [findings.table(run)], ending)
         else:

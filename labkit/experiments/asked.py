@@ -69,7 +69,7 @@ def text(run: Run) -> str:
         said = answer(run).heading
     except LabkitError:  # `problem` says why
         said = "It has no answer."
-    return f"{run.id}: {said}" + (f"\nNot passed: {why}" if (why := problem(run)) else "")
+    return f"{run.label or run.id}: {said}" + (f"\nNot passed: {why}" if (why := problem(run)) else "")
 
 
 def report(run: Run, path: str | Path | None) -> Path:

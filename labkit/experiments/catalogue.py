@@ -110,7 +110,7 @@ def summary(run: Run) -> Summary:
 
 def shown(run: Run) -> dict[str, Any]:
     """What a notebook shows of a run, by MIME type: its answer, or its state as long as it has none."""
-    state = f"run {run.id}: {run.state}"
+    state = f"run {run.id}{f' ({run.label})' * bool(run.label)}: {run.state}"
     if run.state == "running":
         return {"text/plain": state}
     try:
@@ -139,7 +139,7 @@ def defaults(name: str) -> dict[str, Scalar]:
 def command(run: Run) -> str:
     """The line for a shell that drives a run of the same parameters."""
     words = [f"-p {shlex.quote(f'{name}={value}')}" for name, value in changed(run).items()]
-    return " ".join(["labkit run", run.experiment, *words])
+    return " ".join(["labkit run", run.experiment, *words, *[f"--label {shlex.quote(run.label)}"] * bool(run.label)])
 
 
 def report(run: Run) -> Path:

@@ -22,7 +22,7 @@ from labkit.analysis.statistics.compare import METRICS, one_run
 from labkit.checkers import evidence
 from labkit.errors import BadInput
 from labkit.experiments.asked import losses
-from labkit.run.finding import open_run
+from labkit.run.finding import labelled, open_run
 from labkit.run.schema import LoadBlock
 from labkit.run.store import Run
 
@@ -46,7 +46,7 @@ _SAME = (("p50_ms", "read_p50_ms"), ("p50_ms", "commit_p50_ms"), ("rto_ms", "rto
 
 
 def compare(before: Given | Sequence[Given], after: Given | Sequence[Given]) -> ByMetric:
-    """How the figures of `run.table()` changed. Each side is a run or its name, or several runs of one set-up.
+    """How the figures of `run.table()` changed. A side is a run, its name, several runs, or their label.
 
         assert labkit.compare(before, after).loc["p99_ms", "relative_high"].max() < 0.1
 
@@ -95,6 +95,8 @@ def _caller() -> int:
 
 
 def _runs(given: Given | Sequence[Given]) -> list[Run]:
+    if isinstance(given, str) and (repeated := labelled(given)):
+        return repeated
     return [open_run(each) for each in ([given] if isinstance(given, Given) else given)]
 
 

@@ -13,7 +13,7 @@ from labkit.experiments.load_parameters import ReadingUsers, Searching
 from labkit.experiments.room import serving_arms
 from labkit.experiments.run_sampling import AlsoSampled, sampled
 from labkit.lab import dataset
-from labkit.lab.cluster import in_use
+from labkit.lab.cluster import configuration, in_use
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.blocks import Blocks
 from labkit.lab.load.live_view import view
@@ -78,6 +78,7 @@ def reading(
                 run.update(dataset=dataset.seed(cluster, data))
                 cluster.wait_for_catchup(CATCHUP_S)
                 dataset.read_once({node.name: node for who in serving.values() for node in who.nodes}.values())
+        run.update(configured=configuration.configured(cluster))
         pids = list(generators.pids)
         with (
             sampled(run, cluster, p.sample_interval_s, pids, beside) as sampler,

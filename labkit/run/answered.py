@@ -85,7 +85,7 @@ class Answered:
         return cast("pd.DataFrame", _experiments("asked").table(self))
 
     def __repr__(self: Any) -> str:
-        return f"<Run {self.id}: {self.state}>"
+        return f"<Run {self.id}{f' {self.label!r}' * bool(self.label)}: {self.state}>"
 
     def __str__(self) -> str:
         return cast(str, _experiments("asked").text(self))

@@ -9,12 +9,14 @@ from pathlib import Path
 from labkit import paths
 from labkit.errors import RunUnreadable
 from labkit.progress import log
-from labkit.run import layout, store
+from labkit.run import labels, layout, store
 from labkit.run.store import Run, RunStore, read_run
 
 
 def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -> Run:
-    """A recorded run: by id, a unique part of it, its directory, `latest` or `<experiment>/latest`. A Run is itself.
+    """A recorded run: by label, id, a unique part of it, its directory, `latest` or `<experiment>/latest`.
+
+    A Run is itself. Of several runs with one label it is the newest.
 
     `latest` is the newest run that can be read and has measured something; the logger warns if a newer one is passed
     over. If there is no such run, it is the newest. With an `experiment`, only its runs count.
@@ -34,3 +36,14 @@ def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -
                     log.warning("%s has no results, so %s is %s", newest_first[0], name, run.id)
                 return run
     return store.open_run(name, experiment)
+
+
+def labelled(label: str) -> list[Run]:
+    """The runs that repeat one measurement under a label, oldest first; empty if no run has that label.
+
+    These are the newest, and the complete ones of its experiment before it. The newest counts even if it has failed:
+    older ones must not pass in its place. Raises RunUnreadable.
+    """
+    found = labels.runs(paths.runs(), label)
+    every = [read_run(path.resolve()) for path in found if path.parent == found[-1].parent]
+    return [run for run in every[:-1] if run.state == "complete"] + every[-1:]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from labkit import paths
 from labkit.errors import RunNotFound, RunUnreadable
-from labkit.run import layout, unknown_run
+from labkit.run import labels, layout, unknown_run
 
 
 def ids(root: Path, experiment: str | None = None) -> list[str]:
@@ -20,6 +20,9 @@ def find(root: Path, name: str | Path, experiment: str | None = None) -> Path | 
     for path in filter(paths.is_in_reach, (Path(text).expanduser(), root / text)):
         if (path / layout.RECORD).exists():
             return path.resolve()
+    if text != layout.LATEST and (labelled := labels.runs(root, text, experiment)):
+        return labelled[-1].resolve()
+    for path in filter(paths.is_in_reach, (Path(text).expanduser(), root / text)):
         if path.is_dir() and text not in ("", "."):
             raise RunUnreadable(f"{path} is a directory without run.json, so it is not a run")
     if (from_project := paths.home() / text / layout.RECORD).exists():

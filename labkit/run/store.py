@@ -22,7 +22,7 @@ from labkit import files, paths, renamed
 from labkit.errors import RunDamaged, RunError, RunNotFound, RunUnreadable
 from labkit.progress import log
 from labkit.remedies import Remedy, advice
-from labkit.run import foreign, layout, logged, reading, run_names, unknown_run
+from labkit.run import foreign, labels, layout, logged, reading, run_names, unknown_run
 from labkit.run.answered import RUN_MIME as RUN_MIME
 from labkit.run.answered import Answered
 from labkit.run.event_log import EventLog
@@ -73,6 +73,10 @@ class Run(Answered, renamed.Members):
     def id(self) -> str:
         """`<experiment>/<utc time>-<short id>`."""
         return f"{self.path.parent.name}/{self.path.name}"
+
+    @property
+    def label(self) -> str:
+        return self.record.label
 
     @property
     def experiment(self) -> str:
@@ -325,7 +329,7 @@ class RunStore:
             digests={},
         )
         run = Run(path, record)
-        run.update(**facts)
+        run.update(**(labels.facts() | facts))
         log.info("%s: started, and recorded in %s", experiment, path)
         link, fresh = folder / layout.LATEST, folder / f".latest-{path.name}"
         with contextlib.suppress(OSError):  # a file system without links has no `latest` and loses nothing else
@@ -376,7 +380,7 @@ def read_run(path: Path) -> Run:
 
 
 def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
-    """A recorded run: by id, a unique part of it, its directory, `latest` or `<experiment>/latest`.
+    """A recorded run: by label, id, a unique part of it, its directory, `latest` or `<experiment>/latest`.
 
     Looks among the runs first, then among the samples that come with labkit. With an `experiment`, `latest` is that of
     it, and runs of it are named where there is no such run. Raises RunNotFound, RunUnreadable.

@@ -15,13 +15,12 @@ from labkit.analysis.frames.host_cpu import shared
 from labkit.analysis.frames.recorded import groups
 from labkit.analysis.frames.requests import figures
 from labkit.analysis.frames.rows import each
-from labkit.analysis.statistics import compare
+from labkit.analysis.statistics import compare, servers
 from labkit.analysis.statistics.compare import FEWEST, Side
 from labkit.analysis.words import arm_words
 from labkit.run.schema.answer import Answer, Better, Doubt, Next, Row
 from labkit.units import count
 
-QUESTION = "Does B differ from A?"
 _SIDES = ("A", "B")
 _MOST_NAMED = 3
 _OF_THE_LOAD = ("vus", "rate", "users", "connections", "workloads", "workload", "think_s", "hit_ratio", "replicas")
@@ -66,7 +65,8 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
     found = {_MEASURES[metric]: _rows(a, b, metric) for metric in metrics}
     every = [row for rows in found.values() for row in rows]
     shown = sorted(sorted(every, key=lambda row: row.shows == "nothing")[:MOST_ROWS], key=every.index)
-    n = min(len(a), len(b))
+    n, sides = min(len(a), len(b)), compare.side_names(a, b)
+    first, second = map(_quoted, sides)
     itself = len(a) == len(b) == 1 and bool(compare.one_run(a[0], b[0]))
     disturbed, errors = [] if itself else _disturbed(a, b), _errors(a, b)
     problems = tuple(dict.fromkeys(f"{run.id}: {why}" for run in (*a, *b) for why in run.answer.problems))
@@ -79,18 +79,18 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
     elif errors and problems:
         said = _Said("Cannot tell.", "Too many requests failed.", "cannot tell")
     else:
-        said = _said(found, disturbed=any(shared(run) is not None for run in (*a, *b)))
+        said = _said(found, second, disturbed=any(shared(run) is not None for run in (*a, *b)))
     return Answer(
-        question=QUESTION,
+        question=f"Does {second} differ from {first}?",
         says=said.says,
         adds=said.adds,
         short=changes.fitted(said.short),
-        setup=f"{count(len(a), 'run')} of A and {len(b)} of B",
+        setup=f"{count(len(a), 'run')} of {first} and {len(b)} of {second}",
         rows=tuple(shown),
-        sides=_SIDES,
+        sides=sides,
         doubts=(*errors, *_confounded(a, b), *disturbed),
         next=() if itself else (_what_differs(a, b), _how_sure(a, b)),
-        notes=() if itself else tuple(compare.disturbances(a, b)),
+        notes=() if itself else (*_notes(a, b), *compare.disturbances(a, b)),
         problems=problems,
     )
 
@@ -99,12 +99,25 @@ def picture(found: Answer) -> Chart | None:
     """Each change with its range; where there are no ranges, the figures of both sides as bars."""
     rows = found.rows
     if any(row.low is not None for row in rows):
-        return Changes(rows, _SIDES, "run")
+        return Changes(rows, found.sides, "run")
     bars: dict[str, list[Bar]] = {}
     for row in rows:
-        pair = [Bar(f"{row.label}: A", row.before, tone="grey"), Bar(f"{row.label}: B", row.value)]
+        first, second = (f"{row.label}: {side}" for side in found.sides)
+        pair = [Bar(first, row.before, tone="grey"), Bar(second, row.value)]
         bars.setdefault(row.measure, []).extend(pair)
     return Beside([Bars(measure, pairs) for measure, pairs in bars.items()]) if bars else None
+
+
+def _quoted(side: str) -> str:
+    """A label in a sentence."""
+    return side if side in _SIDES else f"“{side}”"
+
+
+def _notes(a: Side, b: Side) -> list[str]:
+    """What people have noted of the runs, each once."""
+    sides = zip(map(_quoted, compare.side_names(a, b)), (a, b), strict=True)
+    said = (f"Note on {name}: {run.record.note}" for name, side in sides for run in side if run.record.note)
+    return list(dict.fromkeys(said))
 
 
 def _rows(a: Side, b: Side, metric: str) -> list[Row]:
@@ -129,7 +142,7 @@ def _rows(a: Side, b: Side, metric: str) -> list[Row]:
     return rows
 
 
-def _said(found: dict[_Measure, list[Row]], *, disturbed: bool) -> _Said:
+def _said(found: dict[_Measure, list[Row]], side: str, *, disturbed: bool) -> _Said:
     """What the ranges show. Runs are not paired as rounds are, so other programs can cause or hide any difference.
 
     That it is unknown whether there were any, as with servers attached on this machine, is only a doubt.
@@ -140,7 +153,7 @@ def _said(found: dict[_Measure, list[Row]], *, disturbed: bool) -> _Said:
         return _Said("Cannot tell.", seen or "Other programs may hide a difference.", "cannot tell")
     if differences:
         first, *more = differences
-        return _Said(f"B has {first}.", f"It has {more[0]}." if more else "", f"B: {first}")
+        return _Said(f"{side} has {first}.", f"It has {more[0]}." if more else "", f"{side}: {first}")
     measure, rows = next(iter(found.items()))
     limits = [limit for row in rows for limit in (row.low, row.high) if limit is not None]
     if not rows or len(limits) < 2 * len(rows):
@@ -165,7 +178,7 @@ def _difference(measure: _Measure, rows: Sequence[Row]) -> str:
 def _errors(a: Side, b: Side) -> list[Doubt]:
     """Requests that failed have no latency, so a side that fails them can look faster."""
     found = []
-    for name, side in zip(_SIDES, (a, b), strict=True):
+    for name, side in zip(map(_quoted, compare.side_names(a, b)), (a, b), strict=True):
         loads = [load for run in side for load in each(frames.headline(run)) if load.requests]
         if (most := max((load.errors / load.requests for load in loads), default=0.0)) > ERROR_LIMIT:
             share = digits.percent(most, math.ceil)
@@ -191,7 +204,8 @@ def _confounded(a: Side, b: Side) -> list[Doubt]:
         phrase = f"Runs of one side differ in {_named(mixed)}: they do not repeat one measurement"
         found.append(Doubt(phrase=phrase, tag="mixed side"))
     if len(differing := _differing(a, b)) > 1:
-        phrase = f"{len(differing)} parameters differ: any of them may be the cause of a difference"
+        things = "things" if servers.differences(a, b) else "parameters"
+        phrase = f"{len(differing)} {things} differ: any of them may be the cause of a difference"
         found.append(Doubt(phrase=phrase, tag=f"{len(differing)} things differ"))
     return found
 
@@ -216,6 +230,8 @@ def _named(names: Sequence[str]) -> str:
 
 def _what_differs(a: Side, b: Side) -> Next:
     same = "No parameter differs. A difference would come from the machine, or from another version of the software."
+    if servers.are_known([*a, *b]):
+        same = "No parameter, server setting or index differs. A difference would come from the data or the machine."
     differing = _differing(a, b)
     return Next(question="What was changed?", answer=f"{_named(differing)}." if differing else same)
 

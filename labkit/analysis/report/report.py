@@ -17,6 +17,7 @@ from labkit.analysis.report.executed import Executed as Executed
 from labkit.analysis.report.executed import read
 from labkit.analysis.report.in_process import execute as execute
 from labkit.analysis.report.page import Front
+from labkit.analysis.statistics.compare import label_of
 from labkit.errors import RunUnreadable
 from labkit.run.schema import Summary
 from labkit.run.schema.answer import Answer
@@ -47,7 +48,7 @@ def export_run(
     front = Front(
         answer=summary.answer,
         picture=picture,
-        facts=_facts([run]),
+        facts=[*filter(None, [run.label]), *_facts([run]), *filter(None, [run.record.note])],
         command=command,
         over_time=over_time(run, metrics=_FIRST) if timed else None,
         every_metric=(lambda: over_time(run)) if timed else None,
@@ -83,8 +84,9 @@ def compared(a: Sequence[Run], b: Sequence[Run], answer: Answer) -> Path:
 
 
 def _ends(side: Sequence[Run]) -> str:
-    """The ends of the runs' names, by which `labkit runs` lists them."""
-    return ", ".join(run.path.name.rpartition("-")[2] for run in side)
+    """The ends of the runs' names, by which `labkit runs` lists them, and their label."""
+    ends = ", ".join(run.path.name.rpartition("-")[2] for run in side)
+    return f"“{label}” ({ends})" if (label := label_of(side)) else ends
 
 
 def _facts(runs: Sequence[Run]) -> list[str]:

@@ -22,11 +22,12 @@ from labkit.analysis import frames
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.recorded import MeasuredBlock, groups
 from labkit.analysis.frames.requests import distribution, figures
-from labkit.analysis.statistics import intervals
+from labkit.analysis.statistics import intervals, servers
 from labkit.analysis.statistics.intervals import FEWEST as FEWEST
 from labkit.checkers.comparisons import comparisons as of_blocks
 from labkit.errors import BadInput, RunUnreadable
 from labkit.names import PRIMARY_ONLY, REPLICAS
+from labkit.run.finding import labelled
 from labkit.run.schema import Comparison, LoadBlock
 from labkit.run.schema.record import BLOCKS
 from labkit.run.store import Run, open_run
@@ -128,7 +129,7 @@ def _pairs(
 
 
 def sides(runs_a: str, runs_b: str) -> tuple[list[Run], list[Run]]:
-    """The runs of both sides by their names, separated by commas.
+    """The runs of both sides by their names, separated by commas. A label stands for all runs that have it.
 
     `previous` on side A is the newest run of the same experiment before those of B. Raises BadInput, RunNotFound,
     RunUnreadable.
@@ -145,7 +146,19 @@ def named(runs_a: str, runs_b: str) -> tuple[list[Run], list[Run]]:
 
 
 def _by_names(names: str) -> list[Run]:
-    return [open_run(name.strip()) for name in names.split(",") if name.strip()]
+    each = [name.strip() for name in names.split(",") if name.strip()]
+    return labelled(names.strip()) or [run for name in each for run in labelled(name) or [open_run(name)]]
+
+
+def label_of(side: Side) -> str:
+    """The label that all its runs have; else empty."""
+    return side[0].label if len({run.label for run in side}) == 1 else ""
+
+
+def side_names(a: Side, b: Side) -> tuple[str, str]:
+    """What the sides are called: their labels, or A and B where these do not tell them apart."""
+    names = label_of(a) or "A", label_of(b) or "B"
+    return names if names[0] != names[1] else ("A", "B")
 
 
 def _before(side: Side) -> Run:
@@ -214,7 +227,7 @@ _NO_CONDITION = ("run_id", "cluster", "keep_cluster")
 
 @of_sides
 def parameters(a: Side, b: Side) -> pd.DataFrame:
-    """What the runs were asked to do differently: parameter, A, B; empty if nothing.
+    """What the runs were asked to do differently, and what differs on their servers: parameter, A, B.
 
     A and B are the value of a side, or a text that lists its values if its runs differ among themselves.
     """
@@ -224,6 +237,10 @@ def parameters(a: Side, b: Side) -> pd.DataFrame:
         if name not in _NO_CONDITION and len({*values[0], *values[1]}) > 1:
             shown = [found[0] if len(found) == 1 else " or ".join(map(str, found)) for found in values]
             rows.append({"parameter": name, "A": shown[0], "B": shown[1]})
+    rows += [
+        {"parameter": found.thing, "A": " or ".join(found.a), "B": " or ".join(found.b)}
+        for found in servers.differences(a, b)
+    ]
     return pd.DataFrame([*rows, *_opened(a, b)], columns=["parameter", "A", "B"], dtype=object)
 
 
@@ -253,7 +270,7 @@ def mixed(a: Side, b: Side) -> list[str]:
         name
         for name in parameters(a, b)["parameter"]
         if name != "seed" and any(len({run.parameters.get(name) for run in side}) > 1 for side in (a, b))
-    ]
+    ] + [found.thing for found in servers.differences(a, b) if len(found.a) > 1 or len(found.b) > 1]
 
 
 @of_sides

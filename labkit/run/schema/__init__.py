@@ -9,6 +9,7 @@ What a module of this package defines can be imported from here; events and answ
 # ruff: noqa: F403
 from labkit.run.schema.base import *
 from labkit.run.schema.blocks import *
+from labkit.run.schema.configured import *
 from labkit.run.schema.consistency import *
 from labkit.run.schema.events import Event as Event
 from labkit.run.schema.host_cpu import *

@@ -13,6 +13,7 @@ from pydantic import ConfigDict, Field, field_validator, model_validator
 from labkit.run.schema.answer import Answer
 from labkit.run.schema.base import Record, ReplicationMode, Status
 from labkit.run.schema.blocks import AttemptBlock, Block, CostBlock, LessonBlock, LoadBlock, TrialBlock
+from labkit.run.schema.configured import Configured
 from labkit.run.schema.consistency import ConsistencyBlock
 from labkit.run.schema.managed import FaultKind, LeftOut, ManagedBlock, Watched
 from labkit.run.schema.routing import RouteBlock
@@ -197,6 +198,8 @@ class RunRecord(Record, Generic[B]):
     problem: str | None = None  # why it failed
     epoch: Epoch
     parameters: dict[str, Scalar]  # all of them, defaults included
+    label: str = ""  # what people call it; runs that repeat one measurement share it
+    note: str = ""  # what they want to remember of it
     blocks: list[B] = []
     planned: dict[str, int] | None = None  # cell -> blocks; None where the run decides as it goes, or did not note it
     digests: dict[str, str] | None = None  # part of a table -> its digest; None: recorded before there were any
@@ -210,6 +213,7 @@ class RunRecord(Record, Generic[B]):
     cluster: str | None = None
     postgresql: Postgresql | None = None
     nodes: list[Server] = []
+    configured: dict[str, Configured] = {}  # of a read load: node -> how it was set up
     dataset: Seeding | None = None
     comparisons: list[Comparison] = []  # which arms are compared; a run without derives them from its blocks
     replication: list[Follower] = []  # before the load
@@ -242,6 +246,8 @@ class RunRecord(Record, Generic[B]):
 class Facts(TypedDict, total=False):
     """What may be noted in run.json while a run is driven, by the names and with the types of RunRecord."""
 
+    label: str
+    note: str
     blocks: Sequence[Block]
     planned: Mapping[str, int]
     scripts: Mapping[str, str]
@@ -252,6 +258,7 @@ class Facts(TypedDict, total=False):
     cluster: str
     postgresql: Postgresql
     nodes: Sequence[Server]
+    configured: Mapping[str, Configured]
     dataset: Seeding
     comparisons: Sequence[Comparison]
     replication: Sequence[Follower]

@@ -1,0 +1,80 @@
+"""Labels and notes: what people call their runs, and which runs a label stands for."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from labkit.errors import BadInput, RunUnreadable
+from labkit.run import foreign, layout
+from labkit.wording import printable
+
+if TYPE_CHECKING:
+    from labkit.run.schema import Facts
+
+LONGEST_LABEL, LONGEST_NOTE = 40, 2000
+PREVIOUS = "previous"
+
+_GIVEN: ContextVar[tuple[str, str]] = ContextVar("labels", default=("", ""))
+
+
+def problems(label: object, note: object = "") -> list[str]:
+    """What is wrong with a label and a note, one sentence each. Both may be empty."""
+    found = []
+    for name, text, longest, keep in (("label", label, LONGEST_LABEL, ""), ("note", note, LONGEST_NOTE, "\n\t")):
+        if not isinstance(text, str):
+            found.append(f"{name}: {text!r} is not a text")
+        elif len(text.strip()) > longest:
+            found.append(f"{name}: it has {len(text.strip()):,} characters, and may have {longest:,}")
+        elif printable(text.strip(), keep) != text.strip():
+            found.append(f"{name}: {text!r:.60} holds a control character")
+    if isinstance(label, str) and (label.strip() == PREVIOUS or label.strip().rpartition("/")[2] == layout.LATEST):
+        found.append(f"label: {label!r} already names a run; choose another")
+    return found
+
+
+def ignored(parameters: Mapping[str, object], label: str, note: str) -> list[str]:
+    """That they would be lost, where the parameters name a run that is there already."""
+    by = [name for name in ("run_id", "resume") if parameters.get(name)]
+    named = [name for name, text in (("label", label), ("note", note)) if text]
+    return [f"{name}: it would be ignored, as {each} names a recorded run" for name in named for each in by]
+
+
+@contextlib.contextmanager
+def given(label: str = "", note: str = "") -> Iterator[None]:
+    """Meanwhile the runs that this thread creates have this label and note. Raises BadInput."""
+    if wrong := problems(label, note):
+        raise BadInput(wrong)
+    token = _GIVEN.set((label.strip(), note.strip()))
+    try:
+        yield
+    finally:
+        _GIVEN.reset(token)
+
+
+def facts() -> Facts:
+    """What `given` wants a new run to note."""
+    label, note = _GIVEN.get()
+    found: Facts = {"label": label} if label else {}
+    if note:
+        found["note"] = note
+    return found
+
+
+def of(path: Path) -> str:
+    """The label of a run's directory; empty if it has none, or cannot be read. Quicker than to open the run."""
+    with contextlib.suppress(OSError, ValueError, AttributeError, RecursionError, RunUnreadable):
+        foreign.check_entry(file := path / layout.RECORD)
+        if b'"label"' in (content := file.read_bytes()) and isinstance(label := json.loads(content).get("label"), str):
+            return label
+    return ""
+
+
+def runs(root: Path, label: str, experiment: str | None = None) -> list[Path]:
+    """The runs with a label in a folder of runs, oldest first; those of an experiment, if one is named."""
+    every = [path for path in layout.runs(root) if experiment in (None, path.parent.name)] if label else []
+    return [path for path in every if of(path) == label]
