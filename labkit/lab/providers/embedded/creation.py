@@ -1,4 +1,4 @@
-"""Making nodes: initdb for the first, pg_basebackup for the others; and whether those that are there will do."""
+"""Making nodes: initdb for the first, pg_basebackup for later ones; and whether those that are there will do."""
 
 from __future__ import annotations
 

@@ -10,6 +10,7 @@ import contextlib
 import shutil
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 
 from labkit import interrupts, paths
 from labkit.errors import ClusterError, WaitTimeout
@@ -19,7 +20,7 @@ from labkit.lab.cluster.node import USERS, Node
 from labkit.lab.cluster.powers import StopMode
 from labkit.lab.providers import checks
 from labkit.lab.providers.declared import EMBEDDED
-from labkit.lab.providers.embedded import creation, state
+from labkit.lab.providers.embedded import creation, first_start, state
 from labkit.lab.providers.embedded.server import EmbeddedServer, server_of
 from labkit.lab.providers.embedded.state import ClusterState, NodeState
 from labkit.lab.providers.provisioning import ClusterSpec
@@ -164,27 +165,22 @@ class EmbeddedProvider:
             state.write(clusters, made)
             owned_files.remove(servers)  # of a cluster whose record was lost
             passwords = state.make_passwords(clusters, spec.name, list(USERS.values()))
-            first = made.nodes[0]
-            creation.initdb(first, chosen, user, USERS["admin"], passwords[USERS["admin"]], sync=made.syncs)
+            creation.initdb(made.nodes[0], chosen, user, USERS["admin"], passwords[USERS["admin"]], sync=False)
+            unsynced = replace(made, settings=made.settings | first_start.SETTINGS)
+            first_start.fill(self._cluster(unsynced, made.nodes[:1]).nodes[0], passwords, READY_DEADLINE_S)
+            first_start.copy(made.nodes[0], made.nodes[1:], user)
             cluster = self._cluster(made, made.nodes)
-            primary = cluster.node(first.name)
-            primary.control.start()
-            self._create_database(primary, passwords)
-            self._add_replicas(made, cluster, made.nodes[1:], chosen, user)
-            cluster.wait_for_catchup(READY_DEADLINE_S)  # or one that is promoted now has less than the others
+            first_start.make_replicas(cluster)
+            with first_start.syncing(made.nodes if made.syncs else []):
+                first_start.start(cluster, READY_DEADLINE_S)
+            for node in made.nodes:
+                node.ready = True
             made.phase = "created"
             state.write(clusters, made)
         except BaseException:
             self._remove(made)
             raise
         return cluster
-
-    def _create_database(self, node: Node, passwords: dict[str, str]) -> None:
-        node.wait_ready(READY_DEADLINE_S, database="postgres")
-        with node.session(dbname="postgres") as connection:
-            sql.create_roles(connection, "labkit", passwords)
-        with node.session() as connection:
-            sql.grant_rows(connection)
 
     def _add_replicas(
         self,
