@@ -5,7 +5,9 @@ Exit codes: 0 done and valid, 1 a verdict failed, 2 bad usage or could not run, 
 
 from __future__ import annotations
 
+import atexit
 import errno
+import gc
 import io
 import sys
 from collections import UserDict
@@ -36,6 +38,13 @@ class _Commands(UserDict[str, click.Command]):
 
 class _Lab(click.Group):
     """Turns the errors that labkit raises on purpose into one message on stderr and their exit code."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """As a program of its own. Most objects are those of imports, and stay: looking for garbage among them, again
+        and again and once more at the end, took a fifth of a short command."""
+        gc.set_threshold(50_000, 10, 10)
+        atexit.register(gc.freeze)
+        return super().__call__(*args, **kwargs)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         del ctx

@@ -27,7 +27,7 @@ from labkit.wording import printable
 
 
 def _report() -> Any:
-    """papermill and nbconvert take seconds to load: wrong names are refused before."""
+    """What draws pages is loaded late: wrong names are refused before."""
     from labkit.analysis.report import report
 
     return report

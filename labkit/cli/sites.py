@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from labkit.cli import iri_grammar
 from labkit.site.collect import HERE, collect
 from labkit.wording import printable
 
@@ -23,6 +24,7 @@ def site(runs: tuple[str, ...], output: Path, own: str) -> None:
     machine. The samples that come with labkit are always included, because the lessons show them.
     """
     # Sphinx and nbconvert take seconds to load: wrong names are refused before.
+    iri_grammar.build_on_demand()
     from labkit.site.build import build
 
     found = collect(runs)

@@ -62,7 +62,8 @@ class Parameters(BaseModel):
     However one is made, names, types, ranges and combinations are checked: BadInput says everything that is wrong.
     """
 
-    model_config = ConfigDict(frozen=True, extra="forbid", validate_default=True, allow_inf_nan=False)
+    # defer_build: every command imports all experiments' parameters, and checks those of one at most.
+    model_config = ConfigDict(frozen=True, extra="forbid", validate_default=True, allow_inf_nan=False, defer_build=True)
 
     # What becomes of a run is no condition of it: `as_dict`, and so run.json, leave it out.
     fail_if: FailIf = Field(

@@ -112,8 +112,13 @@ def on_cluster(p: OnACluster) -> Iterator[tuple[Run, Cluster]]:
 
 
 @contextlib.contextmanager
-def held(p: OnACluster, *, by_hand: bool = False) -> Iterator[tuple[Run, Cluster]]:
-    """As `on_cluster`, but the caller handles SIGTERM. `by_hand`: the user works on the servers meanwhile."""
+def held(
+    p: OnACluster, *, by_hand: bool = False, beside: Callable[[], object] = lambda: None
+) -> Iterator[tuple[Run, Cluster]]:
+    """As `on_cluster`, but the caller handles SIGTERM. `by_hand`: the user works on the servers meanwhile.
+
+    `beside` begins what can start while the servers do.
+    """
     check_unmanaged(p)
     check_allowance(p)
     spec = ClusterSpec(p.cluster, p.replicas, makes_tables=p.makes_tables, seeds=p.seeds)
@@ -124,6 +129,7 @@ def held(p: OnACluster, *, by_hand: bool = False) -> Iterator[tuple[Run, Cluster
         contextlib.ExitStack() as lent,
     ):
         with _starting(p, p.replicas + 1):
+            beside()
             cluster = lent.enter_context(lending.lent(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand))
         try:
             _note_cluster(run, p, cluster)

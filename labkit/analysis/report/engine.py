@@ -1,45 +1,46 @@
-"""An engine for papermill that starts no kernel. papermill sets the parameters, and notes how long each cell took."""
+"""A notebook that drives servers. Its executed copy has papermill's notes: the parameters, and how each cell went.
+
+papermill itself is not asked: with its kernels and clouds it takes as long to import as a page takes to draw.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+import datetime as dt
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
-
-import nbformat
-import papermill
-from papermill.engines import Engine, NotebookExecutionManager, papermill_engines
 
 from labkit import interrupts
 from labkit.analysis.report.cells import Cells
 
-
-class _InProcess(Engine):  # type: ignore[misc]
-    @classmethod
-    def execute_managed_notebook(cls, nb_man: NotebookExecutionManager, *_: Any, cells: Cells, **__: Any) -> None:
-        cells.document = nb_man.nb
-        for cell in nb_man.nb.cells:
-            nb_man.cell_start(cell)
-            try:
-                cells.execute(cell)
-            except BaseException:
-                nb_man.cell_exception(cell)
-                raise
-            finally:
-                nb_man.cell_complete(cell)
-            # papermill reads the outputs by attribute.
-            cell.update(nbformat.from_dict(cell))  # type: ignore[no-untyped-call]
-
-
-papermill_engines.register("labkit", _InProcess)
+_NOT_BEGUN = {"exception": None, "start_time": None, "end_time": None, "duration": None}
 
 
 def drive(notebook: Path, parameters: Mapping[str, Any], cells: Cells) -> None:
-    """Have `cells` execute a notebook. Raises what a cell raises, once what earlier cells left open is closed."""
-    template = str(notebook).replace("{", "{{").replace("}", "}}")  # papermill puts parameters into a path
-    with interrupts.sigterm(then_end=False):
+    """Have `cells` execute their document. Raises what a cell raises, once what earlier cells left open is closed."""
+    whole = {"parameters": dict(parameters), "input_path": str(notebook), "output_path": None, **_NOT_BEGUN}
+    cells.document["metadata"]["papermill"] = whole
+    for cell in cells.document["cells"]:
+        cell["metadata"]["papermill"] = {**_NOT_BEGUN, "status": "pending"}
+    with interrupts.sigterm(then_end=False), _timed(whole):
         try:
-            papermill.execute_notebook(template, None, dict(parameters), "labkit", progress_bar=False, cells=cells)
+            for cell in cells.document["cells"]:
+                with _timed(noted := cell["metadata"]["papermill"]):
+                    noted.update(status="failed", exception=True)  # unless it comes to its end
+                    cells.execute(cell)
+                    noted.update(status="completed", exception=False)
         except BaseException as error:
+            whole["exception"] = True
             interrupts.put_in_order(f"a cell ended with {type(error).__name__}")
             raise
+
+
+@contextlib.contextmanager
+def _timed(noted: dict[str, Any]) -> Iterator[None]:
+    began = dt.datetime.now(dt.UTC)
+    try:
+        yield
+    finally:
+        ended = dt.datetime.now(dt.UTC)
+        noted.update(start_time=began.isoformat(), end_time=ended.isoformat(), duration=(ended - began).total_seconds())

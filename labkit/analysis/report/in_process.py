@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from labkit import paths
-from labkit.analysis.report import executed
+from labkit.analysis.report import engine, executed
 from labkit.analysis.report.cells import Cells, runs_in
 from labkit.analysis.report.executed import Executed
 from labkit.errors import LabkitError, RunError
@@ -31,12 +31,12 @@ def execute(notebook: Path, parameters: Mapping[str, Any], output: Path | None =
     known = set(RunStore(paths.runs()).paths()) if drives else None
     cells = Cells([run for value in parameters.values() for run in runs_in(value)], echo=drives)
     try:
+        cells.document = executed.read(notebook)
+        inject(cells.document["cells"], parameters)
         if drives:
-            from labkit.analysis.report import engine  # to import papermill takes as long as to draw a recorded run
-
             engine.drive(notebook, parameters, cells)
         else:
-            _draw(notebook, parameters, cells)
+            _draw(cells)
         cells.go_further()
     except Exception as error:
         if cells.failed is None:
@@ -56,9 +56,7 @@ def execute(notebook: Path, parameters: Mapping[str, Any], output: Path | None =
     raise RunError(f"{notebook} displayed no run, so there is no place for its executed copy")
 
 
-def _draw(notebook: Path, parameters: Mapping[str, Any], cells: Cells) -> None:
-    cells.document = executed.read(notebook)
-    inject(cells.document["cells"], parameters)
+def _draw(cells: Cells) -> None:
     for cell in cells.document["cells"]:
         if _NEED_SERVERS.isdisjoint(executed.tags(cell)):
             cells.execute(cell)

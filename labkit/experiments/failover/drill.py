@@ -92,8 +92,10 @@ class FailoverDrill:
         if parameters.cluster in _left_open:
             _left_open[parameters.cluster].leave()
         with contextlib.ExitStack() as stack:
-            self.run, self.cluster = stack.enter_context(held(parameters, by_hand=parameters.by_hand))
-            generators = stack.enter_context(Generators())
+            begun = functools.cache(lambda: stack.enter_context(Generators(wait=False)))
+            self.run, self.cluster = stack.enter_context(held(parameters, by_hand=parameters.by_hand, beside=begun))
+            generators = stack.enter_context(begun())  # once more, so that they end before the servers
+            generators.wait_ready()
             stack.enter_context(replication_restored(self.cluster))
             replication = parameters.replication
             self.cluster.synchronous(replication.mode, replication.k, replication.level)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
+import gc
 import multiprocessing
 import os
 import platform
@@ -68,6 +69,7 @@ class Generators:
     `processes` are started on this machine. With an `executor`, that many shards go to its workers instead, their
     records come back as bytes, and their times are translated to this machine's clock; the executor stays open.
     `run` drives a whole load on one process here, where another program than labkit's own generates it.
+    Without `wait` the caller does something else while the workers start, and then calls `wait_ready`.
 
     Ctrl-C and SIGTERM are for this process alone, even where every process is sent them: it tells the generators to
     stop through the specs' stop file, and what they had measured is kept. Workers on other machines do not see that
@@ -80,6 +82,7 @@ class Generators:
         executor: Executor | None = None,
         *,
         run: Callable[[LoadSpec], LoadFigures] = run_load,
+        wait: bool = True,
     ) -> None:
         if pq.__impl__ == "python":
             warnings.warn(
@@ -95,16 +98,22 @@ class Generators:
         """Whether one process has to generate a whole load."""
         self._run_load = run
         self._closing = False
+        self._starting: list[Future[int]] = []
         self._begun: list[tuple[Future[Any], Stoppable]] = []
         self._prepared: list[tuple[Workload, bool]] = []
         self._together = CONTEXT.Barrier(processes, _agree)
         self._executor = executor or Workers(processes, _begin, self._together, CONTEXT.Value("q"))
         if self.own:
             with _interrupts_waiting():
-                waiting = [self._executor.submit(_warm_up) for _ in range(processes)]
-            self.pids = sorted({future.result() for future in waiting})
+                self._starting = [self._executor.submit(_warm_up) for _ in range(processes)]
+            if wait:
+                self.wait_ready()
         else:
             self.clocks = exchange(self._executor, processes)
+
+    def wait_ready(self) -> None:
+        """Until the workers of this machine have started, and their `pids` are known."""
+        self.pids = sorted({future.result() for future in self._starting})
 
     def load(self, spec: LoadSpec, while_waiting: Callable[[], None] = lambda: None) -> list[LoadFigures]:
         """Run one load, divided among all workers, who begin together. Raises as `run` does."""
@@ -275,6 +284,7 @@ def _begin(barrier: Barrier, start: Synchronized[int]) -> None:
     """Interrupts are the parent's, and its end is the end of this process."""
     global _together, _start
     _together, _start = barrier, start
+    gc.freeze()  # what was imported stays: no load, and not the end of this process, looks for garbage in it
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
