@@ -37,6 +37,7 @@ from .experiments.cpu_budget.drive import cpu_budget as cpu_budget
 from .experiments.cpu_budget.parameters import CpuBudget as CpuBudget
 from .experiments.durability_matrix.drive import durability_matrix as durability_matrix
 from .experiments.durability_matrix.parameters import DurabilityMatrix as DurabilityMatrix
+from .experiments.expecting import expect as expect
 from .experiments.explaining import explain as explain
 from .experiments.failover.drill import FailoverDrill as FailoverDrill
 from .experiments.failover.drive import run_failover as run_failover

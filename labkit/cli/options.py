@@ -19,6 +19,9 @@ def label_options(command: Callable[..., None]) -> Callable[..., None]:
     return label(click.option("--note", default="", help="What you want to remember of the run.")(command))
 
 
+no_report_option = click.option("--no-report", is_flag=True, help="Print the answer, and write no report.")
+
+
 def tell(as_json: bool, content: object, *lines: str, indent: int | None = 1) -> None:
     """Print what a command has done: `content` for scripts, else the lines."""
     for line in [json.dumps(content, indent=indent)] if as_json else lines:

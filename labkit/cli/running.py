@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from labkit import interrupts, paths
-from labkit.cli import helps
-from labkit.cli.options import as_json_option, full_option, label_options
+from labkit.cli import expecting, helps
+from labkit.cli.options import as_json_option, full_option, label_options, no_report_option
 from labkit.errors import BadInput
 from labkit.experiments import course, quick
 from labkit.experiments.parameters import Parameters, assignments, read_yaml
@@ -49,7 +49,8 @@ class _Run(click.Command):
     help="Only show which statements your script would send to which server. Each runs once, read-only.",
 )
 @label_options
-@click.option("--no-report", is_flag=True, help="Write no report; `labkit report` can do so later.")
+@expecting.options
+@no_report_option
 @full_option
 @as_json_option
 def run(
@@ -59,6 +60,7 @@ def run(
     dry_run: bool,
     label: str,
     note: str,
+    demands: expecting.Demands,
     no_report: bool,
     full: bool,
     as_json: bool,
@@ -68,13 +70,13 @@ def run(
     \b
     Exit codes:
       0         done and valid
-      1         done, but not valid: such as a wrong answer, or over 1 % errors
+      1         done, but a threshold is broken, or it is not valid: a wrong answer, over 1 % errors
       2         bad parameters, or it could not run
       130, 143  interrupted by Ctrl-C or SIGTERM; what was measured is kept
     """
     if not dry_run:
         click.echo(f"Preparing to run {experiment}.", err=True)
-    kind, parameters = _checked(experiment, file, pairs, label, note)
+    kind, parameters = _checked(experiment, file, pairs, label, note, demands)
     if dry_run:
         click.echo(_dry_run(kind, parameters))
         return
@@ -91,7 +93,12 @@ def run(
         kept = "what was measured until then, if anything, is kept: `labkit runs` lists it"
         click.echo(f"{interrupts.reason(error)}; {kept}", err=True)
         click.get_current_context().exit(interrupts.exit_code(error))
-    showing.finish(made, page, as_json=as_json, full=full)
+    try:
+        judged = demands.judged([made])
+    except BadInput as error:
+        error.add_note(f"The run is kept: `labkit report {made.id} --expect …` judges it.")
+        raise
+    showing.finish(made, page, as_json=as_json, full=full, judged=judged)
     catalogue.verdicts(made, parameters.fail_if)  # raises for a disturbed run, if that was asked
 
 
@@ -107,10 +114,8 @@ def _unreported(parameters: Parameters) -> Run:
 def _reported(kind: Experiment, parameters: Parameters) -> tuple[Run, Path]:
     """The run that the experiment's notebook makes, and its page."""
     from labkit.analysis.report import report
-    from labkit.cli import iri_grammar
     from labkit.experiments import catalogue
 
-    iri_grammar.build_on_demand()
     with parameters.in_notebooks():  # the scalars are for those who read the executed copy, or run it again
         executed = report.execute(kind.notebook_path, parameters.as_dict())
     assert executed.run is not None  # execute has no place for the copy of a notebook without a run, and says so
@@ -146,7 +151,7 @@ def _dry_run(kind: Experiment, parameters: Parameters) -> str:
 
 
 def _checked(
-    name: str, file: Path | None, pairs: tuple[str, ...], label: str, note: str
+    name: str, file: Path | None, pairs: tuple[str, ...], label: str, note: str, demands: expecting.Demands
 ) -> tuple[Experiment, Parameters]:
     """The experiment and its parameters, validated. Raises BadInput with everything that is wrong."""
     from labkit.experiments import catalogue
@@ -161,7 +166,11 @@ def _checked(
     with _noting(problems):
         kind = catalogue.experiment(name)
         parameters = kind.parameters.build(quick.shortened(kind.parameters, values))
-    problems += labels.ignored(values, label, note)
+        if demands.thresholds:
+            from labkit.experiments.expecting import unplanned
+
+            problems += unplanned(demands.thresholds, parameters)
+    problems += [*demands.problems, *labels.ignored(values, label, note)]
     if problems:
         raise BadInput(problems, subject="command")
     return kind, parameters

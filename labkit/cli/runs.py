@@ -13,11 +13,12 @@ from labkit.analysis.answers import two_runs
 from labkit.analysis.report import pdf, tables
 from labkit.analysis.report.findings import records
 from labkit.analysis.statistics import compare
+from labkit.analysis.thresholds.results import Decisions
 from labkit.checkers import evidence
-from labkit.cli import showing
-from labkit.cli.options import as_json_option, full_option, output_option
+from labkit.cli import expecting, showing
+from labkit.cli.options import as_json_option, full_option, no_report_option, output_option, tell
 from labkit.cli.run_names import namer, near
-from labkit.errors import LabkitError
+from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
 from labkit.lab.workloads import SERVED
 from labkit.names import GET_USER
@@ -37,17 +38,34 @@ def _report() -> Any:
 @click.argument("run_name", metavar="RUN")
 @output_option("Write a copy of the report to this file.")
 @click.option("--pdf", "as_pdf", is_flag=True, help="Write it as PDF; needs Chromium or Chrome.")
+@expecting.options
+@no_report_option
 @full_option
 @as_json_option
-def report_command(run_name: str, output: Path | None, as_pdf: bool, full: bool, as_json: bool) -> None:
+def report_command(
+    run_name: str,
+    output: Path | None,
+    as_pdf: bool,
+    demands: expecting.Demands,
+    no_report: bool,
+    full: bool,
+    as_json: bool,
+) -> None:
     """Print the answer of a recorded RUN and write its report again.
 
-    RUN is a run's id or a part of it, as `labkit runs` shows it, its directory, or `latest`.
+    RUN is a run's label, its id or a part of it, as `labkit runs` shows it, its directory, or `latest`.
 
     The exit code is 1 if the run is not valid, was cut off, is still running, or has a damaged file. The report then
     begins with what is wrong. A run without a finished block has no report.
     """
+    if no_report and (output or as_pdf):
+        raise BadInput("--no-report writes no file; leave out -o and --pdf")
     recorded = open_run(run_name)
+    demands.checked([recorded])
+    judged = demands.judged([recorded])
+    if no_report:
+        showing.finish(recorded, None, as_json=as_json, full=full, judged=judged)
+        return
     if as_pdf:
         pdf.browser()  # to draw the page takes longer than to say that nothing here can print it
     page = catalogue.report(recorded)
@@ -56,7 +74,7 @@ def report_command(run_name: str, output: Path | None, as_pdf: bool, full: bool,
     if output is not None:
         output.write_bytes(page.read_bytes())
         page = output.resolve()
-    showing.finish(recorded, page, as_json=as_json, full=full)
+    showing.finish(recorded, page, as_json=as_json, full=full, judged=judged)
 
 
 def _measured(recorded: Run) -> Run:
@@ -69,36 +87,61 @@ def _measured(recorded: Run) -> Run:
 @click.command("compare", epilog=f"Runs of these experiments can be compared: {', '.join(compare.COMPARABLE)}.")
 @click.argument("runs_a", metavar="A")
 @click.argument("runs_b", metavar="B")
+@expecting.options
+@no_report_option
 @full_option
 @as_json_option
-def compare_command(runs_a: str, runs_b: str, full: bool, as_json: bool) -> None:
+def compare_command(
+    runs_a: str, runs_b: str, demands: expecting.Demands, no_report: bool, full: bool, as_json: bool
+) -> None:
     """Say whether the runs B differ from the runs A, and write a report of both.
 
     A and B are each one run, or several runs with the same parameters, separated by commas. All must be of one
     experiment. It takes three runs a side to show a difference. If A is `previous`, it is the run before B.
+    A label stands for all runs that have it.
+
+    With --expect the exit code is 1 if B breaks a threshold, or a run is not valid. Failovers can be compared too then.
     """
     a, b = compare.named(runs_a, runs_b)
+    if a and b:
+        demands.checked(b, a)
+    judged = demands.judged(b, a) if a and b else None
+    if judged is not None and b[0].experiment not in compare.COMPARABLE:
+        _each_by_itself(a, b)
+        tell(as_json, {"thresholds": judged.as_json()}, str(judged))
+    else:
+        _compared(a, b, judged, no_report=no_report, full=full, as_json=as_json)
+    if judged is not None and not judged.passed:
+        click.get_current_context().exit(1)
+
+
+def _compared(
+    a: list[Run], b: list[Run], judged: Decisions | None, *, no_report: bool, full: bool, as_json: bool
+) -> None:
     if any(run.experiment not in compare.COMPARABLE or run.experiment != [*a, *b][0].experiment for run in (*a, *b)):
         _each_by_itself(a, b)
     compare.comparable(a, b)
     for each_run in (*a, *b):
         _measured(each_run)
     answer = two_runs.answer(a, b)
-    page = _report().compared(a, b, answer)
+    page = None if no_report else _report().compared(a, b, answer)
+    report = {"report": near(page)} if page else {}
     if as_json:
         ids = {name: [run.id for run in side] for name, side in (("a", a), ("b", b))}
         content: dict[str, Any] = {name: side if len(side) > 1 else side[0] for name, side in ids.items()}
         content |= {"parameters": records(compare.parameters(a, b)), "disturbances": compare.disturbances(a, b)}
-        content |= {"differences": records(compare.runs(a, b)), "report": str(page)}
+        content |= {"differences": records(compare.runs(a, b)), "report": page and str(page)}
+        content |= {} if judged is None else {"thresholds": judged.as_json()}
         click.echo(json.dumps(content | {"answer": answer.model_dump(mode="json")}, ensure_ascii=False, indent=1))
     elif full:
         ending = {name: ", ".join(run.id for run in side) for name, side in (("A", a), ("B", b))}
-        showing.show_all(answer, [tables.parameters(a, b), tables.two_runs(a, b)], ending | {"report": near(page)})
+        showing.show_all(answer, [tables.parameters(a, b), tables.two_runs(a, b)], ending | report, judged)
     else:
         name = namer()
         one, other = (",".join(name(run.path) for run in side) for side in (a, b))
-        ending = {"runs": f"A is {one}, B is {other}", "more": f"labkit compare {one} {other} --full"}
-        showing.show(answer, ending | {"report": near(page)})
+        first, second = answer.sides
+        ending = {"runs": f"{first} is {one}, {second} is {other}", "more": f"labkit compare {one} {other} --full"}
+        showing.show(answer, ending | report, judged)
 
 
 def _each_by_itself(a: list[Run], b: list[Run]) -> None:

@@ -5,19 +5,29 @@ from __future__ import annotations
 import importlib
 import inspect
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Executor
 from typing import Any
 
+from labkit.analysis.thresholds import written
 from labkit.errors import BadInput
-from labkit.experiments import catalogue, quick
+from labkit.experiments import catalogue, expecting, quick
 from labkit.experiments.parameters import Parameters
 from labkit.experiments.recorded import recorded
 from labkit.experiments.server_parameters import OnServers
+from labkit.run import labels
 from labkit.run.store import Run
 
 
-def run(name: str | Parameters, *, executor: Executor | None = None, **parameters: object) -> Run:
+def run(
+    name: str | Parameters,
+    *,
+    executor: Executor | None = None,
+    label: str = "",
+    note: str = "",
+    expect: str | Sequence[str] = (),
+    **parameters: object,
+) -> Run:
     """Run an experiment on real servers, and return the recorded run.
 
         run = labkit.run("failover", mode="ANY 1")
@@ -26,6 +36,7 @@ def run(name: str | Parameters, *, executor: Executor | None = None, **parameter
     The experiments and their parameters are those of the command `labkit run`. In place of the name it takes what
     `from_notebook` returns. With `run_id` nothing is driven: the recorded run is returned. `quick=True` is
     the short version. `executor` is where the load generators run, if they can be spread: docs/more_load.md.
+    `label` names the run, and `note` is kept with it. `expect` are thresholds: RunError is raised if one is broken.
 
     Raises BadInput with all that is wrong before anything starts, and another LabkitError if the run cannot be driven
     to its end. A run that ends but does not pass is returned, unless `fail_if` is given here: see `verdicts`.
@@ -38,7 +49,14 @@ def run(name: str | Parameters, *, executor: Executor | None = None, **parameter
         checked = kind.build(quick.shortened(kind, values))
     else:
         raise BadInput(f"{name!r} is not the name of an experiment; there are: {', '.join(catalogue.EXPERIMENTS)}")
-    made = recorded(checked) if checked.run_id else _drive(checked, executor)
+    thresholds, problems = written.read([expect] if isinstance(expect, str) else expect)
+    problems += expecting.unplanned(thresholds, checked) if thresholds else []
+    if problems := [*problems, *labels.problems(label, note), *labels.ignored(checked.as_dict(), label, note)]:
+        raise BadInput(problems)
+    with labels.given(label, note):
+        made = recorded(checked) if checked.run_id else _drive(checked, executor)
+    if thresholds:
+        expecting.demand(thresholds, made)
     if "fail_if" in values:  # a notebook shows its figures first, and asks in its last cell
         catalogue.verdicts(made, checked.fail_if)
     return made

@@ -49,7 +49,8 @@ def given(label: str = "", note: str = "") -> Iterator[None]:
     """Meanwhile the runs that this thread creates have this label and note. Raises BadInput."""
     if wrong := problems(label, note):
         raise BadInput(wrong)
-    token = _GIVEN.set((label.strip(), note.strip()))
+    outer_label, outer_note = _GIVEN.get()  # `labkit run` names a run that a notebook makes
+    token = _GIVEN.set((label.strip() or outer_label, note.strip() or outer_note))
     try:
         yield
     finally:

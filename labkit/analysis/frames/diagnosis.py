@@ -170,7 +170,7 @@ def validity(run: Run) -> list[str]:
 
     What `validity_problems` finds, more than 1 % of errors, or a workload that got no right answer on some arm.
     """
-    found = validity_problems(run)
+    found, failing = validity_problems(run), too_many_errors(run)
     for row in each(headline(run)):
         where = f"{row.workload}, {row.arm}"
         blocks = [block for block in counted(run) if (block.workload, block.arm) == (row.workload, row.arm)]
@@ -181,9 +181,19 @@ def validity(run: Run) -> list[str]:
             found.append(
                 f"{where}: requests take longer than the blocks in which they are measured; make the blocks longer"
             )
-        elif (share := row.errors / row.requests) > ERROR_LIMIT:
-            were = f"{percent(share, signed=False)} of the requests were errors"
-            found.append(f"{where}: {were}, more than {100 * ERROR_LIMIT:g} %{first_error(blocks)}")
+        elif (row.workload, row.arm) in failing:
+            found.append(failing[row.workload, row.arm])
+    return found
+
+
+def too_many_errors(run: Run) -> dict[tuple[str, str], str]:
+    """Workload and arm -> the sentence of `validity`, where more than 1 % of the requests were errors."""
+    found = {}
+    for row in each(headline(run)):
+        if row.requests and (share := row.errors / row.requests) > ERROR_LIMIT:
+            blocks = [block for block in counted(run) if (block.workload, block.arm) == (row.workload, row.arm)]
+            were = f"{percent(share, signed=False)} of the requests were errors, more than {100 * ERROR_LIMIT:g} %"
+            found[row.workload, row.arm] = f"{row.workload}, {row.arm}: {were}{first_error(blocks)}"
     return found
 
 

@@ -1,0 +1,142 @@
+"""The figure that a threshold names, of the blocks of some runs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from labkit.analysis.frames import any_blocks, recorded
+from labkit.analysis.frames.recorded import MeasuredBlock
+from labkit.analysis.frames.rows import grouped
+from labkit.analysis.statistics import intervals
+from labkit.analysis.statistics.intervals import FEWEST
+from labkit.analysis.thresholds import ranges
+from labkit.analysis.thresholds.ranges import Ranged
+from labkit.analysis.thresholds.subjects import Subject
+from labkit.analysis.thresholds.written import Threshold
+from labkit.run.schema import AuditedBlock, ManagedBlock
+from labkit.run.store import Run
+from labkit.units import count
+
+Blocks = Sequence[MeasuredBlock]
+
+
+def loads(run: Run) -> dict[Subject, list[MeasuredBlock]]:
+    """The blocks of each workload and arm, of a sweep of each step."""
+    in_steps = any_blocks.is_sweep(run)
+    return {
+        Subject.of_load(workload, arm, vus): mine
+        for workload, arm, blocks in recorded.groups(run)
+        for vus, mine in grouped(blocks, lambda block: block.facts.vus if in_steps else None).items()
+    }
+
+
+def trials(run: Run) -> dict[Subject, list[AuditedBlock]]:
+    """The trials of each kind."""
+
+    def subject(trial: AuditedBlock) -> Subject:
+        manager = (trial.manager, trial.preset) if isinstance(trial, ManagedBlock) else ()
+        return Subject((*manager, trial.mode, trial.level, trial.fault))
+
+    return grouped(run.trials, subject)
+
+
+def rounds(blocks: Blocks) -> dict[int, list[MeasuredBlock]]:
+    return grouped(blocks, lambda block: block.facts.round)
+
+
+def figure(threshold: Threshold, blocks: Blocks) -> float:
+    """Rate or latency of the blocks pooled; NaN for the latency of no right answer."""
+    if threshold.metric == "requests/s":
+        return sum(block.answers for block in blocks) / sum(block.measured_s for block in blocks)
+    if threshold.metric == "percentile":
+        return _percentiles(blocks, [threshold.percent])[0]
+    if not (right := sum(block.right for block in blocks)):
+        return math.nan
+    if threshold.metric == "max":
+        return max(block.slowest_ms for block in blocks if block.right)
+    return sum(block.right_latency_ms for block in blocks) / right
+
+
+def of_load(threshold: Threshold, units: Sequence[Blocks]) -> Ranged:
+    """`units` are what counts as one value: rounds, or runs."""
+    every = [block for unit in units for block in unit]
+    if threshold.metric == "errors":
+        failed = [sum(block.requests - block.right for block in unit) for unit in units]
+        if threshold.is_counted:
+            return ranges.exact(sum(failed))
+        found = ranges.share(failed, [sum(block.requests for block in unit) for unit in units])
+        if not found.value and threshold.limit < 1:
+            return found._replace(why=f"it takes {intervals.trials_for(threshold.limit):,} requests without an error")
+        return found
+    if threshold.metric == "requests/s":
+        answers = [sum(block.answers for block in unit) for unit in units]
+        return ranges.rate(answers, [sum(block.measured_s for block in unit) for unit in units])
+    if math.isnan(value := figure(threshold, every)):
+        why = "it was not recorded" if any(block.right for block in every) else "no request was answered"
+        return Ranged(value, 0.0, math.inf, why)
+    if threshold.is_counted:
+        return ranges.exact(value)
+    each = [figure(threshold, unit) for unit in units]
+    if threshold.metric == "mean":
+        return ranges.mean(value, each)
+
+    def slower(ms: float) -> list[int]:
+        return [sum(int((rows.right("latency") > ms).sum()) for b in unit for rows in b.rows()) for unit in units]
+
+    counts, has_rows = [sum(block.right for block in unit) for unit in units], not recorded.reports(every)
+    return ranges.percentile(
+        threshold.percent, each, counts, lambda wanted: _percentiles(every, wanted), slower if has_rows else None
+    )
+
+
+def _percentiles(blocks: Blocks, percents: Sequence[float]) -> list[float]:
+    return recorded.percentiles(blocks, {"latency": percents})["latency"]
+
+
+def between_arms(threshold: Threshold, before: Blocks, after: Blocks) -> Ranged:
+    """The change in the rounds that both have."""
+    sides = rounds(before), rounds(after)
+    both = [number for number in sides[0] if number in sides[1]]
+    return ranges.change_in_pairs(*([figure(threshold, side[number]) for number in both] for side in sides))
+
+
+def between_runs(threshold: Threshold, before: Sequence[Blocks], after: Sequence[Blocks]) -> Ranged:
+    """The change, of the blocks of each run."""
+    if min(len(before), len(after)) >= FEWEST:
+        a, b = ([figure(threshold, run) for run in side] for side in (before, after))
+        return ranges.change_apart(a, b, "runs")
+    sides = ([[figure(threshold, each) for each in rounds(run).values()] for run in side] for side in (before, after))
+    return ranges.change_of_few_runs(*sides)
+
+
+def outages(some: Sequence[AuditedBlock]) -> list[float]:
+    """In ms. Endless where no row was acknowledged again, NaN where none ever was."""
+    never = (math.nan if trial.last_before_ns is None else math.inf for trial in some)
+    return [unknown if trial.rto_ms is None else trial.rto_ms for trial, unknown in zip(some, never, strict=True)]
+
+
+def of_trials(threshold: Threshold, some: Sequence[AuditedBlock]) -> Ranged:
+    """A trial whose figure is unknown may have any."""
+    values = outages(some) if threshold.metric in ("outage", "mean outage") else [_lost(trial) for trial in some]
+    known = [value for value in values if not math.isnan(value)]
+    unknown = len(values) - len(known)
+    why = f"it is unknown in {unknown} of {count(len(values), 'trial')}" if unknown else ""
+    if threshold.metric == "losing":
+        losing = sum(value > 0 for value in known)
+        if threshold.is_counted:
+            return Ranged(losing, losing, losing + unknown, why)
+        low, high = intervals.share(losing, len(values))[0], intervals.share(losing + unknown, len(values))[1]
+        if not why and not losing and 0 < threshold.limit < high:
+            why = f"it takes {intervals.trials_for(threshold.limit):,} trials without a loss"
+        return Ranged(losing / len(values), low, high, why)
+    worst = max(known, default=math.nan)
+    if threshold.is_counted or worst == math.inf:
+        return Ranged(worst, worst if known else 0.0, math.inf if unknown else worst, why)
+    value = sum(known) / len(known) if known else math.nan
+    return Ranged(value, 0.0, math.inf, why) if unknown else ranges.mean(value, known, "trials")
+
+
+def _lost(trial: AuditedBlock) -> float:
+    lost = trial.counts.lost if trial.counts else 0
+    return math.nan if not lost and (trial.verdict == "unknown" or trial.counts is None) else lost

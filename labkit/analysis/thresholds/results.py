@@ -1,0 +1,149 @@
+"""What was decided of thresholds: for Python, for a terminal, as JSON and as a JUnit file."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+from xml.etree import ElementTree
+
+import pandas as pd
+
+from labkit import files
+from labkit.analysis.answers import digits
+from labkit.analysis.thresholds.written import Threshold
+from labkit.units import UNKNOWN
+from labkit.wording import printable
+
+Decision = Literal["broken", "cannot tell", "held"]
+_ORDER: tuple[Decision, ...] = ("broken", "cannot tell", "held")
+_NOT_XML = re.compile("[\ufffe\uffff]")
+
+
+@dataclass(frozen=True)
+class Decided:
+    """One threshold on one workload and arm, or kind of trial. The figure is in the unit of the threshold's limit."""
+
+    threshold: Threshold
+    subject: str
+    verdict: Decision
+    value: float
+    low: float
+    high: float
+    remark: str
+
+    @property
+    def measured(self) -> str:
+        """`3.1 ms (2.5 … 4.2 ms)`. Limits are rounded outwards."""
+        if math.isnan(self.value):
+            return UNKNOWN
+        if self.value == math.inf:
+            return "it did not end"
+        value, unit = self._shown(self.value, round)
+        if self.threshold.is_counted or self.high == math.inf or (self.low, self.high) == (0, 1):
+            return value + unit
+        return f"{value}{unit} ({self._shown(self.low, math.floor)[0]} … {self._shown(self.high, math.ceil)[0]})"
+
+    def _shown(self, number: float, rounding: digits.Rounding) -> tuple[str, str]:
+        of, metric = self.threshold.of, self.threshold.metric
+        if of != "value":
+            plain = 0.0 if abs(number) < 1e-7 else 100 * number
+            return "+" * (of == "change" and plain > 0) + digits.figure(plain, 3, rounding), " %"
+        if metric in ("errors", "lost", "losing"):
+            return f"{number:,.0f}", ""
+        return digits.figure(float(number), 3, rounding), "" if metric == "requests/s" else " ms"
+
+    def __str__(self) -> str:
+        return f"{self.verdict}: {self.threshold.text}; {self.subject}: {self.measured}" + (
+            f", {self.remark}" if self.remark else ""
+        )
+
+
+@dataclass(frozen=True, repr=False)
+class Decisions:
+    """All thresholds of a run. It is true if they `passed`, and prints as the command line does."""
+
+    experiment: str
+    name: str
+    rows: tuple[Decided, ...]
+    problems: tuple[str, ...]  # why a run is not valid, but for errors that a threshold allows
+    notes: tuple[str, ...]
+    strict: bool
+
+    @property
+    def passed(self) -> bool:
+        """Whether the runs are valid, and no threshold is broken; if `strict`, whether all held."""
+        return not self.problems and not any(map(self._fails, self.rows))
+
+    def __bool__(self) -> bool:
+        return self.passed
+
+    def _fails(self, row: Decided) -> bool:
+        return row.verdict == "broken" or (self.strict and row.verdict != "held")
+
+    @property
+    def heading(self) -> str:
+        """`Failed: 1 broken, 3 held.` Where nothing is broken and something is open, it does not say `Passed`."""
+        counts = Counter(row.verdict for row in self.rows)
+        said = "Failed" if not self.passed else "Not decided" if counts["cannot tell"] else "Passed"
+        parts = ["not valid"] * bool(self.problems) + [f"{counts[word]} {word}" for word in _ORDER if counts[word]]
+        return f"{said}: {', '.join(parts)}."
+
+    def table(self) -> pd.DataFrame:
+        """threshold, subject, verdict, remark: str. value, low, high, limit: float, in ms, requests a second, rows,
+        or as a share from 0 to 1."""
+        return pd.DataFrame(
+            {"threshold": row.threshold.text, "subject": row.subject, "verdict": row.verdict}
+            | {"value": row.value, "low": row.low, "high": row.high, "limit": row.threshold.limit, "remark": row.remark}
+            for row in self.rows
+        )
+
+    def as_json(self) -> dict[str, object]:
+        """What is unknown or endless is None."""
+        rows = [
+            {name: digits.known(value) if isinstance(value, float) else value for name, value in row.items()}
+            for row in self.table().to_dict("records")
+        ]
+        return {"passed": self.passed, "rows": rows, "problems": list(self.problems), "notes": list(self.notes)}
+
+    def __repr__(self) -> str:
+        subjects, figures = (max(len(getattr(row, name)) for row in self.rows) for name in ("subject", "measured"))
+        verdicts = max(len(row.verdict) for row in self.rows)
+        lines, last = [f"Thresholds. {self.heading}"], None
+        for row in self.rows:
+            lines += [f"  {row.threshold.text}"] * (row.threshold is not last)
+            cells = row.verdict.ljust(verdicts), row.subject.ljust(subjects), row.measured.ljust(figures), row.remark
+            lines.append(f"    {'  '.join(cells)}".rstrip())
+            last = row.threshold
+        lines += [*(f"  Not valid: {why}." for why in self.problems), *(f"  {note}" for note in self.notes)]
+        return printable("\n".join(lines))
+
+    def junit(self, path: str | Path) -> Path:
+        """Write a test case for each row, and one for validity. `cannot tell` is skipped, unless it is `strict`."""
+        invalid = "; ".join(self.problems)
+        cases = [("the measurement is valid", "failure" if invalid else "", invalid)]
+        for row in self.rows:
+            kind = "failure" if self._fails(row) else "" if row.verdict == "held" else "skipped"
+            cases.append((f"{row.threshold.text} [{row.subject}]", kind, str(row)))
+        kinds = Counter(kind for _, kind, _ in cases)
+        counts = {"tests": str(len(cases)), "failures": str(kinds["failure"]), "errors": "0"}
+        root = ElementTree.Element("testsuites", counts)
+        about = {"name": _plain(f"labkit {self.name}"), "skipped": str(kinds["skipped"])}
+        suite = ElementTree.SubElement(root, "testsuite", about | counts)
+        for name, kind, said in cases:
+            case = ElementTree.SubElement(suite, "testcase", classname=f"labkit.{self.experiment}", name=_plain(name))
+            if said:
+                element = ElementTree.SubElement(case, kind or "system-out", {"message": _plain(said)} if kind else {})
+                element.text = _plain("\n".join([said, *self.notes]))
+        ElementTree.indent(root)
+        (file := Path(path)).parent.mkdir(parents=True, exist_ok=True)
+        files.replace(file, ElementTree.tostring(root, "utf-8", xml_declaration=True) + b"\n", durable=False)
+        return file
+
+
+def _plain(text: str) -> str:
+    """Without what XML cannot hold."""
+    return _NOT_XML.sub("\ufffd", printable(text))
