@@ -63,7 +63,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "block": pa.int32(),
             "key": pa.int64(),
             "xid": pa.int64(),
-            "commit_lsn": pa.int64(),  # -1 where its WAL holds no commit of that transaction
+            "commit_lsn": pa.int64(),  # -1 where no commit of that transaction was read in its WAL
             "commit_utc": TEXT,
         }
     ),

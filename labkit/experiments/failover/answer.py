@@ -136,7 +136,8 @@ def _notes(run: Run, trial: TrialBlock, judged: audit.Audit) -> list[str]:
     if repointed and not any(event.followers for event in repointed):
         found.append(f"No replica was left to follow {trial.new}: until one is back, new rows are on one server only.")
     if trial.ghosts:
-        until = f", until {trial.rejoined} ran there" if trial.rejoined else ""
+        how = "replaced its data" if trial.rejoined == "a copy" else "ran there"
+        until = f", until {trial.rejoined} {how}" if trial.rejoined else ""
         found.append(f"{count(trial.ghosts, 'row')} existed only on the old primary{until}.")
     return found
 

@@ -10,7 +10,7 @@ import numpy as np
 from labkit.errors import ClusterError
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Isolatable, Repairable
+from labkit.lab.cluster.powers import Copyable, Isolatable, Repairable
 from labkit.lab.failover import readback
 from labkit.lab.failover.offline_state import waldump
 from labkit.lab.failover.readback import Keys
@@ -22,7 +22,7 @@ _COMMIT = re.compile(r"tx:\s+(\d+), lsn: ([0-9A-F]+/[0-9A-F]+),.* COMMIT (\S+ \S
 
 @dataclass(frozen=True)
 class Ghosts:
-    """Rows that only the dead primary has: parallel arrays; commit_lsn is -1 where its WAL holds no such commit."""
+    """Rows that only the dead primary has: parallel arrays; commit_lsn is -1 where its WAL shows no such commit."""
 
     keys: Keys
     xids: Keys
@@ -66,6 +66,8 @@ def find(old: Node, own: tuple[Keys, Keys, int, int], surviving: Keys, forked_at
 
 def _commits(old: Node, start: int, end: int, timeline: int) -> dict[int, tuple[int, str]]:
     assert isinstance(old.control, Repairable)
+    if isinstance(old.control, Copyable) and not old.control.has("pg_waldump"):
+        return {}
     text = waldump(old.control, timeline, start, end, "--rmgr=Transaction")
     return {int(xid): (parse_lsn(lsn), utc) for xid, lsn, utc in _COMMIT.findall(text)}
 

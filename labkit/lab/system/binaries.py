@@ -28,11 +28,12 @@ PROGRAMS = ("postgres", "initdb", "pg_basebackup", "pg_ctl", "pg_rewind")
 SERVER = ("postgres", "initdb", "pg_ctl")
 """All that some builds have. That is enough in LABKIT_PG_BIN, since the version that has pg_backup_start()."""
 _COPIES_SINCE = 15
+_UNREAD = "a dead primary's WAL cannot be read, so failing over to an asynchronous replica takes --accept-data-loss"
 WITHOUT = {
     "pg_basebackup": "replicas are copies of the primary's files",
     "pg_rewind": "an old primary rejoins as a whole copy",
-    "pg_controldata": "what a dead primary alone had cannot be read from its WAL",
-    "pg_waldump": "what a dead primary alone had cannot be read from its WAL",
+    "pg_controldata": _UNREAD,
+    "pg_waldump": _UNREAD,
 }
 """Program -> what follows if it is not there."""
 MAJORS = range(14, 20)

@@ -40,7 +40,7 @@ def release(data: Path) -> None:
 def _files(number: int) -> list[Path]:
     """A dead server's files in /dev/shm, found as its next start would: its segment names one, which lists the others.
 
-    None where these are not laid out as in PostgreSQL 14 to 18.
+    None where these are not laid out as in PostgreSQL 14 to 19.
     """
     system = ctypes.CDLL(None)
     system.shmat.restype = ctypes.c_ssize_t
