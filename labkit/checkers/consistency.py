@@ -107,13 +107,21 @@ def _first_reads(ops: Operations, own: Missed, levels: Sequence[Level]) -> list[
     follows = np.isin(writes, ops.writes) & np.isin(reads, ops.reads) & (ops.own(writes) == ops.own(reads))
     writes, reads = writes[follows], reads[follows]
     pause_ms, missed = (ops.start_ns[reads] - ops.end_ns[writes]) / 1e6, np.isin(reads, own.reads)
-    found = []
+    both_ms, found = (ops.end_ns[reads] - ops.start_ns[writes]) / 1e6, []
     for level in dict.fromkeys(levels):
         mine = np.asarray(levels)[ops.session[reads] % len(levels)] == level
         if mine.any():
             (pause,) = percentiles(pause_ms[mine], 50).tolist()
+            p50, p99 = percentiles(both_ms[mine], 50, 99).tolist()
             found.append(
-                FirstReads(level=level, reads=int(mine.sum()), missed=int(missed[mine].sum()), pause_p50_ms=pause)
+                FirstReads(
+                    level=level,
+                    reads=int(mine.sum()),
+                    missed=int(missed[mine].sum()),
+                    pause_p50_ms=pause,
+                    both_p50_ms=p50,
+                    both_p99_ms=p99,
+                )
             )
     return found
 

@@ -10,6 +10,7 @@ from labkit.run.schema import ConsistencyBlock
 from labkit.run.store import Run
 
 _FACTS = ("block", "scenario", "policy", "round", "mode", "disturbed", "reads_per_s", "commit_p50_ms", "on_primary")
+_COSTS = ("read_p50_ms", "read_p99_ms", "commit_p99_ms", "write_read_p50_ms", "write_read_p99_ms")
 
 
 def blocks(run: Run) -> pd.DataFrame:
@@ -17,6 +18,7 @@ def blocks(run: Run) -> pd.DataFrame:
 
     levels: str; think_s: float. Of each anomaly how often it was seen and could have been: long_fork,
     long_fork_chances: int. first_reads, first_missed: int, see `FirstReads`, if the run has counted them.
+    write_read_p50_ms, write_read_p99_ms: float, a write and the read after it, together. delay_s: float.
     """
     rows = []
     for block in run.blocks_of(ConsistencyBlock):
@@ -29,5 +31,6 @@ def blocks(run: Run) -> pd.DataFrame:
             row |= {name: found.count, f"{name}_chances": found.chances}
         if first := block.first_reads:
             row |= {"first_reads": sum(f.reads for f in first), "first_missed": sum(f.missed for f in first)}
-        rows.append(row)
+        row |= {name: getattr(block, name) for name in (*_COSTS, "sessions", "generator_cpu_percent")}
+        rows.append(row | {"delay_s": run.parameters.get("delay_s", 0.0)})
     return pd.DataFrame(rows)

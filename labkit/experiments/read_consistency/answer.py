@@ -53,6 +53,8 @@ def answer(run: Run) -> Answer:
     block, think_s = blocks(run)[0], float(run.parameters.get("think_s") or 0)
     when = f"after a pause of {digits.duration(1e3 * think_s)}" if think_s else "at once"
     setup = [block.scenario, block.mode, f"synchronous_commit = {own[0].levels}", f"sessions read {when}"]
+    if delay_s := float(run.parameters.get("delay_s") or 0):
+        setup.append(f"replicas replay {digits.duration(1e3 * delay_s)} late")
     return Answer(
         question="Do users see their own writes when they read from replicas?",
         says=says,
@@ -60,9 +62,13 @@ def answer(run: Run) -> Answer:
         short=short,
         setup=", ".join([*setup, *([] if block.workload == REGISTERS else [f"with {block.workload}"])]),
         rows=tuple(map(_row, own[:MOST_ROWS])),
-        doubts=(*_broken(every), *_too_few(first), *_busy(run)),
-        next=(_cheapest(run, own), _order(_of(first, _FORK)), _trouble(run, every)),
-        notes=(*_applied(run), *_unobserved(first)),
+        doubts=(
+            *_broken(every),
+            *_too_few(first if block.observers else first[first["anomaly"] != _FORK]),
+            *_busy(run),
+        ),
+        next=(_cheapest(run, own), _order(_of(first, _FORK), block.observers), _trouble(run, every)),
+        notes=(*_applied(run), *_unobserved(first)) if block.observers else (),
     )
 
 
@@ -173,7 +179,7 @@ def _against(cost: Any) -> str:
     return f": {digits.change_range(cost.ratio_low - 1, cost.ratio_high - 1)} % against the primary alone"
 
 
-def _order(forks: Sequence[Any]) -> Next:
+def _order(forks: Sequence[Any], observers: int) -> Next:
     seen = [row for row in forks if row.verdict == "seen"]
     if seen:
         most = seen[0]
@@ -183,6 +189,8 @@ def _order(forks: Sequence[Any]) -> Next:
         )
     elif all(row.verdict == "absent" for row in forks):
         said = f"None of {sum(row.chances for row in forks):,} snapshots contradicted another one in this run."
+    elif not observers:
+        said = "This run did not look: `observers` was off."
     elif any(row.spoiled for row in forks):
         said = "Unknown: the servers did not answer throughout."
     else:
@@ -244,6 +252,8 @@ def _busy(run: Run) -> list[Doubt]:
 
 def _applied(run: Run) -> list[str]:
     """Whether remote-apply makes opposite orders rarer than round-robin, which reads from the same nodes."""
+    if run.parameters.get("apply_reads") == "own-replica":
+        return []
     first = [block for block in blocks(run) if block.scenario == blocks(run)[0].scenario]
     plain, applied = ({b.round: b for b in first if b.policy == policy} for policy in (IN_TURN, _APPLIED))
     if applied and any(len(set(block.levels)) > 1 for block in first):

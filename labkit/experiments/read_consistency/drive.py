@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 
 from labkit import interrupts
 from labkit.checkers import consistency
@@ -36,6 +37,7 @@ from labkit.units import count
 
 _WAITS_FOR_LSN = 19
 """The first version of PostgreSQL that has WAIT FOR LSN."""
+_DELAY = "recovery_min_apply_delay"
 _BETWEEN_S = 0.6
 """What a block takes besides its load."""
 _OF_THE_LOAD = ("from_ns", "warm_until_ns", "to_ns", "sqlstates", "problems", "generator_cpu_percent")
@@ -54,7 +56,7 @@ def read_consistency(parameters: ReadConsistency) -> Run:
     plan = [
         (r, scenario, policy) for r in range(p.rounds) for scenario in p.scenarios for policy in in_round(r, p.policies)
     ]
-    with on_cluster(p) as (run, cluster), _table(p, cluster), Generators() as generators:
+    with on_cluster(p) as (run, cluster), _table(p, cluster), _delayed(p, cluster), Generators() as generators:
         check_sessions(p, cluster)
         scripts = own_queries.for_sessions(p, run, cluster) if p.own else None
         run.update(planned=Counter(f"{policy} {scenario}" for _, scenario, policy in plan))
@@ -83,11 +85,15 @@ def _drive(
     replication = _replicate(p, cluster, policy)
     registers.prepare(cluster, p.registers + p.sessions, DEADLINE_S)
     primary, replicas = cluster.primary().name, [node.name for node in cluster.replicas()]
-    observed = {CONTROL: [primary, primary], "sticky-replica": replicas}.get(policy, [primary, *replicas])
-    asked = SessionWork.of(p, p.seed + r, scripts)  # the policies of a round are asked the same
+    levels: list[Level] = ["remote_apply"] if policy == "remote-apply" else list(p.levels)
+    route: ReadPolicy = "sticky-replica" if (policy, p.apply_reads) == ("remote-apply", "own-replica") else policy
+    observed = {CONTROL: [primary, primary], "sticky-replica": replicas}.get(route, [primary, *replicas])
+    observed = observed if p.observers else []
+    # The policies of a round are asked the same.
+    asked = replace(SessionWork.of(p, p.seed + r, scripts), levels=tuple(levels))
     started = _started(cluster) if scenario == "steady" else {}
     positions = PositionRecorder(cluster.nodes, run, number) if scenario == "failover" else contextlib.nullcontext()
-    with positions, sessions(cluster, run, generators, policy, asked, number, observed) as load:
+    with positions, sessions(cluster, run, generators, route, asked, number, observed) as load:
         happens = Scenario(scenario, cluster, run.now_ns, load.follow)
         happens.play(p.warmup_s + p.block_s)
     happens.repair()
@@ -98,7 +104,6 @@ def _drive(
     if happens.promoted is not None and happens.promoted_ns is not None:
         since[happens.promoted.name] = happens.promoted_ns
     measured = result.warm_until_ns, result.to_ns
-    levels: list[Level] = ["remote_apply"] if policy == "remote-apply" else list(p.levels)
     judged = consistency.judge(
         run, number, measured_ns=measured, bound_ms=p.bound_ms, primary_since=since, levels=levels
     )
@@ -165,6 +170,21 @@ def _table(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
                 registers.drop(cluster)
             raise
         registers.drop(cluster)
+
+
+@contextlib.contextmanager
+def _delayed(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
+    """Replicas replay each commit `delay_s` after the primary made it, until the run ends, however it does."""
+    late = cluster.replicas() if p.delay_s else []
+    try:
+        for node in late:
+            node.configure({_DELAY: f"{max(1, round(p.delay_s * 1000))}ms"})
+        yield
+    finally:
+        with interrupts.shielded():
+            for node in late:
+                with contextlib.suppress(ClusterError):  # it is gone, and that is what the run says
+                    node.configure({_DELAY: None})
 
 
 def _check_servers(p: ReadConsistency) -> None:

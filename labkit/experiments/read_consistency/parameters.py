@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from typing import Literal
 
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import OBSERVERS, SCRIPTS, TakesScripts
@@ -54,6 +55,13 @@ class ReadConsistency(TakesScripts):
         low=0,
         high=60,
     )
+    apply_reads: Literal["all-nodes", "own-replica"] = param(
+        "all-nodes", "remote-apply: where sessions read; own-replica as under sticky-replica and the token policies"
+    )
+    delay_s: float = param(
+        0.0, "seconds by which every replica replays commits late (recovery_min_apply_delay)", low=0, high=5
+    )
+    observers: bool = param(True, "look for commits in opposite orders; the readers that do so take CPU too")
     bound_ms: float = param(
         300.0, "an acknowledged write that a read misses after so many ms counts as unseen", low=1, high=3_600_000
     )
@@ -81,6 +89,8 @@ class ReadConsistency(TakesScripts):
         if self.registers > self.sessions:
             yield "registers", self.sessions, "as each register needs a session that writes it"
             yield "sessions", self.registers, "as each register needs a session that writes it"
+        if self.delay_s >= self.block_s:
+            yield "block_s", 10 * self.delay_s, "as replicas are so late"
         if self.think_s >= self.block_s:
             yield "block_s", 10 * self.think_s, "as sessions think so long"
         if self.think_s >= self.after_write_s and "primary-after-write" in self.policies:
@@ -105,6 +115,12 @@ class ReadConsistency(TakesScripts):
                 f"after_write_s: {self.after_write_s:g} s are over when a session has thought {self.think_s:g} s, so "
                 "primary-after-write would never read from the primary; use more, or leave that policy out"
             )
+        if self.delay_s and "failover" in self.scenarios:
+            found.append("delay_s: a failover would change which nodes are late; leave out one of the two")
+        if self.delay_s >= self.block_s:
+            found.append(
+                f"delay_s: replicas that are {self.delay_s:g} s late show nothing of block_s, {self.block_s:g} s"
+            )
         if CONTROL not in self.policies:
             found.append(f"policies: {CONTROL} is the control of every run; name it too")
         if self.registers > self.sessions:
@@ -118,7 +134,8 @@ class ReadConsistency(TakesScripts):
     def pace(self) -> str:
         """How much is asked of the servers, in words."""
         pauses = f" and {self.think_s:g} s of thought before each" if self.think_s else ""
-        who = f"{self.sessions} sessions and up to {max(OBSERVERS, 1 + self.replicas)} observers"
+        observers = f" and up to {max(OBSERVERS, 1 + self.replicas)} observers" if self.observers else ""
+        who = f"{self.sessions} sessions{observers}"
         return f"up to as much as they answer to {who}, each with one request at a time{pauses}"
 
     @property
@@ -131,7 +148,8 @@ class ReadConsistency(TakesScripts):
         return self.sessions * (2 if self.own else 1) + OBSERVERS
 
     def needs(self) -> Mapping[type, str]:
-        return {_NEEDS[each]: f"scenarios: {each}" for each in reversed(self.scenarios) if each in _NEEDS}
+        delayed: dict[type, str] = {Owned: f"delay_s: {self.delay_s:g}"} if self.delay_s else {}
+        return delayed | {_NEEDS[each]: f"scenarios: {each}" for each in reversed(self.scenarios) if each in _NEEDS}
 
 
 EXPERIMENT = Experiment(

@@ -28,6 +28,8 @@ MEASURES = (
     "commits_per_s",
     "commit_p50_ms",
     "commit_p99_ms",
+    "write_read_p50_ms",
+    "write_read_p99_ms",
     "on_primary",
 )
 Span = tuple[int, int]

@@ -52,6 +52,7 @@ def price(run: Run) -> pd.DataFrame:
             "commits/s": _with_limits(row, "commits_per_s"),
             "commit p50, ms": _with_limits(row, "commit_p50_ms"),
             "commit p99, ms": _with_limits(row, "commit_p99_ms"),
+            "write and read back p50, ms": _with_limits(row, "write_read_p50_ms"),
             "rounds": str(row.rounds),
         }
 

@@ -43,6 +43,8 @@ class FirstReads(Record):
     reads: int
     missed: int  # of them that did not show the write
     pause_p50_ms: float  # from the answer to the commit until the read began
+    both_p50_ms: float | None = None  # from sending the write until that read was answered; None: not measured
+    both_p99_ms: float | None = None
 
 
 class Served(Record):
@@ -118,6 +120,15 @@ class ConsistencyBlock(Block, Judged):
     def primary(self) -> str:
         """The primary when the block began."""
         return self.nodes[0]
+
+    @property
+    def write_read_p50_ms(self) -> float | None:
+        """A write and the read after it, together: whichever of them waits. None where levels are mixed."""
+        return self.first_reads[0].both_p50_ms if len(self.first_reads) == 1 else None
+
+    @property
+    def write_read_p99_ms(self) -> float | None:
+        return self.first_reads[0].both_p99_ms if len(self.first_reads) == 1 else None
 
     @property
     def cell(self) -> str:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import asyncpg
@@ -121,13 +122,14 @@ class NodeConnections:
     async def wait_for_lsn(self, replica: int, lsn: int, timeout_s: float) -> bool:
         if self._nodes.replayed[replica] >= lsn:
             return True
-        options = f"MODE 'standby_replay', TIMEOUT '{max(1, round(timeout_s * 1000))}ms', NO_THROW"
+        # It takes no parameters, and asyncpg prepares whatever it fetches rows of: a second round trip. So a timeout is
+        # told by its error, and not by the row of NO_THROW.
+        statement = f"WAIT FOR LSN '{lsn_text(lsn)}' WITH (TIMEOUT '{max(1, round(timeout_s * 1000))}ms')"
         try:
             await self.open(replica)
-            status = await self._connections[replica].fetchval(f"WAIT FOR LSN '{lsn_text(lsn)}' WITH ({options})")
+            with self._asked(replica):
+                await self._connections[replica].execute(statement, timeout=timeout_s + self._nodes.timeout_s)
         except (NotConnected, *CANNOT_CONNECT):
-            return False
-        if status != "success":
             return False
         self.came(replica, lsn)
         return True
@@ -163,12 +165,21 @@ class NodeConnections:
         """The first row of the answer. Raises NotConnected if nothing was sent, else whatever CANNOT_CONNECT names."""
         await self.open(node)
         prepared, timeout_s = self._links[node].get(statement), self._nodes.timeout_s
-        self._asking, self._warned = asyncio.current_task(), False
-        try:
+        with self._asked(node):
             if prepared is None:
                 prepared = await self._connections[node].prepare(statement, timeout=timeout_s)
                 self._links[node][statement] = prepared
             row: Sequence[Any] | None = await prepared.fetchrow(*arguments, timeout=timeout_s)
+        if self._warned and statement is registers.WRITE:
+            raise LocalOnly
+        return row or ()
+
+    @contextlib.contextmanager
+    def _asked(self, node: int) -> Iterator[None]:
+        """While a statement is under way: it can be given up, and a connection that breaks is noted."""
+        self._asking, self._warned = asyncio.current_task(), False
+        try:
+            yield
         except asyncio.CancelledError:
             if self._is_over:
                 raise TimeoutError from None
@@ -181,9 +192,6 @@ class NodeConnections:
             raise
         finally:
             self._asking = None
-        if self._warned and statement is registers.WRITE:
-            raise LocalOnly
-        return row or ()
 
     def is_lost(self, node: int) -> bool:
         """Whether the connection to it broke."""

@@ -1,0 +1,17 @@
+# What it costs to see one's own writes: WAIT FOR LSN beside polling, remote_apply, a replica that is not waited for, and
+# the primary. Needs PostgreSQL 19. Change `delay_s` or `sessions`. A minute and a half.
+#   labkit run read-consistency -f configs/experiments/wait_for_lsn.yaml
+policies: primary-only,sticky-replica,token-wait,wait-for-lsn,remote-apply
+scenarios: steady
+# The data of another version cannot be used.
+cluster: wait-for-lsn
+# Every policy but the first reads from this one replica.
+replicas: 1
+apply_reads: own-replica
+# So only the level tells remote-apply from the others, whose commits wait for no replica.
+mode: FIRST 1
+levels: local
+# Their number depends on the policy.
+observers: false
+rounds: 10
+block_s: 1
