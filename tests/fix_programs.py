@@ -10,6 +10,7 @@ import os
 import shutil
 from collections import Counter
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
 import pytest
 
@@ -50,11 +51,20 @@ def k6() -> None:
         raise ProviderUnavailable("there is no k6 on PATH", remedy=k6_program.GET_IT)
 
 
+def postgres_19() -> Path:
+    """The folder of its programs: where .ci/postgres-19 puts them, or Debian's package."""
+    for folder in map(Path, ("/opt/labkit-postgres-19.0/bin", "/usr/lib/postgresql/19/bin")):
+        if (folder / "postgres").is_file():
+            return folder
+    raise ProviderUnavailable("there is no PostgreSQL 19", remedy=advice("run .ci/postgres-19"))
+
+
 PROGRAMS: dict[str, Callable[[], object]] = {
     **{name: lambda name=name: managers.manager(name).check() for name in ("patroni", "pg_auto_failover", "repmgr")},
     **{name: lambda name=name: balancer(name).check() for name in BALANCERS},
     "docker": docker,
     "k6": k6,
+    "postgres-19": postgres_19,
     "prometheus": on_path("prometheus", "Debian's package prometheus, or https://prometheus.io/download"),
     "chromium": pdf.browser,
 }

@@ -1,0 +1,178 @@
+"""PostgreSQL 19, from a build that has the server and none of its tools: clusters, failover, WAIT FOR LSN, attached."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import threading
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from fix_cluster import from_scratch
+from fix_programs import needs, postgres_19
+
+from labkit.errors import LabkitError
+from labkit.experiments.read_consistency import findings
+from labkit.experiments.read_consistency.drive import read_consistency
+from labkit.experiments.read_consistency.parameters import ReadConsistency
+from labkit.lab import clusters, doctor
+from labkit.lab.cluster import sql
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import Node
+from labkit.lab.failover import FailoverSteps, Policy, faults, ghosts, readback, rejoining
+from labkit.lab.load import writing
+from labkit.lab.load.sessions.nodes import KnownNodes, NodeConnections
+from labkit.lab.load.targets import Target
+from labkit.lab.providers.embedded.provider import EmbeddedProvider
+from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.workloads.append_rows import AppendRows
+from labkit.run.schema import ConsistencyBlock
+
+pytestmark = needs("postgres-19")
+NAME = "nineteen"
+BRIEF = {"cluster": NAME, "replicas": 1, "scenarios": "steady", "sessions": 2, "rounds": 1, "block_s": 0.5}
+BRIEF |= {"observers": False, "bound_ms": 60_000}
+
+
+@pytest.fixture(scope="module")
+def nineteen(lab_data: Path) -> Iterator[Cluster]:
+    """A primary and one replica; each test leaves it so, whichever node has which role."""
+    del lab_data
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LABKIT_PG_BIN", str(postgres_19()))
+        with from_scratch():
+            made = EmbeddedProvider().up(ClusterSpec(NAME, 1))
+        yield made
+        clusters.down(NAME, purge=True)
+
+
+def lacks(program: str) -> bool:
+    return not (postgres_19() / program).exists()
+
+
+def one(node: Node, query: str) -> Any:
+    with node.session() as connection:
+        ((value,),) = connection.execute(query)
+    return value
+
+
+def test_it_runs_and_the_doctor_says_what_it_lacks(nineteen: Cluster) -> None:
+    assert nineteen.version.startswith("19.")
+    assert [one(node, "SHOW data_checksums") for node in nineteen.nodes] == ["on", "on"]
+    said = doctor._binaries()
+    assert (said.status == "warn") == ("lacks pg_basebackup" in repr(said)) == lacks("pg_basebackup")
+
+
+def test_who_waits_misses_no_write_on_a_replica_that_is_behind(nineteen: Cluster) -> None:
+    asked = {"policies": "primary-only,sticky-replica,wait-for-lsn,remote-apply", "apply_reads": "own-replica"}
+    asked |= {"levels": "local", "delay_s": "0.05", "wait_s": "30"}
+    run = read_consistency(ReadConsistency.build(BRIEF | asked))
+    missed = findings.anomalies(run).query("anomaly == 'stale-own-write'").set_index("policy")
+    assert missed["chances"].all()
+    assert missed.index[missed["count"] > 0].tolist() == ["sticky-replica"]
+    for block in run.blocks_of(ConsistencyBlock)[2:]:
+        assert not block.on_primary
+        assert (block.write_read_p50_ms or 0) >= 45, "either the commit or the read waits for the replay"
+    assert one(nineteen.replicas()[0], "SHOW recovery_min_apply_delay") == "0"
+
+
+def test_a_wait_ends_when_its_time_is_up_and_when_the_replica_hangs(nineteen: Cluster, tmp_path: Path) -> None:
+    primary, (replica,) = nineteen.primary(), nineteen.replicas()
+    (route := tmp_path / "route").write_text(primary.name)
+    targets = [Target(node.name, node.own_conninfo("app"), 1) for node in (primary, replica)]
+    reached = replica.lsn().replayed
+    assert reached
+    spec: Any = SimpleNamespace(nodes=targets, timeout_s=10, route=route)
+
+    async def story() -> None:
+        known = KnownNodes(spec)
+        links = NodeConnections(known)
+        assert not await links.wait_for_lsn(1, reached + 2**32, 0.01)
+        assert await links.wait_for_lsn(1, reached, 10), "on the same connection"
+        known.timeout_s = 0.1
+        replica.freeze()
+        try:
+            assert not await asyncio.wait_for(links.wait_for_lsn(1, reached + 2**32, 0.01), 20)
+        finally:
+            replica.resume()
+        await links.close()
+
+    asyncio.run(story())
+
+
+def test_attached_by_a_user_who_is_warned_at_every_login(
+    nineteen: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Since 19 a password that expires soon is warned of. That is not the warning of a commit that nobody confirmed."""
+    with nineteen.primary().session() as connection:
+        ((soon,),) = connection.execute("SELECT (now() + '2 days')::text")
+        connection.execute(f"ALTER ROLE CURRENT_USER VALID UNTIL '{soon}'")
+    nineteen.wait_for_catchup(30)
+    lines = [f"{node.name}: {node.conninfo()}\n" for node in nineteen.nodes]
+    (named := tmp_path / "servers.yaml").write_text("".join(lines), encoding="utf-8")
+    monkeypatch.setenv("LABKIT_ATTACH", str(named))
+    run = read_consistency(
+        ReadConsistency.build(BRIEF | {"provider": "attach", "policies": "primary-only,wait-for-lsn"})
+    )
+    assert [(block.commits > 0, block.sqlstates) for block in run.blocks_of(ConsistencyBlock)] == [(True, {})] * 2
+    assert not findings.anomalies(run)["count"].any()
+
+
+def test_a_replica_that_is_copied_while_rows_are_written_has_them_all(nineteen: Cluster) -> None:
+    primary, (replica,) = nineteen.primary(), nineteen.replicas()
+    copied = threading.Event()
+
+    def write() -> None:
+        with primary.session() as connection:
+            connection.execute("SET synchronous_commit = local")
+            for _ in range(5000):
+                connection.execute("INSERT INTO busy SELECT random() FROM generate_series(1, 20)")
+                connection.execute("CREATE TABLE passing AS SELECT 1; DROP TABLE passing")
+                if copied.wait(0.01):
+                    return
+
+    with primary.session() as connection:
+        connection.execute("CREATE TABLE busy (value float PRIMARY KEY)")
+    (writer := threading.Thread(target=write)).start()
+    try:
+        EmbeddedProvider().rebuild(NAME, replica.name)
+    finally:
+        copied.set()
+        writer.join()
+    nineteen.wait_for_catchup(30)
+    query = "SELECT (count(*), sum(value ORDER BY value))::text FROM busy"
+    assert one(replica, query) == one(primary, query) != "(0,)"
+
+
+def test_a_failover_keeps_what_was_confirmed_and_the_old_primary_comes_back(nineteen: Cluster) -> None:
+    old, (new,) = nineteen.primary(), nineteen.replicas()
+    writing.prepare(nineteen, AppendRows())
+    with old.session() as connection:
+        connection.execute("SET synchronous_commit = local")
+        connection.execute("INSERT INTO appended VALUES (1, 'kept')")
+        sql.flush_wal(connection)
+        nineteen.wait_for_catchup(30)
+        faults.stop_receiving(new)
+        connection.execute("INSERT INTO appended VALUES (2, 'lost')")
+        mapped = Path(f"/proc/{connection.info.backend_pid}/maps").read_text(encoding="utf-8")
+    has = new.lsn().replayed or 0
+    faults.inject(old, "kill")
+    if lacks("pg_waldump"):
+        with (
+            pytest.raises(LabkitError, match="the primary's WAL cannot be read"),
+            closing(FailoverSteps(nineteen)) as steps,
+        ):
+            steps.run()
+    with closing(FailoverSteps(nineteen, policy=Policy(accept_data_loss=True))) as steps:
+        assert steps.run().name == new.name
+    assert ghosts.find(old, ghosts.own_rows(old), readback.promoted(new)[0], has).keys.tolist() == [2]
+    assert rejoining.rejoin(nineteen, old, new) == ("a copy" if lacks("pg_rewind") else "pg_rewind")
+    nineteen.wait_for_catchup(30)
+    assert (old.role(), one(old, "SELECT array_agg(key) FROM appended")) == ("replica", [1])
+    shared = set(re.findall(r"/dev/shm/PostgreSQL\.\d+", mapped))
+    assert shared
+    assert [file for file in shared if Path(file).exists()] == [], "of the server that was killed"
