@@ -107,16 +107,24 @@ def judge(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None
 def sort_out(acknowledged: Keys, failed: Keys, unknown: Keys, present: Keys) -> dict[str, Keys]:
     """Class -> its keys, from the keys of each outcome and those that were read back."""
     there, copies = np.unique(present, return_counts=True)
-    return {
-        "kept": np.intersect1d(acknowledged, there),
-        "lost": np.setdiff1d(acknowledged, there),
-        "recovered": np.intersect1d(unknown, there),
-        "gone": np.setdiff1d(unknown, there),
-        "contradicted": np.intersect1d(failed, there),
-        "refused": np.setdiff1d(failed, there),
-        "duplicated": there[copies > 1],
-        "unexpected": np.setdiff1d(there, np.concatenate([acknowledged, failed, unknown])),
-    }
+    found: dict[str, Keys] = {}
+    found["kept"], found["lost"] = _parted(acknowledged, there)
+    found["recovered"], found["gone"] = _parted(unknown, there)
+    found["contradicted"], found["refused"] = _parted(failed, there)
+    found["duplicated"] = there[copies > 1]
+    found["unexpected"] = _parted(there, _once(np.concatenate([acknowledged, failed, unknown])))[1]
+    return found
+
+
+def _parted(keys: Keys, distinct: Keys) -> tuple[Keys, Keys]:
+    """The keys that are among `distinct`, and the others; each once, ascending."""
+    keys = _once(keys)
+    among = np.isin(keys, distinct, assume_unique=True)
+    return keys[among], keys[~among]
+
+
+def _once(keys: Keys) -> Keys:
+    return np.unique(keys, return_counts=True)[0]  # without counts numpy hashes, which takes longer than to sort
 
 
 def unread(reason: str) -> Audit:

@@ -92,6 +92,11 @@ class Cells:
             for cell in self._further.cells:
                 self.execute(cell)
 
+    def same_as(self, run: Run) -> Run:
+        """The object that a variable has for this run, with the frames that the cells have made of it; else `run`."""
+        held = (each for value in self._variables.values() for each in runs_in(value))
+        return next((each for each in held if each.path == run.path and each.record == run.record), run)
+
     def _value(self, source: str, name: str) -> object:
         self._variables["In"].append(source)
         linecache.cache[name] = (len(source), None, source.splitlines(keepends=True), name)  # for tracebacks

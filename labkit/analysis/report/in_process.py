@@ -52,7 +52,7 @@ def execute(notebook: Path, parameters: Mapping[str, Any], output: Path | None =
         raise RunError("\n".join([reason, *([] if kept else cells.failed["traceback"])]), remedy=helps) from error
     run = executed.displayed(cells.document)
     if kept := executed.keep(cells.document, run, output):
-        return Executed(cells.document, kept, run)
+        return Executed(cells.document, kept, run and cells.same_as(run))
     raise RunError(f"{notebook} displayed no run, so there is no place for its executed copy")
 
 

@@ -131,6 +131,7 @@ def _per_s(*blocks: MeasuredBlock | None) -> float:
     return sum(block.answers for block in known) / sum(block.measured_s for block in known) if known else np.nan
 
 
+@once_a_run
 def bottleneck(run: Run) -> pd.DataFrame:
     """One row per workload and arm: what limited its throughput, and how that is known.
 
