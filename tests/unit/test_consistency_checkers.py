@@ -244,4 +244,7 @@ def test_the_first_read_after_a_write_is_counted_for_the_level_of_its_session() 
     counted = consistency.of_rows(
         sessions, None, measured_ns=(0, 99 * MS), bound_ms=100, primary_since={}, levels=("on", "off")
     )
-    assert [tuple(first.values()) for first in counted.first_reads] == [("on", 1, 0, 2.0), ("off", 1, 1, 20.0)]
+    assert [tuple(first.values()) for first in counted.first_reads] == [
+        ("on", 1, 0, 2.0, 4.0, 4.0),
+        ("off", 1, 1, 20.0, 22.0, 22.0),
+    ]
