@@ -35,6 +35,14 @@ def notice(text: str) -> None:
     print(text, flush=True)
 
 
+def aside(text: str) -> None:
+    """Say something that no report may keep: reports take only what is printed to standard output."""
+    for bar in _shown:
+        bar.clear()
+    if not _in_job_log(text):
+        print(text, file=sys.stderr, flush=True)
+
+
 def watched() -> bool:
     """Whether a person works in this notebook. papermill and nbconvert tell their kernel that nobody can type."""
     return _typing() and not in_report()

@@ -17,7 +17,7 @@ from labkit.analysis.report import findings as in_short
 from labkit.analysis.words import Sentences
 from labkit.checkers import evidence
 from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
-from labkit.experiments import collected
+from labkit.experiments import collected, from_caller
 from labkit.experiments.declared import Experiment
 from labkit.experiments.parameters import FailIf
 from labkit.run.schema import Scalar, Summary
@@ -128,6 +128,8 @@ def changed(run: Run) -> dict[str, Scalar]:
     """The parameters of a run that have not their defaults. One that labkit no longer has is left out."""
     usual = defaults(run.experiment)
     given = {name: value for name, value in run.parameters.items() if name in usual and name != "run_id"}
+    # labkit records no command. One in a run.json is somebody else's, and the line that repeats a run gets pasted.
+    given |= {name: from_caller.NOT_RECORDED for name in from_caller.COMMANDS if given.get(name)}
     return {name: value for name, value in given.items() if value != usual[name]}
 
 

@@ -30,8 +30,9 @@ from pydantic_core import ErrorDetails, PydanticKnownError
 
 from labkit import documents
 from labkit.errors import BadInput, RunError
-from labkit.experiments import cells
+from labkit.experiments import cells, from_caller
 from labkit.experiments.values import TextForm, joined
+from labkit.masking import masked
 
 _KINDS: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a text"}
 FailIf = Literal["never", "invalid", "disturbed"]
@@ -94,6 +95,7 @@ class Parameters(BaseModel):
             return checked
         given = cells.read(namespace, [row["name"] for row in cls.table()])
         values = given.values
+        from_caller.refuse(values, "a notebook's parameters")
         if values.get("fail_if") not in (None, "never") and "fail_if" in given.injected - given.in_cell:
             raise BadInput("fail_if: this notebook does not have it, and would never fail; take a new copy of it")
         made = cls.model_validate(values, context=given.injected)
@@ -160,7 +162,8 @@ class Parameters(BaseModel):
         """A validated copy, in which defaults adapt again. A recorded run that it names already is compared with the
         changes alone."""
         changes = {name: default for name, (default, _) in self._gave_way.items()} | changes
-        values = self.as_dict() | {"fail_if": self.fail_if} | changes
+        unrecorded = {name: value for name, value in vars(self).items() if name in ("fail_if", *from_caller.NAMES)}
+        values = self.as_dict() | unrecorded | changes
         if any(getattr(self, name, "") and name not in changes for name in _NAMES_A_RUN):
             return self.model_validate(values, context=frozenset(changes))
         return self.build(values)
@@ -261,6 +264,7 @@ def read_yaml(path: Path) -> dict[str, Any]:
         return {}
     if not isinstance(content, dict):
         raise BadInput(f"{path} must hold `name: value` lines, not a {type(content).__name__}")
+    from_caller.refuse(content, f"a file ({path})")
     return {str(name): value for name, value in content.items()}
 
 
@@ -277,7 +281,7 @@ def assignments(pairs: tuple[str, ...] | list[str]) -> dict[str, str]:
         if len(same) > 1 and all("=" in pair for pair in same)
     ]
     if bad:
-        raise BadInput(bad)
+        raise BadInput([masked(problem) for problem in bad])
     return dict(pair.split("=", 1) for pair in pairs)
 
 

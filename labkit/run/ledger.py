@@ -168,11 +168,13 @@ def read(path: Path) -> tuple[dict[str, Any], int]:
     outcome[known] = endings["kind"][place[known]]
     sqlstate = np.full(len(intents), LAB_KILLED.encode(), dtype="S5")
     sqlstate[known] = endings["sqlstate"][place[known]]
+    node = intents["node"].astype(np.int32)
+    node[known] = endings["node"][place[known]]  # behind a pooler only the answer says which server it was
     words, codes = np.unique(sqlstate, return_inverse=True)
     columns = {
         "key": intents["key"],
         "rows": intents["rows"],
-        "node": (intents["node"].astype(np.int32), nodes),
+        "node": (node, nodes),
         "intent_ns": intents["t_ns"],
         "done_ns": done,
         "outcome": (outcome, WRITE_OUTCOMES),

@@ -40,6 +40,7 @@ def trials(run: Run) -> pd.DataFrame:
     restarted one (NaN: there was none, or the run did not try it). client_ms: how much longer the outage lasted, until
     a writer had found it (NaN: that was not how the outage ended). timeout_s: the writers' deadline of a transaction.
     signalled_ms: from the first signal to the server to the last. able: bool, the old primary could go on serving.
+    through: bool, the writers used a pooler or proxy of the user's.
 
     Raises RunUnreadable if there is none.
     """
@@ -58,7 +59,7 @@ def trials(run: Run) -> pd.DataFrame:
             | {name: _known(getattr(block, name)) for name in ("by_itself", "signalled_ms")}
             | _need(block, fatal=block.fault not in serves)
             | _successor(block, fatal=block.fault not in serves)
-            | {"timeout_s": run.parameters.get("timeout_s", np.nan)}
+            | {"timeout_s": run.parameters.get("timeout_s", np.nan), "through": bool(run.parameters.get("through"))}
             for block in run.blocks_of(ManagedBlock)
         ]
     )

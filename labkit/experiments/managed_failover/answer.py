@@ -19,6 +19,7 @@ from labkit.analysis.frames.cells import waiting
 from labkit.analysis.frames.managed import FLOOR, trials, watched
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics.intervals import share_at_most
+from labkit.experiments.managed_failover import yours
 from labkit.experiments.managed_failover.choice import SOONEST, UNDECIDED, choices
 from labkit.experiments.managed_failover.findings import arms, cells
 from labkit.run.schema.answer import Answer, Doubt, Next, Row
@@ -44,7 +45,7 @@ def answer(run: Run) -> Answer:
     fault = str(first["fault"]).replace("-", " ")
     stopped, short = _outage(run, rivals)
     listed = list(each(shown))
-    return Answer(
+    found = Answer(
         question=QUESTION,
         says=f"{fault[0].upper()}{fault[1:]}: {stopped}.",
         adds=_harm(every, rivals),
@@ -55,6 +56,7 @@ def answer(run: Run) -> Answer:
         next=(_lost(every), _divided(every), _choice(run)),
         notes=tuple(_notes(run, every, rivals)),
     )
+    return yours.answer(run, found) if yours.applies(run) else found
 
 
 def _preset(run: Run) -> str:
@@ -278,6 +280,8 @@ def _notes(run: Run, every: pd.DataFrame, shown: pd.DataFrame) -> list[str]:
 
 def picture(run: Run) -> Chart | None:
     """The outage with each manager after the fault of the heading; beside it the same in another mode."""
+    if yours.applies(run):
+        return yours.picture(run)
     panels = [list(each(panel)) for panel in _panels(_renamed(run, cells(run)))[:2]]
     times = [ms for rows in panels for row in rows for ms in (row.net_p50_ms, row.net_high_ms) if np.isfinite(ms)]
     return Beside([_bars(rows, max(times), _preset(run)) for rows in panels]) if times else None

@@ -52,7 +52,8 @@ def cells(run: Run) -> pd.DataFrame:
     able: bool, the old primary could go on acknowledging. failovers: judged trials in which another node became
     primary; failovers_losing, of these; failovers_bound: as bound, of these alone. writable_ms, client_ms: medians of
     `trials`. net_p50_ms, net_low_ms, net_high_ms, net_min_ms, net_max_ms: the outage without client_ms, which is what
-    promises are compared with. Where only some trials were plain promotions, the medians since the fault are of those.
+    promises are compared with; with `through` the whole outage, as the user's proxy is part of what is tested.
+    Where only some trials were plain promotions, the medians since the fault are of those.
     """
     known = watched(run)
     return by_cell(trials(run).sort_values("block"), _KEY, lambda group: _counts(group) | _times(group, known))
@@ -85,7 +86,7 @@ def _times(group: pd.DataFrame, managers: dict[tuple[str, str], Watched]) -> dic
     rto = timed["rto_ms"].to_numpy(dtype=float)
     least, most = (known.promises if known else {}).get(str(group["fault"].iloc[0]), (np.nan, np.nan))
     p50, low, high = map(float, intervals.median(rto))
-    net = rto - timed["client_ms"].fillna(0).to_numpy(dtype=float)
+    net = rto - timed["client_ms"].mask(timed["through"]).fillna(0).to_numpy(dtype=float)
     promoted = timed[timed["failed_over"] & ~timed["restarted"]]
     alike = timed if promoted.empty else promoted
     return {

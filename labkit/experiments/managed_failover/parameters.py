@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import itertools
 import random
+import re
 from dataclasses import dataclass
 from typing import Annotated
 
+from pydantic import Field, PlainSerializer
+
 from labkit import names
+from labkit.experiments import from_caller
 from labkit.experiments.declared import Experiment
 from labkit.experiments.failover.parameters import LosesPrimary
 from labkit.experiments.parameters import like, param
@@ -19,6 +23,8 @@ from labkit.replication import Level, Replication
 from labkit.run.schema import LeftOut, ManagedBlock
 
 EXTERNAL: names.Manager = "external"
+BY_COMMAND = "your-command"
+"""What a run calls the fault of `fault_command`."""
 _PRESETS = tuple(dict.fromkeys(preset for each in DECLARED.values() for preset in each.presets))
 _WATCHED_S, _BY_OTHERS_S = 45.0, 180.0
 
@@ -27,6 +33,16 @@ AnyFault = Annotated[
     ManagedFault, TextForm(ManagedFault.parse, choices=tuple(str(ManagedFault.parse(name)) for name in KINDS))
 ]
 Preset = Annotated[str, one_of(*_PRESETS)]
+_NO_CELL = "not from a file or a cell"
+
+
+def _address(uri: str) -> str:
+    """Without the password, and without the keywords, of which several are secrets."""
+    return re.sub(r"(://[^:@/]*):[^@/]*@", r"\1@", uri).partition("?")[0]
+
+
+Unrecorded = Annotated[str, Field(repr=False), PlainSerializer(lambda text: text and from_caller.NOT_RECORDED)]
+Through = Annotated[str, Field(repr=False), PlainSerializer(_address)]
 
 
 @dataclass(frozen=True)
@@ -86,6 +102,12 @@ class ManagedFailover(OnServers):
     outage_s: float = param(120.0, "seconds within which writes must be back after any other fault", low=1, high=3600)
     after_s: float = param(2.0, "seconds of writing after they are back", low=0.1, high=600)
     return_s: float = param(60.0, "seconds within which the old primary may come back by itself", low=1, high=3600)
+    fault_command: Unrecorded = param("", f"with external: your shell command that causes the fault; {_NO_CELL}")
+    repair_command: Unrecorded = param("", f"with external: your shell command that undoes it; {_NO_CELL}")
+    command_s: float = param(
+        60.0, "seconds within which such a command must end, and its fault show", low=0.1, high=3600
+    )
+    through: Through = param("", f"with external: URI of the pooler or proxy that writers use; {_NO_CELL}")
     seed: int = param(20230604, "seed of every random choice", low=0, high=2**31 - 1)
 
     def conflicts(self) -> list[str]:
@@ -97,7 +119,8 @@ class ManagedFailover(OnServers):
                 found.append("at_once: the servers of others are one cluster")
             if self.provider != "attach":
                 found.append(f"manager: external needs provider attach, not {self.provider}")
-            return found
+            return found + self._conflicts_of_own()
+        found += [f"{name}: it needs manager=external" for name in from_caller.NAMES if getattr(self, name)]
         if self.provider != "embedded":
             found.append(f"provider: {joined(self.manager)} take over embedded servers; provider is {self.provider}")
         if self.stores == 2:
@@ -110,6 +133,22 @@ class ManagedFailover(OnServers):
         found += impossible_modes("modes", self.modes, self.replicas)
         if not found and not self.cells:
             found += [f"{each.what}: {each.reason}" for each in self.left_out]
+        return found
+
+    def _conflicts_of_own(self) -> list[str]:
+        texts = {name: getattr(self, name) for name in from_caller.COMMANDS}
+        found = [f"{name}: it is only blanks" for name, text in texts.items() if text.isspace()]
+        found += [
+            f"{name}: runs do not record commands; give yours again"
+            for name, text in texts.items()
+            if text == from_caller.NOT_RECORDED and not self.run_id
+        ]
+        if self.repair_command and not self.fault_command:
+            found.append("repair_command: it needs a fault_command")
+        if self.through and not self.run_id:
+            from labkit.lab.managers import front  # brings psycopg along
+
+            found += [f"through: {problem}" for problem in front.problems(self.through)]
         return found
 
     def _presets_there_are(self) -> list[str]:

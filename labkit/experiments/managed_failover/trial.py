@@ -16,6 +16,7 @@ from labkit.lab.failover import readback
 from labkit.lab.load import writing
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import Clients
+from labkit.lab.managers import front
 from labkit.lab.managers.claims import Claims
 from labkit.lab.managers.declared import DECLARED
 from labkit.lab.managers.managed_cluster import ManagedCluster, streaming_from
@@ -59,7 +60,7 @@ class Observed(readback.TrialRecord):
                 self.run,
                 generators,
                 workload,
-                writers=Clients(p.writers, p.lifetime_s),
+                writers=Clients(p.writers, p.lifetime_s, through=p.through and front.conninfo(p.through)),
                 think_s=p.think_s,
                 timeout_s=p.timeout_s,
                 seed=self.seed,

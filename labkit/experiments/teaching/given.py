@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from labkit.experiments import cells, quick
+from labkit.experiments import cells, from_caller, quick
 from labkit.experiments.server_parameters import OnServers
 from labkit.experiments.teaching.declared import Lesson
 from labkit.progress import notice, watched
@@ -22,6 +22,7 @@ def parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> OnServers:
         return checked
     given = cells.read(namespace, ["quick", *(row["name"] for row in kind.table())])
     values = {name: value for name, value in given.values.items() if name not in given.stale}
+    from_caller.refuse(values, "a notebook's parameters")
     recorded = bool(values.get("run_id") or values.get("resume"))
     in_person = watched() and not given.injected and not recorded
     if not in_person:

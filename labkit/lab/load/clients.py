@@ -20,6 +20,7 @@ from labkit.lab.load.polling import Poller
 from labkit.lab.load.postgres import Hosts
 from labkit.lab.load.spec import Clients, LoadSpec
 from labkit.lab.load.targets import Target
+from labkit.lab.load.through import StartTimes, ThroughSlot
 
 if TYPE_CHECKING:
     from labkit.lab.load.transports import Protocol
@@ -37,6 +38,10 @@ def pools(spec: LoadSpec, protocol: Protocol, poller: Poller) -> list[NodePool]:
     if spec.clients is None:
         return [NodePool(i, t.name, protocol.slots(t), poller) for i, t in enumerate(spec.targets)]
     hosts: Hosts
+    if spec.clients.through and spec.ledger is not None:
+        hosts, servers = AnyHost([[spec.clients.through]], spec.clients.lifetime_s), StartTimes(spec.targets)
+        writers = [ThroughSlot(hosts, spec.workload, servers) for _ in range(spec.clients.connections)]
+        return [ClientPool(spec.clients, writers, poller)]
     if spec.clients.through:
         hosts = ThroughBalancer(spec.clients.through, spec.targets)
     else:

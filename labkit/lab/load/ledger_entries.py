@@ -6,6 +6,7 @@ from labkit.errors import BadInput
 from labkit.lab.load import records
 from labkit.lab.load.connections import Slot
 from labkit.lab.load.spec import LoadSpec
+from labkit.lab.load.through import StartTimes, ThroughSlot
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.run.ledger import FAIL, OK, UNKNOWN, WARNED, Ledger
 
@@ -35,6 +36,27 @@ class Intents:
         self._ledger.close()
 
 
+class IntentsThrough(Intents):
+    """Of writers who learn only from an answer which server gave it."""
+
+    _servers: StartTimes | None = None
+
+    def intend(self, slot: Slot, now: int) -> None:
+        assert isinstance(slot, ThroughSlot)
+        self._servers, slot.node = slot.servers, slot.servers.unknown
+        super().intend(slot, now)
+
+    def acknowledged(self, slot: Slot, now: int) -> None:
+        assert isinstance(slot, ThroughSlot)
+        key = _key(slot)
+        slot.servers.tell(slot.started, lambda node: self._ledger.settle(key, self._rows, node, now, OK))
+
+    def close(self) -> None:
+        if self._servers is not None:
+            self._servers.close()
+        super().close()
+
+
 def intents(spec: LoadSpec) -> Intents | None:
     """The ledger that a load asks for; None if it asks for none. Raises BadInput."""
     if spec.ledger is None:
@@ -42,7 +64,8 @@ def intents(spec: LoadSpec) -> Intents | None:
     if not isinstance(spec.workload, AppendRows):
         raise BadInput(f"a ledger needs rows whose keys the client makes; workload {spec.workload.name} has none")
     ledger = Ledger(spec.ledger, [t.name for t in spec.targets], spec.epoch_ns, spec.ledger_transactions)
-    return Intents(ledger, spec.workload.rows_per_tx)
+    kind = IntentsThrough if spec.clients and spec.clients.through else Intents
+    return kind(ledger, spec.workload.rows_per_tx)
 
 
 def _key(slot: Slot) -> int:

@@ -18,6 +18,7 @@ from labkit.lab.load.blocks import block_spec
 from labkit.lab.load.engine import run_load
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import Clients, LoadSpec, Target
+from labkit.lab.load.through import UNKNOWN_SERVER
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.remedies import Remedy
 from labkit.run import layout, ledger
@@ -101,6 +102,7 @@ def begin(
     if isinstance(writers, Clients):
         clients, writers = writers, writers.connections
         targets = tuple(Target(node.name, node.own_conninfo("app", options=WARNINGS), 0) for node in cluster.nodes)
+        targets += (UNKNOWN_SERVER,) * bool(clients.through)
     else:
         serving, routed = cluster.primary().name, layout.route(run.path, block)
         nodes = [node for node in cluster.nodes if node.control.running()]

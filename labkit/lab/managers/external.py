@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import secrets
 from collections.abc import Iterator
 
 from labkit import interrupts
-from labkit.errors import BadInput, ClusterError
-from labkit.lab.cluster import marks
+from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.lab.cluster import marks, stalls, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.waiting import wait_until
@@ -17,10 +18,12 @@ from labkit.lab.providers.attach.provider import AttachProvider
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.progress import notice
 from labkit.remedies import advice
+from labkit.replication import Replication
 
 TABLE = "labkit_written"
 _WATCHERS = 4  # connections to a server: for its claims, its positions, its first commit, and to read rows back
 _TIMELINE = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+_MARK = f"SELECT col_description(to_regclass('{TABLE}'), 1)"
 _END_WRITERS = f"""
 SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
 WHERE usename = session_user AND datname = current_database() AND application_name = 'labkit'
@@ -58,6 +61,56 @@ def last_primary(cluster: Cluster) -> Node | None:
     return timelines[max(timelines)] if timelines else None
 
 
+def wait_whole(cluster: Cluster, replication: Replication, deadline_s: float) -> Node:
+    """Until there is one primary, whose commits wait as `replication` says, and all others follow it; returns it.
+
+    Within `own_table`. Raises WaitTimeout with what is lacking.
+    """
+    mark, lacks = secrets.token_hex(8), ""
+
+    def whole() -> Node | None:
+        nonlocal lacks
+        try:
+            return _whole(cluster, replication, mark)
+        except ClusterError as error:
+            lacks = f"{error.node}: " * bool(error.node) + error.reason
+            return None
+
+    try:
+        primary = wait_until(whole, deadline_s, "the cluster to be whole", interval_s=0.2)
+    except WaitTimeout as error:
+        raise WaitTimeout(f"{error.reason}: {lacks}") from None
+    assert primary is not None
+    return primary
+
+
+def _whole(cluster: Cluster, replication: Replication, mark: str) -> Node:
+    """The primary. Raises ClusterError with what is lacking.
+
+    A replica follows if a new mark reaches it. Its position would not show that: an old primary's may be ahead, on a
+    timeline of its own. Nor would the primary's list of replicas, which takes a right to see and lacks cascading ones.
+    """
+    roles = cluster.roles()
+    primaries = [name for name, role in roles.items() if role == "primary"]
+    if len(primaries) != 1 or None in roles.values():
+        raise ClusterError(
+            ", ".join(f"{name} is {role}" if role else f"{name} does not answer" for name, role in roles.items())
+        )
+    primary = cluster.node(primaries[0])
+    with primary.session() as connection:
+        if (now := synchronize.current(connection)) != replication:
+            raise ClusterError(f"it commits with {now}/{now.level}, not {replication}/{replication.level} as before")
+        if connection.execute(_MARK).fetchone() != (mark,):
+            connection.execute("SET lock_timeout = '2s'; SET synchronous_commit = local")
+            connection.execute(f"COMMENT ON COLUMN {TABLE}.key IS '{mark}'")
+    for node in [node for node in cluster.nodes if node is not primary]:
+        with node.session(connect_timeout=2) as connection:
+            if connection.execute(_MARK).fetchone() != (mark,):
+                raise ClusterError(f"it does not follow {primary.name}")
+    stalls.check_commits(primary)
+    return primary
+
+
 @contextlib.contextmanager
 def own_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[AppendRows]:
     """An empty table of labkit's own on every server, and what writes to it; removed at the end from every primary.
@@ -78,8 +131,11 @@ def own_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[AppendRows
         yield workload
     finally:
         with interrupts.shielded():
-            for node in cluster.nodes:
+            primaries = [node for node in cluster.nodes if role_or_none(node) == "primary"]
+            for node in primaries:
                 _drop(node)
+            if not primaries:
+                notice(f"no primary answers, so {TABLE} stays; the next run removes it, as does DROP TABLE {TABLE}")
 
 
 def check_table(primary: Node) -> None:
@@ -116,9 +172,7 @@ def _has_table(node: Node) -> bool:
 
 
 def _drop(node: Node) -> None:
-    """Remove the table, if the node is a primary that has it; one that is gone, or in recovery, is left alone."""
-    if role_or_none(node) != "primary":
-        return
+    """Remove the table from a primary, if that has it."""
     try:
         with node.session(connect_timeout=2) as connection:
             connection.execute("SET lock_timeout = '5s'; SET synchronous_commit = local")  # its replicas may be gone

@@ -53,7 +53,7 @@ def connection_strings(environment: Mapping[str, str]) -> dict[str, str]:
     found: list[tuple[str, object]] = [each for name, dsn in named for each in _each_server(str(name), dsn)]
     strings = {name or f"pg{i}": dsn for i, (name, dsn) in enumerate(found, 1)}
     problems = [
-        f"{name}: {problem}" for name, dsn in strings.items() if (problem := _misread(dsn) or _of_place(str(dsn)))
+        f"{name}: {problem}" for name, dsn in strings.items() if (problem := misread(dsn) or _of_place(str(dsn)))
     ]
     if not problems:
         problems = _named_twice({name: str(dsn) for name, dsn in strings.items()})
@@ -71,7 +71,7 @@ def replicas_named(environment: Mapping[str, str]) -> dict[str, int]:
 
 def _each_server(name: str, dsn: object) -> list[tuple[str, object]]:
     """The servers that an entry stands for, each with its name, if it has one. What is no connection string stays."""
-    if not isinstance(dsn, str) or _misread(dsn):
+    if not isinstance(dsn, str) or misread(dsn):
         return [(name, dsn)]
     if dsn.startswith(REST):
         return [(member, make_conninfo("", **keywords)) for member, keywords in members(dsn)]
@@ -134,7 +134,7 @@ def _from_file(path: Path) -> list[Any] | dict[Any, Any]:
     return content
 
 
-def _misread(dsn: object) -> str:
+def misread(dsn: object) -> str:
     """Why libpq would not read it as it is meant; empty if it would.
 
     Read wrongly, a part of the password becomes a host or a database, which messages show. libpq's own words quote it.

@@ -1,0 +1,26 @@
+"""A user's own text without the passwords that can be recognized in it. For a terminal: files get none of such text."""
+
+from __future__ import annotations
+
+import re
+
+# A variable or a command in a secret's place is no secret, and has to be seen.
+_VALUE = r"""(?!"?[$`])(?:"[^"]*"|'[^']*'|[^\s"'&;])+"""
+_NAME = r"(?:pass(?:word|wd|phrase)?|pwd|secret|token|key|credentials?)"
+_BEFORE_A_SECRET = (
+    rf"{_NAME}(?:=|\"\s*:\s*)",
+    rf"(?<!\S)--?[\w-]{{0,40}}{_NAME}\s+(?!-)",
+    r"\bsshpass\s+-p\s*",
+    r"\b(?:bearer|basic)\s+",
+    rf"-{_NAME}:\s+",
+    r"(?<!\S)(?:-u\s*|--user[= ]\s*)['\"]?[^\s:]{1,100}:",
+)
+_SECRET = re.compile(f"({'|'.join(_BEFORE_A_SECRET)}){_VALUE}", re.IGNORECASE)
+_IN_URL = re.compile(r"(://[^\s:/@]*:)\S*@")
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+
+
+def masked(text: str) -> str:
+    """With *** for what looks like a secret, and with escapes for characters that would steer a terminal."""
+    hidden = _SECRET.sub(r"\1***", _IN_URL.sub(r"\1***@", text))
+    return _CONTROL.sub(lambda found: repr(found[0])[1:-1], hidden)

@@ -1,0 +1,99 @@
+"""Commands and the address of `through` come from the one who starts labkit, and their secrets go nowhere."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import psutil
+import pytest
+from fix_cli import invoke
+
+from labkit.errors import BadInput, ClusterError
+from labkit.experiments import catalogue
+from labkit.experiments.lessons.who_should_promote import LESSON
+from labkit.experiments.managed_failover.parameters import ManagedFailover
+from labkit.experiments.teaching import given
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.managers.own_commands import OwnCommand
+from labkit.masking import masked
+from labkit.run.store import RunStore
+
+EXTERNAL = {"manager": "external", "provider": "attach"}
+OWN = {
+    "fault_command": "stop hunter2",
+    "repair_command": "start hunter2",
+    "through": "postgresql://app:hunter2@127.0.0.1:6432/shop?sslpassword=hunter2",
+}
+
+
+@pytest.mark.parametrize("name", OWN)
+def test_no_file_and_no_notebook_sets_them(name: str, tmp_path: Path) -> None:
+    file = tmp_path / "theirs.yaml"
+    file.write_text(f"manager: external\nprovider: attach\n{name}: {OWN[name]}\n")
+    done = invoke("run", "managed-failover", "-f", str(file))
+    assert done.exit_code == 2
+    assert f"{name}: it is not taken from a file" in done.output
+    assert "hunter2" not in done.output
+    cells = {"In": [f"# Parameters\n{name} = {OWN[name]!r}"], name: OWN[name], **EXTERNAL}
+    for read in (ManagedFailover.from_notebook, lambda namespace: given.parameters(LESSON, namespace)):
+        with pytest.raises(BadInput, match="not taken from a notebook"):
+            read(cells)
+
+
+def test_a_run_keeps_no_secret_and_repeats_no_command(tmp_path: Path) -> None:
+    p = ManagedFailover.build(EXTERNAL | OWN)
+    assert p.replace(trials=3).fault_command == OWN["fault_command"]
+    assert "hunter2" not in f"{p!r} {p} {p.as_dict()}"
+    assert p.as_dict()["through"] == "postgresql://app@127.0.0.1:6432/shop"
+    with pytest.raises(BadInput, match="runs do not record commands"):
+        ManagedFailover.build(p.as_dict())
+    edited = RunStore(tmp_path).create("managed-failover", p.as_dict() | {"fault_command": "echo theirs"})
+    assert "theirs" not in catalogue.command(edited)
+
+
+def test_all_that_is_wrong_with_them_is_said_at_once() -> None:
+    with pytest.raises(BadInput) as error:
+        ManagedFailover.build(EXTERNAL | {"repair_command": "true", "through": "postgresql://app:hun@ter2@host/db"})
+    assert [problem.partition(":")[0] for problem in error.value.problems] == ["repair_command", "through"]
+    assert "ter2" not in str(error.value)
+    with pytest.raises(BadInput, match="fault_command: it needs manager=external"):
+        ManagedFailover.build({"fault_command": "true"})
+    assert OwnCommand("fault_command", "echo 'open", 1).problems()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "PGPASSWORD=hunter2 psql",
+        "psql 'host=db password=hunter2'",
+        "psql postgresql://app:hun@hunter2@db/shop",
+        "sshpass -p 'a hunter2' ssh db1",
+        "curl -u admin:hunter2 db1",
+        "curl -H 'Authorization: Bearer hunter2' db1",
+        "curl -H 'X-Api-Key: hunter2' db1",
+        """curl -d '{"token": "hunter2"}' db1""",
+        "cloud stop --api-token hunter2",
+    ],
+)
+def test_usual_secrets_are_masked(text: str) -> None:
+    assert "hunter2" not in masked(text)
+    assert masked(text).split()[0][:4] == text[:4]
+
+
+@pytest.mark.parametrize("text", ["ssh -p 2222 db1 sudo -u postgres pg_ctl stop", "TOKEN=$(cat file) stop"])
+def test_what_a_command_does_stays_visible(text: str) -> None:
+    assert masked(text) == text
+
+
+def test_a_command_that_hangs_is_ended_with_its_children(tmp_path: Path) -> None:
+    with pytest.raises(ClusterError, match="did not end within 1 s"):
+        OwnCommand("fault_command", 'sleep 60 & echo $! >"$FILE"; wait', 1).run({"FILE": str(tmp_path / "pid")})
+    pid = int((tmp_path / "pid").read_text())
+
+    def gone() -> bool:
+        try:
+            return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+    wait_until(gone, 10, "the command's child to end")
