@@ -20,8 +20,10 @@ from labkit.lab.workloads.script.reading import read
 from labkit.lab.workloads.script.setup import read_statements
 from labkit.lab.workloads.script.values import Value
 
-_MOST = 128
-_SCRIPT_MIB, _SETUP_MIB = 16, 128
+MOST_SCRIPTS = 128
+SCRIPT_MIB, _SETUP_MIB = 16, 128
+WEIGHTS = "weights.txt"
+"""In a folder that is a workload: its scripts as pgbench's arguments, `-f a.sql@3`, one in each line."""
 _NO_TEXT = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 """Control characters, and what stands for bytes of a path that are not UTF-8."""
 
@@ -42,14 +44,15 @@ class Mix:
 
 
 def read_mix(named: str, defined: Collection[str] = (), known: Collection[str] = ()) -> Mix:
-    """The scripts of `mine.sql`, `select-only` or `a.sql@3,b.sql@1`: paths, or names of built-in ones.
+    """The scripts of `mine.sql`, `select-only` or `a.sql@3,b.sql@1`: paths, or names of built-in ones; or of a folder.
 
     `defined`: variables that have a value before. `known`: other words that could have been meant. Raises BadInput with
     every problem of every script.
     """
     problems: list[str] = []
     scripts, weights, texts = list[Script](), list[int](), list[tuple[str, str]]()
-    for part in filter(None, (part.strip() for part in named.split(","))):
+    folder = _folder(named, known)
+    for part in _listed(folder) if folder else filter(None, (part.strip() for part in named.split(","))):
         if _NO_TEXT.search(part):
             problems.append(_unprintable(part))
             continue
@@ -69,12 +72,31 @@ def read_mix(named: str, defined: Collection[str] = (), known: Collection[str] =
     names = [script.name for script in scripts]
     twice = sorted({name for name in names if names.count(name) > 1})
     problems += [f"{name} is named twice; give it a weight instead, or another name if there are two" for name in twice]
-    if len(scripts) > _MOST:
-        problems.append(f"there are {len(scripts)} scripts; {_MOST} is the maximum, as in pgbench")
+    if len(scripts) > MOST_SCRIPTS:
+        problems.append(f"there are {len(scripts)} scripts; {MOST_SCRIPTS} is the maximum, as in pgbench")
     if problems:
         raise BadInput(problems)
     label = ",".join(f"{n}@{w}" if len(scripts) > 1 else n for n, w in zip(names, weights, strict=True))
-    return Mix(label, tuple(scripts), tuple(weights), tuple(texts))
+    return Mix(folder.name if folder else label, tuple(scripts), tuple(weights), tuple(texts))
+
+
+def _folder(named: str, known: Collection[str]) -> Path | None:
+    """The folder of that name, if it lists scripts."""
+    if named in (*BUILTINS, *known) or _NO_TEXT.search(named):
+        return None
+    folder = Path(os.path.abspath(paths.from_here(Path(os.path.expanduser(named.strip())))))  # noqa: PTH100, PTH111
+    return folder if os.access(folder / WEIGHTS, os.F_OK) else None
+
+
+def _listed(folder: Path) -> list[str]:
+    """The scripts of a folder, each with its weight. Raises BadInput."""
+    if _is_pipe(folder / WEIGHTS):
+        raise BadInput(_no_file(folder / WEIGHTS))
+    lines = (line.strip() for line in read_text(folder / WEIGHTS).splitlines())
+    found = [str(folder / line.removeprefix("-f").strip()) for line in lines if line and not line.startswith("#")]
+    if not found:
+        raise BadInput(f"{folder / WEIGHTS} names no script; a line is such as `-f a.sql@3`")
+    return found
 
 
 def read_setup(setup: str) -> Script:
@@ -99,7 +121,7 @@ def _text(source: str, known: Collection[str]) -> tuple[str, str]:
     if _is_pipe(Path(os.path.realpath(path))):  # one with a name waits for a writer; a shell's <(…) has one
         raise BadInput(_no_file(path))
     if path.suffix or os.access(path, os.F_OK):
-        return path.name, read_text(path, _SCRIPT_MIB)
+        return path.name, read_text(path, SCRIPT_MIB)
     words = [*known, *BUILTINS]
     near = difflib.get_close_matches(source, [*words, *examples.SCRIPTS], n=1)
     hint = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(words)}, and paths of scripts"
