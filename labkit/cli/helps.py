@@ -18,6 +18,7 @@ GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     },
     "Measure, and read the results": {
         "run": ("running", "Run an experiment and write its report."),
+        "capture": ("captures", "Make a workload of what a server really runs."),
         "runs": ("listing", "List recorded runs with their answers."),
         "report": ("runs", "Show the answer of a run and write its report again."),
         "compare": ("runs", "Compare runs of one experiment."),

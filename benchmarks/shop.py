@@ -1,0 +1,246 @@
+"""A shop with a known mix of statements, on a server that initdb and pg_ctl start, and not labkit."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import date, timedelta
+from pathlib import Path
+from random import Random
+
+import psycopg
+
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.system import account, binaries, local_ports
+
+TABLES = """
+CREATE EXTENSION pg_stat_statements;
+CREATE TYPE state AS ENUM ('open', 'paid', 'sent');
+CREATE TABLE customers (id int PRIMARY KEY, email varchar(40) UNIQUE, town text, credit int);
+INSERT INTO customers SELECT n, 'c' || n || '@example.org',
+  (ARRAY['Zürich', 'L''Aquila', 'a:call "b" \\ {c}', 'NULL'])[1 + n % 4], 0 FROM generate_series(1, 1000) n;
+CREATE TABLE orders (id bigint, customer int REFERENCES customers, day date, state state) PARTITION BY RANGE (day);
+CREATE TABLE early PARTITION OF orders FOR VALUES FROM ('2024-01-01') TO ('2024-07-01');
+CREATE TABLE late PARTITION OF orders FOR VALUES FROM ('2024-07-01') TO ('2025-01-01');
+INSERT INTO orders SELECT n, 1 + n % 1000, date '2024-01-01' + n % 360, (enum_range(NULL::state))[1 + n % 3]
+  FROM generate_series(1, 5000) n;
+CREATE INDEX ON orders (customer);
+CREATE INDEX ON orders (day);
+CREATE VIEW bought AS SELECT c.id AS buyer, o.day, o.state FROM customers c JOIN orders o ON o.customer = c.id;
+CREATE TABLE visits (id bigint PRIMARY KEY, customer int REFERENCES customers, page text);
+INSERT INTO visits SELECT n, n, '/' || n % 7 FROM generate_series(1, 200) n;
+CREATE SEQUENCE tickets;
+CREATE FUNCTION ticket(int) RETURNS bigint VOLATILE LANGUAGE sql AS $$SELECT nextval('tickets')$$;
+ANALYZE customers, early, late, visits;
+CREATE ROLE app LOGIN IN ROLE pg_monitor;
+GRANT ALL ON ALL TABLES IN SCHEMA public TO app;
+GRANT ALL ON tickets TO app;
+CREATE ROLE watcher LOGIN IN ROLE pg_read_all_stats, pg_read_all_data;
+"""
+_SETTINGS = """
+listen_addresses = '127.0.0.1'
+unix_socket_directories = ''
+fsync = off
+shared_buffers = 16MB
+autovacuum = off
+shared_preload_libraries = 'pg_stat_statements'
+logging_collector = on
+log_filename = 'server.log'
+log_rotation_size = 0
+log_rotation_age = 0
+log_line_prefix = '%m [%p] %q%u@%d '
+log_min_duration_statement = 0
+"""
+_TOWNS = ["Zürich", "L'Aquila", 'a:call "b" \\ {c}', "NULL"]
+
+
+@dataclass(frozen=True)
+class ShopStatement:
+    """`mark` is in its text and in no other's. Values are sent apart if it `binds`, else within the text."""
+
+    mark: str
+    weight: int
+    writes: bool
+    sql: str
+    values: Callable[[Random], tuple[object, ...]]
+    binds: bool = True
+
+
+def _customer(rng: Random) -> tuple[int]:
+    return (rng.randint(1, 1000),)
+
+
+def _days(rng: Random) -> tuple[date, date]:
+    first = date(2024, 1, 1) + timedelta(rng.randrange(350))
+    return first, first + timedelta(3)
+
+
+def _by_email(rng: Random) -> tuple[str]:
+    return (f"c{rng.randint(1, 1000)}@example.org",)
+
+
+MIX = (
+    ShopStatement("by_id", 35, False, "SELECT email AS by_id FROM customers WHERE id = %s", _customer),
+    ShopStatement("by_email", 20, False, "SELECT id AS by_email FROM customers WHERE email = %s", _by_email, False),
+    ShopStatement(
+        "of_view",
+        12,
+        False,
+        "SELECT day AS of_view -- the newest; it's enough\n\tFROM bought\nWHERE buyer = %s\nORDER BY 1 DESC LIMIT 3",
+        _customer,
+    ),
+    ShopStatement("of_days", 8, False, "SELECT id AS of_days FROM orders WHERE day BETWEEN %s AND %s", _days),
+    ShopStatement(
+        "in_town",
+        6,
+        False,
+        "SELECT id AS in_town FROM customers WHERE town = %s LIMIT 5",
+        lambda rng: (rng.choice(_TOWNS),),
+    ),
+    ShopStatement(
+        "of_list",
+        5,
+        False,
+        "SELECT town AS of_list FROM customers WHERE id IN (%s, %s, %s)",
+        lambda rng: tuple(rng.sample(range(1, 1001), 3)),
+        False,
+    ),
+    ShopStatement(
+        "credit +",
+        6,
+        True,
+        "UPDATE customers SET credit = credit + %s WHERE id = %s",
+        lambda rng: (rng.randint(-9, 9), *_customer(rng)),
+        False,
+    ),
+    ShopStatement(
+        "INTO visits",
+        4,
+        True,
+        "INSERT INTO visits (id, customer, page) VALUES (%s, %s, %s)",
+        lambda rng: (rng.getrandbits(50), *_customer(rng), f"/{rng.randrange(7)}"),
+    ),
+    ShopStatement("locked", 3, True, "SELECT credit AS locked FROM customers WHERE id = %s FOR UPDATE", _customer),
+    ShopStatement("ticket(", 1, True, "SELECT ticket(id) FROM customers WHERE id = %s", _customer),
+)
+"""The weights add up to 100."""
+
+
+@dataclass(frozen=True)
+class Shop:
+    folder: Path
+    port: int
+    version: str
+
+    def uri(self, user: str = "postgres", database: str = "postgres", port: int = 0) -> str:
+        return f"postgresql://{user}@127.0.0.1:{port or self.port}/{database}"
+
+    def sql(self, text: str, database: str = "postgres") -> list[tuple[object, ...]]:
+        with psycopg.connect(self.uri(database=database), autocommit=True, client_encoding="UTF8") as connection:
+            cursor = connection.execute(text.encode())
+            return cursor.fetchall() if cursor.description else []
+
+    def sell(self, hundreds: int, port: int = 0) -> None:
+        """Send each statement exactly as often as its weight says, in random order."""
+        rng = Random()
+        calls = [each for each in MIX for _ in range(each.weight * hundreds)]
+        rng.shuffle(calls)
+        with psycopg.connect(self.uri("app", port=port), autocommit=True, prepare_threshold=None) as connection:
+            for each in calls:
+                cursor = connection.cursor() if each.binds else psycopg.ClientCursor(connection)
+                cursor.execute(each.sql.encode(), each.values(rng))
+
+    def counted(self) -> dict[str, tuple[int, int]]:
+        """Calls and rows of each statement of the mix, as the server has counted them."""
+        rows = self.sql("SELECT query, calls, rows FROM pg_stat_statements WHERE query !~* '^EXPLAIN'")
+        mine = {each.mark: [row for row in rows if each.mark in str(row[0])] for each in MIX}
+        return {mark: (sum(int(str(r[1])) for r in of), sum(int(str(r[2])) for r in of)) for mark, of in mine.items()}
+
+    @contextlib.contextmanager
+    def logged(self, into: Path) -> Iterator[list[Path]]:
+        """What the server logs meanwhile, in a file for each format."""
+        logs = sorted((self.folder / "data" / "log").iterdir())
+        self._flush(logs)
+        sizes = [log.stat().st_size for log in logs]
+        yield [into / log.name for log in logs]
+        self._flush(logs)
+        for log, size in zip(logs, sizes, strict=True):
+            (into / log.name).write_bytes(log.read_bytes()[size:])
+
+    def _flush(self, logs: list[Path]) -> None:
+        """The logger is a process of its own."""
+        mark = os.urandom(8).hex()
+        self.sql(f"SET application_name = '{mark}'")
+
+        def has_mark(log: Path) -> bool:
+            with log.open("rb") as file:
+                file.seek(max(0, log.stat().st_size - 20_000))
+                return mark.encode() in file.read()
+
+        wait_until(lambda: all(map(has_mark, logs)), 30, "the log")
+
+    @contextlib.contextmanager
+    def pooled(self) -> Iterator[int]:
+        """The port of a PgBouncer that gives a server's connection for one transaction."""
+        (port,) = local_ports.free_ports(1, 0, ["pgbouncer"])
+        (self.folder / "users").write_text('"app" ""\n"watcher" ""\n', encoding="utf-8")
+        (self.folder / "pgbouncer.ini").write_text(
+            f"[databases]\n* = host=127.0.0.1 port={self.port}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n"
+            f"listen_port = {port}\nunix_socket_dir =\nauth_type = trust\nauth_file = users\npool_mode = transaction\n",
+            encoding="utf-8",
+        )
+        words = [shutil.which("pgbouncer") or "/usr/sbin/pgbouncer", "-q", "pgbouncer.ini"]
+        options = account.choose().process_options
+        with subprocess.Popen(words, cwd=self.folder, stdin=subprocess.DEVNULL, **options) as pooler:
+            try:
+                ping = self.uri("app", port=port).encode()
+                wait_until(lambda: psycopg.pq.PGconn.ping(ping) == psycopg.pq.Ping.OK, 30, "PgBouncer")
+                yield port
+            finally:
+                pooler.kill()
+
+
+@contextlib.contextmanager
+def open_shop(programs: Path | None = None) -> Iterator[Shop]:
+    """With the PostgreSQL in that folder, or with labkit's own."""
+    owner = account.choose()
+    programs = programs or account.reachable(binaries.find(), owner).folder
+    version = binaries.version(programs)
+    formats = "stderr,csvlog" + ",jsonlog" * (int(version.split(".")[0]) >= 15)
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as made, owner.named() as variables:
+        folder, (port,) = Path(made), local_ports.free_ports(1, 0, ["shop"])
+        owner.give(folder)
+
+        def run(program: str, *words: str) -> None:
+            command = [str(programs / program), "-D", "data", *words]
+            options = {"cwd": folder, "env": os.environ | variables, **owner.process_options}
+            subprocess.run(command, check=True, timeout=120, stdout=subprocess.DEVNULL, **options)
+
+        run("initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync")
+        with (folder / "data" / "postgresql.conf").open("a", encoding="utf-8") as file:
+            file.write(f"{_SETTINGS}port = {port}\nlog_destination = '{formats}'\n")
+        run("pg_ctl", "-l", "started.log", "start")
+        try:
+            shop = Shop(folder, port, version)
+            shop.sql(TABLES)
+            yield shop
+        finally:
+            run("pg_ctl", "-m", "immediate", "stop")
+
+
+def pgbench(workload: Path, uri: str, transactions: int, *options: str) -> None:
+    """Run a captured workload, as its summary says. Raises RuntimeError with pgbench's words."""
+    program = binaries.find().folder / "pgbench"
+    scripts = (workload / "weights.txt").read_text(encoding="utf-8").split()
+    words = [str(program), "-n", "-t", str(transactions), *options, *scripts, uri]
+    environment = os.environ | {"PGCLIENTENCODING": "UTF8"}
+    done = subprocess.run(
+        words, cwd=workload, env=environment, capture_output=True, text=True, timeout=300, check=False
+    )
+    if done.returncode:
+        raise RuntimeError(done.stderr)

@@ -1,0 +1,99 @@
+"""Which statements belong in a workload, and which of them are plain reads. In doubt a statement is none."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from labkit.lab.capture import columns
+from labkit.lab.capture.server import Catalogue
+from labkit.lab.capture.shapes import Unusable, shapes
+
+_QUERIES: Final = ("select", "with", "values", "table")
+_CHANGES: Final = ("insert", "update", "delete", "merge", "call")
+_OF_SESSIONS: Final = (
+    *("begin", "start", "commit", "end", "rollback", "abort", "savepoint", "release"),
+    *("set", "reset", "show", "discard", "deallocate"),
+)
+SESSIONS: Final = "BEGIN, COMMIT, SET and the like: each script is a transaction of its own"
+_NAME_OR_HINT: Final = re.compile(r'"[^"]*"|/\*.*?\*/', re.DOTALL)
+_PREPARE: Final = re.compile(r'(?is)prepare\s+(?:\w+|"[^"]*")\s*(?:\((?:[^()]|\([^()]*\))*\))?\s*as\s+')
+_CALLED: Final = re.compile(r'(?:"([^"]+)"|(?<![\w$])([\w$]++))\s*\(')
+_LOCKS: Final = re.compile(r"\bfor\s+(?:no\s+key\s+update|update|key\s+share|share)\b")
+_CHANGING: Final = re.compile(r"[()]\s*(?:insert\s+into|update\b|delete\s+from|merge\s+into)")
+_ADMINISTERS: Final = re.compile(
+    r"set_config|dblink\w*|pg_(?!(?:try_)?advisory_xact_lock|sleep|notify|typeof|column_size|size_pretty)\w+"
+)
+"""To run these again could end sessions, promote a replica, or take a lock that nobody gives back."""
+_SYSTEM: Final = "asks about the server, or administers it, as monitoring and drivers do"
+
+
+def unprepared(shape: str) -> str:
+    """pg_stat_statements counts EXECUTE under the text of its PREPARE."""
+    prepare = _PREPARE.match(shape)
+    return shape[prepare.end() :] if prepare else shape
+
+
+def verb(sql: str) -> str:
+    """Raises Unusable unless it reads or changes rows."""
+    first = re.search(r"[a-z]+", _bare(sql))
+    word = first[0] if first else ""
+    if word in _OF_SESSIONS:
+        raise Unusable(SESSIONS)
+    if word not in _QUERIES + _CHANGES:
+        raise Unusable("neither a query nor a change of rows: DDL, COPY, cursors, EXECUTE and the like")
+    return word
+
+
+def why_it_writes(sql: str, catalogue: Catalogue | None) -> str:
+    """Empty for a plain read. Raises Unusable."""
+    word, bare, tree = verb(sql), _bare(sql), columns.parsed(sql)
+    named = columns.tables(tree) if tree else []
+    is_system = any(
+        schema in ("pg_catalog", "information_schema") or (not schema and name.startswith("pg_"))
+        for schema, name in named or [("", name) for name in re.findall(r"\b(?:from|join)\s+(pg_\w+)", bare)]
+    )
+    if is_system or "pg_stat_statements" in bare or any(map(_ADMINISTERS.fullmatch, _called(sql))):
+        raise Unusable(_SYSTEM)
+    if word in _QUERIES and re.search(r"\binto\b", re.sub(r"\b(?:insert|merge)\s+into\b", "", bare)):
+        raise Unusable("SELECT INTO makes a table, which it can do only once")
+    if re.search(r"\bwhere\s+current\s+of\b", bare):
+        raise Unusable("it needs a cursor")
+    views = dict(_views(named, catalogue, set())) if catalogue else {}
+    if word in _CHANGES:
+        return "it calls a procedure" if word == "call" else "it changes rows"
+    if word == "with" and _CHANGING.search(_LOCKS.sub("", bare)):
+        return "it changes rows"
+    for who, text in [("it", sql), *((f"its view {name}", text) for name, text in views.items())]:
+        if _LOCKS.search(_bare(text)):
+            return f"{who} locks rows"
+        if catalogue and (volatile := [name for name in _called(text) if name in catalogue.volatile]):
+            return f"{who} calls {volatile[0]}(), which is volatile"
+    if not tree:
+        return "labkit cannot parse it, and so cannot tell"
+    if not catalogue and (unknown := columns.unknown_functions(tree)):
+        return f"it calls {unknown[0]}(), and no server was asked whether that is volatile"
+    return ""
+
+
+def _views(named: list[tuple[str, str]], catalogue: Catalogue, seen: set[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+    """Name and definition of the views among them, and of those that these read."""
+    for each in named:
+        if each not in seen and (definition := catalogue.relation(*each).definition):
+            seen.add(each)
+            yield each[1], shapes(definition)[0][0]
+            tree = columns.parsed(definition)
+            yield from _views(columns.tables(tree) if tree else [], catalogue, seen)
+
+
+def _bare(sql: str) -> str:
+    """Its words, in lower case."""
+    found = shapes(sql)
+    return _NAME_OR_HINT.sub(lambda each: '""' if each[0][0] == '"' else " ", found[0][0] if found else "").lower()
+
+
+def _called(sql: str) -> list[str]:
+    """Whatever stands before a parenthesis; not the table of an INSERT."""
+    shape = re.sub(r'(?i)\binto\s+[\w$."]+', "", shapes(sql)[0][0])
+    return [exact or folded.lower() for exact, folded in _CALLED.findall(shape)]

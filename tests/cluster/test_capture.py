@@ -1,0 +1,230 @@
+"""labkit capture on a server that labkit did not start: a shop's known mix goes in, and comes out."""
+
+from __future__ import annotations
+
+import csv
+import itertools
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from click.testing import CliRunner, Result
+
+from benchmarks.evidence import DEBIAN_15
+from benchmarks.shop import MIX, Shop, open_shop, pgbench
+from labkit.cli import main
+
+RESET = "SELECT pg_stat_statements_reset()"
+
+
+@pytest.fixture(scope="module")
+def opened() -> Iterator[Shop]:
+    with open_shop() as made:
+        yield made
+
+
+@pytest.fixture
+def shop(opened: Shop) -> Shop:
+    opened.sql(RESET)
+    return opened
+
+
+def labkit(server: str, *words: object) -> Result:
+    return CliRunner().invoke(main, [*map(str, words)], env={"LABKIT_ATTACH": server}, catch_exceptions=False)
+
+
+def capture(server: str, folder: Path, *words: object) -> dict[str, Any]:
+    done = labkit(server, "capture", "-o", folder, "--json", *words)
+    assert done.exit_code == 0, done.output
+    return json.loads(done.stdout)  # type: ignore[no-any-return]
+
+
+def is_the_mix(found: dict[str, Any]) -> bool:
+    kept = [
+        (each.mark, s["calls"], bool(s["writes"]))
+        for each in MIX
+        for s in found["scripts"]
+        if each.mark in s["statement"]
+    ]
+    assert kept == [(each.mark, each.weight, each.writes) for each in MIX]
+    assert found["calls"] == 100 + sum(each["calls"] for each in found["left_out"])
+    return len(found["scripts"]) == len(MIX)
+
+
+def comes_out_and_runs(shop: Shop, folder: Path) -> None:
+    with shop.logged(folder) as logs:
+        shop.sell(1)
+    sources = {"counted": (shop.uri("watcher"), [])} | {log.suffix: (shop.uri("watcher"), [log]) for log in logs}
+    sources["without a server"] = "", [logs[-1]]
+    for name, (server, log) in sources.items():
+        assert is_the_mix(capture(server, folder / name, *log))
+    seeds = itertools.count(1)  # the same one would insert the same keys
+    for name in ("counted", ".csv", "without a server"):
+        shop.sql(RESET)
+        for mode in ("simple", "prepared"):
+            pgbench(folder / name, shop.uri("app"), 400, "-M", mode, f"--random-seed={next(seeds)}")
+        found_nothing = [mark for mark, (calls, rows) in shop.counted().items() if not 0 < calls <= rows]
+        assert found_nothing == (["INTO visits"] if name == "without a server" else [])  # its keys are taken
+
+
+def test_the_mix_comes_out_of_every_source_and_pgbench_finds_rows_with_it(shop: Shop, tmp_path: Path) -> None:
+    comes_out_and_runs(shop, tmp_path)
+    assert {file.stat().st_mode & 0o077 for file in [tmp_path / "counted", *(tmp_path / "counted").iterdir()]} == {0}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("programs", [DEBIAN_15, Path("/opt/labkit-postgres-19.0/bin")], ids=["15", "19"])
+def test_also_on_other_versions(programs: Path, tmp_path: Path) -> None:
+    if not programs.exists():
+        pytest.skip(f"there is no {programs}")
+    with open_shop(programs) as other:
+        other.sql(RESET)
+        comes_out_and_runs(other, tmp_path)
+
+
+@pytest.mark.needs("pgbouncer")
+def test_also_through_a_pooler(shop: Shop, tmp_path: Path) -> None:
+    with shop.pooled() as port:
+        shop.sell(1, port)
+        assert is_the_mix(capture(shop.uri("watcher", port=port), tmp_path / "w"))
+
+
+def test_labkit_takes_the_folder_and_writes_only_if_it_may(shop: Shop, tmp_path: Path) -> None:
+    shop.sell(1)
+    capture(shop.uri("watcher"), tmp_path / "w")
+    words = "run", "read-scaling", "--dry-run", "-p", "provider=attach", "-p", "arms=primary-only"
+    words += "-p", f"workload={tmp_path / 'w'}"
+    refused = labkit(shop.uri("app"), *words)
+    assert refused.exit_code == 2
+    assert "09_select_customers.sql: a comment says that it writes" in refused.output
+    allowed = labkit(shop.uri("app"), *words, "-p", "setup=none")
+    assert allowed.exit_code == 0, allowed.output
+    weights = tmp_path / "w" / "weights.txt"
+    weights.write_text("".join(weights.read_text().splitlines(keepends=True)[:4]))
+    assert labkit(shop.uri("app"), *words).exit_code == 0
+
+
+def test_the_server_is_sent_what_the_dry_run_shows_and_reads_no_table(shop: Shop, tmp_path: Path) -> None:
+    shop.sell(1)
+
+    def sent(*words: str) -> tuple[dict[str, Any], list[list[str]]]:
+        with shop.logged(tmp_path) as logs:
+            said = capture(shop.uri("watcher"), tmp_path / "w", *words)
+        with logs[0].open(encoding="utf-8", newline="") as file:
+            return said, [row for row in csv.reader(file) if row[1] == "watcher"]
+
+    shown, rows = sent("--dry-run")
+    assert rows == []
+    assert not (tmp_path / "w").exists()
+    _, rows = sent()
+    asked = {re.sub(r"^duration: \S+ ms  (parse|bind|execute) <unnamed>: ", "", row[13]) for row in rows}
+    assert asked == {sql.replace("{schema}", "public") for sql in shown["statements"]}
+    assert all(re.match(r"SELECT|WITH RECURSIVE", sql) for sql in asked)
+    read = {name for sql in asked for name in re.findall(r"(?:FROM|JOIN) ([\w.]+)", sql)}
+    assert all(re.fullmatch(r"pg_catalog\.\w+|public\.pg_stat_statements\w*|family", name) for name in read)
+
+
+def test_a_user_is_told_what_is_hidden_and_what_helps(shop: Shop, tmp_path: Path) -> None:
+    shop.sql("CREATE ROLE clerk LOGIN; GRANT SELECT ON customers TO clerk")
+    shop.sell(1)
+    nothing = labkit(shop.uri("clerk"), "capture", "-o", tmp_path / "w")
+    assert nothing.exit_code == 2
+    assert "GRANT pg_read_all_stats" in nothing.output
+    with psycopg.connect(shop.uri("clerk"), autocommit=True) as connection:
+        connection.execute("SELECT town FROM customers WHERE id = 7")
+    found = capture(shop.uri("clerk"), tmp_path / "w")
+    assert [script["calls"] for script in found["scripts"]] == [1]
+    assert found["left_out"][0]["calls"] >= 100
+    assert "hidden" in found["left_out"][0]["why"]
+    shop.sql("GRANT pg_read_all_stats TO clerk")
+    capture(shop.uri("clerk"), tmp_path / "more")
+    assert "GRANT SELECT on the table" in (tmp_path / "more" / "left_out.txt").read_text()
+
+
+ODD_TABLES = """
+CREATE VIEW numbered AS SELECT id, ticket(id) FROM customers;
+CREATE VIEW over_numbered AS SELECT * FROM numbered;
+CREATE TABLE "Odd:one" ("The:key" uuid PRIMARY KEY, tags text[], scale smallint, c char(3), j jsonb, at timestamptz);
+INSERT INTO "Odd:one" SELECT gen_random_uuid(), ARRAY[n::text], n, 'abc', '{"a":true}', now()
+  FROM generate_series(1, 9) n;
+ANALYZE "Odd:one";
+GRANT ALL ON numbered, over_numbered, "Odd:one" TO app;
+"""
+READS = [
+    'SELECT 1 AS "a" FROM "customers" WHERE "customers"."id" = {n} LIMIT 1',
+    "SELECT c.id FROM public.customers c WHERE EXISTS (SELECT 1 FROM orders o WHERE customer = c.id AND o.id = {n})",
+    "WITH mine AS (SELECT * FROM orders WHERE state = 'paid') SELECT count(1) FROM mine WHERE customer = {n}",
+    "SELECT id FROM orders WHERE day >= date '2024-12-0{n}' AND day < date '2024-12-20' OFFSET {n}",
+    "SELECT id FROM customers WHERE id = ANY ('{{{n},5}}') AND lower(email) <> lower('C{n}')",
+    "SELECT email FROM customers WHERE id = ANY (ARRAY[{n}, 5, 6]) AND (credit, town) > (-{n}, 'FOR UPDATE')",
+    "SELECT tags[scale:scale], \"The:key\" FROM \"Odd:one\" WHERE scale = {n} AND tags <> '{{{n}}}' AND c = 'abc'",
+    "SELECT x.town FROM (SELECT town, id AS i FROM customers) x WHERE x.i = {n} /* trace:{n} */",
+]
+WRITES = [
+    "SELECT * FROM over_numbered WHERE id = {n}",
+    "SELECT id FROM customers c WHERE id = {n} FOR KEY SHARE OF c",
+    "WITH gone AS (DELETE FROM visits WHERE id = {n} RETURNING id) SELECT count(*) FROM gone",
+    "INSERT INTO \"Odd:one\" VALUES ('{n:032}', '{{}}', {n}, 'x{n}', '{{\"b\":null}}', now())",
+    "INSERT INTO customers AS c (id, credit) VALUES ({n}, {n}) ON CONFLICT (id) DO UPDATE SET credit = c.credit + {n}",
+    "UPDATE customers SET email = 'new{n}', town = NULL WHERE id = {n} RETURNING id",
+]
+ONLY_IN_LOGS = ["SELECT date_trunc('month', day), count(*) FROM orders WHERE state::text LIKE '%{n}' GROUP BY 1"]
+NEVER = [
+    "SELECT pg_terminate_backend(0) WHERE {n} < 0",
+    "SELECT count(*) FROM pg_class WHERE relpages > {n}",
+    "ALTER ROLE app PASSWORD 'hunter{n}'",
+    "CREATE TEMP TABLE t{n} (a int); SELECT a FROM t{n}",
+]
+
+
+@pytest.mark.parametrize("from_log", [False, True], ids=["pg_stat_statements", "log"])
+def test_statements_of_many_kinds_run_or_are_named_as_left_out(shop: Shop, tmp_path: Path, from_log: bool) -> None:
+    shop.sql(f'DROP VIEW IF EXISTS numbered CASCADE; DROP TABLE IF EXISTS "Odd:one"; {ODD_TABLES}; {RESET}')
+    with shop.logged(tmp_path) as logs, psycopg.connect(shop.uri("app")) as connection:
+        for sql in READS + WRITES + ONLY_IN_LOGS + NEVER:
+            for n in (1, 2, 3):
+                connection.execute(sql.format(n=n).encode())
+        connection.rollback()
+    found = capture(shop.uri("watcher"), tmp_path / "w", *logs[-1:] * from_log)
+    left_out = (tmp_path / "w" / "left_out.txt").read_text()
+    kinds = sorted(bool(script["writes"]) for script in found["scripts"])
+    assert kinds == [False] * (len(READS) + from_log) + [True] * len(WRITES), left_out
+    assert all(word in left_out for word in ["pg_terminate_backend", "pg_class", "ALTER ROLE", "temporary"])
+    assert ("date_trunc" in left_out) != from_log
+    assert "hunter" not in left_out
+    shop.sql("CREATE DATABASE copied TEMPLATE postgres", "template1")
+    try:
+        for mode in ("simple", "prepared"):
+            pgbench(tmp_path / "w", shop.uri("app", "copied"), 150, "-M", mode, "--random-seed=1")
+        given = "provider=attach", "arms=primary-only", "setup=none", f"workload={tmp_path / 'w'}"
+        tried = labkit(shop.uri("app", "copied"), "run", "read-scaling", "--dry-run", *(f"-p{each}" for each in given))
+        assert tried.exit_code == 0, tried.output
+    finally:
+        shop.sql("DROP DATABASE copied WITH (FORCE)")
+
+
+def test_a_database_in_another_encoding_keeps_its_values(shop: Shop, tmp_path: Path) -> None:
+    shop.sql("CREATE DATABASE old ENCODING 'WIN1251' TEMPLATE template0")
+    shop.sql("CREATE TABLE towns AS SELECT 'Київ' AS name FROM generate_series(1, 2); ANALYZE towns", "old")
+    server = shop.uri(database="old")
+    assert "CREATE EXTENSION" in labkit(server, "capture", "-o", tmp_path / "w").output
+    shop.sql("CREATE EXTENSION pg_stat_statements", "old")
+    with shop.logged(tmp_path) as logs:
+        shop.sql("SELECT * FROM towns WHERE name = 'Київ'", "old")
+        shop.sell(1)
+    for number, log in enumerate([[], *([each] for each in logs)]):
+        capture(server, tmp_path / str(number), *log)
+        assert "Київ" in (tmp_path / str(number) / "01_select_towns.sql").read_text(encoding="utf-8")
+    alone = "capture", logs[0], "--database", "old", "-o", tmp_path / "w"
+    assert "--encoding" in labkit("", *alone).output
+    assert "of the database postgres" in labkit("", *alone, "--encoding", "WIN1251").output
+
+
+def test_a_window_has_only_the_calls_within_it(shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop.sell(2)
+    monkeypatch.setattr("labkit.lab.capture.capturing.sleep", lambda _: shop.sell(1))
+    assert is_the_mix(capture(shop.uri("watcher"), tmp_path / "w", "--seconds", 60))

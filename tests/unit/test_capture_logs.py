@@ -1,0 +1,117 @@
+"""labkit capture on logs as people have them, without a server."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import json
+import lzma
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from fix_cli import invoke
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from labkit.errors import BadInput
+from labkit.lab.capture import shapes
+from labkit.lab.workloads.script.mix import read_mix
+
+PREFIX = "2026-01-01 10:00:00.000 UTC [7] app@shop "
+LOG = f"""\tof an entry that began in the file before
+{PREFIX}LOG:  duration: 0.020 ms  parse S_1: SELECT a FROM t WHERE b = $1
+{PREFIX}LOG:  duration: 0.020 ms  bind S_1: SELECT a FROM t WHERE b = $1
+{PREFIX}DETAIL:  parameters: $1 = 'x'
+{PREFIX}LOG:  duration: 0.020 ms  execute S_1/C_2: SELECT a FROM t WHERE b = $1
+{PREFIX}DETAIL:  parameters: $1 = 'Zürich'', $2 = ''
+\tLOG:  statement: SELECT 1'
+{PREFIX}LOG:  duration: 0.020 ms  execute fetch from S_1/C_2: SELECT a FROM t WHERE b = $1
+{PREFIX}LOG:  00000: statement: BEGIN; select 'a;b' FROM u WHERE c IN (1, 2);
+\tselect 'a;b'
+\t  FROM u WHERE c IN (3); COMMIT
+{PREFIX}LOG:  duration: 0.100 ms
+{PREFIX}ERROR:  relation "v" does not exist
+{PREFIX}STATEMENT:  SELECT * FROM v
+{PREFIX}LOG:  statement: SELECT 'cut"""
+
+
+@pytest.fixture(autouse=True)
+def no_server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.delenv("LABKIT_ATTACH", raising=False)
+    monkeypatch.chdir(tmp_path)
+
+
+SAVED: dict[str, Callable[[str], bytes]] = {
+    "plain": str.encode,
+    "windows": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
+    "powershell": lambda text: text.encode("utf-16"),
+    "latin1": lambda text: text.encode("latin1"),
+    "gzip": lambda text: gzip.compress(text.encode()),
+    "bzip2": lambda text: bz2.compress(text.encode()),
+    "xz": lambda text: lzma.compress(text.encode()),
+}
+
+
+@pytest.mark.parametrize("saved", SAVED)
+def test_each_call_counts_once_however_the_log_was_saved(saved: str) -> None:
+    Path("log").write_bytes(SAVED[saved](LOG))
+    found = json.loads(invoke("capture", "log", "--json", "--encoding", "latin1").stdout)
+    assert [each["calls"] for each in found["left_out"]] == [2, 1]
+    mix = read_mix(str(Path("captured").absolute()))
+    assert (mix.name, mix.weights) == ("captured", (2, 1))
+    assert all(sql in mix.scripts[0].text for sql in ["IN (1, 2);", "IN (3);"])
+    assert "b = E'Zürich'', $2 = ''\\u000aLOG:  statement: SELECT 1';" in mix.scripts[1].text
+
+
+def test_a_log_of_slow_calls_is_called_so_and_values_are_from_all_of_it() -> None:
+    lines = (f"{PREFIX}LOG:  duration: 250.0 ms  statement: SELECT a FROM t WHERE b = {n}\n" for n in range(2000))
+    Path("log").write_text("".join(lines))
+    assert "weights are those of slow calls" in invoke("capture", "log").output
+    values = Path("captured/01_select_t.sql").read_text().partition("{")[2].partition("}")[0].split(",")
+    assert len(set(values)) == 100
+    assert 35 < sum(int(value) < 1000 for value in values) < 65
+
+
+def test_all_problems_are_told_at_once_and_nothing_is_overwritten() -> None:
+    Path("captured").mkdir()
+    said = invoke("capture", "missing", "--most", "129", "--values", "0", "--seconds", "nan", "--encoding", "rot13")
+    assert said.exit_code == 2
+    assert "7 problems" in said.output
+    assert "LABKIT_ATTACH" in invoke("capture", "-o", "new").output
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        (b"", "log_min_duration_statement"),
+        (bytes(range(256)) * 9, "log_min_duration_statement"),
+        (f"{PREFIX}LOG:  Dauer: 0.1 ms  Anweisung: SELECT 1\n".encode(), "lc_messages"),
+        (gzip.compress(LOG.encode())[:-20], "cannot be read"),
+        (b"\x28\xb5\x2f\xfd\0\0", "zstd"),
+        (f"{PREFIX}LOG:  execute a: SELECT a FROM t WHERE b = $1\n".encode(), "log_parameter_max_length"),
+    ],
+    ids=["empty", "binary", "German", "cut", "zstd", "no values"],
+)
+def test_a_log_of_no_use_is_refused_with_the_cause(content: bytes, cause: str) -> None:
+    Path("log").write_bytes(content)
+    said = invoke("capture", "log")
+    assert (said.exit_code, cause in said.output, Path("captured").exists()) == (2, True, False)
+
+
+def test_a_folder_that_lists_nothing_is_no_workload(tmp_path: Path) -> None:
+    (tmp_path / "weights.txt").write_text("\n")
+    with pytest.raises(BadInput, match="names no script"):
+        read_mix(str(tmp_path))
+
+
+@settings(max_examples=200)
+@given(st.text("'\"\\:;$-/*\n aé1", max_size=12))
+def test_a_text_stays_one_constant_and_has_no_variable(text: str) -> None:
+    constant = shapes.quoted(text)
+    assert shapes.shapes(f"SELECT {constant} -- it's") == [(f"SELECT {shapes.HOLE}", (constant,))]
+    assert shapes.unquoted(constant) == text
+    written = shapes.harmless(constant)
+    assert shapes.shapes(written) == [(shapes.HOLE, (written,))]
+    assert not any(each in written for each in (":a", ":é", "\n"))
+    assert shapes.harmless(written) == written
