@@ -38,7 +38,7 @@ def test_a_recorded_loss_is_shown_by_key_and_commit() -> None:
 
 
 def test_every_recorded_kill_is_a_row_of_the_reference() -> None:
-    rows = pd.read_csv(paths.reference() / "failover_trials.csv")
+    rows = pd.read_csv(paths.reference() / "failover_trials.csv.gz")
     for run in samples("durability-matrix"):
         mine = rows[rows["run"] == run.path.name]
         assert mine["seed"].tolist() == [block.seed for block in run.blocks]
@@ -47,7 +47,7 @@ def test_every_recorded_kill_is_a_row_of_the_reference() -> None:
 
 
 def test_the_matrix_loses_rows_only_where_commits_wait_for_no_replica() -> None:
-    rows = pd.read_csv(paths.reference() / "failover_trials.csv").query("run not in @KILLS")
+    rows = pd.read_csv(paths.reference() / "failover_trials.csv.gz").query("run not in @KILLS")
     assert set(rows.groupby(["mode", "level", "fault"]).size()) == {5}
     waited = (rows["mode"] != "async") & (rows["level"] != "local")
     assert waited.sum() == 3 * 3 * 2 * 5

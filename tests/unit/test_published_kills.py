@@ -19,7 +19,7 @@ KILLS = {
 
 
 def test_what_is_said_of_many_kills_is_what_the_reference_holds() -> None:
-    rows = pd.read_csv(paths.reference() / "failover_trials.csv").query("run in @KILLS")
+    rows = pd.read_csv(paths.reference() / "failover_trials.csv.gz").query("run in @KILLS")
     results = (paths.home() / "docs" / "results.md").read_text(encoding="utf-8")
     assert set(rows["level"] + " " + rows["fault"]) == {"on kill"}
     for (run, mode), kills in rows.groupby(["run", "mode"]):
@@ -44,7 +44,7 @@ def test_what_is_said_of_many_kills_is_what_the_reference_holds() -> None:
 
 
 def test_replicas_that_were_behind_lost_thousands_in_every_kill() -> None:
-    rows = pd.read_csv(paths.reference() / "failover_trials.csv").query("mode == 'async'")
+    rows = pd.read_csv(paths.reference() / "failover_trials.csv.gz").query("mode == 'async'")
     assert rows.loc[rows["fault"] == "kill-all-behind", "lost"].min() >= 2000
     assert "thousands once the replicas are" in README
 

@@ -50,7 +50,7 @@ def test_what_is_said_of_balancers_is_what_their_table_and_trials_hold() -> None
     """The rounds behind their requests per second are not kept, so the table is all there is of those."""
     fewer = [int(each) for each in re.findall(r"\| `(?:haproxy|envoy|pgbouncer)-\w+` \| \d+ \| −(\d+) %", RESULTS)]
     assert all(f"{min(fewer)} to {max(fewer)} % fewer reads" in page for page in (README, RESULTS))
-    killed = pd.read_csv(paths.reference() / "routing_trials.csv").query("trouble == 'killed'")
+    killed = pd.read_csv(paths.reference() / "routing_trials.csv.gz").query("trouble == 'killed'")
     errors = killed.groupby("route")["errors"].mean()
     pooled = errors.filter(regex="libpq|haproxy|pgbouncer")
     assert f"{pooled.min():.0f} or {pooled.max():.0f} reads failed" in RESULTS

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import re
 import sys
 from collections.abc import Callable
@@ -42,7 +43,8 @@ def test_no_record_names_a_folder_of_the_machine(make_run: Callable[..., Run]) -
     run = make_run(rounds=1)
     run.mark("failed", f"{paths.clusters()}/lab is gone, says {sys.prefix}/bin/x of {Path.home()}/y.sql")
     published = [*paths.sample_runs().glob("*/*/*.json*"), *paths.reference().iterdir()]  # not derived/
-    for text in (run.problem, *(file.read_text(encoding="utf-8") for file in published)):
+    contents = (gzip.decompress(file.read_bytes()) if file.suffix == ".gz" else file.read_bytes() for file in published)
+    for text in (run.problem, *(content.decode() for content in contents)):
         assert re.findall(r"""[ "',]/(?!usr/)\w+/\S*""", f" {text}") == []
 
 
