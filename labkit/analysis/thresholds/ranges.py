@@ -94,7 +94,7 @@ def percentile(
 
 
 def share(found: Sequence[int], counts: Sequence[int]) -> Ranged:
-    """Of requests. Errors come in bursts: the range is as wide as the rounds scatter, not only as their count allows."""
+    """Of requests. Errors come in bursts, so the scatter of the rounds counts, and not only their number."""
     if not sum(counts):
         return Ranged(math.nan, 0.0, 1.0, "there were no requests")
     value = sum(found) / sum(counts)
