@@ -42,6 +42,7 @@ from .experiments.explaining import explain as explain
 from .experiments.failover.drill import FailoverDrill as FailoverDrill
 from .experiments.failover.drive import run_failover as run_failover
 from .experiments.failover.parameters import Failover as Failover
+from .experiments.imported.table import from_requests as from_requests
 from .experiments.managed_failover.drive import managed_failover as managed_failover
 from .experiments.managed_failover.parameters import ManagedFailover as ManagedFailover
 from .experiments.max_throughput.drive import max_throughput as max_throughput

@@ -135,7 +135,7 @@ def trials_csv(run: Run, file: TextIO) -> None:
 
 def _csv(run: Run, rows: pd.DataFrame, file: TextIO) -> None:
     """Write rows with the id of their run before them, and its seed where they have none of their own."""
-    if "seed" not in rows:
+    if "seed" not in rows and "seed" in run.parameters:
         rows.insert(0, "seed", run.parameters["seed"])
     rows.insert(0, "run", run.path.name)
     file.write(as_csv(rows, "%.3f"))

@@ -48,7 +48,7 @@ GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Share results": {
         "site": ("sites", "Write lessons, manual and reports as a static site."),
         "export": ("runs", "Write a run in a format for other tools."),
-        "import": ("runs", "Show results of k6 beside labkit's."),
+        "import": ("imports", "Judge what pgbench, k6 or JMeter measured."),
     },
 }
 """Every command: the module of labkit/cli/ that defines it, and what it does.

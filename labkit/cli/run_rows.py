@@ -54,7 +54,7 @@ def for_scripts(path: Path) -> dict[str, Any]:
     row |= {"valid": False, "problems": [], "disturbed": None, "label": "", "note": ""}
     try:
         run = read_run(path)
-        kind = catalogue.experiment(run.experiment)
+        kind = catalogue.kind_of(run)
         row |= {"status": run.status, "state": run.state, "when": run.record.epoch.utc}
         row |= {"problem": evidence.why_no_end(run) if run.state in ("cut off", "failed") else None}
         row |= {"label": run.label, "note": run.record.note}

@@ -1,4 +1,4 @@
-"""labkit report, compare, export, import: read what was recorded."""
+"""labkit report, compare, export: read what was recorded."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Any
 
 import click
 
-from labkit import paths
 from labkit.analysis.answers import two_runs
 from labkit.analysis.report import pdf, tables
 from labkit.analysis.report.findings import records
@@ -20,11 +19,7 @@ from labkit.cli.options import as_json_option, full_option, no_report_option, ou
 from labkit.cli.run_names import namer, near
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
-from labkit.lab.workloads import SERVED
-from labkit.names import GET_USER
-from labkit.run import k6
 from labkit.run.store import Run, open_run
-from labkit.wording import printable
 
 
 def _report() -> Any:
@@ -178,38 +173,3 @@ def export_command(run_name: str, name: str, output: Path | None) -> None:
     from labkit.analysis import export as interchange
 
     click.echo(interchange.export(_measured(open_run(run_name)), name, output))
-
-
-@click.command("import")
-@click.argument("tool", type=click.Choice(["k6"]))
-@click.argument("files", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path))
-@click.option(
-    "--workload",
-    type=click.Choice(list(SERVED)),
-    default=GET_USER,
-    show_default=True,
-    help="The load that k6 ran.",
-)
-@click.option(
-    "--run", "run_names", multiple=True, metavar="RUN", help="Compare with this run; repeatable.  [default: the newest]"
-)
-@as_json_option
-def import_command(
-    tool: str, files: tuple[Path, ...], workload: str, run_names: tuple[str, ...], as_json: bool
-) -> None:
-    """Show what k6 measured beside labkit's runs and the original report.
-
-    FILE is a summary written by `k6 run --summary-export FILE`, or by the script's handleSummary.
-    """
-    from labkit.analysis.report import imported
-
-    del tool  # there is one so far
-    tests = {printable(str(file)): k6.read(paths.from_here(file)) for file in files}
-    known = [open_run(name) for name in run_names] if run_names else [imported.newest(workload)]
-    found = imported.beside(tests, workload, [_measured(each) for each in known if each is not None])
-    click.echo(
-        json.dumps(records(found), ensure_ascii=False, indent=1) if as_json else imported.table(found).to_string()
-    )
-    for name in (name for name, test in tests.items() if isinstance(test, k6.Iterations)):
-        said = "its figures count iterations. It has no latency, because an iteration includes the script's sleep"
-        click.echo(f"{name} has no HTTP requests: {said}.", err=True)

@@ -30,7 +30,7 @@ def finish(run: Run, page: Path | None, *, as_json: bool, full: bool, judged: De
         click.echo(json.dumps(summary.as_json() | more, ensure_ascii=False, indent=1))
         valid = summary.valid
     else:
-        answer, findings = catalogue.answer(run), catalogue.experiment(run.experiment).findings
+        answer, findings = catalogue.answer(run), catalogue.kind_of(run).findings
         # Scripts read the lines `run` and `report`, some of them as the last two.
         ending = {"label": run.label, "note": " ".join(run.record.note.split()), "run": run.id}
         ending = {name: text for name, text in ending.items() if text} | ({"report": near(page)} if page else {})

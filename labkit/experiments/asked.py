@@ -35,7 +35,7 @@ def answer(run: Run) -> Answer:
     except RunUnreadable as error:
         says = "Nothing was measured." if evidence.nothing_finished(run) else "What it found is unknown."
         return Answer(
-            question=catalogue.experiment(run.experiment).question,
+            question=catalogue.kind_of(run).question,
             says="It is still running." if run.state == "running" else says,
             short="no answer",
             problems=tuple(evidence.problems(run)) or (error.reason,),
@@ -104,7 +104,7 @@ def _passed(run: Run, rows: pd.DataFrame) -> pd.Series[bool] | bool:
 
 
 def _reported(run: Run) -> pd.DataFrame:
-    return _figures(run, lambda run: catalogue.experiment(run.experiment).findings.headline(run))
+    return _figures(run, lambda run: catalogue.kind_of(run).findings.headline(run))
 
 
 def _figures(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:

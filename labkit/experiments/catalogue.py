@@ -18,9 +18,9 @@ from labkit.analysis.words import Sentences
 from labkit.checkers import evidence
 from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
 from labkit.experiments import collected, from_caller
-from labkit.experiments.declared import Experiment
+from labkit.experiments.declared import Experiment, Imports
 from labkit.experiments.parameters import FailIf
-from labkit.run.schema import Scalar, Summary
+from labkit.run.schema import IMPORTED, Scalar, Summary
 from labkit.run.schema.answer import Answer
 from labkit.run.store import Run
 
@@ -58,6 +58,11 @@ def experiment(name: str) -> Experiment:
     raise BadInput(f"unknown experiment {name!r}; {hint}")
 
 
+def kind_of(run: Run) -> Experiment | Imports:
+    """What reads a recorded run. Raises BadInput if it is of an experiment that this labkit does not have."""
+    return Imports() if run.experiment == IMPORTED else experiment(run.experiment)
+
+
 def answer(run: Run) -> Answer:
     """What a run found: the question, the answer, the rows that carry it, the doubt, and what to ask next.
 
@@ -65,13 +70,13 @@ def answer(run: Run) -> Answer:
     """
     if nothing := evidence.nothing_finished(run):
         raise nothing
-    kind = experiment(run.experiment)
+    kind = kind_of(run)
     return in_short.completed(run, kind.findings, _kept(run, kind.answers.answer))
 
 
 def picture(run: Run) -> Chart | None:
     """The one figure that shows the answer of a run; None if there is nothing to draw."""
-    return _kept(run, experiment(run.experiment).answers.picture)
+    return _kept(run, kind_of(run).answers.picture)
 
 
 def _kept(run: Run, make: Callable[[Run], T]) -> T:
@@ -105,7 +110,7 @@ def verdicts(run: Run, fail_if: FailIf = "never") -> Sentences:
 
 def summary(run: Run) -> Summary:
     """What a script wants to know of a run."""
-    return in_short.summary(run, experiment(run.experiment).findings, answer(run))
+    return in_short.summary(run, kind_of(run).findings, answer(run))
 
 
 def shown(run: Run) -> dict[str, Any]:
@@ -126,7 +131,7 @@ def shown(run: Run) -> dict[str, Any]:
 
 def changed(run: Run) -> dict[str, Scalar]:
     """The parameters of a run that have not their defaults. One that labkit no longer has is left out."""
-    usual = defaults(run.experiment)
+    usual = {} if run.experiment == IMPORTED else defaults(run.experiment)
     given = {name: value for name, value in run.parameters.items() if name in usual and name != "run_id"}
     # labkit records no command. One in a run.json is somebody else's, and the line that repeats a run gets pasted.
     given |= {name: from_caller.NOT_RECORDED for name in from_caller.COMMANDS if given.get(name)}
@@ -139,7 +144,9 @@ def defaults(name: str) -> dict[str, Scalar]:
 
 
 def command(run: Run) -> str:
-    """The line for a shell that drives a run of the same parameters."""
+    """The line for a shell that drives a run of the same parameters; empty if labkit did not drive it."""
+    if run.experiment == IMPORTED:
+        return ""
     words = [f"-p {shlex.quote(f'{name}={value}')}" for name, value in changed(run).items()]
     return " ".join(["labkit run", run.experiment, *words, *[f"--label {shlex.quote(run.label)}"] * bool(run.label)])
 
@@ -155,7 +162,7 @@ def report(run: Run) -> Path:
     # Only here: the lists of experiments do without it.
     from labkit.analysis.report import report as pages
 
-    kind = experiment(run.experiment)
+    kind = kind_of(run)
     try:
         if nothing := evidence.nothing_finished(run):
             raise nothing
@@ -184,7 +191,7 @@ def report_at(run: Run, html: Path) -> Path:
     if html.is_dir():
         raise BadInput(f"path: {html} is a directory; name a file, such as {html / 'report.html'}")
     with tempfile.TemporaryDirectory() as folder:
-        notebook = experiment(run.experiment).notebook_path
+        notebook = kind_of(run).notebook_path
         executed = pages.execute(notebook, {"run_id": run}, output=Path(folder) / notebook.name)
         try:
             page = pages.export_run(executed.path, html, run, summary(run), picture(run), command(run))

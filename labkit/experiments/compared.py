@@ -78,10 +78,12 @@ def compare(before: Given | Sequence[Given], after: Given | Sequence[Given]) -> 
     for doubt in (*_left_out(sides, of_runs, pairs), *_doubt(unfit, by_run)):
         warnings.warn(doubt, stacklevel=_caller())
     metrics = [name for name in _METRICS if all(name in table and table[name].notna().any() for table in tables)]
+    loads = [block for run in every for block in run.blocks if isinstance(block, LoadBlock) and not by_run]
+    factor = max((block.widening for block in loads), default=1.0)
     rows = [
         {"metric": metric, "workload": keys[0][0], "arm": " → ".join(dict.fromkeys(key[1] for key in keys))}
         | ({"vus": keys[0][2]} if any_blocks.is_sweep(every[0]) else {})
-        | _change(_values(tables, keys, metric), _values(units, keys, metric), trusted=not unfit)
+        | _change(_values(tables, keys, metric), _values(units, keys, metric), factor, trusted=not unfit)
         | {"unit": "run" if by_run else "round"}
         for metric, keys in itertools.product(metrics, pairs)
     ]
@@ -194,12 +196,15 @@ def _values(frames: Sequence[pd.DataFrame], keys: tuple[Key, Key], metric: str) 
     return found
 
 
-def _change(values: Sequence[intervals.Vector], units: Sequence[intervals.Vector], *, trusted: bool) -> dict[str, Any]:
+def _change(
+    values: Sequence[intervals.Vector], units: Sequence[intervals.Vector], factor: float, *, trusted: bool
+) -> dict[str, Any]:
     before, after = map(_typical, values)
     with np.errstate(divide="ignore", invalid="ignore"):
         relative = 0.0 if before == after else float(np.divide(after, before)) - 1
     n = min(map(len, units))
-    _, low, high = map(float, intervals.ratio(*units)) if n >= intervals.FEWEST else (np.nan,) * 3
+    limits = intervals.widened(intervals.ratio(*units), factor) if n >= intervals.FEWEST else (np.nan,) * 3
+    _, low, high = map(float, limits)
     # Not NaN, which `max` passes over: an arm without an interval would pass any assertion.
     known = trusted and not np.isnan([low, high, relative]).any()
     return {

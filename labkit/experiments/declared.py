@@ -52,3 +52,19 @@ class Experiment:
     @property
     def notebook_path(self) -> Path:
         return paths.notebooks() / self.notebook
+
+
+class Imports:
+    """What is asked of an Experiment to read its runs, for those that labkit did not drive: see the folder imported."""
+
+    question = "What do these requests show?"
+    key_parameters = ("tool",)
+    notebook_path = Path(__file__).with_name("imported") / "report.ipynb"
+
+    @property
+    def findings(self) -> Findings:
+        return cast("Findings", importlib.import_module("labkit.experiments.imported.findings"))
+
+    @property
+    def answers(self) -> Answers:
+        return cast("Answers", importlib.import_module("labkit.experiments.imported.answer"))

@@ -86,7 +86,7 @@ def reason_of(error: Exception) -> str:
 
 def _known(run: Run) -> Run:
     """The run, if this labkit has its experiment. Raises BadInput."""
-    catalogue.experiment(run.experiment)
+    catalogue.kind_of(run)
     return run
 
 

@@ -259,7 +259,7 @@ def test_a_block_is_checked_once_however_many_follow_and_however_often_it_is_rea
 
 
 def test_every_experiment_has_a_type_of_block() -> None:
-    assert BLOCKS.keys() == catalogue.EXPERIMENTS.keys()
+    assert BLOCKS.keys() == {*catalogue.EXPERIMENTS, "imported"}
 
 
 def fields(kind: type[Record]) -> set[str]:

@@ -197,7 +197,7 @@ class MeasuredBlock:
         if len(latency):
             self.fastest_ms = min(self.fastest_ms, float(latency.min()))
             self.slowest_ms = max(self.slowest_ms, float(latency.max()))
-        for column in _KINDS:
+        for column in _KINDS if self.facts.knows_waits else _KINDS[:1]:
             fresh = Counts.of(rows.right(column))
             self.counts[column] = Counts.together([self.counts[column], fresh]) if column in self.counts else fresh
 
@@ -227,7 +227,7 @@ def _rows(batch: pd.DataFrame, facts: LoadBlock) -> tuple[Rows, npt.NDArray[Any]
     rows = Rows(
         ((start_ns[mine] + latency_ns[mine] - facts.warm_until_ns) / 1e9).astype(np.float32),
         (latency_ns[mine] / 1e6).astype(np.float32),
-        (batch["wait_ns"].to_numpy()[mine] / 1e6).astype(np.float32),
+        (batch["wait_ns"].to_numpy()[mine] / (1e6 if facts.knows_waits else np.nan)).astype(np.float32),
         (batch["outcome"] == "ok").to_numpy()[mine],
         due[mine],
         came[mine],
@@ -338,13 +338,14 @@ def order_statistics(
 def percentiles(blocks: Sequence[MeasuredBlock], wanted: dict[Column, Sequence[float]]) -> dict[Column, list[float]]:
     """Percentiles of the right answers of some blocks pooled, as `labkit.percentiles` defines them; NaN if there is
     none, and for what a load generator that only sums up did not say."""
+    unknown = {name: [float("nan")] * len(percents) for name, percents in wanted.items()}
     if summed_up := reports(blocks):
-        unknown = {name: [float("nan")] * len(percents) for name, percents in wanted.items()}
         alone = len(summed_up) == len(blocks)  # records and reports cannot be pooled
         return unknown | ({"latency": reported.percentiles(summed_up, wanted["latency"])} if alone else {})
     count = sum(block.right for block in blocks)
     if not count:
-        return {name: [float("nan")] * len(percents) for name, percents in wanted.items()}
-    at = {name: neighbours(count, percents) for name, percents in wanted.items()}
+        return unknown
+    waits = all(block.facts.knows_waits for block in blocks)
+    at = {name: neighbours(count, percents) for name, percents in wanted.items() if waits or name == "latency"}
     found = order_statistics(blocks, {name: places for name, (places, _) in at.items()})
-    return {name: between(found[name], share).tolist() for name, (_, share) in at.items()}
+    return unknown | {name: between(found[name], share).tolist() for name, (_, share) in at.items()}

@@ -140,7 +140,9 @@ def per_second(run: Run) -> pd.DataFrame:
             found = {number: _second(Rows.joined([]), width_s) for number in range(bins)}
             found |= {number: _second(mine, width_s) for number, mine in block.spans(width_s, bins, asked=True)}
             for number, mine in block.spans(width_s, bins):
-                found[number]["requests_per_s"] = int(mine.ok.sum()) / width_s
+                found[number]["requests_per_s"] = int(mine.ok.sum()) * block.facts.stands_for / width_s
+            for second in found.values():
+                second["errors_per_minute"] *= block.facts.stands_for if block.facts.knows_errors else np.nan
             rows += [
                 {"workload": workload, "arm": arm, "round": block.facts.round}
                 | {"second": block.begins_s + (number + 0.5) * width_s, **second}

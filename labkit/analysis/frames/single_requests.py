@@ -63,7 +63,7 @@ def requests(run: Run) -> pd.DataFrame:
     found = rows.assign(
         **{name: of[name] for name in copied if name not in rows},
         in_table=lambda labelled: _in_table(run, labelled, blocks),
-        latency_ms=rows["latency_ns"] / 1e6,
+        latency_ms=rows["latency_ns"].where(rows["latency_ns"] >= 0) / 1e6,
         second=of["begins_s"] + (rows["start_ns"] - of["from_ns"]) / 1e9,
     )
     found = found[list(_COLUMNS)].astype(_COLUMNS).reset_index(drop=True)

@@ -85,7 +85,10 @@ def paired(
 ) -> list[dict[str, Any]]:
     """`after` against `before`, blocks that are pairs: one dictionary a metric, with `FIELDS` (see `arms`)."""
     units_before, units_after = ([[block] for block in side] for side in (before, after))
-    return _compared(units_before, units_after, metrics, intervals.ratio_of_pairs)
+    factor = max((block.facts.widening for block in (*before, *after)), default=1.0)
+    return _compared(
+        units_before, units_after, metrics, lambda a, b: intervals.widened(intervals.ratio_of_pairs(a, b), factor)
+    )
 
 
 def comparisons(run: Run) -> list[Comparison]:

@@ -191,6 +191,14 @@ def ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Limits:
     return np.exp(middle), np.exp(middle - half), np.exp(middle + half)
 
 
+def widened(limits: Limits, factor: float) -> Limits:
+    """An interval so many times as wide, on the scale of logarithms: for rounds that are not independent."""
+    middle, low, high = limits
+    if factor == 1:
+        return limits
+    return middle, middle * (low / middle) ** factor, middle * (high / middle) ** factor
+
+
 def _logarithm(values: npt.ArrayLike) -> Vector:
     known = np.asarray(values, dtype=np.float64)
     return np.log(np.where(known > 0, known, np.nan))

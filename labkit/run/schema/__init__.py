@@ -13,6 +13,7 @@ from labkit.run.schema.configured import *
 from labkit.run.schema.consistency import *
 from labkit.run.schema.events import Event as Event
 from labkit.run.schema.host_cpu import *
+from labkit.run.schema.imported import *
 from labkit.run.schema.managed import *
 from labkit.run.schema.record import *
 from labkit.run.schema.reported import *

@@ -132,6 +132,24 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
     def measured_ns(self) -> tuple[int, int]:
         return self.warm_until_ns, self.to_ns
 
+    @property
+    def widening(self) -> float:
+        """By how many times a range over rounds like this one must be widened; see `intervals.widened`."""
+        return 1.0
+
+    @property
+    def stands_for(self) -> float:
+        """How many requests each recorded one stands for."""
+        return 1.0
+
+    @property
+    def knows_waits(self) -> bool:
+        return True
+
+    @property
+    def knows_errors(self) -> bool:
+        return True
+
     def came(self, start_ns: Any, latency_ns: Any) -> Any:
         """Of some requests, arrays of ns, those whose answer came in the measured part."""
         done_ns = start_ns + latency_ns

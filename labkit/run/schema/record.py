@@ -15,6 +15,7 @@ from labkit.run.schema.base import Record, ReplicationMode, Status
 from labkit.run.schema.blocks import AttemptBlock, Block, CostBlock, LessonBlock, LoadBlock, TrialBlock
 from labkit.run.schema.configured import Configured
 from labkit.run.schema.consistency import ConsistencyBlock
+from labkit.run.schema.imported import IMPORTED, ImportedBlock
 from labkit.run.schema.managed import FaultKind, LeftOut, ManagedBlock, Watched
 from labkit.run.schema.routing import RouteBlock
 
@@ -304,6 +305,7 @@ BLOCKS: dict[str, type[Block]] = {
     "promotion-crash": AttemptBlock,
     "managed-failover": ManagedBlock,
     # end of generated
+    IMPORTED: ImportedBlock,
 }
 """Experiment -> the type of its blocks. Blocks of any other have a number, and keep what else they hold."""
 

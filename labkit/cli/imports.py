@@ -1,0 +1,117 @@
+"""labkit import: what another load generator measured."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import click
+from click.core import ParameterSource
+
+from labkit import paths
+from labkit.analysis.report import imported
+from labkit.analysis.report.findings import records
+from labkit.checkers import evidence
+from labkit.cli import showing
+from labkit.cli.options import as_json_option, full_option
+from labkit.errors import BadInput
+from labkit.experiments import catalogue
+from labkit.experiments.imported import findings, logs, texts
+from labkit.lab.workloads import SERVED
+from labkit.names import GET_USER
+from labkit.run import k6
+from labkit.run.store import open_run
+from labkit.wording import printable
+
+_OF_SUMMARIES = ("workload", "run_names")
+
+
+@click.command("import")
+@click.argument("tool", type=click.Choice(list(logs.READERS)))
+@click.argument("files", metavar="[SIDE=]FILES...", nargs=-1, required=True)
+@click.option("--by", default="", metavar="COLUMN", help="Tell kinds of requests apart: script, name, label, …")
+@click.option("--warmup-s", type=float, default=0.0, metavar="SECONDS", help="Leave out the beginning of each round.")
+@click.option(
+    "--workload",
+    type=click.Choice(list(SERVED)),
+    default=GET_USER,
+    show_default=True,
+    help="For a summary: the load that k6 ran.",
+)
+@click.option(
+    "--run",
+    "run_names",
+    multiple=True,
+    metavar="RUN",
+    help="For a summary: show it beside this run; repeatable.  [default: the newest]",
+)
+@full_option
+@as_json_option
+def import_command(
+    tool: str,
+    files: tuple[str, ...],
+    by: str,
+    warmup_s: float,
+    workload: str,
+    run_names: tuple[str, ...],
+    full: bool,
+    as_json: bool,
+) -> None:
+    """Make a run of the requests that another load generator logged, and say whether its sides differ.
+
+    \b
+    labkit import pgbench before='a.*' after='b.*'    logs of pgbench -l
+    labkit import k6 old=1.csv new=2.csv              k6 run --out csv=FILE
+    labkit import jmeter results.jtl                  CSV or XML
+
+    Each file is a round, and files of the same time are one. Each side is compared with the first. With fewer than
+    three rounds a side is cut into pieces, and its ranges are wider.
+
+    A summary of k6 (--summary-export) has no single requests, and makes no run. It is shown beside labkit's runs and
+    the original report.
+    """
+    if tool == "k6" and not any(map(_is_log, files)):
+        _refuse(lambda name: name not in (*_OF_SUMMARIES, "as_json"), "is for logs of requests, not for a summary")
+        _show_summaries(files, workload, run_names, as_json=as_json)
+        return
+    _refuse(lambda name: name in _OF_SUMMARIES, "is for a summary of k6, not for logs of requests")
+    run = logs.from_logs(tool, files, by=by, warmup_s=warmup_s)
+    for remark in dict.fromkeys(remark for block in findings.blocks(run) for remark in block.remarks):
+        click.echo(remark, err=True)
+    showing.finish(run, catalogue.report(run), as_json=as_json, full=full)
+
+
+def _is_log(word: str) -> bool:
+    """Of k6. A pipe can be read only once: it is a summary, unless it is given as a side."""
+    side, name = logs.split(word)
+    file = paths.from_here(Path(name))
+    with contextlib.suppress(BadInput, OSError):
+        if side is None and file.is_file():
+            with texts.opened(file) as text:
+                head = text.read(4096).lstrip()
+            return not head.startswith("{") and ("metric_name" in head.lower() or ".csv" in file.suffixes)
+    return side is not None or ".csv" in file.suffixes or "*" in name or file.is_dir()
+
+
+def _refuse(misplaced: Callable[[str], bool], why: str) -> None:
+    context = click.get_current_context()
+    options = [each for each in context.command.params if isinstance(each, click.Option) and misplaced(each.name or "")]
+    given = [each for each in options if context.get_parameter_source(each.name or "") is ParameterSource.COMMANDLINE]
+    if given:
+        raise BadInput([f"{each.opts[0]} {why}" for each in given])
+
+
+def _show_summaries(files: Sequence[str], workload: str, run_names: Sequence[str], *, as_json: bool) -> None:
+    tests = {printable(str(Path(file))): k6.read(paths.from_here(Path(file))) for file in files}
+    known = [*map(open_run, run_names)] or list(filter(None, [imported.newest(workload)]))
+    if nothing := next(filter(None, map(evidence.nothing_finished, known)), None):
+        raise nothing
+    found = imported.beside(tests, workload, known)
+    click.echo(
+        json.dumps(records(found), ensure_ascii=False, indent=1) if as_json else imported.table(found).to_string()
+    )
+    for name in (name for name, test in tests.items() if isinstance(test, k6.Iterations)):
+        said = "its figures count iterations. It has no latency, because an iteration includes the script's sleep"
+        click.echo(f"{name} has no HTTP requests: {said}.", err=True)

@@ -1,0 +1,112 @@
+"""The log of `pgbench -l`: PostgreSQL's manual, pgbench, "Per-Transaction Logging".
+
+A line has client, transaction, latency in µs, script, and its end in seconds and µs; then with -R the schedule lag, and
+with --max-tries the retries. The latency includes both. A transaction that failed has a word in its place.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TextIO
+
+import numpy as np
+import numpy.typing as npt
+import pandas as pd
+
+from labkit.errors import BadInput
+from labkit.experiments.imported import texts
+from labkit.experiments.imported.recording import SECOND_NS, UNKNOWN_NS, WHOLE, Recording, as_name, check_size, requests
+from labkit.run.schema import DROPPED, UNEXPLAINED
+
+Numbers = npt.NDArray[np.int64]
+_FAILURES = {
+    "skipped": (DROPPED, "skipped, as it was later than --latency-limit"),
+    "failed": (UNEXPLAINED, "failed; --failures-detailed says why"),
+    "serialization": ("40001", "serialization failure"),
+    "deadlock": ("40P01", "deadlock"),
+    "other": (UNEXPLAINED, "another SQL error"),
+}
+_SIX = rf"\d{{1,9}} +\d{{1,18}} +(?:\d{{1,14}}|{'|'.join(_FAILURES)}) +\d{{1,9}} +[1-3]\d{{9}} +\d{{1,6}}"
+_MORE = r" +-?\d{1,14}"
+_AGGREGATED = re.compile(r" *\d{10}(?: +[\d.]+){5,} *$")
+_AT_ONCE = 1 << 22
+_LEAST_LAG_US = 10
+
+
+def read(file: Path, by: str = "") -> Recording:
+    """One thread's log. `by`: "script" tells the scripts apart. Raises BadInput."""
+    if by not in ("", "script"):
+        raise BadInput(f"--by: pgbench's log tells only `script` apart, not {by!r}")
+    remarks: list[str] = []
+    with texts.opened(file) as text:
+        parts = list(_parts(file, text, remarks))
+    if not parts:
+        raise texts.NotALog(f"{file} holds no transaction")
+    client, number, latency_us, script, second, us, *more = np.concatenate(parts).T
+    failure = (-latency_us).clip(min=0)
+    right, skipped = failure == 0, failure == 1
+    # The log does not say which of the two a seventh column is. Retries are mostly 0; to wake up takes microseconds.
+    paced = len(more) == 2 or bool(
+        more and (skipped.any() or (right.any() and np.median(more[0][right]) >= _LEAST_LAG_US))
+    )
+    if paced:
+        remarks.append("pgbench ran at a rate (-R): latency counts from the scheduled start, so it includes the lag.")
+    if len(more) > paced and more[-1].any():
+        remarks.append("Some transactions were retried (--max-tries): their latency includes all tries.")
+    states, errors = (np.array(["", *column], object) for column in zip(*_FAILURES.values(), strict=True))
+    rows = requests(
+        second * SECOND_NS + us * 1000,
+        np.where(right, latency_us * 1000, UNKNOWN_NS),
+        wait_ns=more[0].clip(min=0) * 1000 if paced else UNKNOWN_NS,
+        workload=pd.Categorical(script).rename_categories(lambda n: f"script {n}") if by else WHOLE,
+        state=states[failure],
+        error=errors[failure],
+    )
+    one_in = _one_in(file, client, number, skipped)
+    return Recording(rows, (as_name(file.name),), one_in=one_in, paced=paced, remarks=tuple(remarks))
+
+
+def _parts(file: Path, text: TextIO, remarks: list[str]) -> Iterator[Numbers]:
+    """Its lines as numbers, many at a time; the words of `_FAILURES` become −1, −2 and so on."""
+    wrong, before = None, 0
+    while part := text.read(_AT_ONCE):
+        part = (part + text.readline(texts.LONGEST_LINE)).replace("\t", " ")
+        if wrong is None and part.strip():
+            more = _columns(file, part.lstrip().partition("\n")[0]) - 6
+            wrong = re.compile(rf"^(?! *(?:{_SIX}(?:{_MORE}){{{more}}} *)?$).+", re.MULTILINE)
+        if wrong and (found := wrong.search(part)):
+            if found.end() < len(part) or text.read(1):
+                line = before + part.count("\n", 0, found.start()) + 1
+                raise BadInput(f"{file}, line {line}: {found[0]!r:.60} is not a transaction like the first line's")
+            part = part[: found.start()]
+            remarks.append(f"{as_name(file.name)} {texts.CUT_OFF}")
+        check_size(before := before + part.count("\n"), file)
+        for code, word in enumerate(_FAILURES, 1):
+            part = part.replace(word, f"-{code}")
+        if part.strip():
+            yield np.loadtxt(io.StringIO(part), np.int64, ndmin=2)
+
+
+def _columns(file: Path, first: str) -> int:
+    if _AGGREGATED.match(first):
+        raise BadInput(
+            f"{file} is an aggregated log, without single transactions; run pgbench -l without --aggregate-interval"
+        )
+    if not re.fullmatch(rf"{_SIX}(?:{_MORE}){{0,2}} *", first):
+        raise texts.NotALog(f"{file} is not a log of pgbench -l: it begins with {first!r:.60}")
+    return len(first.split())
+
+
+def _one_in(file: Path, client: Numbers, number: Numbers, skipped: npt.NDArray[np.bool_]) -> float:
+    """Each client numbers all its transactions, so the gaps show --sampling-rate."""
+    lines = pd.DataFrame({"client": client, "number": number})
+    if lines[~skipped].duplicated().any():
+        raise BadInput(
+            f"{file} has a client's transaction twice: it holds several runs; give each as a file of its own"
+        )
+    of_client = lines.groupby("client")["number"]
+    steps = len(lines) - of_client.ngroups
+    return max(1.0, float((of_client.max() - of_client.min()).sum()) / steps) if steps else 1.0

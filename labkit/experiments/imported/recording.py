@@ -1,0 +1,113 @@
+"""Requests that were recorded without a pause, in the one form that every reader gives."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+import pandas as pd
+
+from labkit.errors import BadInput
+from labkit.wording import printable
+
+SECOND_NS = 1_000_000_000
+UNKNOWN_NS = -1
+MOST_REQUESTS = 20_000_000
+WHOLE = "all"
+"""The workload of requests that are not told apart."""
+ONLY_SIDE = "measured"
+_LONGEST_NAME = 60
+
+
+@dataclass(frozen=True)
+class Recording:
+    """One round of one side. The other fields are those of ImportedBlock.
+
+    rows: end_ns, latency_ns, wait_ns: int, the last two `UNKNOWN_NS` where not recorded. workload: category. state:
+    category, "" or what stands for a SQLSTATE. error: category, the same in words.
+    """
+
+    rows: pd.DataFrame
+    files: tuple[str, ...] = ()
+    whole_seconds: bool = False  # its clock has no more; end_ns is then the middle of the second
+    one_in: float = 1.0
+    paced: bool = False
+    errors_recorded: bool = True
+    doubts: tuple[str, ...] = ()
+    remarks: tuple[str, ...] = ()
+    from_ns: int | None = None  # where a warm-up ended
+
+    @property
+    def span_ns(self) -> tuple[int, int]:
+        """The time that its throughput is of. Of whole seconds the first and the last are only partly filled."""
+        ends = self.rows["end_ns"]
+        if self.whole_seconds:
+            first, end = int(ends.min()) + SECOND_NS // 2, int(ends.max()) - SECOND_NS // 2
+        else:
+            first, end = int((ends - self.rows["latency_ns"].clip(lower=0)).min()), int(ends.max()) + 1
+        return first if self.from_ns is None else self.from_ns, end
+
+    def after(self, warmup_s: float) -> Recording:
+        """Without the requests that ended in its first seconds."""
+        if not warmup_s:
+            return self
+        warm_ns = int(np.ceil(warmup_s)) * SECOND_NS if self.whole_seconds else round(warmup_s * SECOND_NS)
+        from_ns = self.span_ns[0] + warm_ns
+        return replace(self, rows=self.rows[self.rows["end_ns"] >= from_ns], from_ns=from_ns)
+
+
+def requests(
+    end_ns: object,
+    latency_ns: object,
+    *,
+    wait_ns: object = UNKNOWN_NS,
+    workload: object = WHOLE,
+    state: object = "",
+    error: object = "",
+) -> pd.DataFrame:
+    """The rows of a Recording, from columns or from one value for all."""
+    numbers = {"end_ns": end_ns, "latency_ns": latency_ns, "wait_ns": wait_ns}
+    rows = pd.DataFrame({name: np.asarray(column, dtype=np.int64) for name, column in numbers.items()})
+    for name, given in {"workload": workload, "state": state, "error": error}.items():
+        codes, words = (np.zeros(len(rows), int), [given]) if isinstance(given, str) else pd.factorize(pd.Series(given))
+        rows[name] = pd.Categorical([as_name(word) for word in words]).take(codes)
+    return rows
+
+
+def as_name(word: object) -> str:
+    """Somebody's text on one line, as a run may hold it."""
+    return printable(" ".join(str(word).split()), keep="")
+
+
+def too_long(names: Sequence[str]) -> list[str]:
+    """The problems of names that no table has room for."""
+    long = [name for name in names if len(name) > _LONGEST_NAME]
+    return [f"the name {long[0][:30]!r}… has more than {_LONGEST_NAME} characters; shorten it"] if long else []
+
+
+def in_whole_seconds(time_ns: np.typing.NDArray[np.int64]) -> bool:
+    """Whether a clock knows only seconds. One request each second, on the second, is no sign of that."""
+    return not (time_ns % SECOND_NS).any() and len(np.unique(time_ns)) < len(time_ns)
+
+
+def check_size(count: int, what: object) -> None:
+    """Raises BadInput."""
+    if count > MOST_REQUESTS:
+        raise BadInput(f"{what}: more than {MOST_REQUESTS:,} requests, the limit for an import; take a part of them")
+
+
+def joined(recordings: Sequence[Recording]) -> Recording:
+    """Those that were made at the same time, by several threads or machines, as one."""
+    if len(recordings) == 1:
+        return recordings[0]
+    rows = pd.concat([each.rows for each in recordings], ignore_index=True)
+    return Recording(
+        rows.astype(dict.fromkeys(("workload", "state", "error"), "category")),
+        files=tuple(name for each in recordings for name in each.files),
+        whole_seconds=any(each.whole_seconds for each in recordings),
+        one_in=sum(each.one_in * len(each.rows) for each in recordings) / len(rows),
+        paced=any(each.paced for each in recordings),
+        doubts=tuple(dict.fromkeys(said for each in recordings for said in each.doubts)),
+        remarks=tuple(dict.fromkeys(said for each in recordings for said in each.remarks)),
+    )

@@ -1,0 +1,267 @@
+"""Anybody's measurements become a run: from a table, and from the logs of pgbench, k6 and JMeter."""
+
+from __future__ import annotations
+
+import gzip
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+from click.testing import CliRunner, Result
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import labkit
+from benchmarks import pieces
+from labkit import paths
+from labkit.analysis.frames import recorded
+from labkit.analysis.statistics import intervals
+from labkit.cli import main
+from labkit.experiments.imported import pgbench
+from labkit.experiments.imported.logs import from_logs
+
+EPOCH = 1_800_000_000
+
+
+@pytest.fixture(autouse=True)
+def own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.chdir(tmp_path)
+    with paths.data_in(tmp_path / "data"):
+        yield
+
+
+def invoke(*words: str) -> Result:
+    return CliRunner().invoke(main, words, catch_exceptions=False)
+
+
+def table(ms: float = 5, *, seed: int = 0, begins: float = 0, seconds: float = 30, **more: Any) -> pd.DataFrame:
+    """100 requests a second whose median is `ms`."""
+    rng, n = np.random.default_rng(seed), round(100 * seconds)
+    time = begins + np.sort(rng.uniform(0, seconds, n))
+    return pd.DataFrame({"time": time, "latency_ms": ms * rng.lognormal(0, 0.3, n), **more})
+
+
+def test_sides_that_took_turns_are_compared_turn_by_turn_and_the_run_is_like_any_other() -> None:
+    turns = [table(5 + n % 2, seed=n, begins=5 * n, seconds=5, side=("old", "<b>new")[n % 2]) for n in range(8)]
+    frame = pd.concat(turns).assign(ok=True)
+    run = labkit.from_requests(frame)
+    p50 = next(row for row in run.answer.rows if row.measure == "p50, ms")
+    assert run.passed
+    assert len(p50.rounds) == 4
+    assert p50.low is not None
+    assert p50.high is not None
+    assert 0 < p50.low < 0.2 < p50.high
+    assert "higher median latency" in run.answer.says
+    figures = run.table().set_index("arm")
+    assert figures["p99_ms"].to_dict() == pytest.approx(frame.groupby("side")["latency_ms"].quantile(0.99).to_dict())
+    assert figures["requests_per_s"].tolist() == pytest.approx([100, 100], rel=0.01)
+    page = run.report().read_text(encoding="utf-8")
+    assert "Each round" in page
+    assert "&lt;b&gt;new" in page
+    assert "<b>new" not in page
+    assert run.answer.short[:20] in invoke("runs").output
+    again = labkit.from_requests(run.requests())
+    assert again.table()["p99_ms"].tolist() == pytest.approx(figures["p99_ms"].tolist())
+    assert invoke("export", run.id, "--format", "blocks").exit_code == 0
+
+
+def test_imported_runs_are_compared_with_each_other() -> None:
+    a, b = ([labkit.from_requests(table(ms, seed=ms + n, seconds=3)) for n in range(3)] for ms in (5, 10))
+    assert labkit.compare(a, b)["relative_low"]["p50_ms"] > 0.8
+    shown = invoke("compare", *(",".join(run.id for run in side) for side in (a, b)))
+    assert shown.exit_code == 0
+    assert "higher p99 latency" in shown.output
+
+
+def test_what_nobody_recorded_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recorded, "ROWS_AT_ONCE", 1000)  # as in a long run
+    run = labkit.from_requests(table())
+    assert {"errors", "service_p50_ms", "offered_per_s"}.isdisjoint(run.table())
+    assert run.per_second()[["errors_per_minute", "wait_p50_ms"]].isna().all(axis=None)
+    assert run.table()["p50_ms"].item() == pytest.approx(table()["latency_ms"].median())
+
+
+def test_a_recording_that_drifts_is_cut_and_gets_wider_ranges_everywhere() -> None:
+    drifting = table(side="a").assign(latency_ms=lambda rows: rows["latency_ms"] * (1 + rows["time"] / 60))
+    run = labkit.from_requests(pd.concat([drifting, table(seed=1, begins=40, side="b")]))
+    rounds = labkit.rounds(run).pivot_table("p50_ms", "round", "arm")
+    _, low, high = intervals.ratio_of_pairs(rounds["a"], rounds["b"])
+    p50 = next(row for row in run.answer.rows if row.measure == "p50, ms")
+    assert len(rounds) == 6
+    assert high < 1
+    assert p50.shows == "nothing"
+    assert p50.low is not None
+    assert p50.low < low - 1
+    assert {"pieces", "not in turns"} <= {doubt.tag for doubt in run.answer.doubts}
+    alone = [labkit.from_requests(side.drop(columns="side")) for side in (drifting, table(seed=1, side="b"))]
+    with pytest.warns(UserWarning, match="fewer than three runs"):
+        assert labkit.compare(*alone)["relative_high"]["p50_ms"] > 0
+
+
+def test_widened_ranges_hold_where_plain_ones_do_not() -> None:
+    held = pieces.held(pieces.NOISES["10 s"], recordings=60)
+    assert held["ratio of p50, not widened"] < 88
+    assert held["ratio of p50"] > 93
+
+
+@pytest.mark.parametrize(
+    ("written", "arguments"),
+    [
+        (lambda f: f.assign(time=pd.to_datetime(f["time"], unit="s", utc=True).dt.as_unit("us")), {}),
+        (lambda f: f.set_index(pd.to_datetime(f["time"], unit="s").rename(None)).drop(columns="time"), {}),
+        (lambda f: f.assign(time=pd.to_datetime(f["time"], unit="s").astype(str)), {}),
+        (lambda f: f.assign(time=(1000 * f["time"]).astype(int)).sample(frac=1, random_state=0), {}),
+        (lambda f: f.assign(latency_ms=pd.to_timedelta(f["latency_ms"], unit="ms")), {}),
+        (lambda f: pd.DataFrame({0: f["time"], 1: f["latency_ms"] / 1e3}), {"time": 0, "latency": 1, "unit": "s"}),
+    ],
+)
+def test_times_are_read_however_they_are_written(written: Callable[[Any], Any], arguments: dict[str, Any]) -> None:
+    frame = table(begins=EPOCH, seconds=0.5)
+    found = labkit.headline(labkit.from_requests(written(frame), **arguments)).iloc[0]
+    seconds = (frame["time"] + frame["latency_ms"] / 1e3).max() - frame["time"].min()
+    assert found[["requests_per_s", "p50_ms"]].tolist() == pytest.approx(
+        [50 / seconds, frame["latency_ms"].median()], rel=0.005
+    )
+
+
+def test_all_problems_of_a_table_come_at_once_and_no_run_is_left() -> None:
+    frame = pd.DataFrame({"time": [1, None], "latency": [3, -1], "ok": ["yes", "perhaps"]})
+    with pytest.raises(labkit.BadInput) as refused:
+        labkit.from_requests(frame, side="version", baseline="v1")
+    named = [problem.partition(":")[0] for problem in refused.value.problems]
+    assert sorted(named) == ["baseline", "latency", "latency", "ok", "side", "time"]
+    with pytest.raises(labkit.BadInput, match="no request is left"):
+        labkit.from_requests(table(), warmup_s=60)
+    assert not labkit.runs()
+
+
+def log(name: str, *, begins: int = 0, client: int = 0, us: int = 1000, every: int = 1, more: str = "") -> Path:
+    """Two seconds of one client with 100 transactions a second."""
+    lines = [
+        f"{client} {n + 1} {us + (n * 7 + begins) % 50} 0 {EPOCH + begins + n // 100} {n % 100 * 10_000}{more}\n"
+        for n in range(0, 200, every)
+    ]
+    Path(name).write_text("".join(lines), encoding="utf-8")
+    return Path(name)
+
+
+def test_pgbench_has_a_file_for_each_round_and_thread() -> None:
+    for n in range(3):
+        for side, us in (("a", 1000), ("b", 3000)):
+            for thread, ending in enumerate(("", ".1")):
+                log(
+                    f"{side}.{900 - n}{ending}",
+                    begins=6 * n + 3 * (side == "b"),
+                    client=thread,
+                    us=us + thread + n,
+                    more=" 60",
+                )
+    Path("a.sql").write_text("SELECT 1;\n", encoding="utf-8")
+    shown = invoke("import", "pgbench", "before=a.*", "after=b.*", "--json")
+    found = json.loads(shown.stdout)
+    assert [round(row["requests_per_s"], -1) for row in found["headline"]] == [200, 200]
+    assert "2.9 times the median latency" in found["answer"]["says"]
+    assert found["answer"]["setup"] == "pgbench, 3 rounds"
+    assert "a.sql" in shown.stderr
+    assert found["headline"][0]["service_p50_ms"] == pytest.approx(found["headline"][0]["p50_ms"] - 0.06)
+
+
+def test_sampling_shows_in_the_numbers_of_transactions() -> None:
+    run = from_logs("pgbench", [str(log("sampled", every=4))])
+    assert run.table()["requests"].item() == 50
+    assert run.table()["requests_per_s"].item() == pytest.approx(100, rel=0.03)
+    assert run.per_second()["requests_per_s"].mean() == pytest.approx(100, rel=0.03)
+
+
+def test_failed_and_skipped_transactions_are_errors_without_latency_and_retries_are_no_lag() -> None:
+    with log("late", more=" 60 0").open("a", encoding="utf-8") as file:
+        file.writelines(
+            f"1 {n} {word} 0 {EPOCH + 1} 5 0 2\n" for n, word in enumerate(["skipped", "failed", "deadlock"])
+        )
+    run = from_logs("pgbench", ["late"])
+    assert sorted(labkit.frames.errors(run)["sqlstate"]) == ["40P01", "LK002", "LK007"]
+    assert run.requests()["latency_ms"].isna().sum() == 3
+    assert not run.passed
+    assert not pgbench.read(log("retried", more=" 1")).paced
+
+
+def test_wrong_logs_are_refused_together_each_by_its_cause() -> None:
+    Path("sums").write_text(f"{EPOCH} 100 5000 90000 10 99 0 0 0 0 0 0 0 0 0\n", encoding="utf-8")
+    text = log("good").read_text(encoding="utf-8")
+    for name, content in {"twice": text + text, "copy": text, "torn": text.replace("\n0 7 ", "\n0 x ")}.items():
+        Path(name).write_text(content, encoding="utf-8")
+    refused = invoke("import", "pgbench", "a=good", "sums", "twice", "torn", "b=copy", "c=none.*")
+    causes = ("--aggregate-interval", "several runs", "torn, line 7", "same requests as", "no file matches")
+    assert refused.exit_code == 2
+    assert all(cause in refused.stderr for cause in causes)
+    assert not labkit.runs()
+
+
+def test_a_log_that_is_cut_anywhere_or_has_any_character_changed_is_read_or_refused() -> None:
+    text = log("whole", every=50, more=" 60").read_text(encoding="utf-8")
+
+    @settings(max_examples=40, derandomize=True, deadline=None)
+    @given(st.integers(0, len(text)), st.text(" \n-.9xé٣", max_size=2), st.booleans())
+    def check(place: int, other: str, cut: bool) -> None:
+        Path("changed").write_text(text[:place] + ("" if cut else other + text[place + 1 :]), encoding="utf-8")
+        try:
+            assert 1 <= len(pgbench.read(Path("changed")).rows) <= 4
+        except labkit.BadInput as error:
+            assert "changed" in error.reason  # noqa: PT017
+
+    check()
+
+
+def k6_csv() -> str:
+    """40 requests a second, of which the first and the last second have a part; its clock has whole seconds."""
+    lines = ["metric_name,timestamp,metric_value,error,expected_response,group,name,status"]
+    lines += [
+        f"http_req_duration,{EPOCH - 50},900,,true,::setup,http://h/login,200",
+        f"dropped_iterations,{EPOCH},1,,,,,",
+    ]
+    for n in range(30, 330):
+        tags = f",{str(n != 35).lower()},,http://me:secret@h/é?token=secret,{200 if n != 35 else 503}"
+        lines += [f"http_reqs,{EPOCH + n // 40},1,{tags}", f"http_req_duration,{EPOCH + n // 40},{n % 7}.5,{tags}"]
+    return "\n".join(lines) + "\n"
+
+
+@pytest.mark.parametrize(
+    "saved",
+    [
+        lambda text: gzip.compress(text.encode()),
+        lambda text: text.replace(",", "\t").replace("\n", "\r\n\r\n").encode("utf-16"),
+        lambda text: ("My test\n" + text.replace(",", ";").replace(".5", ",5").replace("true", "TRUE")).encode(
+            "cp1252"
+        ),
+    ],
+)
+def test_k6_gives_its_rate_from_whole_seconds_and_its_latency_from_all_requests(saved: Callable[[str], bytes]) -> None:
+    Path("k6.csv").write_bytes(saved(k6_csv()))
+    run = from_logs("k6", ["k6.csv"], by="name")
+    found = labkit.headline(run).iloc[0]
+    assert found[["workload", "requests", "requests_per_s", "p50_ms", "errors"]].tolist() == [
+        "http://h/é",
+        300,
+        40,
+        3.5,
+        1,
+    ]
+    assert "dropped 1 iteration" in run.answer.doubt
+    assert "secret" not in (run.path / "run.json").read_text("utf-8")
+
+
+def test_jmeter_counts_each_sample_once_in_csv_and_xml() -> None:
+    rows, xml = [], ['<?xml version="1.0"?>', "<testResults>"]
+    for ms in range(EPOCH * 1000, EPOCH * 1000 + 2000, 100):
+        rows += [f"{ms},100,go,200,OK,t 1,text,true", f"{ms},40,go-0,302,Found,t 1,text,true"]
+        rows += [f'{ms},100,all,200,"Number of samples in transaction : 1, number of failing samples : 0",t 1,,true']
+        xml += [f'<httpSample t="100" ts="{ms}" s="true" lb="go"><httpSample t="40" ts="{ms}" s="true"/></httpSample>']
+    header = "timeStamp,elapsed,label,responseCode,responseMessage,threadName,dataType,success"
+    for lines in ([header, *rows], rows, [*xml, "</testResults>"]):
+        Path("r.jtl").write_text("\n".join(lines), encoding="utf-8")
+        found = labkit.headline(from_logs("jmeter", ["r.jtl"])).iloc[0]
+        assert found[["requests", "requests_per_s", "mean_ms"]].tolist() == pytest.approx([20, 10, 100])
