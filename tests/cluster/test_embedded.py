@@ -46,6 +46,29 @@ def test_up_takes_no_longer_than_three_seconds(initdb_cluster: MakeCluster) -> N
     assert min(took_s) < 3.0 * crowd
 
 
+def test_a_new_cluster_is_its_own_and_on_the_disk(initdb_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its replicas are plain copies, made while nothing was synced."""
+    synced: set[int] = set()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
+    made, other = initdb_cluster(replicas=1, settings={"fsync": "on"}), initdb_cluster(name="other", replicas=0)
+    identifiers = []
+    for node in (*made.nodes, *other.nodes):
+        with node.session() as connection:
+            identifiers.append(connection.execute("SELECT system_identifier FROM pg_control_system()").fetchone())
+    assert identifiers[0] == identifiers[1] != identifiers[2]
+    ours, theirs = (set(state.read_passwords(paths.clusters(), each.name).values()) for each in (made, other))
+    assert not ours & theirs
+    for node in made.nodes:
+        assert node.settings(["fsync", "wal_keep_size", "wal_recycle"]) == {
+            "fsync": "on",
+            "wal_keep_size": "512MB",
+            "wal_recycle": "on",
+        }
+    replica = server(made, "pg2").data_directory
+    needed = [replica, replica / "standby.signal", replica / "postgresql.auto.conf", *replica.glob("base/*/[0-9]*")]
+    assert [path for path in needed if path.stat().st_ino not in synced] == []
+
+
 def test_both_roles_are_configured_alike_so_that_a_failover_changes_nothing_else() -> None:
     folder = paths.configs() / "postgresql"
     read = {

@@ -20,8 +20,8 @@ from labkit.lab.system import account, local_ports
 class Prepared:
     """A primary and its replicas that were made once, as cluster `name`, and stopped. Raises as `Provider.up` does.
 
-    A copy is what `labkit down` leaves of a new cluster: `up` starts it, which takes a third of making one. Copies have
-    one system identifier and the same passwords, as no two clusters have that were made by themselves.
+    A copy is what `labkit down` leaves of a new cluster: `up` starts it, without an initdb. Copies have one system
+    identifier and the same passwords, as no two clusters have that were made by themselves.
     """
 
     def __init__(self, name: str, replicas: int, settings: Mapping[str, str] | None = None) -> None:
