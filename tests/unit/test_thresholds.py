@@ -1,0 +1,153 @@
+"""Thresholds and labels, on runs whose truths are known."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from xml.etree import ElementTree
+
+import numpy as np
+import pytest
+from fix_cli import invoke
+from fix_runs import ARMS, MakeRun, sample_of
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import labkit
+from benchmarks import verdicts
+from labkit.analysis.thresholds import written
+from labkit.analysis.thresholds.results import Decisions
+from labkit.errors import BadInput, RunError
+from labkit.run import labels
+from labkit.run.schema import Configured, HostCpu, Tuned
+from labkit.run.store import Run
+
+ONE = ("get-user",)
+PRIMARY, REPLICAS = (("get-user", arm) for arm in ARMS)
+
+
+@pytest.fixture(autouse=True)
+def _own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
+
+
+def said(found: Decisions) -> list[str]:
+    return [row.verdict for row in found.rows]
+
+
+@pytest.mark.parametrize(
+    ("text", "limit", "of"),
+    [
+        ("p(95)<200", 200, "value"),
+        (" P99.9  ≤ 1.5 S ", 1500, "value"),
+        ("p50 < 300 µs", 0.3, "value"),
+        ("example:orders, replicas: requests/s > 12,500", 12_500, "value"),
+        ("requests/s > −5\N{NO-BREAK SPACE}%", -0.05, "change"),
+        ("errors<0.1%", 0.001, "share"),
+        ("errors == 0 %", 0, "value"),
+    ],
+)
+def test_a_threshold_is_read_as_people_write_it(text: str, limit: float, of: str) -> None:
+    (found,), _ = written.read([text])
+    assert (found.limit, found.of) == (pytest.approx(limit), of)
+
+
+@settings(max_examples=150, derandomize=True, deadline=None)
+@given(st.lists(st.sampled_from([*"<>=+-%:,.e01 ", "p", "p99", "errors", "lost", "ms", "1e999", "٣"]), max_size=8))
+def test_any_text_is_a_threshold_or_has_one_problem(parts: list[str]) -> None:
+    found, problems = written.read(["".join(parts)])
+    assert len(found) + len(problems) == 1
+
+
+def test_all_that_is_wrong_is_said_before_anything_starts(tmp_path: Path) -> None:
+    bad = ["p99 < 10 %", "p99 < 1,5 ms", "errors < 0.01", "lost = 0", "replica: p50 < 1", "primary: p50 < +1 %", "p99"]
+    words = [word for text in bad for word in ("--expect", text)]
+    done = invoke("run", "read-scaling", *words, "--expect", "p99 < 5 ms", "--label", "latest")
+    assert done.exit_code == 2
+    assert "8 problems" in done.stderr
+    assert all(repr(text) in done.stderr for text in bad)
+    with pytest.raises(BadInput, match="set rounds to 3"):
+        labkit.run("read-scaling", rounds=2, expect="p99 < 5 ms")
+    assert not (tmp_path / "runs").exists()
+
+
+def test_the_range_decides_and_ci_is_told(make_run: MakeRun, tmp_path: Path) -> None:
+    with labels.given("<b> & co"):
+        run = make_run(workloads=ONE, rates={REPLICAS: 1500})
+    p50 = run.table()["p50_ms"][0]
+    texts = ["replicas: requests/s > +20 %", f"primary: p50 < {p50:.3f} ms", "primary: requests/s > 1200"]
+    assert said(labkit.expect(run, *texts)) == ["held", "cannot tell", "broken"]
+    assert labkit.expect(run, *texts[:2])
+    assert not labkit.expect(run, *texts[:2], strict=True)
+    file = tmp_path / "new" / "junit.xml"
+    words = [word for text in texts for word in ("--expect", text)]
+    done = invoke("report", "<b> & co", *words, "--junit", str(file), "--no-report", "--json")
+    assert (done.exit_code, json.loads(done.stdout)["thresholds"]["passed"]) == (1, False)
+    assert not run.page.exists()
+    suite = ElementTree.parse(file).getroot()[0]
+    assert (suite.get("name"), suite.get("failures"), suite.get("skipped")) == ("labkit <b> & co", "1", "1")
+    assert invoke("report", "no such run", *words, "--junit", str(file)).exit_code == 2
+    assert not file.exists()
+    with pytest.raises(RunError, match="broken"):
+        labkit.run("read-scaling", run_id=run.id, expect=texts)
+
+
+def test_a_threshold_on_errors_replaces_the_limit_of_one_percent_and_nothing_else(make_run: MakeRun) -> None:
+    run = make_run(workloads=ONE, failures={REPLICAS: 60})
+    assert run.answer.problems
+    assert invoke("report", run.id, "--no-report", "--expect", "errors < 5 %", "--strict").exit_code == 0
+    assert said(labkit.expect(run, "replicas: errors < 2 %")) == ["broken"]
+    assert not labkit.expect(run, "primary: errors < 5 %")
+    assert said(labkit.expect(run, "replicas: p99 < 1 s")) == ["cannot tell"]
+    assert not labkit.expect(make_run(workloads=ONE, wrong=1), "errors < 5 %")
+
+
+def test_labels_name_the_sides_and_a_regression_is_stopped(make_run: MakeRun) -> None:
+    def runs(label: str, rate: float, server: Configured) -> list[Run]:
+        with labels.given(label):
+            made = [make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0, rate=rate, seed=n) for n in range(3)]
+        for run in made:
+            run.update(configured={"pg1": server})
+        return made
+
+    plain = Configured(version="15.4", tls=False, settings={}, indexes={})
+    tuned = {"work_mem": Tuned(value="64MB", default="4MB")}
+    old = runs("with index, 15", 1000, plain.changed(indexes={"public.by_day": "orders (day)"}, settings=tuned))
+    new = runs("main", 500, plain)
+    assert labkit.open_run("main").label == "main"
+    assert "with index, 15" in invoke("runs", "-n", "6").stdout
+    done = invoke("compare", "with index, 15", "main", "--expect", "requests/s > -5 %", "--no-report")
+    assert done.exit_code == 1
+    printed = " ".join(done.stdout.split())
+    assert "“main” has 50 % lower throughput" in printed
+    assert "index by_day (orders (day) → none), work_mem (64MB → 4MB)" in printed
+    # One run a side shows what is larger than the noise between runs, and no more.
+    assert said(labkit.expect(new[0], "requests/s > -5 %", against=old[0])) == ["broken"]
+    assert said(labkit.expect(old[1], "requests/s > -5 %", against=old[0])) == ["cannot tell"]
+    with pytest.raises(BadInput, match="named twice"):
+        labkit.expect(old[0], "requests/s > -5 %", against=old[0])
+
+
+def test_a_side_that_other_programs_slowed_down_is_not_blamed(make_run: MakeRun) -> None:
+    busy = HostCpu(cores=2, servers={}, generator=0.5, lab=0.0, kernel=0.0, others=1.5, idle=0.0, stolen=0.0)
+    quiet, slowed = (
+        make_run(workloads=ONE, arms=ARMS[:1]),
+        make_run(workloads=ONE, arms=ARMS[:1], rate=400, host_cpu=busy),
+    )
+    assert said(labkit.expect(slowed, "requests/s > -5 %", against=quiet)) == ["cannot tell"]
+    assert said(labkit.expect(slowed, "requests/s > -90 %", against=quiet)) == ["held"]
+
+
+def test_failovers_are_held_against_lost_rows_and_outages() -> None:
+    run = sample_of("durability-matrix")
+    safe, unsafe = "ANY 1, on, kill-all-behind", "async, on, kill-all-behind"
+    texts = [f"{safe}: lost = 0", f"{unsafe}: lost = 0", f"{safe}: losing < 5 %", f"{unsafe}: losing < 5 %"]
+    texts += [f"{safe}: outage < 1 min", f"{safe}: outage < 1 ms", f"{safe}: mean outage < 1 min"]
+    assert said(labkit.expect(run, *texts)) == ["held", "broken", "cannot tell", "broken", "held", "broken", "held"]
+
+
+def test_a_limit_at_the_true_figure_seldom_gets_a_verdict() -> None:
+    rng = np.random.default_rng(2)
+    for case in verdicts.cases():
+        if case.noise in ("rounds scatter by 10 %", "runs scatter by 10 %", "one at a time"):
+            assert max(case.wrong(rng, 3, 150)) < 0.07, case
