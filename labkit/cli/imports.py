@@ -14,14 +14,14 @@ from labkit import paths
 from labkit.analysis.report import imported
 from labkit.analysis.report.findings import records
 from labkit.checkers import evidence
-from labkit.cli import showing
-from labkit.cli.options import as_json_option, full_option
+from labkit.cli import expecting, showing
+from labkit.cli.options import as_json_option, full_option, label_options, no_report_option
 from labkit.errors import BadInput
 from labkit.experiments import catalogue
-from labkit.experiments.imported import findings, logs, texts
+from labkit.experiments.imported import findings, keeping, logs, texts
 from labkit.lab.workloads import SERVED
 from labkit.names import GET_USER
-from labkit.run import k6
+from labkit.run import k6, labels
 from labkit.run.store import open_run
 from labkit.wording import printable
 
@@ -47,6 +47,9 @@ _OF_SUMMARIES = ("workload", "run_names")
     metavar="RUN",
     help="For a summary: show it beside this run; repeatable.  [default: the newest]",
 )
+@label_options
+@expecting.options
+@no_report_option
 @full_option
 @as_json_option
 def import_command(
@@ -56,6 +59,10 @@ def import_command(
     warmup_s: float,
     workload: str,
     run_names: tuple[str, ...],
+    label: str,
+    note: str,
+    demands: expecting.Demands,
+    no_report: bool,
     full: bool,
     as_json: bool,
 ) -> None:
@@ -77,10 +84,19 @@ def import_command(
         _show_summaries(files, workload, run_names, as_json=as_json)
         return
     _refuse(lambda name: name in _OF_SUMMARIES, "is for a summary of k6, not for logs of requests")
-    run = logs.from_logs(tool, files, by=by, warmup_s=warmup_s)
+    if problems := [*demands.problems, *labels.problems(label, note)]:
+        raise BadInput(problems, subject="command")
+    with labels.given(label, note):
+        run = logs.from_logs(tool, files, by=by, warmup_s=warmup_s)
+    try:
+        demands.checked([run])
+    except BadInput:
+        keeping.discard(run)  # the command will be given again, and its label would then count these requests twice
+        raise
     for remark in dict.fromkeys(remark for block in findings.blocks(run) for remark in block.remarks):
         click.echo(remark, err=True)
-    showing.finish(run, catalogue.report(run), as_json=as_json, full=full)
+    judged, page = demands.judged([run]), None if no_report else catalogue.report(run)
+    showing.finish(run, page, as_json=as_json, full=full, judged=judged)
 
 
 def _is_log(word: str) -> bool:

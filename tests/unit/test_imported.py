@@ -72,7 +72,7 @@ def test_sides_that_took_turns_are_compared_turn_by_turn_and_the_run_is_like_any
 def test_imported_runs_are_compared_with_each_other() -> None:
     a, b = ([labkit.from_requests(table(ms, seed=ms + n, seconds=3)) for n in range(3)] for ms in (5, 10))
     assert labkit.compare(a, b)["relative_low"]["p50_ms"] > 0.8
-    shown = invoke("compare", *(",".join(run.id for run in side) for side in (a, b)))
+    shown = invoke("compare", *(",".join(run.id for run in side) for side in (a, b)), "--no-report")
     assert shown.exit_code == 0
     assert "higher p99 latency" in shown.output
 
@@ -82,6 +82,7 @@ def test_what_nobody_recorded_is_left_out(monkeypatch: pytest.MonkeyPatch) -> No
     run = labkit.from_requests(table())
     assert {"errors", "service_p50_ms", "offered_per_s"}.isdisjoint(run.table())
     assert run.per_second()[["errors_per_minute", "wait_p50_ms"]].isna().all(axis=None)
+    assert [row.verdict for row in labkit.expect(run, "errors < 1 %", "p50 < 9 ms").rows] == ["cannot tell", "held"]
     assert run.table()["p50_ms"].item() == pytest.approx(table()["latency_ms"].median())
 
 
@@ -97,6 +98,7 @@ def test_a_recording_that_drifts_is_cut_and_gets_wider_ranges_everywhere() -> No
     assert p50.low is not None
     assert p50.low < low - 1
     assert {"pieces", "not in turns"} <= {doubt.tag for doubt in run.answer.doubts}
+    assert [row.verdict for row in labkit.expect(run, "p50 < +0 %").rows] == ["cannot tell"]
     alone = [labkit.from_requests(side.drop(columns="side")) for side in (drifting, table(seed=1, side="b"))]
     with pytest.warns(UserWarning, match="fewer than three runs"):
         assert labkit.compare(*alone)["relative_high"]["p50_ms"] > 0
@@ -161,11 +163,14 @@ def test_pgbench_has_a_file_for_each_round_and_thread() -> None:
                     more=" 60",
                 )
     Path("a.sql").write_text("SELECT 1;\n", encoding="utf-8")
-    shown = invoke("import", "pgbench", "before=a.*", "after=b.*", "--json")
+    demands = ["--label", "index", "--expect", "p50 < +10 %"]
+    shown = invoke("import", "pgbench", "before=a.*", "after=b.*", "--json", "--no-report", *demands)
     found = json.loads(shown.stdout)
     assert [round(row["requests_per_s"], -1) for row in found["headline"]] == [200, 200]
     assert "2.9 times the median latency" in found["answer"]["says"]
     assert found["answer"]["setup"] == "pgbench, 3 rounds"
+    assert shown.exit_code == 1
+    assert labkit.open_run("index").id == found["id"]
     assert "a.sql" in shown.stderr
     assert found["headline"][0]["service_p50_ms"] == pytest.approx(found["headline"][0]["p50_ms"] - 0.06)
 

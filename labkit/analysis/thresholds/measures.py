@@ -60,6 +60,31 @@ def figure(threshold: Threshold, blocks: Blocks) -> float:
 
 def of_load(threshold: Threshold, units: Sequence[Blocks]) -> Ranged:
     """`units` are what counts as one value: rounds, or runs."""
+    facts = [block.facts for unit in units for block in unit]
+    if threshold.metric == "errors" and not all(each.knows_errors for each in facts):
+        return Ranged(math.nan, 0.0, math.inf if threshold.is_counted else 1.0, "nobody recorded which requests failed")
+    found = _of_units(threshold, units)
+    if threshold.is_counted and any(each.stands_for > 1 for each in facts):
+        return found._replace(high=math.inf, why="the log holds only a sample of the requests")
+    # A run that was cut into pieces has several blocks, and is as good a unit as any other run.
+    found = _widened(found, max((unit[0].facts.widening for unit in units if len(unit) == 1), default=1.0))
+    return (
+        found._replace(high=min(found.high, 1.0))
+        if threshold.metric == "errors" and not threshold.is_counted
+        else found
+    )
+
+
+def _widened(found: Ranged, factor: float, zero: float = 0.0) -> Ranged:
+    """For rounds that are pieces of one recording. `zero` is the least that the figure can be."""
+    if factor == 1 or not found.value > zero:
+        return found
+    value = found.value - zero
+    low, high = (zero + value * ((limit - zero) / value) ** factor for limit in (found.low, found.high))
+    return found._replace(low=low, high=high)
+
+
+def _of_units(threshold: Threshold, units: Sequence[Blocks]) -> Ranged:
     every = [block for unit in units for block in unit]
     if threshold.metric == "errors":
         failed = [sum(block.requests - block.right for block in unit) for unit in units]
@@ -98,7 +123,8 @@ def between_arms(threshold: Threshold, before: Blocks, after: Blocks) -> Ranged:
     """The change in the rounds that both have."""
     sides = rounds(before), rounds(after)
     both = [number for number in sides[0] if number in sides[1]]
-    return ranges.change_in_pairs(*([figure(threshold, side[number]) for number in both] for side in sides))
+    found = ranges.change_in_pairs(*([figure(threshold, side[number]) for number in both] for side in sides))
+    return _widened(found, max(block.facts.widening for block in (*before, *after)), zero=-1.0)
 
 
 def between_runs(threshold: Threshold, before: Sequence[Blocks], after: Sequence[Blocks]) -> Ranged:
@@ -106,8 +132,16 @@ def between_runs(threshold: Threshold, before: Sequence[Blocks], after: Sequence
     if min(len(before), len(after)) >= FEWEST:
         a, b = ([figure(threshold, run) for run in side] for side in (before, after))
         return ranges.change_apart(a, b, "runs")
-    sides = ([[figure(threshold, each) for each in rounds(run).values()] for run in side] for side in (before, after))
-    return ranges.change_of_few_runs(*sides)
+    return ranges.change_of_few_runs(*([_as_if_apart(threshold, run) for run in side] for side in (before, after)))
+
+
+def _as_if_apart(threshold: Threshold, run: Blocks) -> list[float]:
+    """The figure of each round. Pieces of one recording are moved as far apart as independent rounds would lie."""
+    found, factor = [figure(threshold, each) for each in rounds(run).values()], run[0].facts.widening
+    if factor == 1 or not all(each > 0 for each in found):
+        return found
+    middle = float(intervals.geometric_mean(found)[0])
+    return [middle * (each / middle) ** factor for each in found]
 
 
 def outages(some: Sequence[AuditedBlock]) -> list[float]:

@@ -9,8 +9,10 @@ from collections.abc import Iterator, Sequence
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts, loads
 from labkit.analysis.charts import Bar, Bars, Changes, Chart
+from labkit.analysis.frames.recorded import groups
 from labkit.analysis.frames.rows import each, grouped, matching
 from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.thresholds import measures, written
 from labkit.experiments.imported.findings import blocks
 from labkit.experiments.imported.recording import WHOLE
 from labkit.run.schema import ImportedBlock
@@ -31,9 +33,12 @@ Said = tuple[str, str, str]
 """`says`, `adds` and `short` of an answer."""
 
 
-@loads.if_answered
 def answer(run: Run) -> Answer:
     """With several sides, each against the first."""
+    return loads.if_answered(_answer)(run) if compare.comparisons(run) else _answer(run)
+
+
+def _answer(run: Run) -> Answer:
     every = blocks(run)
     first, *others = dict.fromkeys(block.arm for block in every)
     rows = list(_changes(run) if others else _figures(run))
@@ -88,15 +93,13 @@ def _changes(run: Run) -> Iterator[Row]:
 
 
 def _figures(run: Run) -> Iterator[Row]:
-    """Of all requests, as other tools report them. The rounds give the range, which is stretched to hold the figure."""
-    rounds = frames.rounds(run)
-    for (metric, (measure, _)), load in itertools.product(_MEASURES.items(), list(each(frames.headline(run)))):
-        factor = max(block.widening for block in blocks(run) if block.workload == load.workload)
-        limits = intervals.widened(intervals.mean(matching(rounds, workload=load.workload)[metric]), factor)
-        value, low, high = (digits.known(float(figure)) for figure in (getattr(load, metric), *limits[1:]))
-        if value is not None and low is not None and high is not None:
-            low, high = min(low, value), max(high, value)
-        yield Row(label=load.workload, measure=measure, value=value, low=low, high=high)
+    """Of all requests, as other tools report them, with the ranges by which thresholds are judged."""
+    limits, _ = written.read(["requests/s > 1", "mean < 1 ms", "p50 < 1 ms", "p99 < 1 ms"])
+    for limit, (measure, _) in zip(limits, _MEASURES.values(), strict=True):
+        for workload, _, mine in groups(run):
+            found = measures.of_load(limit, [[block] for block in mine])
+            low, high = (None, None) if found.why else map(digits.known, (found.low, found.high))
+            yield Row(label=workload, measure=measure, value=digits.known(found.value), low=low, high=high)
 
 
 def _alone(run: Run) -> Said:
@@ -105,7 +108,7 @@ def _alone(run: Run) -> Said:
     if loads["p99_ms"].isna().all():
         return "No request succeeded.", "", "no request succeeded"
     p50, p99 = (digits.span(loads[name].dropna(), digits.duration) for name in ("p50_ms", "p99_ms"))
-    adds = f"Half of them took up to {p50}, and 99 % up to {p99}{', by workload' * (len(loads) > 1)}."
+    adds = f"Half of the answers took up to {p50}, and 99 % up to {p99}{', by workload' * (len(loads) > 1)}."
     return f"{rate}.", adds, f"{rate}, p99 {p99}"
 
 
@@ -162,7 +165,7 @@ def _doubts(run: Run, rows: Sequence[Row], *, paced: bool) -> Iterator[Doubt]:
     for phrase in dict.fromkeys(phrase for block in every for phrase in block.doubts):
         yield Doubt(phrase=phrase, tag="see the log")
     if any(block.cut for block in every):
-        phrase = "The ranges come from pieces of a recording: they leave out how much one test differs from the next"
+        phrase = "The rounds are pieces of a recording: they do not show how one test differs from the next"
         yield Doubt(phrase=phrase, tag="pieces")
     elif (fewest := min(map(len, grouped(every, lambda block: block.cell).values()))) < intervals.FEWEST:
         yield doubts.no_range(fewest)

@@ -65,7 +65,7 @@ def _of_side(side: str, rounds: Rounds, numbers: list[int]) -> Iterator[Stretch]
             if cut:
                 slices.append(_figures(rows, _edges(recording, SLICES * (len(limits) - 1))))
         factor = max(widening(figure, len(found)) for figure in np.hstack(slices)) if cut else 1.0
-        yield from (replace(each, widened_by=math.ceil(100 * factor) / 100) for each in found)
+        yield from (replace(each, widened_by=min(20.0, math.ceil(100 * factor) / 100)) for each in found)
 
 
 def _edges(recording: Recording, parts: int) -> Edges:

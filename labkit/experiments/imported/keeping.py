@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import shutil
 from collections.abc import Mapping
@@ -15,6 +16,7 @@ from labkit.errors import BadInput
 from labkit.experiments.imported import cutting
 from labkit.experiments.imported.cutting import Rounds, Stretch
 from labkit.experiments.imported.recording import SECOND_NS, UNKNOWN_NS, Recording, check_size, too_long
+from labkit.run import layout
 from labkit.run.schema import DROPPED, IMPORTED, Comparison, Difference, ImportedBlock
 from labkit.run.store import Run, RunStore
 
@@ -46,9 +48,18 @@ def keep(sides: Mapping[str, Rounds], tool: str, warmup_s: float = 0.0) -> Run:
             run.update(blocks=blocks)
             run.mark("complete")
     except BaseException:
-        shutil.rmtree(run.path, ignore_errors=True)  # the source is still there, and half of it is of no use
+        discard(run)  # the source is still there, and half of it is of no use
         raise
     return run
+
+
+def discard(run: Run) -> None:
+    """Remove a run that was just made; `latest` is the one before it again."""
+    shutil.rmtree(run.path, ignore_errors=True)
+    with contextlib.suppress(OSError):
+        (link := run.path.with_name(layout.LATEST)).unlink()
+        if others := [path for path in RunStore(paths.runs()).paths() if path.parent == link.parent]:
+            link.symlink_to(others[-1].name)
 
 
 def check_counts(sides: int, workloads: int, rounds: int) -> None:

@@ -14,6 +14,7 @@ from pandas.api import types
 from labkit.errors import BadInput
 from labkit.experiments.imported import keeping, recording
 from labkit.experiments.imported.recording import ONLY_SIDE, SECOND_NS, UNKNOWN_NS, WHOLE, Recording, as_name
+from labkit.run import labels
 from labkit.run.schema import UNEXPLAINED
 from labkit.run.store import Run
 
@@ -48,6 +49,8 @@ def from_requests(
     time_is: Literal["start", "end"] = "start",
     baseline: object = None,
     warmup_s: float = 0.0,
+    label: str = "",
+    note: str = "",
 ) -> Run:
     """Make a run of a table with one row per request, whoever measured them. It is kept among your other runs.
 
@@ -65,6 +68,7 @@ def from_requests(
         workload: kinds of requests, each with its own figures.
         ok: whether it succeeded. Without it, errors are unknown.
         warmup_s: so many seconds at the beginning of each round are left out.
+        label, note: what the run is called, and what you want to remember of it.
 
     Raises BadInput with all that is wrong.
     """
@@ -74,6 +78,7 @@ def from_requests(
         raise BadInput("the table has no requests")
     recording.check_size(len(frame), "the table")
     table = _Columns(frame, time=time, latency=latency, side=side, round=round, workload=workload, ok=ok)
+    table.problems += labels.problems(label, note)
     if time_is not in ("start", "end"):
         table.problems.append(f"time_is: {time_is!r} is neither 'start' nor 'end'")
     right = table.outcomes()
@@ -99,7 +104,8 @@ def from_requests(
     key: Any
     for key, rows in groups:
         found[key[0]][int(key[1])] = Recording(rows, whole_seconds=coarse, errors_recorded="ok" in table.found)
-    return keeping.keep(found, "table", warmup_s)
+    with labels.given(label, note):
+        return keeping.keep(found, "table", warmup_s)
 
 
 def _turns(sides: pd.Categorical[str], time_ns: Nanoseconds) -> npt.NDArray[np.int64]:
