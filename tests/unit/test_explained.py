@@ -24,6 +24,12 @@ def side(
     return Executions.model_validate({"node": node, "took_ms": took, "control_ms": control} | SCAN | other)
 
 
+def throttled(free: Executions) -> Executions:
+    """Every second turn waits for its share of the CPU."""
+    slowed = {name: [ms * (1, 4)[i % 2] for i, ms in enumerate(free[name])] for name in ("took_ms", "control_ms")}
+    return free.changed(**slowed)
+
+
 @pytest.mark.parametrize(
     ("primary", "replica", "cause", "evidence"),
     [
@@ -32,7 +38,13 @@ def side(
         (side("pg1", 18), side("pg2", 25, plan=("Aggregate", "  Index Scan on orders")), "another plan", "Index Scan"),
         (side("pg1", 18), side("pg2", 25, hit=22, read=1600), "colder cache", "pg2 fetches 1,600"),
         (side("pg1", 25, hit=22, read=1600), side("pg2", 18), "colder cache", "pg1 fetches 1,600"),
-        (side("pg1", 18), side("pg2", 25, control_ms=2.8), "cannot tell", "less CPU"),
+        (side("pg1", 18), side("pg2", 25, control_ms=2.8), "less CPU", "pg2 gets less CPU"),
+        (side("pg1", 25, control_ms=2.8), side("pg2", 18), "less CPU", "pg1 gets less CPU"),
+        (side("pg1", 18), side("pg2", 50, control_ms=4), "less CPU", "checks each row"),
+        (side("pg1", 18), side("pg2", 900, control_ms=4), "less CPU", "Cannot tell the rest"),
+        (side("pg1", 18), throttled(side("pg2", 18)), "less CPU", "on average"),
+        (side("pg1", 18), side("pg2", 18, cancelled=4), "replay conflicts", "4 of 64"),
+        (side("pg1", 18, turns=2), side("pg2", 18, turns=2, cancelled=9), "replay conflicts", "2 turns"),
         (side("pg1", 18), side("pg2", 25, temporary=900), "cannot tell", "work_mem"),
         (side("pg1", 18, all_visible_rows=0), side("pg2", 25), "cannot tell", "no sequential scan"),
         (side("pg1", 18), side("pg2", 500), "cannot tell", "no sequential scan"),
@@ -48,3 +60,22 @@ def test_the_cause_follows_from_the_evidence(primary: Executions, replica: Execu
     assert found.cause == cause
     assert evidence in str(found)
     assert "&lt;mine&gt;" in found.html()
+
+
+@pytest.mark.parametrize(
+    ("replica_ms", "replica_control_ms", "true"), [(18, 2, None), (25, 2, "visibility check"), (25.2, 2.8, "less CPU")]
+)
+def test_noise_seldom_names_a_cause_that_is_not_there(replica_ms: float, replica_control_ms: float, true: str | None):
+    rng, wrong = np.random.default_rng(1), 0
+
+    def noisy(node: str, ms: float, control_ms: float) -> Executions:
+        took, control = (least * (1 + rng.exponential(1.0, 60)) for least in (ms, control_ms))
+        return Executions.model_validate(
+            {"node": node, "took_ms": took.tolist(), "control_ms": control.tolist()} | SCAN
+        )
+
+    for _ in range(100):
+        sides = {"primary": noisy("pg1", 18, 2), "replica": noisy("pg2", replica_ms, replica_control_ms)}
+        found = explanation(Explained(statement="scan.sql", **sides))
+        wrong += bool({found.cause, *found.also} - {true, "no difference", "cannot tell"})
+    assert wrong <= 5

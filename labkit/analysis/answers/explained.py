@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import statistics
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
@@ -16,13 +17,18 @@ from labkit.analysis.charts import Bar, Bars, Chart, Tone
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.statistics import intervals
 from labkit.run.schema.events import Explained
-from labkit.run.schema.explained import CONTROL_ROWS, Executions
+from labkit.run.schema.explained import CONTROL_ROWS, FEWEST_TURNS, Executions
 from labkit.units import count
 
-Cause = Literal["no difference", "another plan", "colder cache", "visibility check", "cannot tell"]
+Cause = Literal[
+    "no difference", "another plan", "colder cache", "visibility check", "replay conflicts", "less CPU", "cannot tell"
+]
+UNNAMED: tuple[Cause, ...] = ("no difference", "cannot tell")
+_Found = dict[Cause, str]
+"""Causes with their evidence, the main one first."""
 _DIFFERS, _ALIKE = 1.05, 1.15
 """A range of the ratio wholly beyond the first shows a difference; else one wholly within the second shows none."""
-_PARTS = 6
+_PARTS = FEWEST_TURNS
 _MORE_PAGES = 0.1
 _LEAST_MS = 0.001  # the last digit of EXPLAIN
 _VISIBILITY = (
@@ -39,6 +45,7 @@ class Explanation(Chart):
         ratio: the replica's time ÷ the primary's, from the fastest execution in each sixth of the turns. `low` and
             `high` are its 95 % range, NaN for fewer than six turns.
         says: how the times compare. `because`: the `cause` with its evidence, or why it cannot be told.
+        also: further causes that are shown.
     """
 
     measured: Explained
@@ -48,6 +55,7 @@ class Explanation(Chart):
     cause: Cause
     says: str
     because: str
+    also: tuple[Cause, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.says} {self.because}".strip()
@@ -85,17 +93,27 @@ def explanation(measured: Explained) -> Explanation:
     says = (
         f"On the replica it takes {times} ({digits.figure(low, 3, math.floor)} to {digits.figure(high, 3, math.ceil)})."
     )
-    cause: Cause = "cannot tell"
+    found: _Found = {}
+    if replica.cancelled:
+        tries = count(replica.cancelled + len(replica.took_ms), "execution")
+        found["replay conflicts"] = f"Replay conflicts ended {replica.cancelled:,} of {tries} on {replica.node}."
     if math.isnan(low):
-        says, because = "Cannot tell.", f"There was time for {count(len(primary.took_ms), 'turn')}; a range takes six."
+        says = "Cannot tell how the times compare." if found else "Cannot tell."
+        found["cannot tell"] = f"There was time for {count(len(primary.took_ms), 'turn')}; a range takes six."
     elif _differ(low, high):
-        cause, because = _cause(primary, replica, low)
+        found |= _causes(primary, replica, low)
     elif _alike(low, high):
-        cause, says = "no difference", f"It takes about as long on both: on the replica {times}."
-        because = "" if primary.plan == replica.plan else f"Yet the plans differ: {_plans(primary, replica)}."
+        says = f"It takes about as long on both: on the replica {ratio:.2f} times as long."
+        found["no difference"] = (
+            "" if primary.plan == replica.plan else f"Yet the plans differ: {_plans(primary, replica)}."
+        )
     else:
-        because = "The times scatter too much to tell whether they differ."
-    return Explanation(measured, ratio, low, high, cause, says, f"{because} {_at_first(primary, replica)}".strip())
+        found["cannot tell"] = "The times scatter too much to tell whether they differ."
+    if "less CPU" not in found and (held_up := _held_up(primary, replica)):
+        says, found["less CPU"] = f"At best: {says[0].lower()}{says[1:]}", held_up
+    cause, *also = [each for each in found if each not in UNNAMED] or list(found)
+    because = " ".join(filter(None, [*found.values(), _at_first(primary, replica)]))
+    return Explanation(measured, ratio, low, high, cause, says, because, tuple(also))
 
 
 def scans(side: Executions) -> str:
@@ -113,8 +131,16 @@ def _typical(took_ms: tuple[float, ...]) -> float:
     return statistics.geometric_mean(_fastest(took_ms))
 
 
-def _ratio(before: tuple[float, ...], after: tuple[float, ...]) -> tuple[float, float, float]:
-    middle, low, high = map(float, intervals.ratio_of_pairs(_fastest(before), _fastest(after)))
+def _means(took_ms: tuple[float, ...]) -> list[float]:
+    return [max(float(part.mean()), _LEAST_MS) for part in np.array_split(took_ms, min(_PARTS, len(took_ms)))]
+
+
+def _ratio(
+    before: tuple[float, ...],
+    after: tuple[float, ...],
+    of_parts: Callable[[tuple[float, ...]], list[float]] = _fastest,
+) -> tuple[float, float, float]:
+    middle, low, high = map(float, intervals.ratio_of_pairs(of_parts(before), of_parts(after)))
     if len(before) < _PARTS:
         return middle, math.nan, math.nan
     return (middle, middle, middle) if math.isnan(low) else (middle, low, high)  # alike to EXPLAIN's last digit
@@ -128,30 +154,61 @@ def _alike(low: float, high: float) -> bool:
     return low > 1 / _ALIKE and high < _ALIKE
 
 
-def _cause(primary: Executions, replica: Executions, low: float) -> tuple[Cause, str]:
+def _causes(primary: Executions, replica: Executions, low: float) -> _Found:
     slow, fast = (replica, primary) if low > 1 else (primary, replica)
     if primary.plan != replica.plan:
-        return "another plan", f"The plans differ: {_plans(primary, replica)}."
+        return {"another plan": f"The plans differ: {_plans(primary, replica)}."}
     pages, others = (side.hit + side.read + side.temporary for side in (slow, fast))
     if abs(pages - others) > _MORE_PAGES * max(pages, others):
         differ = f"{slow.node} handles {count(pages, 'page')} and {fast.node} {others:,}"
-        return "cannot tell", f"Cannot tell why: the plan is the same, but {differ}. Compare their data and work_mem."
+        return {"cannot tell": f"Cannot tell why: the plan is the same, but {differ}. Compare their data and work_mem."}
+    found: _Found = {}
     if slow.read - fast.read > _MORE_PAGES * pages:
         fetches = f"{slow.node} fetches {slow.read:,} of its {pages:,} pages from outside shared_buffers"
-        return "colder cache", f"The plan is the same, but one cache is colder: {fetches}, {fast.node} {fast.read:,}."
+        found["colder cache"] = f"The plan is the same, but one cache is colder: {fetches}, {fast.node} {fast.read:,}."
+        if slow is replica and primary.all_visible_rows:
+            found["colder cache"] += " Cannot tell how much the replica's check of each row adds."
+    cpu, cpu_low, _ = _ratio(fast.control_ms, slow.control_ms)
+    control = f"a statement that reads no table takes {digits.figure(cpu, 3)} times as long there"
+    if cpu_low > _DIFFERS:
+        found["less CPU"] = f"{slow.node} gets less CPU: {control}."
+    if "colder cache" in found:
+        return found
+    # What is left when each time is counted in the control's of the same server and part.
+    rest, rest_low, _ = _ratio(_in_controls(fast), _in_controls(slow), list)
     same = "the plan and the pages are the same"
-    if slow is primary:
-        return "cannot tell", f"Cannot tell why: {same}. The primary may be busier."
-    if (control := min(replica.control_ms) / max(min(primary.control_ms), _LEAST_MS)) >= low:
-        too = f"a statement that reads no table takes {digits.figure(control, 3)} times as long there"
-        return "cannot tell", f"Cannot tell why: {same}, and {too}. The replica may get less CPU."
-    extra_ms = _typical(replica.took_ms) - _typical(primary.took_ms)
+    if not rest_low > (_DIFFERS if found else 1):
+        return found or {"cannot tell": f"Cannot tell why: {same}, and {control}. It may get less CPU."}
+    extra_ms = _typical(slow.took_ms) * (1 - 1 / rest)
     # Checking a row costs less than making one and counting it, as the control does. More than that has another cause.
-    if not 0 < extra_ms <= primary.all_visible_rows * _typical(replica.control_ms) / CONTROL_ROWS:
-        return "cannot tell", f"Cannot tell why: {same}, and no sequential scan is large enough to explain it."
+    if slow is primary or extra_ms > primary.all_visible_rows * _typical(replica.control_ms) / CONTROL_ROWS:
+        why = "" if slow is primary else ", and no sequential scan is large enough to explain it"
+        waits = " The primary may be busier." * (slow is primary and not found)
+        return found | {"cannot tell": f"Cannot tell {'the rest' if found else 'why'}: {same}{why}.{waits}"}
     each_ns = digits.rough(1e6 * extra_ms / primary.all_visible_rows)
     cost = f"That is {each_ns} ns for each of {count(primary.all_visible_rows, 'row')}."
-    return "visibility check", f"The plan, the pages and the speed of the CPU do not explain it. {_VISIBILITY} {cost}"
+    left = (
+        "That does not explain all of it."
+        if found
+        else "The plan, the pages and the speed of the CPU do not explain it."
+    )
+    return found | {"visibility check": f"{left} {_VISIBILITY} {cost}"}
+
+
+def _in_controls(side: Executions) -> tuple[float, ...]:
+    return tuple(
+        took / control for took, control in zip(_fastest(side.took_ms), _fastest(side.control_ms), strict=True)
+    )
+
+
+def _held_up(primary: Executions, replica: Executions) -> str:
+    """A limit on the CPU, or another program, lets some executions through at full speed: it shows in the means."""
+    took, took_low, _ = _ratio(primary.took_ms, replica.took_ms, _means)
+    cpu, cpu_low, _ = _ratio(primary.control_ms, replica.control_ms, _means)
+    if not (took_low > _ALIKE and cpu_low > _ALIKE):
+        return ""
+    times = f"{digits.figure(took, 3)} times as long there, and one that reads no table {digits.figure(cpu, 3)} times"
+    return f"{replica.node} gets less CPU: on average the statement takes {times}."
 
 
 def _plans(primary: Executions, replica: Executions) -> str:

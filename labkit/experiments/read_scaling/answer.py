@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts, loads
-from labkit.analysis.answers.explained import Explanation
 from labkit.analysis.charts import Changes, Chart
+from labkit.analysis.frames.recorded import counted
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_in_prose, arm_words
 from labkit.checkers.comparisons import NODES
-from labkit.experiments.read_scaling.findings import explanations
+from labkit.experiments.read_scaling import reasons
 from labkit.names import PRIMARY_ONLY_MORE
 from labkit.run.schema import Comparison
 from labkit.run.schema.answer import Answer, Next, Row
+from labkit.run.schema.events import NotExplained
 from labkit.run.store import Run
 
 _HELP = Next(
@@ -21,17 +22,19 @@ _HELP = Next(
     answer="When the primary lacks CPU and they bring their own.",
     command="labkit run cpu-budget",
 )
-_CAUSES = {
-    "visibility check": "It scans a table, and a replica checks each row where the primary trusts whole pages.",
-    "colder cache": "Fewer of its pages are in the replica's cache.",
-    "another plan": "It has another plan.",
-    "cannot tell": "EXPLAIN does not show why.",
-}
+
+
+def answer(run: Run) -> Answer:
+    """Of the first comparison in which the nodes differ, else of the first of all."""
+    found = _answer(run)
+    # Where many requests failed nothing else is said.
+    if not found.next and reasons.conflicts(run):
+        return found.changed(next=(reasons.why(run, replicas_lost=True).as_json(),))
+    return found
 
 
 @loads.if_answered
-def answer(run: Run) -> Answer:
-    """Of the first comparison in which the nodes differ, else of the first of all."""
+def _answer(run: Run) -> Answer:
     pair = _pair(run)
     if pair is None:
         return _one_arm(run)
@@ -46,7 +49,7 @@ def answer(run: Run) -> Answer:
     # The limit is one of throughput: it explains nothing about the latency of an open workload.
     explains = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limited = "Why no gain?" if explains else f"What limited {against}?"
-    explained = explanations(run)
+    asked = [loads.how_sure(first, "Did the replicas answer more?"), loads.limit(run, pair.against, limited)]
     return Answer(
         question=f"{does} {arm_in_prose(pair.arm).replace('the replicas', 'replicas')} {what} than {against}?",
         says=gain.says,
@@ -56,15 +59,12 @@ def answer(run: Run) -> Answer:
         rows=(*first, *(row for rows in others for row in rows)),
         sides=(arm_words(pair.against), arm),
         doubts=(*doubts.confounded(run), *doubts.of_the_load(run)),
-        next=(
-            loads.how_sure(first, "Did the replicas answer more?"),
-            loads.limit(run, pair.against, limited),
-            _why_slower(explained) or _HELP,
-        ),
+        next=_with_why(run, pair, [*first, *(row for rows in others for row in rows)], asked),
         notes=(
             *_connections(run, pair, metrics[0]),
             *_scripts(run),
-            *(f"EXPLAIN of {each.measured.statement}: {each}" for each in explained),
+            *(f"EXPLAIN of {each.measured.statement}: {each}" for each in reasons.explanations(run)),
+            *map(reasons.not_explained, run.events_of(NotExplained)),
             *_original(run, pair),
         ),
     )
@@ -76,14 +76,16 @@ def picture(run: Run) -> Chart | None:
     return Changes(found.rows, found.sides) if found.sides[0] else loads.rates(found.rows)
 
 
-def _why_slower(explained: list[Explanation]) -> Next | None:
-    """Of the statement that loses most time on a replica, if one is shown to lose any."""
-    slower = [each for each in explained if each.low > 1 and each.cause != "no difference" and each.is_ratio_known]
-    if not slower:
-        return None
-    worst = max(slower, key=lambda each: (each.ratio - 1) * min(each.measured.primary.took_ms))
-    said = f"{worst.measured.statement} takes {digits.rough(worst.ratio)} times as long there. {_CAUSES[worst.cause]}"
-    return Next(question="Why is a replica slower?", answer=said, section="Did the replicas answer more?")
+def _with_why(run: Run, pair: Comparison, rows: list[Row], asked: list[Next]) -> tuple[Next, ...]:
+    """Where a replica's arm differs from the primary's, the reason comes first: a terminal shows only that one."""
+    primaries = {node.name for node in run.record.nodes if node.role == "primary"}
+    is_alone = {block.arm: set(block.nodes) <= primaries for block in counted(run)}
+    shown = next((row.shows for row in rows if row.shows != "nothing"), None)
+    if shown and is_alone[pair.arm] != is_alone[pair.against] and (reasons.was_asked(run) or reasons.conflicts(run)):
+        replicas_lost = (shown == "worse") == is_alone[pair.against]
+        if replicas_lost or reasons.was_asked(run):
+            return reasons.why(run, replicas_lost=replicas_lost), *asked
+    return *asked, reasons.why(run, replicas_lost=True) if reasons.has_slower_replica(run) else _HELP
 
 
 def _pair(run: Run) -> Comparison | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from concurrent.futures import Executor
 
 from labkit.experiments import explaining
@@ -18,6 +19,7 @@ from labkit.lab.providers.declared import DECLARED
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.progress import waiting
 from labkit.run.schema import Cell
+from labkit.run.schema.events import NotExplained
 from labkit.run.store import Run
 from labkit.units import count
 
@@ -42,20 +44,34 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
             for r in range(p.rounds)
             for arm in in_round(r, p.measured)
         ]
+        watched = cluster.nodes if isinstance(reads.own, Scripted) else []
+        before = explaining.pages_so_far(watched)
         measure(reads, plan, p.repeat_disturbed)
+        pages = before, explaining.pages_so_far(watched)
         intervene(reads, plan, p)
-        _explain(reads, cluster, p)
+        _explain(reads, cluster, p, pages)
     return run
 
 
-def _explain(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> None:
-    """Where scripts went to a replica. Servers of others are spared it at a given rate, and with the short rounds."""
-    if not isinstance(reads.own, Scripted) or not (DECLARED[p.provider].owns or (p.interventions_s and not p.rate)):
+def _explain(
+    reads: ReadLoad, cluster: Cluster, p: ReadScaling, pages: tuple[explaining.Pages, explaining.Pages]
+) -> None:
+    """Where scripts went to a replica. Servers of others are spared it with the short rounds, and keep a given rate."""
+    run, owns = reads.run, DECLARED[p.provider].owns
+    primary, *_ = (cluster.node(node.name) for node in run.record.nodes if node.role == "primary")
+    replicas = {node.name: node for who in reads.serving.values() for node in who.nodes if node.name != primary.name}
+    if not isinstance(reads.own, Scripted) or not replicas:
         return
-    primary, *_ = (node.name for node in reads.run.record.nodes if node.role == "primary")
-    if replica := next((node for who in reads.serving.values() for node in who.nodes if node.name != primary), None):
-        with waiting("running EXPLAIN on the primary and on a replica", about_s=explaining.SECONDS):
-            explaining.note_statements(reads.run, reads.own, cluster.node(primary), replica, p.timeout_s)
+    replica, spared = explaining.slowest(run, list(replicas.values())), not (owns or p.interventions_s)
+    per_s = math.inf if owns else p.rate or math.inf
+    if spared:
+        run.note(NotExplained(why="it is not run on attached servers with `interventions_s=0`"))
+        explaining.note_servers(run, (primary, replica), pages, p.timeout_s, crowds=False)
+        return
+    with waiting("running EXPLAIN on the primary and on a replica", about_s=explaining.SECONDS):
+        explaining.note_statements(run, reads.own, primary, replica, p.timeout_s, per_s)
+        crowds = owns or not (p.rate or p.think_s)  # else the load may have left their CPU idle
+        explaining.note_servers(run, (primary, replica), pages, p.timeout_s, crowds=crowds)
 
 
 def arrivals_of(p: ReadScaling) -> Arrivals:

@@ -6,11 +6,13 @@ import pandas as pd
 
 from labkit import renamed
 from labkit.analysis import frames
-from labkit.analysis.answers.explained import Explanation, explanation, scans
+from labkit.analysis.answers.explained import scans
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import Words, instead
-from labkit.run.schema.events import Explained
+from labkit.experiments.read_scaling import reasons
+from labkit.experiments.read_scaling.reasons import explanations as explanations
+from labkit.run.schema.events import NotExplained
 from labkit.run.store import Run
 
 headline = frames.headline
@@ -19,19 +21,22 @@ differences = compare.arms
 validity = frames.validity
 
 
-def explanations(run: Run) -> list[Explanation]:
-    """Of the statements that the run has explained on both kinds of server; none unless its load was scripts."""
-    return [explanation(each) for each in run.events_of(Explained)]
-
-
 def explained(run: Run) -> pd.DataFrame:
-    """`explanations` to read, a row for each statement."""
-    rows = {}
+    """Why a replica takes another time: a row for each statement, and for what was seen of whole servers."""
+    rows = []
     for found in explanations(run):
-        sides = {"on the primary": found.measured.primary, "on the replica": found.measured.replica}
-        cells = {where: f"{scans(side)}; pages: {side.hit:,} hit, {side.read:,} read" for where, side in sides.items()}
-        rows[found.measured.statement] = cells | {"cause": found.cause, "evidence": str(found)}
-    return Words(pd.DataFrame.from_dict(rows, orient="index")) if rows else instead("EXPLAIN", "not recorded")
+        sides = {"primary": found.measured.primary, "replica": found.measured.replica}
+        plans = (
+            f"On the {role}: {scans(side)}, {side.hit:,} pages hit, {side.read:,} read." for role, side in sides.items()
+        )
+        rows.append((found.measured.statement, ", ".join((found.cause, *found.also)), f"{found} {' '.join(plans)}"))
+    for each in run.events_of(NotExplained):
+        cause = "replay conflicts" if each.is_conflict else "cannot tell"
+        rows.append((each.statement or "statements", cause, reasons.not_explained(each)))
+    rows += [("servers", each.cause, each.says) for each in (*reasons.conflicts(run), *reasons.of_servers(run))]
+    if not rows:
+        return instead("EXPLAIN", "not recorded: it is run for your own queries")
+    return Words([row[1:] for row in rows], index=[row[0] for row in rows], columns=["cause", "evidence"])
 
 
 renamed.names(__name__)

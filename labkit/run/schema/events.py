@@ -7,7 +7,7 @@ from typing import ClassVar
 from labkit.names import Policy
 from labkit.replication import Level
 from labkit.run.schema.base import Record
-from labkit.run.schema.explained import Executions
+from labkit.run.schema.explained import Executions, UnderLoad
 
 
 class Event(Record):
@@ -243,3 +243,21 @@ class Explained(Event):
     statement: str  # its script, with its line if that has several
     primary: Executions
     replica: Executions
+
+
+class NotExplained(Event):
+    """EXPLAIN gave no times of a statement, or was not run."""
+
+    kind: str = "not_explained"
+    statement: str = ""  # empty: of none
+    why: str
+    is_conflict: bool = False  # replay was in the way of every execution on the replica
+
+
+class ServersCompared(Event):
+    """The primary and the replica that was explained: their caches under the load, and their CPU after it."""
+
+    kind: str = "servers_compared"
+    primary: UnderLoad
+    replica: UnderLoad
+    sessions: int = 0  # that ran the control at once

@@ -26,11 +26,12 @@ _ENCODE = (
 _OF_SEVERAL = ("host", "port", "target_session_attrs", "load_balance_hosts")
 
 
-def connection_strings(environment: Mapping[str, str]) -> dict[str, str]:
+def connection_strings(environment: Mapping[str, str], *, pools: bool = False) -> dict[str, str]:
     """Node name -> connection string of one server.
 
     A string that names several hosts stands for each of them, also where a service of libpq's does
     (`postgresql://?service=prod`), and the address of a Patroni's REST API for its members.
+    With `pools`, one address may stand for several servers.
     Raises BadInput with everything that is wrong; never shows a password.
     """
     given = environment.get(VARIABLE, "").strip()
@@ -55,7 +56,7 @@ def connection_strings(environment: Mapping[str, str]) -> dict[str, str]:
     problems = [
         f"{name}: {problem}" for name, dsn in strings.items() if (problem := misread(dsn) or _of_place(str(dsn)))
     ]
-    if not problems:
+    if not problems and not pools:
         problems = _named_twice({name: str(dsn) for name, dsn in strings.items()})
     if problems:
         raise BadInput(problems, subject=VARIABLE)
