@@ -20,7 +20,7 @@ from labkit.experiments.read_consistency import findings
 from labkit.experiments.read_consistency.drive import read_consistency
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.lab import clusters, doctor
-from labkit.lab.cluster import sql
+from labkit.lab.cluster import sql, wal
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.failover import FailoverSteps, Policy, faults, ghosts, readback, rejoining
@@ -30,6 +30,7 @@ from labkit.lab.load.targets import Target
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.workloads.append_rows import AppendRows
+from labkit.lsn import lsn_text, parse_lsn
 from labkit.run.schema import ConsistencyBlock
 
 pytestmark = needs("postgres-19")
@@ -102,6 +103,28 @@ def test_a_wait_ends_when_its_time_is_up_and_when_the_replica_hangs(nineteen: Cl
         await links.close()
 
     asyncio.run(story())
+
+
+def test_a_token_is_reached_though_its_commit_has_filled_a_page_and_nothing_follows(nineteen: Cluster) -> None:
+    with nineteen.primary().session() as primary, nineteen.replicas()[0].session() as replica:
+        primary.execute("SET synchronous_commit = local")
+
+        def commit(size: int) -> int:
+            primary.execute("SELECT pg_logical_emit_message(true, '', repeat('x', %s))", [size])
+            ((lsn,),) = primary.execute("SELECT pg_current_wal_insert_lsn()::text")
+            return parse_lsn(lsn)
+
+        for _ in range(50):
+            before, at = commit(300), commit(300)
+            if (size := -at % wal.PAGE - (at - before) + 300) >= 300 and (
+                token := commit(size)
+            ) % wal.PAGE == wal.HEADER:
+                break
+        else:
+            pytest.fail("no commit ended where a page does")
+        wait = f"WAIT FOR LSN '{lsn_text(wal.written_to(token))}' WITH (TIMEOUT '10s')"
+        assert replica.execute(wait).fetchone() == ("success",)
+        assert wal.written_to(token) == token - wal.HEADER
 
 
 def test_attached_by_a_user_who_is_warned_at_every_login(

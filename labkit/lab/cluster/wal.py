@@ -15,6 +15,13 @@ def header_bytes(page: int, segment_bytes: int) -> int:
     return HEADER if page % segment_bytes else LONG_HEADER
 
 
+def written_to(insert_lsn: int) -> int:
+    """Where the last record ends, if the next one will begin at this LSN. After a full page that lies behind the next
+    page's header, where no replay comes until more is written. A segment's longer header is left as it is: without the
+    size of segments it cannot be told from the rest of a record."""
+    return insert_lsn - HEADER if insert_lsn % PAGE == HEADER else insert_lsn
+
+
 def is_segment(name: str) -> bool:
     return re.fullmatch("[0-9A-F]{24}", name) is not None
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import asyncpg
 
+from labkit.lab.cluster.wal import written_to
 from labkit.lab.load import records
 from labkit.lab.load.given_up import CANCEL_S
 from labkit.lab.load.packed_rows import PackedRows
@@ -146,7 +147,7 @@ class Session:
             self._memory.wrote(0)
             return
         _, position, _ = await self._ask(self._to_primary, lambda node: self.links.ask(node, registers.WRITTEN))
-        self._memory.wrote(position[0] if position else routing.UNKNOWN)
+        self._memory.wrote(written_to(position[0]) if position else routing.UNKNOWN)
 
     async def read(self, key: int) -> int | None:
         """The version that the policy's node shows; None if it gave no answer.
@@ -173,7 +174,7 @@ class Session:
         if self._carries_tokens and position and position[0]:
             if not on_primary:
                 self.links.came(node, position[0])
-            self._memory.read(node, position[0], on_primary=on_primary)
+            self._memory.read(node, written_to(position[0]), on_primary=on_primary)
         elif not self._carries_tokens:
             self._memory.read(node, 0, on_primary=on_primary)
         return version
