@@ -9,10 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, Protocol, runtime_checkable
-
-if TYPE_CHECKING:
-    from labkit.lab.cluster.sql import Connection
+from typing import Literal, Protocol, runtime_checkable
 
 StopMode = Literal["fast", "smart", "immediate"]
 KillScope = Literal["tree", "postmaster"]
@@ -166,17 +163,6 @@ class Repairable(Protocol):
 
     def clear(self) -> None:
         """Delete the data, so that a base backup can take its place. Raises ClusterError if the server runs."""
-        ...
-
-
-@runtime_checkable
-class Copyable(Protocol):
-    """A node whose PostgreSQL may have come without its tools, and that can be made a replica all the same."""
-
-    def has(self, program: str) -> bool: ...
-
-    def copy_from(self, primary: Connection, settings: Mapping[str, str]) -> None:
-        """Take a base backup, where there is no data, over an administrator's connection. Raises ClusterError."""
         ...
 
 

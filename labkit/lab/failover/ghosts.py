@@ -9,8 +9,9 @@ import numpy as np
 
 from labkit.errors import ClusterError
 from labkit.lab.cluster import sql
+from labkit.lab.cluster.copyable import Copyable
 from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Copyable, Isolatable, Repairable
+from labkit.lab.cluster.powers import Isolatable, Repairable
 from labkit.lab.failover import readback
 from labkit.lab.failover.offline_state import waldump
 from labkit.lab.failover.readback import Keys

@@ -17,8 +17,9 @@ from labkit import replication
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster import history, missed, sql, standstill, synchronize
 from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.copyable import Copyable
 from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Copyable, Isolatable, Repairable
+from labkit.lab.cluster.powers import Isolatable, Repairable
 from labkit.lab.failover import followers, note, offline_state, rules, strays
 from labkit.lab.failover.rules import SurveyedReplica
 from labkit.remedies import advice

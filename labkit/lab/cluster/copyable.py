@@ -1,0 +1,19 @@
+"""One more power of a node. It takes a connection, and those of powers.py must do without psycopg."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Protocol, runtime_checkable
+
+from labkit.lab.cluster.sql import Connection
+
+
+@runtime_checkable
+class Copyable(Protocol):
+    """A node whose PostgreSQL may have come without its tools, and that can be made a replica all the same."""
+
+    def has(self, program: str) -> bool: ...
+
+    def copy_from(self, primary: Connection, settings: Mapping[str, str]) -> None:
+        """Take a base backup, where there is no data, over an administrator's connection. Raises ClusterError."""
+        ...
