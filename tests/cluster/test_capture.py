@@ -224,6 +224,21 @@ def test_a_database_in_another_encoding_keeps_its_values(shop: Shop, tmp_path: P
     assert "of the database postgres" in labkit("", *alone, "--encoding", "WIN1251").output
 
 
+def test_logged_values_stay_together_and_a_scan_picks_its_value_once(shop: Shop, tmp_path: Path) -> None:
+    sql = "SELECT id FROM customers WHERE email = %s AND id = %s AND town = %s"
+    with shop.logged(tmp_path) as logs, psycopg.connect(shop.uri("app"), autocommit=True) as connection:
+        for row in shop.sql("SELECT email, id, town FROM customers LIMIT 60"):
+            connection.execute(sql, row)
+    capture(shop.uri("watcher"), tmp_path / "w", logs[0], "--most", 1)
+    shop.sql(RESET)
+    pgbench(tmp_path / "w", shop.uri("app"), 100, "-M", "prepared")
+    assert shop.sql("SELECT sum(calls), sum(rows) FROM pg_stat_statements WHERE query ~ 'town ='") == [(100, 100)]
+    statements = re.findall("(?m)^SELECT.*", (tmp_path / "w" / "01_select_customers.sql").read_text(encoding="utf-8"))
+    assert len(statements) == 4  # the planner sees each town
+    plan = shop.sql(f"EXPLAIN (GENERIC_PLAN) {statements[0].replace(':call', '$1')}")
+    assert not any("example.org" in str(line) for line in plan)
+
+
 def test_a_window_has_only_the_calls_within_it(shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shop.sell(2)
     monkeypatch.setattr("labkit.lab.capture.capturing.sleep", lambda _: shop.sell(1))

@@ -27,8 +27,7 @@ Use = Literal["equal", "from", "to", "array", "element", "stored", "step", "limi
 @dataclass(frozen=True)
 class ParameterUse:
     """A parameter is compared with a column (`equal`, `from`, `to`; `array` for `= ANY ($1)`, `element` for
-    `= ANY (ARRAY[$1])`), is `stored` in it or added to it (`step`); or it is a `limit`, an `offset`, or only `shown`.
-    """
+    one of a list), is `stored` in it or added to it (`step`); or it is a `limit`, an `offset`, or only `shown`."""
 
     use: Use
     column: KnownColumn | None = None
@@ -126,7 +125,7 @@ class ColumnFinder:
             is_inner = query and query.parent and not isinstance(query.parent, exp.Exists)
             return None if is_inner and not isinstance(parent, exp.Count) else ("shown", None)
         if isinstance(parent, exp.In) and node.arg_key == "expressions":
-            return self._beside("equal", parent.this)
+            return self._beside("element", parent.this)
         if isinstance(parent, exp.Between) and node.arg_key != "this":
             return self._beside("from" if node.arg_key == "low" else "to", parent.this)
         if isinstance(parent, exp.Any | exp.All):

@@ -1,7 +1,9 @@
 """The lines of a script that give a statement its values: those of the log, or those that ANALYZE has noted.
 
-pgbench's variables hold only numbers. So a list of values stands in the statement, as an array, and a variable picks
-one. The server reduces that to a constant or a parameter, and plans as it does for the application.
+pgbench's variables hold only numbers. Where a plan may depend on the value (a bound, a limit, one of a few values), the
+statement is written out for each, in branches of \\if. Where it hardly does (one of many keys, or what is stored), the
+statement has an array, and a variable picks from it. That is a subquery: a prepared scan would otherwise pick anew for
+each row, which takes ten times as long.
 """
 
 from __future__ import annotations
@@ -11,12 +13,14 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from random import Random
 from typing import Final
 
 from labkit.lab.capture import columns
 from labkit.lab.capture.columns import ColumnFinder, ParameterUse
 from labkit.lab.capture.server import Catalogue, KnownColumn
 from labkit.lab.capture.shapes import (
+    HOLE,
     NUMBER,
     SQUASHED,
     CountedStatement,
@@ -28,11 +32,14 @@ from labkit.lab.capture.shapes import (
     unquoted,
 )
 from labkit.lab.workloads.script.reading import AUTOMATIC
+from labkit.units import count
 
 MOST_BRANCHES: Final = 20
 """Every connection prepares each of them."""
 _MOST_VARIABLES: Final = 250  # pgbench -M prepared takes 255
 _LONGEST_LIST: Final = 10
+_BOUNDS: Final = 101  # as ANALYZE usually notes: a range has about a hundredth of the rows
+_WHOLE: Final = r"-?\d{1,18}"
 _DENSE: Final = 0.8
 """If a column has this share of all whole numbers between its least and its greatest, any of them may be drawn."""
 _HIGHEST: Final = {"smallint": 2**15 - 1, "integer": 2**31 - 1, "bigint": 2**62}
@@ -70,7 +77,7 @@ class ValueDrawer:
         self._tree = columns.parsed(sql)
         uses = ColumnFinder(catalogue).uses(self._tree) if self._tree else {}
         self._uses = {at: uses[number] for number, at in enumerate(self._holes, 1) if number in uses}
-        self._ranges: dict[KnownColumn, str] = {}
+        self._choices: list[list[str]] = []
         self._shape = self._without_conflicts(counted.shape)
 
     def drawn(self) -> DrawnStatement:
@@ -133,47 +140,58 @@ class ValueDrawer:
     # -- the log's values -------------------------------------------------------------------------------------
 
     def _from_log(self, samples: Sequence[tuple[str, ...]]) -> None:
-        """The values of one call stay together."""
+        """The values of one call stay together: calls that need the same constants share a branch."""
         fits = len(self._holes) <= _MOST_VARIABLES
         new = {at: key for at in self._holes if fits and (key := self._new_key(self._uses.get(at)))}
-        lists = {at: self._logged(at, [each[at] for each in samples]) for at in self._holes if at not in new}
-        if not lists:
-            self._drawn.lines.append(self._statement(samples[0], new))
-        elif fits and all(lists.values()):
-            call = self._variable("call", f"random(1, {len(samples)})")
-            picked = {at: _picked(*listed, call) for at, listed in lists.items() if listed}
-            self._drawn.lines.append(self._statement(samples[0], new | picked))
-        else:
-            step = len(samples) / min(len(samples), MOST_BRANCHES)
-            samples = [samples[int(step * number)] for number in range(min(len(samples), MOST_BRANCHES))]
-            call = self._variable("call", f"random(1, {len(samples)})")
-            for number, sample in enumerate(samples, 1):
-                branch = "if" if number == 1 else "elif"
-                self._drawn.lines += [f"\\{branch} {call} = {number}", self._statement(sample, new)]
-            self._drawn.lines.append("\\endif")
-        if lists:
-            self._drawn.remarks.append(f"It has the values of {len(samples):,} of these calls, chosen at random.")
+        holes = [at for at in self._holes if at not in new]
+        types = {at: type_ for at in holes if fits and (type_ := self._type(at, [each[at] for each in samples]))}
+        groups: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
+        for sample in Random(0).sample(samples, len(samples)):
+            written = tuple(sample[at] for at in holes if at not in types)
+            if written not in groups and len(groups) == MOST_BRANCHES:
+                break
+            groups.setdefault(written, []).append(sample)
+        kept = sum(map(len, groups.values()))
+        call = self._variable("call", f"random(1, {kept})") if holes else ""
+        branches, first = [], 1
+        for group in groups.values():
+            differ = {at: type_ for at, type_ in types.items() if any(each[at] != group[0][at] for each in group)}
+            picked = {
+                at: _picked([unquoted(each[at]) for each in group], type_, call, self._uses[at], first)
+                for at, type_ in differ.items()
+            }
+            first += len(group)
+            branches.append((f"{call} <= {first - 1}", self._statement(group[0], new | picked)))
+        self._branch(branches)
+        if holes:
+            self._drawn.remarks.append(f"It has the values of {kept:,} of these calls, chosen at random.")
 
-    def _logged(self, at: int, constants: Sequence[str]) -> tuple[list[str | None], str] | None:
-        """Values and their type; None if an array cannot stand in their place."""
-        use, values = self._uses.get(at), [unquoted(each) for each in constants]
-        if not use or any(value is None and each != "NULL" for value, each in zip(values, constants, strict=True)):
+    def _branch(self, branches: Sequence[tuple[str, str]]) -> None:
+        """Write the statements, each under its condition."""
+        if len(branches) == 1:
+            self._drawn.lines.append(branches[0][1])
+            return
+        for number, (condition, statement) in enumerate(branches):
+            self._drawn.lines += [f"\\{'elif' if number else 'if'} {condition}", statement]
+        self._drawn.lines.append("\\endif")
+
+    def _type(self, at: int, constants: Sequence[str]) -> str | None:
+        """That of an array which can stand in the place of these constants."""
+        use, written = self._uses.get(at), [each for each in constants if each != "NULL"]
+        values = [value for each in written if (value := unquoted(each)) is not None]
+        if not use or len(values) < len(written) or not _may_be_picked(use, len(set(values))):
             return None
-        written = [each for each in constants if each != "NULL"]
-        if all(re.fullmatch(r"-?\d{1,18}", each) for each in written):
-            return values, "integer" if all(abs(int(each)) < 2**31 for each in written) else "bigint"
+        if all(re.fullmatch(_WHOLE, each) for each in written):
+            return "integer" if all(abs(int(each)) < 2**31 for each in written) else "bigint"
         if all(re.fullmatch(f"-?{NUMBER}", each) for each in written):
-            return values, "numeric"
-        if use.use in ("limit", "offset"):
-            return values, "bigint"
+            return "numeric"
         if not use.column or use.is_cast or (use.use == "step" and use.column.category != "N"):
             return None
-        type_ = use.column.type + "[]" * (use.use == "array")
         # A client may send a fraction, or a bigint, where the column is an integer.
-        highest = _HIGHEST.get(type_)
-        if highest and not all(re.fullmatch(r"-?\d{1,18}", v) and abs(int(v)) <= highest for v in filter(None, values)):
+        highest = _HIGHEST.get(use.column.type)
+        if highest and not all(re.fullmatch(_WHOLE, each) and abs(int(each)) <= highest for each in values):
             return None
-        return values, type_
+        return use.column.type
 
     # -- the values of the statistics ---------------------------------------------------------------------------
 
@@ -193,7 +211,22 @@ class ValueDrawer:
         if any(constants[at] not in values for at in self._holes):
             raise Unusable(_NO_VALUE)
         self._shape = columns.with_casts(self._shape, self._holes)
-        self._drawn.lines.append(self._statement(constants, {at: values[constants[at]] for at in self._holes}))
+        statement = self._statement(constants, {at: values[constants[at]] for at in self._holes})
+        most = max(map(len, self._choices), default=1)
+        choice = self._variable("choice", f"random(1, {most})") if most > 1 else ""
+        parts = statement.split(HOLE)  # every other one is the number of a list of choices
+
+        def written(number: int) -> str:
+            chosen = [each[number % len(each)] for each in self._choices]
+            return "".join(chosen[int(part)] if at % 2 else part for at, part in enumerate(parts))
+
+        self._branch([(f"{choice} = {number + 1}", written(number)) for number in range(most)])
+
+    def _one_of(self, values: Sequence[str], column: KnownColumn) -> str:
+        """Stands for a value that each branch has as a constant."""
+        is_plain = column.category == "N" and all(re.fullmatch(NUMBER, each) for each in values)
+        self._choices.append([each if is_plain else harmless(quoted(each)) for each in values])
+        return f"{HOLE}{len(self._choices) - 1}{HOLE}"
 
     @property
     def _rows(self) -> int:
@@ -223,7 +256,7 @@ class ValueDrawer:
             return self._guess("1", f"What is added to {column}, or taken from it,")
         if use.use == "array":
             return f"ARRAY[{', '.join(self._value(ParameterUse('element', column)) for _ in range(self._length))}]"
-        if use.use == "element":  # pgbench -M prepared would make it a text
+        if use.use == "element":  # in an ARRAY a parameter would be a text, and a lone subquery in IN a join
             return f"{self._of_column(use, column)}::{column.type}"
         return self._new_key(use) or self._of_column(use, column)
 
@@ -238,23 +271,28 @@ class ValueDrawer:
         if column.category == "N" and all(re.fullmatch(f"-?{NUMBER}", each) for each in values):
             values = sorted(values, key=float)
         if use.use in ("from", "to"):
-            return self._bound(use, column, _spread(values, self._most + 1))
+            # Both ends of a range are neighbours, so that it is neither empty nor half of the table.
+            self._drawn.guesses.append(f"Its range of {column} is not known; the bounds are values of pg_stats.")
+            values = _spread(values, _BOUNDS)
+            ends = (values[:-1] if use.use == "from" else values[1:]) or values
+            return self._one_of(_spread(ends, min(self._most, MOST_BRANCHES)), column)
         if column.type in _HIGHEST and len(values) > 1:
             span = int(values[-1]) - int(values[0]) + 1
             may_miss = len(values) >= 100 and not (use.use == "stored" and column.refers)
             if len(values) == span or (may_miss and distinct >= _DENSE * span):
                 return self._variable(column.name, f"random({values[0]}, {values[-1]})")
         values = _spread(values, self._most)
-        self._drawn.remarks.append(f"{column}: {len(values):,} of about {max(distinct, len(values)):,.0f} values.")
+        self._drawn.remarks.append(f"{column}: {count(len(values), 'value')} from pg_stats.")
+        if len(values) == 1 or not _may_be_picked(use, len(values)):
+            # Those of a list begin at different places, or a branch would have one value several times.
+            turn = len(self._choices) % len(values) if use.use == "element" else 0
+            return self._one_of(values[turn:] + values[:turn], column)
         return _picked(values, column.type, self._variable(f"nth_{column.name}", f"random(1, {len(values)})"))
 
-    def _bound(self, use: ParameterUse, column: KnownColumn, values: list[str]) -> str:
-        """Both ends of a range are neighbours, so that it is neither empty nor half of the table."""
-        lower, upper = values[:-1] or values, values[1:] or values
-        if column not in self._ranges:
-            self._ranges[column] = self._variable(f"nth_{column.name}", f"random(1, {len(lower)})")
-        self._drawn.guesses.append(f"Its range of {column} is not known; the bounds are values of pg_stats.")
-        return _picked(lower if use.use == "from" else upper, column.type, self._ranges[column])
+
+def _may_be_picked(use: ParameterUse, distinct: int) -> bool:
+    """Whether the planner can do without the value."""
+    return use.use in ("stored", "step", "shown") or (use.use in ("equal", "element") and distinct > MOST_BRANCHES)
 
 
 def _spread(values: list[str], most: int) -> list[str]:
@@ -264,12 +302,15 @@ def _spread(values: list[str], most: int) -> list[str]:
     return [values[round(at * (len(values) - 1) / max(most - 1, 1))] for at in range(most)]
 
 
-def _picked(values: Sequence[str | None], type_: str, variable: str) -> str:
-    """SQL for the value of that number."""
-    array = harmless(quoted("{" + ",".join(map(_element, values)) + "}"))
+def _picked(
+    values: Sequence[str | None], type_: str, variable: str, use: ParameterUse | None = None, first: int = 1
+) -> str:
+    """SQL for the value of that number; they are numbered from `first`."""
+    bounds = f"[{first}:{first + len(values) - 1}]=" if first > 1 else ""
+    array = harmless(quoted(bounds + "{" + ",".join(map(_element, values)) + "}"))
     if type_.endswith("[]"):  # there are no arrays of arrays
-        return f"({array}::text[])[{variable}]::{type_}"
-    return f"({array}::{type_}[])[{variable}]"
+        return f"(SELECT ({array}::text[])[{variable}]::{type_})"
+    return f"(SELECT ({array}::{type_}[])[{variable}])" + (f"::{type_}" if use and use.use == "element" else "")
 
 
 def _element(value: str | None) -> str:
