@@ -1,0 +1,20 @@
+"""The examples of docs/pandas.md run as they are written."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+
+from labkit import paths
+
+
+def test_the_examples_give_what_the_page_says() -> None:
+    names: dict[str, Any] = {}
+    for code in re.findall(r"(?s)```python\n(.*?)```", (paths.docs() / "pandas.md").read_text(encoding="utf-8")):
+        exec(code, names)
+    assert len(names["objective"]) == len(names["run"].table())
+    assert 0 <= names["objective"]["min"].min() < names["objective"]["max"].max() <= 1
+    assert names["marked"]["slow"].mean() == pytest.approx(1, abs=0.1)
+    assert len(names["trend"]) == 2
