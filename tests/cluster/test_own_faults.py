@@ -156,7 +156,7 @@ def test_a_trial_that_breaks_off_is_repaired(
             drive(fault_command=command, repair_command=repair, trials=3, command_s=0.9 if command == "true" else 30)
     finally:
         signal.signal(signal.SIGINT, before)
-    assert (tmp_path / "mended").read_text() == f"1 {primary.port}\n"
+    assert (tmp_path / "mended").read_text() == f"0 {primary.port}\n"
     store = RunStore(paths.runs())
     assert "hunter2" not in str(store.open(store.ids("managed-failover")[-1]).record.problem)
     with primary.session() as connection:

@@ -51,7 +51,7 @@ class CommandedTrial:
         seen.go_on(p.before_s * (1 + random.Random(seen.seed).random()))
         if wait_whole(self._cluster, seen.replication, p.return_s) is not seen.old:
             raise ClusterError(f"{seen.old.name} is no longer the primary, though fault_command was not run yet")
-        notice(f"trial {seen.block + 1} of {p.trials}: fault_command, with {seen.old.name} as primary")
+        notice(f"trial {seen.block}: fault_command, with {seen.old.name} as primary")
         with contextlib.closing(ledger.LedgerTail(layout.ledger(seen.run.path, seen.block))) as tail:
             tail.fresh()
             seen.note_fault(seen.old, Signalled(time.monotonic_ns()))
@@ -71,7 +71,7 @@ class CommandedTrial:
             self.trouble = error
 
     def _variables(self) -> dict[str, str]:
-        return {"LABKIT_TRIAL": str(self._seen.block + 1), **about("LABKIT_OLD_PRIMARY", self._seen.old)}
+        return {"LABKIT_TRIAL": str(self._seen.block), **about("LABKIT_OLD_PRIMARY", self._seen.old)}
 
     def _let_it_last(self, tail: ledger.LedgerTail) -> None:
         """For `watch_s` if that is given. Else until the fault has shown, and writers have since been left in peace

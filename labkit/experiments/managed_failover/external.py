@@ -98,7 +98,7 @@ def _by_commands(seen: Observed, cluster: Cluster, bar: Progress) -> None:
         block = block.changed(back_ns=trial.back_ns, by_itself=by_itself)
     seen.run.note_block(block)
     outage = "no end of the outage seen" if block.rto_ms is None else f"no writes for {block.rto_ms / 1e3:.2f} s"
-    notice(f"trial {seen.block + 1}: {outage}; {block.new or 'no server'} is primary; {block.reason}")
+    notice(f"trial {seen.block}: {outage}; {block.new or 'no server'} is primary; {block.reason}")
     bar.update(seen.block + 1)
     if trial.trouble:
         raise trial.trouble

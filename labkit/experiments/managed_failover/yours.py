@@ -108,4 +108,4 @@ def _bar(trial: Any) -> Bar:
             Part(reach, later, _time(later), "sky"),
         ]
     lost = f"{count(trial.lost, 'row')} lost" * bool(trial.lost)
-    return Bar(f"trial {trial.block + 1}", trial.rto_ms, _time(trial.rto_ms), lost, parts=parts)
+    return Bar(f"trial {trial.block}", trial.rto_ms, _time(trial.rto_ms), lost, parts=parts)

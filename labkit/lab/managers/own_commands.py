@@ -81,7 +81,7 @@ class OwnCommand:
             if not (status := process.wait(self.deadline_s)):
                 return
             what = f"ended with exit status {status}" if status > 0 else f"was ended by signal {-status}"
-            helps = "if it is meant to fail, as ssh does when its host dies, append `|| true`"
+            helps = "correct it, or append `|| true` if it is meant to fail, as ssh is when its host dies"
         except subprocess.TimeoutExpired:
             what = f"did not end within {self.deadline_s:g} s, and was killed"
             helps = "raise command_s, or have the command end by itself"
