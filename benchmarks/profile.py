@@ -26,6 +26,11 @@ from labkit.lab.workloads.get_user import GetUserByNumber
 # What a line is for, by what it contains; the first match counts.
 KINDS = (
     ("slot.consume()", "receive (recv)"),
+    ("read(fd", "receive (recv)"),
+    ("write(fd", "send (send)"),
+    ("data.startswith(", "check the answer"),
+    ("next(requests)", "choose parameters"),
+    ("shape %", "choose parameters"),
     ("slot.send(", "send (send)"),
     ("slot.flush()", "send (send)"),
     ("in wait(", "wait for sockets (epoll)"),

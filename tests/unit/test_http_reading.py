@@ -30,7 +30,7 @@ class Wire:
     def ask(self, path: bytes) -> bytes:
         """What the service receives."""
         self.slot.sent_ns = time.monotonic_ns()
-        self.slot.send(b"", (path,), [], 1)
+        self.slot.send((path,))
         return self.served.recv(65536)
 
     def hear(self, data: bytes) -> None:

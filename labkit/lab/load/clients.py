@@ -15,12 +15,14 @@ from typing import TYPE_CHECKING, SupportsIndex
 from psycopg import OperationalError, pq
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from labkit.lab.load.arrivals import Open
 from labkit.lab.load.connections import NodePool, Slot
 from labkit.lab.load.polling import Poller
 from labkit.lab.load.postgres import Hosts
 from labkit.lab.load.spec import Clients, LoadSpec
 from labkit.lab.load.targets import Target
 from labkit.lab.load.through import StartTimes, ThroughSlot
+from labkit.lab.workloads.script.workload import Scripted
 
 if TYPE_CHECKING:
     from labkit.lab.load.transports import Protocol
@@ -36,7 +38,11 @@ _PASSES = {"read-write": ("read-write",), "prefer-standby": ("standby", "any")}
 def pools(spec: LoadSpec, protocol: Protocol, poller: Poller) -> list[NodePool]:
     """The connections of a load: some to each target, or its clients'. Raises BadInput."""
     if spec.clients is None:
-        return [NodePool(i, t.name, protocol.slots(t), poller) for i, t in enumerate(spec.targets)]
+        made = [NodePool(i, t.name, protocol.slots(t), poller) for i, t in enumerate(spec.targets)]
+        if isinstance(spec.workload, Scripted) and isinstance(spec.arrivals, Open):
+            for pool in made:  # pgbench uses all its connections too; one backend that is asked all the time is faster
+                pool.idle = _LongestFirst()
+        return made
     hosts: Hosts
     if spec.clients.through and spec.ledger is not None:
         hosts, servers = AnyHost([[spec.clients.through]], spec.clients.lifetime_s), StartTimes(spec.targets)

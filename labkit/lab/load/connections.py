@@ -50,13 +50,14 @@ class Refusal(NamedTuple):
 class Slot(ABC):
     """One place for a connection, and the request that it carries.
 
-    The five calls of a request are those of libpq's nonblocking interface, kept as attributes: looking up a bound
+    The five calls of a request follow libpq's nonblocking interface, and are kept as attributes: looking up a bound
     method is a measurable part of a request.
     """
 
     __slots__ = (
         "busy",
         "consume",
+        "direct",
         "fd",
         "flush",
         "get",
@@ -70,14 +71,17 @@ class Slot(ABC):
         "since_ns",
         "start_ns",
         "state",
+        "unread",
         "until_ns",
         "warning",
     )
 
-    consume: Callable[[], None]
+    consume: Callable[[], Any]
+    """Reads what has come. It may give the whole answer; if it gives None, `busy` and `get` tell."""
     busy: Callable[[], int]
     get: Callable[[], Any]
-    send: Callable[..., None]
+    send: Callable[[Any], int]
+    """Sends a request; 1 if some of it is left for `flush`."""
     flush: Callable[[], int]
     parameters: Sequence[Any]
 
@@ -95,9 +99,18 @@ class Slot(ABC):
         self.start_ns = self.sent_ns = self.since_ns = 0
         self.until_ns = sys.maxsize
         """When it is to take no more requests, on the monotonic clock."""
+        self.direct = False
+        """Whether the request under way was sent past libpq (wire.py)."""
+        self.unread = b""
+        """What has been taken from the socket for such a request, and is still to be judged."""
         self.result: Any = None
         self.warning = ""
         """What the server warned of while it answered the request; writers reset it."""
+
+    @property
+    def is_wired(self) -> bool:
+        """Whether its requests may go past libpq."""
+        return False
 
     @abstractmethod
     def begin(self) -> None:

@@ -1,4 +1,4 @@
-"""The load generator: one thread, nonblocking libpq, one event loop.
+"""The load generator: one thread, nonblocking connections, one event loop.
 
 Every user, connection and timer lives in this loop, so nothing is locked and a request costs little more than its
 two system calls. What one request does on its way: it is asked for (`start`), waits for a connection of the node that
@@ -26,18 +26,18 @@ from labkit.lab.load.connections import BROKEN, BUSY, IDLE, NodePool, Slot, Unse
 from labkit.lab.load.given_up import CANCEL_S
 from labkit.lab.load.ledger_entries import intents
 from labkit.lab.load.live import LiveWriter
-from labkit.lab.load.polling import OUT
-from labkit.lab.load.postgres import STATEMENT
+from labkit.lab.load.polling import OUT, ROUNDED_NS, punctual
 from labkit.lab.load.records import Recorder, recording
 from labkit.lab.load.route import RouteFile, chooser, timed
 from labkit.lab.load.spec import LoadSpec
+from labkit.lab.load.straight import Straight
 from labkit.lab.load.transports import protocol
 from labkit.run.schema import LoadFigures
 
 _TICK_NS = 10_000_000
 _LONG_NS = 5_000_000_000  # a deadline that 100 ms more do not change
 _STOPPING_NS, _SETTLING_NS = 400_000_000, 1_000_000_000  # for the last answers when told to stop: reads, writes
-_BINARY = 1
+_RIGHT = int(pq.ExecStatus.TUPLES_OK)
 
 
 def run_load(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> LoadFigures:
@@ -80,6 +80,7 @@ class LoadEngine:
 
     # -- the course of a load ---------------------------------------------------------------------------------
 
+    @punctual()
     def run(self, meet: Callable[[], int], is_to_stop: Callable[[], bool]) -> LoadFigures:
         open_all(self._pools, self._poller, self._by_fd)
         spec, self._is_to_stop = self._spec, is_to_stop
@@ -164,12 +165,14 @@ class LoadEngine:
         # Users ask again at once only in the plain closed workload; all else goes through _again.
         plain = not drain and isinstance(self._spec.arrivals, Closed) and not self._spec.arrivals.think_s
         plain = plain and not self._spec.arrivals.stages
+        if plain and any(slot.is_wired for slot in by_fd.values()):
+            wait = Straight(by_fd, pools, pick, self._parameters, check, recorder, epoch, send, self._dispatch).on(wait)
         now = clock()
         tick = now + _TICK_NS
         while now < until and not (drain and not self._unanswered) and (stopped or not self._stopped):
             moment = min(until, self._due or until, self._timers[0] if self._timers else until)
-            wake = min(tick, moment)
-            for fd, mask in wait(max(wake - now, 0) / 1e9, wake == moment):
+            exact = moment < tick + ROUNDED_NS  # else the wait for the tick might end after that moment
+            for fd, mask in wait(max((moment if exact else tick) - now, 0) / 1e9, exact):
                 slot = by_fd.get(fd)
                 if slot is None:
                     continue
@@ -180,24 +183,24 @@ class LoadEngine:
                 try:
                     if mask & OUT and not slot.flush():
                         pool.watch_writes(slot, False)
-                    slot.consume()
-                    busy, get = slot.busy, slot.get
-                    while not busy():
-                        got = get()
-                        if got is None:
-                            break
-                        if slot.result is None:
-                            slot.result = got
-                    else:
-                        continue
+                    result = slot.consume()
+                    if result is None:
+                        busy, get = slot.busy, slot.get
+                        while not busy():
+                            got = get()
+                            if got is None:
+                                break
+                            if slot.result is None:
+                                slot.result = got
+                        else:
+                            continue
+                        result, slot.result = slot.result, None
                 except BROKEN as error:
                     self._lose(slot, records.CONNECTION_LOST, str(error), clock())
                     continue
                 now = clock()
-                result, slot.result = slot.result, None
-                if (
-                    result is None or result.status > pq.ExecStatus.TUPLES_OK or not check(result, slot.parameters)
-                ) and self._refused(slot, result, now):
+                doubtful = result is None or result.status > _RIGHT or not check(result, slot.parameters)
+                if doubtful and self._refused(slot, result, now):
                     continue
                 if ledger is not None:
                     if slot.warning and self._refused(slot, result, now):
@@ -231,18 +234,16 @@ class LoadEngine:
                 self._housekeep(now, drain)
                 tick = now + _TICK_NS
 
-    def _send(self, slot: Slot, start: int, now: int) -> None:
-        slot.start_ns, slot.sent_ns = start, now
-        slot.state = BUSY
+    def _send(self, slot: Slot, start: int, now: int, drawn: Any = None) -> None:
+        slot.start_ns, slot.sent_ns, slot.state = start, now, BUSY
         if now > slot.until_ns:
             self._put_off(slot, start, now)
             return
-        slot.parameters = parameters = next(self._parameters)
+        slot.parameters = parameters = drawn or next(self._parameters)
         if self._ledger is not None:
             self._ledger.intend(slot, now)
         try:
-            slot.send(STATEMENT, parameters, [_BINARY] * len(parameters), _BINARY)
-            if slot.flush():
+            if slot.send(parameters):
                 slot.pool.watch_writes(slot, True)
         except Unsent:
             self._put_off(slot, start, now)
@@ -339,9 +340,7 @@ class LoadEngine:
         self._problems.setdefault(sqlstate, f"{self._names[slot.node]}: {text}")
         slot.state = IDLE
         slot.pool.idle.append(slot)
-        if self._ledger is not None:
-            self._ledger.ended(slot, now, outcome, sqlstate)
-        self._record(slot.start_ns, slot.sent_ns - slot.start_ns, now, slot.node, sqlstate, rows, outcome, slot.script)
+        self._ended(slot, now, sqlstate, rows, outcome)
         self._dispatch(slot.pool, now)
         return True
 
@@ -349,10 +348,12 @@ class LoadEngine:
         """The connection died, or is given up, under a request: whether a write took place is not known."""
         self._problems.setdefault(sqlstate, f"{self._names[slot.node]}: {text.strip()}")
         slot.pool.close(slot, self._by_fd)
-        outcome = records.UNKNOWN if self._spec.workload.writes else records.FAIL
+        self._ended(slot, now, sqlstate, 0, records.UNKNOWN if self._spec.workload.writes else records.FAIL)
+
+    def _ended(self, slot: Slot, now: int, sqlstate: str, rows: int, outcome: int) -> None:
         if self._ledger is not None:
             self._ledger.ended(slot, now, outcome, sqlstate)
-        self._record(slot.start_ns, slot.sent_ns - slot.start_ns, now, slot.node, sqlstate, 0, outcome, slot.script)
+        self._record(slot.start_ns, slot.sent_ns - slot.start_ns, now, slot.node, sqlstate, rows, outcome, slot.script)
 
     def _record(self, start: int, wait: int, now: int, node: int, sqlstate: str, *sent: int) -> None:
         """Record what was not answered rightly; `sent`: its rows, outcome and script, unless it never left."""

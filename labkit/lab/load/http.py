@@ -172,7 +172,7 @@ class HttpSlot(Slot):
 
     # -- a request, in libpq's words --------------------------------------------------------------------------
 
-    def _send(self, _statement: bytes, request: HttpRequest, _formats: list[int], _format: int) -> None:
+    def _send(self, request: HttpRequest) -> int:
         now = self.sent_ns
         if self._last or (now - self._used_ns > _RESTED_NS and not self.lives()):
             raise Unsent
@@ -190,6 +190,8 @@ class HttpSlot(Slot):
         self._used_ns = now
         if sent < len(data):
             self._rest = data[sent:]
+            return 1
+        return 0
 
     def _flush(self) -> int:
         """Send what did not fit into the socket's buffer; 1 if it still does not."""

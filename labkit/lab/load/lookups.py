@@ -6,6 +6,7 @@ value is a number picked at random from a range, they are drawn for many request
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
@@ -15,10 +16,12 @@ from psycopg import pq
 
 from labkit.lab.load import records
 from labkit.lab.load.connections import Refusal
+from labkit.lab.load.postgres import PostgresSlot
 from labkit.lab.load.script_slot import RIGHT, ScriptSlot
 from labkit.lab.load.script_steps import Ask, statement_name
+from labkit.lab.load.wire import Ready
 from labkit.lab.workloads.base import CHUNK
-from labkit.lab.workloads.script.commands import Script, Set, Statement, ValuesFrom
+from labkit.lab.workloads.script.commands import ExpectedRows, Script, Set, Statement, ValuesFrom
 from labkit.lab.workloads.script.constants import types_for
 from labkit.lab.workloads.script.evaluation import Evaluator
 from labkit.lab.workloads.script.values import ScriptError
@@ -41,10 +44,11 @@ class LookupSlot(ScriptSlot):
 
     __slots__ = ()
 
-    def _take_requests(self) -> None:
+    def _take_requests(self, pgconn: pq.abc.PGconn) -> None:
+        del pgconn
         self.send = self._send_one
 
-    def _send_one(self, _statement: bytes, _request: tuple[()], _formats: Sequence[int], _format: int) -> None:
+    def _send_one(self, _request: tuple[()]) -> int:
         self._course = course = self.next_course()
         self.script = course.number + 1
         steps, at = course.steps, 0
@@ -55,6 +59,7 @@ class LookupSlot(ScriptSlot):
         except ScriptError as error:
             self._refused = Refusal(records.SCRIPT, f"{course.place(at)}: {error}")
             self.sleep(0)
+        return self.flush()
 
     def refusal(self, result: pq.abc.PGresult | None, now: int) -> Refusal | None:
         del now
@@ -76,9 +81,21 @@ class DrawnSlot(LookupSlot):
 
     __slots__ = ()
 
-    def _send_one(self, _statement: bytes, request: Request, _formats: Sequence[int], _format: int) -> None:  # type: ignore[override]
-        asked, values, self.script = request
-        self.send_prepared(asked.name, values, None, asked.result_format)
+    def _take_requests(self, pgconn: pq.abc.PGconn) -> None:
+        PostgresSlot._take_requests(self, pgconn)
+
+    def _connect(self, conninfo: str) -> None:
+        self._brief = True
+        super()._connect(conninfo)
+
+
+def made_ready(some: list[Request]) -> list[Ready]:
+    """Requests as connections take them."""
+    by_script: dict[Ask, list[Sequence[bytes] | None]] = {}
+    for asked, values, _ in some:
+        by_script.setdefault(asked, []).append(values)
+    message = {asked: iter(asked.prepared.messages(values)) for asked, values in by_script.items()}
+    return [(asked, values, script, asked.prepared, next(message[asked]), b"") for asked, values, script in some]
 
 
 @dataclass(frozen=True)
@@ -97,6 +114,9 @@ class Drawn:
         script = self.workload.scripts[number]
         at, (statement,) = len(script.steps) - 1, script.statements
         asked = Ask(statement, statement_name(number, at), 0, in_pipeline=False, script=script.name)
+        # What is written is libpq's business, and it finds a value in every row faster.
+        if self.workload.writes or not all(isinstance(each, ExpectedRows) for each in statement.expects):
+            asked.prepared.pause = sys.maxsize
         while not statement.variables:
             yield asked, None, number + 1
         while True:

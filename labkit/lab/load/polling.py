@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import select
+import sys
 import time
+from collections.abc import Iterator
 from typing import Protocol
 
 IN, OUT = 1, 4
 """The masks of both epoll and poll (POSIX leaves them open; Linux, macOS and the BSDs agree)."""
 
+ROUNDED_NS = 1_000_000
+"""By so much a wait that is not exact may be longer."""
+
 _NAP_S = 0.00005
+_SET_TIMERSLACK, _GET_TIMERSLACK = 29, 30
 
 
 class Poller(Protocol):
@@ -35,7 +43,8 @@ class Epoll:
     def wait(self, timeout_s: float, exact: bool = False) -> list[tuple[int, int]]:
         if exact and timeout_s > 0:
             # epoll_wait counts in whole milliseconds; select on the epoll itself wakes on the microsecond.
-            select.select([self._epoll], (), (), timeout_s)
+            if not select.select([self._epoll], (), (), timeout_s)[0]:
+                return []
             timeout_s = 0
         return self._epoll.poll(timeout_s)
 
@@ -58,6 +67,22 @@ class Poll:
 
     def close(self) -> None:
         """Nothing to close: poll has no descriptor of its own."""
+
+
+@contextlib.contextmanager
+def punctual() -> Iterator[None]:
+    """Meanwhile Linux wakes this thread on time. Else it takes 50 µs more, which count as latency of what was due."""
+    if sys.platform != "linux":
+        yield
+        return
+    prctl = ctypes.CDLL(None).prctl
+    prctl.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
+    slack_ns = prctl(_GET_TIMERSLACK, 0, 0, 0, 0)
+    prctl(_SET_TIMERSLACK, 1, 0, 0, 0)
+    try:
+        yield
+    finally:
+        prctl(_SET_TIMERSLACK, max(slack_ns, 0), 0, 0, 0)
 
 
 def poller() -> Poller:

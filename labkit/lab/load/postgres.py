@@ -1,17 +1,19 @@
 """PostgreSQL's protocol for the load generator: one prepared statement on nonblocking connections.
 
 Built on `psycopg.pq`, the thin layer over libpq: a request costs no more than libpq's own work, the system calls
-and a few function calls.
+and a few function calls. Short reads cost less than that: wire.py.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import sys
 import time
-from collections.abc import Callable
-from typing import ClassVar
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, ClassVar
 
+import numpy as np
 from psycopg import OperationalError, pq
 
 from labkit.lab.load import records
@@ -19,9 +21,11 @@ from labkit.lab.load.connections import BROKEN, Refusal, Slot
 from labkit.lab.load.given_up import GivenUp, is_under_way
 from labkit.lab.load.polling import IN, OUT, Poller, poller
 from labkit.lab.load.spec import Target
-from labkit.lab.workloads.base import Workload
+from labkit.lab.load.wire import PreparedStatement, Ready, Wire, ahead, is_in_the_clear
+from labkit.lab.workloads.base import Keys, Parameters, Workload, keys_of
 
 STATEMENT = b"labkit"
+BINARY = 1
 _MOST_OPEN = 2
 """Connections of one slot to one host: its own, and one that was given up and is about to end."""
 
@@ -30,8 +34,20 @@ class Postgres:
     """A load of statements."""
 
     def __init__(self, workload: Workload) -> None:
-        self._workload = workload
-        self.requests, self.checker = workload.requests, workload.checker
+        self._workload, self._keys = workload, keys_of(workload)
+        self._prepared = PreparedStatement(STATEMENT, [BINARY] * len(workload.types), BINARY)
+
+    def requests(self, rng: np.random.Generator) -> Iterator[Sequence[Any]]:
+        requests, keys = self._workload.requests(rng), self._keys
+        return requests if keys is None else ahead(requests, lambda some: self._made(some, keys))
+
+    def _made(self, some: list[Parameters], keys: Keys) -> Iterable[Ready]:
+        prepared = self._prepared
+        return zip(some, some, itertools.repeat(0), itertools.repeat(prepared), prepared.messages(some), keys(some))
+
+    def checker(self) -> Callable[[Any, Any], bool]:
+        check = self._workload.checker()
+        return check if self._keys is None else lambda answer, request: check(answer, request[0])
 
     def slots(self, target: Target, hosts: Hosts | None = None) -> list[Slot]:
         there = hosts or Hosts(target.conninfo)
@@ -73,14 +89,30 @@ class PostgresSlot(Slot):
     Whenever it is opened, it tries its hosts until one serves as it should.
     """
 
-    __slots__ = ("_conninfo", "_given_up", "_hosts", "_left", "_pgconn", "_problems", "_statement", "_step", "_types")
+    __slots__ = (
+        "_brief",
+        "_clear",
+        "_conninfo",
+        "_given_up",
+        "_hosts",
+        "_left",
+        "_pgconn",
+        "_problems",
+        "_statement",
+        "_step",
+        "_types",
+        "_wire",
+    )
 
     at_once: ClassVar[int] = 8
 
     def __init__(self, hosts: Hosts, workload: Workload) -> None:
         super().__init__()
         self._hosts, self._statement, self._types = hosts, workload.statement.encode(), workload.types
+        self._brief = keys_of(workload) is not None
+        """Whether its requests are `Ready`, and may go past libpq."""
         self._pgconn: pq.abc.PGconn | None = None
+        self._wire: Wire | None = None
         self._step: Callable[[], int]
         self._left: list[tuple[int | None, str]] = []
         self._problems: list[str] = []
@@ -123,7 +155,7 @@ class PostgresSlot(Slot):
         self._given_up = [each for each in self._given_up if each.is_alive()]
         if sum(each.conninfo == conninfo for each in self._given_up) >= _MOST_OPEN:
             raise OperationalError("the server has not ended the statements that were given up and cancelled")
-        self._conninfo = conninfo
+        self._conninfo, self._clear = conninfo, False
         self._pgconn = pgconn = pq.PGconn.connect_start(conninfo.encode())
         if pgconn.status == pq.ConnStatus.BAD:
             raise OperationalError(_said(pgconn))
@@ -141,7 +173,7 @@ class PostgresSlot(Slot):
             return OUT if step == pq.PollingStatus.WRITING else IN
         self._pgconn.nonblocking = 1
         self.consume, self.busy, self.get = self._pgconn.consume_input, self._pgconn.is_busy, self._pgconn.get_result
-        self.send, self.flush = self._pgconn.send_query_prepared, self._pgconn.flush
+        self.flush = self._pgconn.flush
         if self._hosts.question is None:
             return self._prepare()
         self._step = self._told
@@ -162,10 +194,41 @@ class PostgresSlot(Slot):
         return IN | OUT if self.flush() else IN
 
     def _prepared(self) -> int:
+        if self._brief and not self._clear:
+            self._clear = is_in_the_clear(self.fileno())
         mask, _ = self._answered(pq.ExecStatus.COMMAND_OK)
-        return mask
+        return mask or self._prepare_more() or self._opened()
+
+    def _prepare_more(self) -> int:
+        return 0
+
+    def _opened(self) -> int:
+        assert self._pgconn is not None
+        self._take_requests(self._pgconn)
+        if self._clear:
+            self._wire = Wire(self, self._pgconn)
+            self.send, self.consume = self._wire.send, self._wire.consume
+        return 0
+
+    def _take_requests(self, pgconn: pq.abc.PGconn) -> None:
+        send_prepared, flush = pgconn.send_query_prepared, pgconn.flush
+
+        def send(parameters: Parameters) -> int:
+            send_prepared(STATEMENT, parameters, [BINARY] * len(parameters), BINARY)
+            return flush()
+
+        def send_ready(request: Ready) -> int:
+            _, values, self.script, statement, _, _ = request
+            send_prepared(statement.name, values, statement.formats, statement.result_format)
+            return flush()
+
+        self.send = send_ready if self._brief else send
 
     # ----------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_wired(self) -> bool:
+        return self._wire is not None
 
     def fileno(self) -> int:
         assert self._pgconn is not None
@@ -185,7 +248,9 @@ class PostgresSlot(Slot):
         if result.status <= pq.ExecStatus.TUPLES_OK:
             if self.warning:
                 return Refusal(records.WARNED, self.warning, result.ntuples, records.UNKNOWN)
-            return Refusal(records.WRONG_ANSWER, repr(self.parameters), result.ntuples)
+            return Refusal(
+                records.WRONG_ANSWER, repr(self.parameters[0] if self._brief else self.parameters), result.ntuples
+            )
         sqlstate = (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").decode() or records.CONNECTION_LOST
         severity = result.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED)
         # Without the detail, which may quote a row.
@@ -195,6 +260,10 @@ class PostgresSlot(Slot):
 
     def finish(self) -> None:
         pgconn, self._pgconn = self._pgconn, None
+        wire, self._wire = self._wire, None
+        if wire is not None:
+            with contextlib.suppress(*BROKEN):
+                wire.hand_back()  # libpq cancels only what it knows of
         if pgconn is not None and is_under_way(pgconn):
             self._given_up.append(GivenUp(pgconn, self._conninfo))
         elif pgconn is not None:

@@ -123,23 +123,25 @@ class ScriptSlot(PostgresSlot):
         self._unprepared = list(self._statements)
         super()._connect(conninfo)
 
-    def _prepared(self) -> int:
-        if mask := super()._prepared():
-            return mask
+    def _prepare_more(self) -> int:
         assert self._pgconn is not None
-        if self._unprepared:
-            name, sql, *types = self._unprepared.pop(0)
-            if name is None:
-                self._pgconn.send_query(sql)
-            else:
-                self._pgconn.send_prepare(name, sql, types)
-            return IN | OUT if self.flush() else IN
+        if not self._unprepared:
+            return 0
+        name, sql, *types = self._unprepared.pop(0)
+        if name is None:
+            self._pgconn.send_query(sql)
+        else:
+            self._pgconn.send_prepare(name, sql, types)
+        return IN | OUT if self.flush() else IN
+
+    def _opened(self) -> int:
+        assert self._pgconn is not None
         self._open, self.send_prepared = self._pgconn, self._pgconn.send_query_prepared
         self.send_unprepared = self._pgconn.send_query_params
-        self._take_requests()
-        return 0
+        return super()._opened()
 
-    def _take_requests(self) -> None:
+    def _take_requests(self, pgconn: pq.abc.PGconn) -> None:
+        del pgconn
         self.send, self.consume, self.get = self._run, self._news, _NOTHING_MORE
 
     def lives(self) -> bool:
@@ -150,7 +152,7 @@ class ScriptSlot(PostgresSlot):
 
     # -- what the engine calls --------------------------------------------------------------------------------
 
-    def _run(self, _statement: bytes, _request: tuple[()], _formats: Sequence[int], _format: int) -> None:
+    def _run(self, _request: tuple[()]) -> int:
         self._course = course = self.next_course()
         self.script = course.number + 1
         self._at = self._answer.ntuples = self._answer.status = 0
@@ -159,6 +161,7 @@ class ScriptSlot(PostgresSlot):
         self._go_on()
         if self.result is not None:
             self.sleep(0)  # nothing was sent, so no answer will bring the engine back
+        return 0
 
     def _news(self) -> None:
         """Read what has come, and go on with the script."""

@@ -10,6 +10,7 @@ from typing import Final, Protocol
 
 from psycopg import pq
 
+from labkit.lab.load.wire import PreparedStatement
 from labkit.lab.workloads.script.commands import Comparison, ExpectedRows, Jump, Pipeline, Script, Set, Sleep, Statement
 from labkit.lab.workloads.script.constants import types_for
 from labkit.lab.workloads.script.evaluation import Evaluated, Evaluator, Variables
@@ -113,6 +114,7 @@ class Ask:
         "_types",
         "is_plain",
         "name",
+        "prepared",
         "result_format",
         "where",
     )
@@ -126,6 +128,7 @@ class Ask:
         self.is_plain = not statement.expects and statement.into is None
         """Whether every answer other than an error counts as right."""
         self._columns: dict[str, int] = {}
+        self.prepared = PreparedStatement(name, None, self.result_format)
 
     def take(self, client: Client) -> int:
         parameters = None

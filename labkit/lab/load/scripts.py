@@ -15,6 +15,7 @@ from labkit.lab.load.postgres import Hosts
 from labkit.lab.load.script_slot import Alarms, First, ScriptSlot
 from labkit.lab.load.script_steps import ScriptSteps, statement_name
 from labkit.lab.load.targets import Target
+from labkit.lab.load.wire import ahead
 from labkit.lab.workloads.script.commands import Statement
 from labkit.lab.workloads.script.workload import Scripted
 
@@ -65,7 +66,7 @@ class Scripts:
         """Endless requests. Which script it is depends on the connection, as replicas are not asked to write; but for
         lookups whose values are drawn, which all connections are sent alike."""
         if self._drawn:
-            return self._drawn.requests(rng)
+            return ahead(self._drawn.requests(rng), lookups.made_ready)
         made = courses(self._workload, Random(int(rng.integers(2**62))))
         for name, slots in self._slots.items():
             next_course = map(made.__getitem__, self._workload.chosen(rng, name)).__next__

@@ -17,7 +17,7 @@ from psycopg import pq
 
 from labkit.lab.load import records
 from labkit.lab.load.connections import Refusal
-from labkit.lab.load.postgres import Hosts, PostgresSlot
+from labkit.lab.load.postgres import BINARY, Hosts, PostgresSlot
 from labkit.lab.load.targets import Target
 from labkit.lab.workloads.base import Workload
 
@@ -111,9 +111,10 @@ class ThroughSlot(PostgresSlot):
         self.send, self.get = self._send_whole, self._get
         return 0
 
-    def _send_whole(self, _name: bytes, values: Sequence[Any], formats: Sequence[int], result_format: int) -> None:
+    def _send_whole(self, values: Sequence[Any]) -> int:
         assert self._pgconn is not None
-        self._pgconn.send_query_params(self._statement, values, self._types, formats, result_format)
+        self._pgconn.send_query_params(self._statement, values, self._types, [BINARY] * len(values), BINARY)
+        return self.flush()
 
     def _get(self) -> pq.abc.PGresult | None:
         assert self._pgconn is not None

@@ -22,6 +22,7 @@ Rng: TypeAlias = "np.random.Generator"
 Result: TypeAlias = "pq.abc.PGresult"
 Parameters = list[bytes]
 Check = Callable[[Result, Parameters], bool]
+Keys = Callable[[list[Parameters]], list[bytes]]
 
 
 @dataclass
@@ -66,6 +67,15 @@ class Workload(Protocol):
     def checker(self) -> Check:
         """A function that says whether an answer (binary format) to these parameters is right."""
         ...
+
+
+def keys_of(workload: Workload) -> Keys | None:
+    """Its method `keys`, which a read has if a right answer is any one row that begins with a known value: it gives
+    these values, all of one length, for some requests. Its checker may then use `ntuples` and `get_value` only.
+
+    It is not inherited, since a subclass may check more.
+    """
+    return getattr(workload, "keys", None) if "keys" in vars(type(workload)) else None
 
 
 class HttpAnswer:

@@ -34,6 +34,9 @@ class GetUser(base.Read):
 
         return right
 
+    def keys(self, requests: list[base.Parameters]) -> list[bytes]:
+        return [user for (user,) in requests]
+
     def http_requests(self, rng: base.Rng) -> Iterator[base.HttpRequest]:
         """Endless requests, each with the user's number."""
         ids, width = self.data.ids, len(_PATH + _UUID)
@@ -97,6 +100,10 @@ class GetUserByNumber(base.Read):
             return result.ntuples == 1 and result.get_value(0, 0) == ids[i : i + 16]
 
         return right
+
+    def keys(self, requests: list[base.Parameters]) -> list[bytes]:
+        ids = self.data.ids
+        return [ids[(at := 16 * int(number)) : at + 16] for (number,) in requests]
 
 
 OFFERED = GetUser

@@ -105,7 +105,7 @@ class Queries:
         slot.next_course = self._courses.next[kind]
         try:
             async with asyncio.timeout(self._nodes.timeout_s):
-                slot.send(b"", (), (), 0)
+                slot.send(())
                 while slot.busy() or slot.wakes_ns:
                     await self._wait(slot, IN | OUT if slot.flush() else IN)
                     slot.consume()

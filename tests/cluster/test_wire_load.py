@@ -1,0 +1,209 @@
+"""Short reads go past libpq. Whatever else a server does is recorded as if libpq had done all the work."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import select
+import socket
+import threading
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pandas as pd
+import pytest
+from fix_load import DATA, a_spec, drive
+from fix_programs import needs
+from psycopg import pq
+from psycopg.conninfo import make_conninfo
+
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import Node
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.load import postgres, records, wire
+from labkit.lab.load.arrivals import Arrivals, Closed, Open
+from labkit.lab.load.spec import LoadSpec, Target
+from labkit.lab.routing.balancers import balancer
+from labkit.lab.workloads.get_user import GetUser
+from labkit.lab.workloads.script.reading import read
+from labkit.lab.workloads.script.workload import Scripted
+from labkit.run.schema import LoadFigures
+
+REQUESTS = 300
+ODD = r"""
+CREATE FUNCTION odd(n int) RETURNS SETOF bytea LANGUAGE plpgsql AS $$ BEGIN
+  CASE n
+    WHEN 1 THEN RAISE division_by_zero;
+    WHEN 2 THEN RAISE NOTICE 'hello';
+    WHEN 3 THEN PERFORM pg_notify('news', 'hello');
+    WHEN 4 THEN PERFORM set_config('application_name', md5(random()::text), false);
+    WHEN 5 THEN RETURN QUERY SELECT ''::bytea FROM generate_series(1, 99);
+    WHEN 6 THEN RETURN NEXT repeat('x', 100000)::bytea;
+    WHEN 7 THEN RETURN;
+    WHEN 8 THEN PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(5);
+    WHEN 9 THEN PERFORM pg_sleep(60);
+    ELSE NULL;
+  END CASE;
+  RETURN NEXT '\x430000000d53454c4543542031005a0000000549';  -- the end of an answer
+END $$"""
+
+
+@pytest.fixture(scope="module")
+def odd(cluster: Cluster) -> Iterator[Node]:
+    with cluster.primary().session() as connection:
+        connection.execute(ODD)
+    yield cluster.primary()
+    with cluster.primary().session() as connection:
+        connection.execute("DROP FUNCTION odd")
+
+
+@pytest.fixture(autouse=True)
+def handed_back(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Gets an entry whenever libpq has to catch up. Every request tries to go past it."""
+    seen, stand_in = [], wire._stand_in
+    monkeypatch.setattr(wire, "_PAUSE", 0)
+    monkeypatch.setattr(wire, "_stand_in", lambda fd: seen.append(fd) or stand_in(fd))
+    return seen
+
+
+def asking(conninfo: str, first: int, last: int, when: Arrivals, folder: Path) -> LoadSpec:
+    script = read(f"\\set n random({first}, {last})\nSELECT odd(:n);\n-- expect rows>0\n", "odd.sql")
+    script = replace(script, steps=(script.steps[0], replace(script.steps[1], binary=True)))
+    load = Scripted("odd", (script,), (1,), first=("LISTEN news",))
+    return a_spec(load, [Target("pg1", conninfo, 1)], when, folder, duration_s=60, timeout_s=30)
+
+
+def first_requests(spec: LoadSpec, count: int) -> tuple[LoadFigures, pd.DataFrame]:
+    """Run it until so many requests have been recorded."""
+    stop, pack, number = spec.part.parent.parent.with_suffix(".stop"), records.Recorder.pack_into, itertools.count(1)
+
+    def counting(*fields: object) -> None:
+        pack(*fields)
+        if next(number) == count:
+            stop.touch()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(records.Recorder, "pack_into", staticmethod(counting))
+        result, ops = drive(replace(spec, stop_file=stop))
+    assert len(ops) >= count
+    return result, ops[:count]
+
+
+def by_libpq(spec: LoadSpec, count: int) -> tuple[LoadFigures, pd.DataFrame]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(postgres, "is_in_the_clear", lambda _: False)
+        return first_requests(replace(spec, part=spec.part.parents[2] / "libpq" / "ops" / "part.parquet"), count)
+
+
+def endings(ops: pd.DataFrame) -> list[tuple[str, str, int]]:
+    return list(zip(ops["outcome"], ops["sqlstate"], ops["rows"], strict=True))
+
+
+@pytest.mark.parametrize("when", [Closed(3), Open(1000)], ids=["closed", "open"])
+def test_errors_notices_and_large_answers_end_as_with_libpq(
+    odd: Node, tmp_path: Path, handed_back: list[int], when: Arrivals
+) -> None:
+    spec = asking(odd.conninfo("app"), -5, 7, when, tmp_path / "run")
+    expected, by_it = by_libpq(spec, REQUESTS)
+    assert not handed_back
+    result, ops = first_requests(spec, REQUESTS)
+    assert endings(ops) == endings(by_it)
+    assert set(ops["sqlstate"]) == {"", "22012", records.WRONG_ANSWER}
+    assert all(result.problems[state] == expected.problems[state] for state in ("22012", records.WRONG_ANSWER))
+    assert set(ops["rows"]) == {0, 1, 2, 100}
+    assert REQUESTS / 3 < len(handed_back) < 0.65 * result.requests  # 6 kinds of 13
+
+
+def test_a_backend_that_dies_under_a_request_is_named_as_libpq_does(odd: Node, tmp_path: Path) -> None:
+    spec = asking(odd.conninfo("app"), 7, 8, Closed(1), tmp_path / "run")
+    (_, by_it), (result, ops) = by_libpq(spec, 8), first_requests(spec, 8)
+    assert endings(ops) == endings(by_it)
+    assert "administrator command" in result.problems[records.CONNECTION_LOST]
+
+
+def test_a_read_that_is_given_up_is_cancelled(odd: Node, tmp_path: Path, handed_back: list[int]) -> None:
+    spec = replace(asking(odd.conninfo("app"), 9, 9, Closed(1), tmp_path / "run"), timeout_s=0.3, duration_s=0.1)
+    result, _ = drive(spec)
+    assert result.sqlstates.keys() == {records.DEADLINE}
+    assert handed_back
+    with odd.session() as connection:
+        sleeping = "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+        wait_until(lambda: not connection.execute(sleeping).rowcount, 20, "the statement to be cancelled")
+
+
+@contextlib.contextmanager
+def in_pieces(node: Node) -> Iterator[str]:
+    """The way to a server for one connection, on which each answer is cut one byte later than the one before."""
+
+    def relay() -> None:
+        client, _ = listener.accept()
+        with client, socket.create_connection((node.host, node.port)) as server, contextlib.suppress(OSError):
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            cuts = itertools.count()
+            while ready := select.select([client, server], [], [], 30)[0]:
+                if not (data := ready[0].recv(1 << 16)):
+                    return
+                if ready[0] is client:
+                    server.sendall(data)
+                    continue
+                cut = next(cuts) % len(data)
+                client.sendall(data[:cut])
+                select.select([client], [], [], 0.001)  # it may read the first piece, and must send nothing
+                client.sendall(data[cut:])
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(30)
+        (thread := threading.Thread(target=relay, daemon=True)).start()
+        yield make_conninfo(node.conninfo("app"), host="127.0.0.1", port=listener.getsockname()[1])
+        thread.join(30)
+
+
+def test_an_answer_may_be_cut_anywhere(odd: Node, tmp_path: Path, handed_back: list[int]) -> None:
+    with in_pieces(odd) as conninfo:
+        result, ops = first_requests(asking(conninfo, 0, 0, Closed(1), tmp_path / "run"), REQUESTS)
+    assert (result.sqlstates, set(ops["rows"])) == ({}, {1})
+    assert handed_back
+
+
+def test_another_users_row_is_wrong_after_many_right_ones(load: LoadSpec, handed_back: list[int]) -> None:
+    class Mistaken(GetUser):
+        statement = (
+            "SELECT CASE WHEN $1 < 'f0000000-0000-0000-0000-000000000000'::uuid THEN $1 ELSE gen_random_uuid() END"
+        )
+        keys = GetUser.keys
+
+    result, ops = first_requests(replace(load, workload=Mistaken(DATA), duration_s=60), 2000)
+    assert result.sqlstates.keys() == {records.WRONG_ANSWER}
+    assert (ops["outcome"] != "ok").mean() == pytest.approx(1 / 16, abs=0.025)
+    assert not handed_back
+
+
+def test_a_script_at_a_rate_uses_all_its_connections_as_pgbench_does(odd: Node, tmp_path: Path) -> None:
+    script = read("SELECT FROM generate_series(1, :client_id);", "own.sql", {"client_id": 0})
+    spec = a_spec(
+        Scripted("own", (script,), (1,)), [Target("pg1", odd.conninfo("app"), 8)], Open(100), tmp_path / "run"
+    )
+    _, ops = first_requests(replace(spec, duration_s=60), 20)
+    assert set(ops["rows"]) == set(range(8))
+
+
+@needs("pgbouncer")
+def test_through_pgbouncer_all_is_answered(load: LoadSpec, seeded: Cluster, tmp_path: Path) -> None:
+    with balancer("pgbouncer").start(seeded, tmp_path, "session") as running:
+        result, ops = first_requests(replace(load, targets=(Target("pool", running.read(), 4),), duration_s=60), 1000)
+    assert (result.sqlstates, set(ops["rows"])) == ({}, {1})
+
+
+@pytest.mark.parametrize("formats", [None, [1, 1]])
+def test_a_request_has_the_bytes_that_libpq_sends(odd: Node, formats: list[int] | None) -> None:
+    statement = wire.PreparedStatement(b"100%b", formats, 1)
+    requests = [[b"%" * 37, b""], [b"a", b"%b"]] if formats else [None, [b"1"], [b"12", b"3", b"4"]]
+    for some in [requests, *([each] for each in requests)]:
+        for values, message in zip(some, statement.messages(some), strict=True):
+            pgconn = pq.PGconn.connect(odd.conninfo("app").encode())
+            with wire._stand_in(pgconn.socket) as server:
+                pgconn.send_query_prepared(statement.name, values, formats, 1)
+                assert server.recv(4096) == message
+            pgconn.finish()
+    assert statement.messages([[b"x" * 2000, b""]]) == [b""]
