@@ -1,6 +1,6 @@
-"""One client under test, in a process of its own: `python -m benchmarks.contenders NAME`, its job on standard input.
+"""One client under test, in a process of its own: `python -m benchmarks.contenders NAME`, its jobs on standard input.
 
-The job is JSON. It holds a password, and a command line can be read by every user of the machine.
+A job is a line of JSON. It holds a password, and a command line can be read by every user of the machine.
 
 Every contender sends the same query with the same random user numbers through the same number of connections, checks
 that one row came back, and counts only requests that were answered in the measured seconds. Prints JSON:
@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 WARMUP_S = 1.0
+PERCENTILES = (50, 95, 99)
 
 
 @dataclass(frozen=True)
@@ -28,12 +29,16 @@ class Job:
     """What to do: users send requests through connections during the warm-up and then for `seconds`."""
 
     conninfo: str
-    statement: str  # with $1
-    rows: int
+    statement: str  # with $1; or a script
+    rows: int  # for a script: the scale
     seed: int
     users: int
     connections: int
     seconds: float
+    checkout: str = ""
+    """The folder of another version of labkit, to be measured in the place of this one."""
+    rate: float = 0.0
+    """For a script: requests a second; 0: as many as are answered."""
 
 
 class Meter:
@@ -95,6 +100,54 @@ def labkit(job: Job) -> dict[str, float]:
         "cpu_s": result.generator_cpu_percent / 100 * seconds,
         "bytes_per_request": size / result.requests,
     }
+
+
+def labkit_script(job: Job) -> dict[str, float]:
+    """labkit on a script, with the percentiles of what it recorded, and how many requests it sent in all."""
+    from labkit.lab.load.arrivals import Closed, Open
+    from labkit.lab.load.engine import run_load
+    from labkit.lab.load.spec import LoadSpec, Target
+    from labkit.lab.providers.attach.node import AttachedNode
+    from labkit.lab.workloads.script import asking
+    from labkit.lab.workloads.script.reading import read
+    from labkit.lab.workloads.script.workload import Scripted
+    from labkit.run.parts import Tables
+
+    variables = {"scale": job.rows, "random_seed": 1, "default_seed": 1}
+    asked = asking.ask([read(job.statement, "script")], [AttachedNode("pg1", job.conninfo)], variables, 30.0)
+    with tempfile.TemporaryDirectory() as folder:
+        result = run_load(
+            LoadSpec(
+                workload=Scripted("script", asked.scripts, (1,), tuple(variables.items()), writing=asked.writes),
+                targets=(Target("pg1", job.conninfo, job.connections),),
+                arrivals=Open(job.rate) if job.rate else Closed(job.users),
+                duration_s=job.seconds,
+                warmup_s=WARMUP_S,
+                timeout_s=30,
+                seed=random.randrange(2**31),
+                part=Path(folder) / "ops" / "part.parquet",
+                epoch_ns=time.monotonic_ns(),
+            )
+        )
+        if result.sqlstates:
+            raise SystemExit(f"requests failed: {result.problems}")
+        ops = Tables(Path(folder)).table("ops")
+    done = ops["start_ns"] + ops["latency_ns"]
+    inside = ops[(done >= result.warm_until_ns) & (done < result.to_ns)]
+    seconds = (result.to_ns - result.warm_until_ns) / 1e9
+    found = {"seconds": seconds, "cpu_s": result.generator_cpu_percent / 100 * seconds, "sent": result.requests}
+    return found | latencies(inside["latency_ns"].to_numpy() / 1e6, inside["wait_ns"].to_numpy() / 1e6)
+
+
+def latencies(latency_ms: Any, late_ms: Any) -> dict[str, float]:
+    """Of the requests in the measured seconds; `late_ms`: how long after it was due each was sent."""
+    import numpy as np
+
+    if not len(latency_ms):
+        raise SystemExit("no request was answered in the measured seconds")
+    percentiles = {f"p{p}_ms": float(np.percentile(latency_ms, p)) for p in PERCENTILES}
+    percentiles["mean_ms"] = float(np.mean(latency_ms))
+    return {"requests": len(latency_ms), "late_ms": float(np.median(late_ms)), **percentiles}
 
 
 def _asynchronous(job: Job, ask: Callable[[Meter, random.Random], Awaitable[None]], meter: Meter) -> Awaitable[Any]:
@@ -227,7 +280,11 @@ def locust_users(job: Job) -> dict[str, float]:
     return let_users_ask(Reader, job.users, meter)
 
 
-CONTENDERS = {f.__name__: f for f in (labkit, asyncpg_pool, psycopg_pool, locust_users)}
+CONTENDERS = {f.__name__: f for f in (labkit, labkit_script, asyncpg_pool, psycopg_pool, locust_users)}
 
 if __name__ == "__main__":
-    print(json.dumps(CONTENDERS[sys.argv[1]](Job(**json.load(sys.stdin)))))
+    for line in sys.stdin:
+        given = Job(**json.loads(line))
+        if given.checkout:
+            sys.path.insert(0, given.checkout)
+        print(json.dumps(CONTENDERS[sys.argv[1]](given)), flush=True)

@@ -6,11 +6,12 @@ in a process of its own. Prints a table of medians and ranges; writes JSON and a
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import tempfile
-from collections.abc import Sequence
-from dataclasses import asdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import click
@@ -27,36 +28,69 @@ from labkit.lab.workloads.get_user import GetUserByNumber
 
 LABELS = {
     "labkit": "labkit",
+    "before": "labkit before",
     "pgbench": "pgbench -M prepared -j 1",
     "asyncpg_pool": "asyncpg pool, uvloop",
     "psycopg_pool": "psycopg AsyncConnectionPool, uvloop",
     "locust_users": "Locust, psycopg users",
 }
+_OTHERS = list(LABELS)[2:]
 
-
-_PG = {"host": "PGHOST", "port": "PGPORT", "user": "PGUSER", "password": "PGPASSWORD", "dbname": "PGDATABASE"}
+BEFORE = click.option(
+    "--before",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True),
+    callback=lambda _context, _option, folder: _checkout(folder),
+    help="a checkout of another version of labkit, which takes turns too",
+)
+_PG = {"dbname": "PGDATABASE"} | {
+    keyword: f"PG{keyword.upper()}" for keyword in ("host", "port", "user", "password", "sslmode")
+}
 """Keyword of a connection string -> the environment variable that libpq takes it from."""
+
+
+def _checkout(folder: str | None) -> str:
+    if folder and not (Path(folder) / "labkit" / "__init__.py").exists():  # this version would be measured twice
+        raise click.BadParameter(f"{folder} has no package labkit")
+    return folder or ""
+
+
+def run_pgbench(job: Job, binaries: str, script: str, *options: object) -> tuple[str, float]:
+    """What pgbench says of a script, and its CPU without that of starting and logging in, as for the others."""
+    known = psycopg.conninfo.conninfo_to_dict(job.conninfo)
+    # Every user can read a command line.
+    server = {variable: str(known[name]) for name, variable in _PG.items() if name in known}
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder) / "script.sql"
+        file.write_text(script, encoding="utf-8")
+        words = [Path(binaries) / "pgbench", "-n", "-M", "prepared", "-j", 1, "-c", job.connections, "-f", file]
+        words += ["-D", f"scale={job.rows}"]
+        _, starting_s = rounds.program([*words, "-t", 1], server)
+        said, cpu_s = rounds.program([*words, *options], server)
+    return said, cpu_s - starting_s
 
 
 def pgbench(job: Job, cluster: Cluster) -> Found:
     """pgbench on the same statement; its users are its connections."""
-    with tempfile.TemporaryDirectory() as folder:
-        script = Path(folder) / "get-user.sql"
-        script.write_text(
-            f"\\set number random(0, {job.rows - 1})\n{job.statement.replace('$1', ':number')};\n", encoding="utf-8"
-        )
-        known = psycopg.conninfo.conninfo_to_dict(job.conninfo)
-        words = [Path(cluster.binaries) / "pgbench", "-n", "-M", "prepared", "-j", 1, "-c", job.connections]
-        words += ["-T", round(job.seconds + WARMUP_S), "-f", script]
-        # Every user can read a command line.
-        server = {variable: str(known[name]) for name, variable in _PG.items() if name in known}
-        said, cpu_s = rounds.program(words, server)
+    script = f"\\set number random(0, {job.rows - 1})\n{job.statement.replace('$1', ':number')};\n"
+    said, cpu_s = run_pgbench(job, cluster.binaries, script, "-T", round(job.seconds + WARMUP_S))
     rate = re.search(r"tps = ([\d.]+)", said)
     count = re.search(r"number of transactions actually processed: (\d+)", said)
     if not rate or not count:
         raise click.ClickException(f"pgbench failed: {said}")
     requests = int(count.group(1))
     return {"requests": requests, "seconds": requests / float(rate.group(1)), "cpu_s": cpu_s}
+
+
+@contextlib.contextmanager
+def versions(contender: str, before: str) -> Iterator[dict[str, Callable[[Job], Found]]]:
+    """What runs a job with this labkit, and with the one `before` if there is one."""
+    with contextlib.ExitStack() as processes:
+
+        def started(checkout: str) -> Callable[[Job], Found]:
+            run = processes.enter_context(rounds.kept_process("benchmarks.contenders", contender))
+            return lambda job: run(asdict(replace(job, checkout=checkout)))
+
+        yield {"labkit": started("")} | ({"before": started(before)} if before else {})
 
 
 def contender(name: str, job: Job, cluster: Cluster) -> Found:
@@ -68,12 +102,12 @@ def contender(name: str, job: Job, cluster: Cluster) -> Found:
 def table(measured: Sequence[Round]) -> str:
     """Throughput and CPU of every contender, and how many times its throughput labkit's is."""
     rate, cost = (rounds.figures(measured, of) for of in (rounds.per_second, rounds.cpu_us))
-    ratio = rounds.labkit_is_times(measured, rounds.per_second)
-    lines = ["| client | requests/s | client CPU per request | labkit's throughput is |", "|---|---:|---:|---:|"]
-    lines += [
-        f"| {LABELS[name]} | {shown(rate[name])} | {shown(cost[name], 1, ' µs')} | {shown(ratio[name], 2, ' ×')} |"
-        for name in rate
-    ]
+    faster, dearer = (rounds.labkit_is_times(measured, of) for of in (rounds.per_second, rounds.cpu_us))
+    lines = ["| client | requests/s | client CPU per request | labkit's throughput is | labkit's CPU is |"]
+    lines += ["|---|---:|---:|---:|---:|"]
+    for name in rate:
+        cells = shown(rate[name]), shown(cost[name], 1, " µs"), *(shown(r[name], 2, " ×") for r in (faster, dearer))
+        lines.append(f"| {LABELS[name]} | {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
@@ -83,13 +117,16 @@ def table(measured: Sequence[Round]) -> str:
 @click.option("--users", default=1000, show_default=True, help="virtual users of all but pgbench")
 @click.option("--connections", default=32, show_default=True)
 @click.option("--rows", default=1_000_000, show_default=True, help="users in the table")
-@click.option("--only", multiple=True, type=click.Choice(list(LABELS)), help="labkit and these (default: all)")
+@click.option("--only", multiple=True, type=click.Choice(["labkit", *_OTHERS]), help="labkit and these (default: all)")
 @click.option("--out", type=click.Path(path_type=Path), help="folder for bench.json and bench.svg")
-def main(count: int, seconds: float, users: int, connections: int, rows: int, only: tuple[str, ...], out: Path) -> None:
+@BEFORE
+def main(
+    count: int, seconds: float, users: int, connections: int, rows: int, only: tuple[str, ...], out: Path, before: str
+) -> None:
     """Benchmark the load generators against one embedded server."""
     if psycopg.pq.__impl__ == "python":
         raise click.ClickException("this would measure psycopg's pure Python pq; install psycopg[binary]")
-    names = ["labkit", *(name for name in LABELS if name != "labkit" and (not only or name in only))]
+    names = ["labkit", *(["before"] if before else []), *(name for name in _OTHERS if not only or name in only)]
     out = out or paths.data() / "bench"
     out.mkdir(parents=True, exist_ok=True)
     provider = providers.provider("embedded")
@@ -99,7 +136,10 @@ def main(count: int, seconds: float, users: int, connections: int, rows: int, on
         dataset.seed(cluster, spec)
         statement = GetUserByNumber(spec).statement
         job = Job(cluster.primary().conninfo("app"), statement, rows, spec.seed, users, connections, seconds)
-        measured = rounds.interleaved(names, count, lambda name: contender(name, job, cluster))
+        with versions("labkit", before) as own:
+            measured = rounds.interleaved(
+                names, count, lambda name: own[name](job) if name in own else contender(name, job, cluster)
+            )
     finally:
         provider.down("bench")
     facts = rounds.facts() | {"postgresql": cluster.version, "users": users, "connections": connections}

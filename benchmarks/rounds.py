@@ -6,12 +6,13 @@ contender of the same round: the machine's mood is then the same for both.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import statistics
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -58,6 +59,23 @@ def in_a_process(module: str, name: str, job: Mapping[str, Any], seconds: float)
         raise click.ClickException(f"{name} failed:\n{done.stderr[-2000:]}")
     result: Found = json.loads(done.stdout.splitlines()[-1])
     return result
+
+
+@contextlib.contextmanager
+def kept_process(module: str, name: str) -> Iterator[Callable[[Mapping[str, Any]], Found]]:
+    """As `in_a_process`, for a contender that takes one job after the other: short rounds are not spent on imports."""
+    words = [sys.executable, "-m", module, name]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+
+        def run(job: Mapping[str, Any]) -> Found:
+            assert process.stdout is not None
+            print(json.dumps(job), file=process.stdin, flush=True)
+            if not (said := process.stdout.readline()):
+                raise click.ClickException(f"{name} failed")
+            result: Found = json.loads(said)
+            return result
+
+        yield run
 
 
 def program(words: Sequence[object], variables: Mapping[str, str] | None = None) -> tuple[str, float]:
