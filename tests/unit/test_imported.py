@@ -104,6 +104,15 @@ def test_a_recording_that_drifts_is_cut_and_gets_wider_ranges_everywhere() -> No
         assert labkit.compare(*alone)["relative_high"]["p50_ms"] > 0
 
 
+def test_one_narrow_difference_among_many_figures_may_be_chance() -> None:
+    factors = {"a": [1, 1, 1, 1], "b": [1.04, 1.06, 1.08, 1.12], "c": [0.99, 1.01, 0.98, 1.02], "d": [1, 1.01, 0.99, 1]}
+    rounds = {
+        side: pd.concat(table(5 * by, begins=n, seconds=0.3, side=side, round=n) for n, by in enumerate(each))
+        for side, each in factors.items()
+    }
+    assert labkit.from_requests(pd.concat(rounds.values())).answer.says.startswith("Perhaps: 7 % higher median latency")
+
+
 def test_widened_ranges_hold_where_plain_ones_do_not() -> None:
     held = pieces.held(pieces.NOISES["10 s"], recordings=60)
     assert held["ratio of p50, not widened"] < 88

@@ -15,6 +15,7 @@ from labkit.run.schema.answer import Row
 
 _TITLES = {
     "requests/s": "Requests per second",
+    "mean, ms": "Mean latency, ms",
     "p50, ms": "Median latency, ms",
     "p99, ms": "Latency of the slowest 1 % (p99), ms",
 }

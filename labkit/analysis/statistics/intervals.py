@@ -199,6 +199,12 @@ def widened(limits: Limits, factor: float) -> Limits:
     return middle, middle * (low / middle) ** factor, middle * (high / middle) ** factor
 
 
+def wider_for(intervals: int, values: int) -> float:
+    """How many times as wide Student's interval over so many values is if it shares its 5 % with others (Dunn)."""
+    alone, shared = scipy.special.stdtrit(values - 1, [_UPPER, 1 - (1 - _UPPER) / intervals])
+    return float(shared / alone)
+
+
 def _logarithm(values: npt.ArrayLike) -> Vector:
     known = np.asarray(values, dtype=np.float64)
     return np.log(np.where(known > 0, known, np.nan))

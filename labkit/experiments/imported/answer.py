@@ -45,8 +45,10 @@ def _answer(run: Run) -> Answer:
     paced = all(block.paced for block in every)
     says, adds, short = _differences(rows, first, paced=paced) if others else _alone(run)
     rounds = len({block.round for block in every})
-    # What is shown comes first, then the mean goes: it says the least.
-    kept = sorted(rows, key=lambda row: (row.shows == "nothing", row.measure == _MEAN))[: changes.MOST_ROWS]
+    # Where rows are too many, what is shown stays, then the median; the mean goes first.
+    kept = sorted(rows, key=lambda row: (row.shows == "nothing", row.measure == _MEAN, row.measure != _P50))[
+        : changes.MOST_ROWS
+    ]
     return Answer(
         question=f"Does {others[0] if len(others) == 1 else 'a side'} differ from {first}?"
         if others
@@ -107,8 +109,8 @@ def _alone(run: Run) -> Said:
     rate = f"{digits.figure(float(loads['requests_per_s'].sum()))} requests a second"
     if loads["p99_ms"].isna().all():
         return "No request succeeded.", "", "no request succeeded"
-    p50, p99 = (digits.span(loads[name].dropna(), digits.duration) for name in ("p50_ms", "p99_ms"))
-    adds = f"Half of the answers took up to {p50}, and 99 % up to {p99}{', by workload' * (len(loads) > 1)}."
+    p50, p99 = (digits.duration(loads[name].max()) for name in ("p50_ms", "p99_ms"))
+    adds = f"Half of the answers took up to {p50}, and 99 % up to {p99}{', in every workload' * (len(loads) > 1)}."
     return f"{rate}.", adds, f"{rate}, p99 {p99}"
 
 
@@ -135,14 +137,23 @@ def _differences(rows: Sequence[Row], first: str, *, paced: bool) -> Said:
         if tail := next((row for row in ranged if row.measure == _P99 and row.shows != "nothing"), None):
             return f"No difference shown {where}.", f"But it has {_moved(tail)}.", f"only {_moved(tail)}"
         return says, adds, short
-    best = moved[0]
-    more = [row for row in (*moved[1:], *(row for row in ranged if row.measure == _P99)) if row.label == best.label]
-    second = next((row for row in more if row.shows != "nothing"), None)
+    best = next((row for row in moved if _stands_out(row, among=len(deciding))), None)
+    if best is None:
+        chance = f"That may be chance, as {len(deciding)} figures were compared."
+        return f"Perhaps: {_moved(moved[0])}.", chance, f"perhaps {_moved(moved[0])}"
+    more = [row for row in (*moved, *(row for row in ranged if row.measure == _P99)) if row.label == best.label]
+    second = next((row for row in more if row.shows != "nothing" and row is not best), None)
     return (
         f"Yes: {_moved(best)}.",
         f"It also has {_moved(second, named=False)}." if second else "",
         f"{_moved(best)} against {first}",
     )
+
+
+def _stands_out(row: Row, among: int) -> bool:
+    """Whether its range excludes no change also when the 5 % risk of error is divided among so many rows."""
+    middle, high = math.log1p(row.change or 0), math.log1p(row.high or 0)
+    return abs(middle) > (high - middle) * intervals.wider_for(among, len(row.rounds))
 
 
 def _moved(row: Row, *, named: bool = True) -> str:

@@ -15,7 +15,7 @@ from labkit.distribution import __version__
 from labkit.errors import BadInput
 from labkit.experiments.imported import cutting
 from labkit.experiments.imported.cutting import Rounds, Stretch
-from labkit.experiments.imported.recording import SECOND_NS, UNKNOWN_NS, Recording, check_size, too_long
+from labkit.experiments.imported.recording import ONLY_SIDE, SECOND_NS, UNKNOWN_NS, Recording, check_size, too_long
 from labkit.run import layout
 from labkit.run.schema import DROPPED, IMPORTED, Comparison, Difference, ImportedBlock
 from labkit.run.store import Run, RunStore
@@ -110,13 +110,15 @@ def _pause(side: str, recording: Recording) -> list[str]:
     least = max(_PAUSE * gaps.sum(), _PAUSE_GAPS * gaps.sum() / max(len(gaps), 1), SECOND_NS)
     if not len(gaps) or gaps.max() <= least:
         return []
-    return [f"No request of {side} ended for {math.floor(gaps.max() / SECOND_NS):,} s: that counts as measured time"]
+    of = "" if side == ONLY_SIDE else f" of {side}"
+    return [f"No request{of} ended for {math.floor(gaps.max() / SECOND_NS):,} s: that counts as measured time"]
 
 
 def _block(number: int, stretch: Stretch, zero_ns: int, pause: list[str]) -> ImportedBlock:
     rows, of = stretch.rows, stretch.of
     failed = rows[rows["state"] != ""].groupby("state", observed=True)["error"]
     states = {str(state): int(n) for state, n in failed.size().items()}
+    where = of.files[0] if len(of.files) == 1 else stretch.side
     return ImportedBlock(
         block=number,
         workload=stretch.workload,
@@ -129,7 +131,7 @@ def _block(number: int, stretch: Stretch, zero_ns: int, pause: list[str]) -> Imp
         measured=len(rows) - states.get(DROPPED, 0),
         dropped=states.get(DROPPED, 0),
         sqlstates=states,
-        problems={str(state): f"{stretch.side}: {words:.200}" for state, words in failed.first().items() if words},
+        problems={str(state): f"{where}: {words:.200}" for state, words in failed.first().items() if words},
         files=list(of.files),
         cut=stretch.cut,
         widened_by=stretch.widened_by,

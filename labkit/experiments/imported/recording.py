@@ -13,7 +13,7 @@ from labkit.wording import printable
 
 SECOND_NS = 1_000_000_000
 UNKNOWN_NS = -1
-MOST_REQUESTS = 20_000_000
+MOST_REQUESTS = 10_000_000
 WHOLE = "all"
 """The workload of requests that are not told apart."""
 ONLY_SIDE = "measured"

@@ -167,7 +167,7 @@ class _Columns:
 
     def outcomes(self) -> npt.NDArray[np.bool_]:
         if "ok" not in self.found:
-            return self._zeros == 0
+            return np.ones(len(self._zeros), bool)
         codes, words = pd.factorize(self.found["ok"], use_na_sentinel=False)
         meant = [_OUTCOMES.get(str(word).strip().lower()) for word in words]
         self._refuse("ok", np.array([each is None for each in meant])[codes], "which is neither true nor false")
