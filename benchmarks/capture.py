@@ -17,6 +17,7 @@ from pathlib import Path
 import click
 
 from benchmarks.shop import MIX, Shop, open_shop, pgbench
+from labkit import interrupts
 from labkit.units import MIB
 
 BOUND = 0.02
@@ -97,7 +98,7 @@ def main(programs: tuple[Path, ...], hundreds: int, log_mib: int) -> None:
                 pgbench(folder / name, shop.uri("app"), 100 * hundreds)
                 errors.append(_arrived(shop, f"pgbench runs {name}"))
                 given = {"provider": "attach", "workload": folder / name, "setup": "none", "arms": "primary-only"}
-                given |= {"vus": 2, "duration_s": 4, "rounds": 2, "interventions_s": 0}
+                given |= {"vus": 2, "duration_s": 4, "rounds": 2, "interventions_s": 0, "seed": len(errors)}
                 words = [word for key, value in given.items() for word in ("-p", f"{key}={value}")]
                 _labkit(folder, shop.uri("app"), "run", "read-scaling", "--no-report", *words)
                 errors.append(_arrived(shop, f"labkit runs {name}"))
@@ -107,4 +108,5 @@ def main(programs: tuple[Path, ...], hundreds: int, log_mib: int) -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with interrupts.sigterm():  # the server is stopped then too
+        main()

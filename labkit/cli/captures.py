@@ -48,6 +48,7 @@ def capture_command(
     The scripts hold values of your tables or of your log. Only you may read the folder.
     """
     from labkit.lab.capture import capturing  # with sqlglot
+    from labkit.lab.workloads.script.mix import WEIGHTS
 
     request = capturing.CaptureRequest(output, logs, seconds, database, encoding, most, values)
     servers = request.servers()
@@ -61,7 +62,7 @@ def capture_command(
         ending = ["Nothing was written. No server is named, so none would be asked."]
     else:
         capturing.write(found, output)
-        ending = [*_next_steps(found, output, capturing.LEFT_OUT, capturing.WEIGHTS)]
+        ending = [*_next_steps(found, output, capturing.LEFT_OUT, WEIGHTS)]
     whole = dataclasses.asdict(found) | {"folder": None if dry_run else str(output)}
     for script in whole["scripts"]:
         del script["text"]  # its values belong in the folder alone
