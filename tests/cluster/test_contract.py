@@ -196,10 +196,10 @@ def test_200_mb_written_are_200_mb_sampled(each_cluster: Cluster) -> None:
             now_ns = time.monotonic_ns()
             before = _when(control, lambda usage, since=now_ns: (usage.read_at_ns or since) >= since).written_bytes
         assert before is not None
-        # A line of 999 characters and its end, 200,000 times; dd does not return before the disk has them.
+        # 200,000 lines of 1,000 bytes. Each block goes to disk at once: what the kernel flushes counts for no container.
         connection.execute(
             "COPY (SELECT repeat('x', 999) FROM generate_series(1, 200000))"
-            f" TO PROGRAM 'dd bs=1M iflag=fullblock conv=fsync of={row[0]} 2>/dev/null'"
+            f" TO PROGRAM 'dd bs=1M iflag=fullblock oflag=dsync of={row[0]} 2>/dev/null'"
         )
         after = _when(control, lambda usage: usage.written_bytes - before > 195 * 10**6)
         connection.execute(f"COPY (SELECT) TO PROGRAM 'rm {row[0]}'")
