@@ -196,7 +196,7 @@ def test_200_mb_written_are_200_mb_sampled(each_cluster: Cluster) -> None:
             now_ns = time.monotonic_ns()
             before = _when(control, lambda usage, since=now_ns: (usage.read_at_ns or since) >= since).written_bytes
         assert before is not None
-        # 200,000 lines of 1,000 bytes. Each block goes to disk at once: what the kernel flushes counts for no container.
+        # 200,000 lines of 1,000 bytes, written through: what the kernel flushes counts for no container.
         connection.execute(
             "COPY (SELECT repeat('x', 999) FROM generate_series(1, 200000))"
             f" TO PROGRAM 'dd bs=1M iflag=fullblock oflag=dsync of={row[0]} 2>/dev/null'"
