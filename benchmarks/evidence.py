@@ -75,6 +75,15 @@ _OWN_WRITES = {
     "on-later": {"think_s": "0.02"},
     "off-later": {"levels": "off", "think_s": "0.02"},
 }
+_NINETEEN = Path("/opt/labkit-postgres-19.0/bin")  # of .ci/postgres-19; else LABKIT_PG_BIN must name one
+_ON_19 = {"LABKIT_PG_BIN": str(_NINETEEN)} if _NINETEEN.exists() else {}
+_WAITS = {
+    "quiet-few": {"sessions": "2"},
+    "behind-few": {"sessions": "2", "delay_s": "0.01"},
+    "quiet": {},
+    "behind": {"delay_s": "0.01"},
+    "far-behind": {"delay_s": "0.2", "rounds": "6", "block_s": "1.5"},
+}
 STEPS = (
     Step("read-scaling", 17, "read-scaling", "original", _SHORT),
     Step("searches", 1, "read-scaling", "original", _TWO_ARMS | _SEARCHES),
@@ -91,6 +100,7 @@ STEPS = (
     Step("what-users-see", 3, "read-consistency", "sample/read-consistency"),
     *(Step(f"own-writes-{name}", 1, "read-consistency", "own_writes", how) for name, how in _OWN_WRITES.items()),
     Step("opposite-orders", 1, "read-consistency", "opposite_orders"),
+    *(Step(f"wait-for-lsn-{name}", 2, "read-consistency", "wait_for_lsn", how, _ON_19) for name, how in _WAITS.items()),
     Step(
         "managers-cut-off",
         26,

@@ -14,6 +14,7 @@ from labkit import paths
 from labkit.analysis.frames.rows import matching
 from labkit.analysis.statistics import intervals
 from labkit.analysis.words import interval, number, percent, rate, span, whole
+from labkit.experiments.read_consistency import waiting
 from labkit.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS, direct, several
 
 _OWN_WRITES = [f"own-writes-{name}" for name in ("on", "remote-write", "async", "off", "on-later", "off-later")]
@@ -21,6 +22,7 @@ KEPT = {
     "read_consistency_blocks.csv": [*_OWN_WRITES, "opposite-orders", "what-users-see"],
     "search_blocks.csv": ["searches", "searches-hits"],
     "service_processes_blocks.csv": ["service-processes", "service-hits"],
+    waiting.FILE: [f"wait-for-lsn-{name}" for name in ("quiet-few", "behind-few", "quiet", "behind", "far-behind")],
 }
 """File of data/reference -> the steps of benchmarks/evidence.py whose rounds it holds."""
 _MISSES, _HITS = f"{SEARCH_USERS}, no hits", f"{SEARCH_USERS}, all hits"
@@ -116,7 +118,60 @@ def orders() -> str:
     return _table(("`synchronous_commit`", "own write missed", "opposite orders"), rows)
 
 
-TABLES = (searches, processes, own_writes, policies, orders)
+_STATES = {0: "keeps up", 0.01: "10 ms behind", 0.2: "200 ms behind"}
+
+
+def _limits(middle: float, low: float, high: float) -> str:
+    shown = whole if middle >= 100 else number
+    return shown(middle) if pd.isna(low) else f"{shown(middle)} ({shown(low)} … {shown(high)})"
+
+
+def _waits(sessions: int, measures: dict[str, str], *, on_primary: bool = False) -> str:
+    rows = []
+    for delay_s, state in _STATES.items():
+        blocks = waiting.rounds(sessions, delay_s)
+        for i, (policy, its) in enumerate(blocks.groupby("policy", sort=False)):
+            figures = [_limits(*waiting.figure(blocks, str(policy), measure)) for measure in measures.values()]
+            figures += [rate(its["on_primary"].mean())] * on_primary
+            rows.append(("" if i else state, f"`{policy}`", *figures, _share(its, "first_missed", "first_reads")))
+    head = ("replica", "policy", *measures, *["reads on the primary"] * on_primary, "first read missed the write")
+    return _table(head, rows)
+
+
+def waits_of_few() -> str:
+    measures = {"commit p50, ms": "commit_p50_ms", "write and read back p50, ms": "write_read_p50_ms"}
+    return _waits(waiting.FEW, measures | {"its p99, ms": "write_read_p99_ms"})
+
+
+def waits_of_many() -> str:
+    measures = {"reads/s": "reads_per_s", "read p50, ms": "read_p50_ms", "read p99, ms": "read_p99_ms"}
+    return _waits(waiting.MANY, measures | {"commit p50, ms": "commit_p50_ms"}, on_primary=True)
+
+
+def waits_in_pairs() -> str:
+    pairs = {
+        "where it reads": ("sticky-replica", PRIMARY_ONLY),
+        "the read waits": ("wait-for-lsn", "sticky-replica"),
+        "the commit waits": ("remote-apply", "sticky-replica"),
+        "how the read waits": ("wait-for-lsn", "token-wait"),
+        "which of them waits": ("wait-for-lsn", "remote-apply"),
+    }
+    columns = [
+        (f"{name}, {_STATES[delay_s]}", waiting.rounds(sessions, delay_s), measure)
+        for name, sessions, measure in (
+            ("write and read back", waiting.FEW, "write_read_p50_ms"),
+            ("reads/s", waiting.MANY, "reads_per_s"),
+        )
+        for delay_s in (0, 0.01)
+    ]
+    rows = (
+        (what, "`{}` ÷ `{}`".format(*pair), *(_limits(*waiting.times(blocks, *pair, of)) for _, blocks, of in columns))
+        for what, pair in pairs.items()
+    )
+    return _table(("what differs", "", *(name for name, *_ in columns)), rows)
+
+
+TABLES = (searches, processes, own_writes, policies, orders, waits_of_few, waits_of_many, waits_in_pairs)
 
 
 def _keep() -> None:

@@ -1,5 +1,5 @@
 # What it costs to see one's own writes: WAIT FOR LSN beside polling, remote_apply, a replica that is not waited for, and
-# the primary. Needs PostgreSQL 19. Change `delay_s` or `sessions`. A minute and a half.
+# the primary. Needs PostgreSQL 19. Change `delay_s` or `sessions`. About a minute.
 #   labkit run read-consistency -f configs/experiments/wait_for_lsn.yaml
 policies: primary-only,sticky-replica,token-wait,wait-for-lsn,remote-apply
 scenarios: steady
@@ -13,5 +13,5 @@ mode: FIRST 1
 levels: local
 # Their number depends on the policy.
 observers: false
-rounds: 10
+rounds: 8
 block_s: 1
