@@ -19,7 +19,7 @@ import pandas as pd
 from labkit.errors import BadInput
 from labkit.experiments.imported import recording, texts
 from labkit.experiments.imported.recording import SECOND_NS, WHOLE, Recording, as_name
-from labkit.experiments.imported.texts import Cells
+from labkit.experiments.imported.texts import LogColumns
 from labkit.run.schema import UNEXPLAINED
 from labkit.units import count
 
@@ -88,13 +88,13 @@ def jmeter(file: Path, by: str = "") -> Recording:
     return replace(read, doubts=(doubt,) * bool(coarse), remarks=(*read.remarks, *remarks))
 
 
-def _without(found: Cells, rows: Any, what: str) -> Cells:
+def _without(found: LogColumns, rows: Any, what: str) -> LogColumns:
     if np.all(rows):
         raise BadInput(f"{found.file} holds no request: no row is {what}")
     return replace(found, rows=found.rows[~rows])
 
 
-def _sub_results(found: Cells) -> Any:
+def _sub_results(found: LogColumns) -> Any:
     """JMeter calls them `LABEL-0`, `LABEL-1`, and writes them after the sample in whose time they lie."""
     labels, threads = found.rows["label"], found.rows["threadname"]
     numbered = labels.str.replace(r"-\d+$", "", regex=True).pipe(lambda base: (base != labels) & base.isin(set(labels)))
@@ -106,7 +106,7 @@ def _sub_results(found: Cells) -> Any:
     return numbered & (end_ns <= end_of_sample).fillna(False).astype(bool)
 
 
-def _of_xml(file: Path, lines: Iterable[str]) -> Cells:
+def _of_xml(file: Path, lines: Iterable[str]) -> LogColumns:
     """The outermost samples; those within them are sub-results."""
     parser, depth, rows, numbers = expat.ParserCreate(), 0, [], []
 
@@ -133,11 +133,13 @@ def _of_xml(file: Path, lines: Iterable[str]) -> Cells:
     except expat.ExpatError as error:
         raise BadInput(f"{file} is not valid XML: {error}") from error
     found = pd.DataFrame(rows, columns=list(_OF_JMETER.values()), dtype=str).assign(line=numbers).set_index("line")
-    return Cells(file, found, frozenset(_OF_JMETER.values()), (f"{as_name(file.name)} {texts.CUT_OFF}",) * bool(depth))
+    return LogColumns(
+        file, found, frozenset(_OF_JMETER.values()), (f"{as_name(file.name)} {texts.CUT_OFF}",) * bool(depth)
+    )
 
 
 def _recording(
-    found: Cells, by: str, latency: str, right: Any, status: str, message: str, *, time_is_end: bool
+    found: LogColumns, by: str, latency: str, right: Any, status: str, message: str, *, time_is_end: bool
 ) -> Recording:
     time_ns, latency_ns = found.times_ns("timestamp"), found.latencies_ns(latency, whole=latency == "elapsed")
     coarse = recording.in_whole_seconds(time_ns)

@@ -73,7 +73,7 @@ def lines(file: Path, text: TextIO) -> Iterator[str]:
 
 
 @dataclass(frozen=True)
-class Cells:
+class LogColumns:
     """Columns of a log as text, by their names in lower case; the index is the line. One that it lacks is empty."""
 
     file: Path
@@ -142,7 +142,7 @@ def cells(
     what: str,
     wanted: Callable[[str], bool] = lambda _: True,
     headless: tuple[str, Sequence[str]] | None = None,
-) -> Cells:
+) -> LogColumns:
     """The rows of a CSV file that are `wanted`, by their first needed column. Raises BadInput.
 
     `what` the file should be, for messages. `headless`: how a first line looks that is no header, and its columns.
@@ -172,7 +172,7 @@ def cells(
         raise BadInput(f"{file}, line {skipped + reader.line_num}: {error}") from error
     found = pd.DataFrame(rows, index=numbers, columns=names, dtype=str).apply(lambda column: column.str.strip())
     found = found.assign(**{name: "" for name in optional if name not in names})
-    return Cells(file, found, frozenset(filter(None, header)), (f"{as_name(file.name)} {CUT_OFF}",) * bool(short))
+    return LogColumns(file, found, frozenset(filter(None, header)), (f"{as_name(file.name)} {CUT_OFF}",) * bool(short))
 
 
 def _header(
