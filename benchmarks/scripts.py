@@ -73,6 +73,7 @@ def lines(script: str, measured: list[Round], rate: float) -> Iterator[str]:
     yield _line(script, "client CPU, µs", measured, rounds.cpu_us, 1)
     for name in ("mean", *(f"p{p}" for p in PERCENTILES)):
         yield _line(script, f"{name}, ms", measured, itemgetter(f"{name}_ms"), 3)
+    yield _line(script, "requests under way", measured, lambda f: rounds.per_second(f) * f["mean_ms"] / 1e3, 1)
     if rate:
         yield _line(script, "sent late by, p50, ms", measured, itemgetter("late_ms"), 3)
 

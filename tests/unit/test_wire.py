@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import socket
 import struct
 from random import Random
 
 import pytest
 
-from labkit.lab.load.wire import AFTER_ONE_ROW, MOST_ROWS, PlainAnswer
+from labkit.lab.load.wire import AFTER_ONE_ROW, MOST_ROWS, PlainAnswer, is_in_the_clear
 
 Rows = list[list[bytes | None]]
 
@@ -84,3 +85,14 @@ def test_no_piece_of_a_longer_answer_has_the_frame_of_one_row(key: bytes) -> Non
     longer = b"".join(answer([[b"key", b"12345" + AFTER_ONE_ROW]], 2))[: len(whole)]
     assert longer.endswith(AFTER_ONE_ROW)
     assert not longer.startswith(begins)
+
+
+@pytest.mark.parametrize("first", [message(b"1"), b"\x17\x03\x03\x00\x1c", b"\x00\x00\x00\x47\x05"])
+def test_an_encrypted_connection_is_left_to_libpq_with_all_its_bytes(first: bytes) -> None:
+    """The answer to a Parse as it is, in a record of TLS, and in a packet of GSSAPI."""
+    client, server = socket.socketpair()
+    with client, server:
+        assert not is_in_the_clear(client.fileno())
+        server.sendall(first)
+        assert is_in_the_clear(client.fileno()) == (first == message(b"1"))
+        assert client.recv(99) == first

@@ -204,6 +204,7 @@ class PostgresSlot(Slot):
 
     def _opened(self) -> int:
         assert self._pgconn is not None
+        self.warning = ""  # one at login, as of a password that expires, is about no request
         self._take_requests(self._pgconn)
         if self._clear:
             self._wire = Wire(self, self._pgconn)

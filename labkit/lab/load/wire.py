@@ -19,8 +19,8 @@ from psycopg import pq
 
 from labkit.lab.load.connections import Slot
 
-MOST_ROWS: Final = 64
-"""libpq counts more rows faster than Python does."""
+MOST_ROWS: Final = 24
+"""With about 20 rows both ways cost the same; libpq counts more rows faster than Python does."""
 _MOST_SENT: Final = 1024  # bytes of a request: the empty buffer of any socket takes so many at once
 MOST_READ: Final = 8000  # the server sends 8 KiB at a time, and a pair of sockets holds no more on macOS
 _MOST_SHAPES: Final = 4096
