@@ -129,7 +129,7 @@ STEPS = (
         | {"faults": "host-silent,primary-cut-off"},
         _ONE_VERSION,
     ),
-    Step("load-generators", 5, module="benchmarks.load", options="--rounds 5 --seconds 3"),
+    Step("load-generators", 5, module="benchmarks.load", options="--rounds 5 --seconds 1"),
     Step("http-load-generators", 8, module="benchmarks.http_load", options="--rounds 5 --seconds 3"),
     Step("scripts-beside-pgbench", 3, module="benchmarks.scripts", options="--rounds 5 --seconds 1.5 --scale 10"),
     Step("playground", 2, module="benchmarks.playground", options="--screenshot docs/playground.png"),
