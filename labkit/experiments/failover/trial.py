@@ -15,7 +15,7 @@ from labkit.errors import ClusterError
 from labkit.experiments.failover.parameters import LosesPrimary
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
-from labkit.lab.failover import faults, ghosts, readback, rejoining, rules
+from labkit.lab.failover import faults, ghosts, readback, rejoining, rules, survivors
 from labkit.lab.failover.fault import PrimaryFault
 from labkit.lab.failover.policy import Policy
 from labkit.lab.failover.steps import FailoverSteps
@@ -76,6 +76,8 @@ class TrialSteps:
         self.facts: TrialBlock | None = None
         self._load: WriteLoad | None = None
         self._failover: FailoverSteps | None = None
+        self._readers: survivors.Sessions = {}
+        """To the replicas, opened before the fault: a login for the audit's sake would be part of the outage."""
         self._noted = readback.TrialRecord(run, trial.block, trial.replication, str(trial.fault), trial.seed)
         self._positions = PositionRecorder(cluster.nodes, run, trial.block)
 
@@ -115,6 +117,7 @@ class TrialSteps:
         known: dict[str, Any] = {"replication": self.trial.replication}
         if self._noted.done is None:  # an attempt that was cut off later may have lost it already
             with Watch(self.old, self.cluster.replicas()) as watch:
+                survivors.connect(self.cluster.replicas(), self._readers)
                 self._hold_back()
                 self._sampler.sample_now()  # what a killed server has used cannot be read afterwards
                 watch.probe()
@@ -138,13 +141,16 @@ class TrialSteps:
         """The others follow, and the new primary acknowledges a row. What one of them had before is read."""
         others, snapshot = self._others(), None
         with contextlib.suppress(ClusterError, psycopg.Error):  # it has failed: the failover leaves it behind
-            snapshot = readback.Snapshot(*others[0], _DEADLINE_S) if others else None
+            for node, received in others[:1]:
+                survivors.connect([node], self._readers)  # again, if it was restarted meanwhile
+                snapshot = readback.Snapshot(node, received, _DEADLINE_S, self._readers.pop(node.name, None))
         self.failover.repoint()
         self.load.wait_acknowledged(deadline_s=_DEADLINE_S)
         self._noted.note(happened.WritingAgain, node=self.new.name)
         if snapshot is not None:
             self._noted.views["other"] = (snapshot.node.name, *snapshot.read())
         self.failover.close()
+        self._close_readers()
 
     def stop_writing(self) -> None:
         """`after_s` pass, and the writers end."""
@@ -204,6 +210,7 @@ class TrialSteps:
     def close(self) -> None:
         """End the writers, and let go of the servers. Commits that wait for a replica then end without an outcome."""
         with contextlib.closing(self._positions):
+            self._close_readers()
             if self._load is not None:
                 self._load.abandon()
             if self._failover is not None:
@@ -235,6 +242,10 @@ class TrialSteps:
         assert self.failover.new is not None
         return self.failover.new
 
+    def _close_readers(self) -> None:
+        while self._readers:
+            self._readers.popitem()[1].close()
+
     def _hold_back(self) -> None:
         """Hold one replica, drawn by the seed, or all of them back for `behind_s` before the fault; never undone."""
         if not self.trial.fault.behind:
@@ -250,7 +261,7 @@ class TrialSteps:
     def _others(self) -> list[tuple[Node, int | None]]:
         """The survivors that were not promoted and replay at once, with what each has received."""
         assert self.failover.decision is not None
-        survivors = [s for s in self.failover.decision.survivors if not s.replay_paused and not s.delayed]
+        able = [s for s in self.failover.decision.survivors if not s.replay_paused and not s.delayed]
         if self.failover.policy.to:  # the one that would have been chosen comes first
-            survivors.sort(key=lambda s: -s.has)
-        return [(self.cluster.node(s.name), s.received) for s in survivors if s.answers and s.name != self.new.name]
+            able.sort(key=lambda s: -s.has)
+        return [(self.cluster.node(s.name), s.received) for s in able if s.answers and s.name != self.new.name]

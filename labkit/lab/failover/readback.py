@@ -58,10 +58,12 @@ def promoted(node: Node, table: str = AppendRows.table) -> tuple[Keys, Keys]:
 class Snapshot:
     """What a replica has at this moment, to be read later, when it has long gone on."""
 
-    def __init__(self, node: Node, received: int | None, deadline_s: float = 30.0) -> None:
-        """Waits until everything received is replayed. Raises ClusterError, WaitTimeout."""
+    def __init__(
+        self, node: Node, received: int | None, deadline_s: float = 30.0, connection: sql.Connection | None = None
+    ) -> None:
+        """Waits until everything received is replayed; takes `connection` over. Raises ClusterError, WaitTimeout."""
         self.node = node
-        self._connection = node.connect()
+        self._connection = connection or node.connect()
 
         def caught_up() -> bool:
             return (sql.wal_position(self._connection).replayed or 0) >= (received or 0)
