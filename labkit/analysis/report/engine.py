@@ -19,7 +19,12 @@ _NOT_BEGUN = {"exception": None, "start_time": None, "end_time": None, "duration
 
 def drive(notebook: Path, parameters: Mapping[str, Any], cells: Cells) -> None:
     """Have `cells` execute their document. Raises what a cell raises, once what earlier cells left open is closed."""
-    whole = {"parameters": dict(parameters), "input_path": str(notebook), "output_path": None, **_NOT_BEGUN}
+    whole: dict[str, Any] = {
+        "parameters": dict(parameters),
+        "input_path": str(notebook),
+        "output_path": None,
+        **_NOT_BEGUN,
+    }
     cells.document["metadata"]["papermill"] = whole
     for cell in cells.document["cells"]:
         cell["metadata"]["papermill"] = {**_NOT_BEGUN, "status": "pending"}
