@@ -15,6 +15,7 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import writing
 from labkit.lab.load.shards import Generators
+from labkit.lab.load.spec import Clients
 from labkit.lab.load.writing import WriteLoad
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.run import ledger
@@ -152,3 +153,37 @@ def test_a_load_that_was_not_stopped_ends_with_its_generators(begin: Begin, gene
     load = begin(writers=2, timeout_s=5)
     generators.close()
     assert load.future.result(timeout=10).interrupted
+
+
+_AT_COMMIT = """
+CREATE FUNCTION at_commit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+  IF NEW.key % 4 = 1 THEN RAISE check_violation; END IF;
+  IF NEW.key % 4 = 2 THEN PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(60); END IF;
+  IF NEW.key % 4 = 3 THEN SET LOCAL synchronous_commit = on; END IF;
+  RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON appended INITIALLY DEFERRED
+  FOR EACH ROW EXECUTE FUNCTION at_commit()"""
+
+
+def test_an_insert_whose_commit_does_not_succeed_is_not_acknowledged(
+    make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    """The server says `INSERT 0 1` before it commits. Then the commit fails, loses its connection, is terminated
+    while it waits for a replica, or succeeds: by turns, and for every kind of writer."""
+    cluster, workload = make_cluster(replicas=0), AppendRows()
+    primary = cluster.primary()
+    writing.prepare(cluster, workload)
+    end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    with Generators() as generators, primary.session() as connection:
+        connection.execute(_AT_COMMIT)
+        primary.configure({"synchronous_commit": "local", "synchronous_standby_names": "absent"})
+        found = []
+        for writers in (1, Clients(1), Clients(1, through=primary.conninfo("app"))):
+            run = RunStore(tmp_path).create("managed-failover", {})
+            with writing.begin(cluster, run, generators, workload, writers=writers, think_s=0.01):
+                wait_until(lambda: connection.execute(end).fetchall(), 60, "a commit that waits")
+                wait_until(lambda: connection.execute(end).fetchall(), 60, "another")
+            found.append(list(run.table("writes").sort_values("key")["outcome"][:4]))
+    # Behind a pooler an error may be the pooler's own.
+    assert found == [[first, "unknown", "unknown", "ok"] for first in ("fail", "fail", "unknown")]

@@ -190,7 +190,7 @@ class LoadEngine:
                             got = get()
                             if got is None:
                                 break
-                            if slot.result is None:
+                            if slot.result is None or slot.result.status <= _RIGHT:  # the commit may fail after it
                                 slot.result = got
                         else:
                             continue

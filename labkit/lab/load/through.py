@@ -122,8 +122,6 @@ class ThroughSlot(PostgresSlot):
         if result is not None and result.ntuples:
             self.started = bytes(result.get_value(0, 0) or b"")
             self.node = self.servers.now(self.started)
-        elif result is not None:
-            self.result = result  # the commit comes after the row was returned, and its error counts
         return result
 
     def refusal(self, result: pq.abc.PGresult | None, now: int) -> Refusal | None:
