@@ -151,20 +151,23 @@ CREATE VIEW over_numbered AS SELECT * FROM numbered;
 CREATE TABLE "Odd:one" ("The:key" uuid PRIMARY KEY, tags text[], scale smallint, c char(3), j jsonb, at timestamptz);
 INSERT INTO "Odd:one" SELECT gen_random_uuid(), ARRAY[n::text], n, 'abc', '{"a":true}', now()
   FROM generate_series(1, 9) n;
-ANALYZE "Odd:one";
-GRANT ALL ON numbered, over_numbered, "Odd:one" TO app;
+CREATE UNLOGGED TABLE IF NOT EXISTS logins AS SELECT 'hunter' || n AS token FROM generate_series(1, 9) n;
+ANALYZE "Odd:one", logins;
+GRANT ALL ON logins, numbered, over_numbered, "Odd:one" TO app;
 """
 READS = [
     'SELECT 1 AS "a" FROM "customers" WHERE "customers"."id" = {n} LIMIT 1',
     "SELECT c.id FROM public.customers c WHERE EXISTS (SELECT 1 FROM orders o WHERE customer = c.id AND o.id = {n})",
     "WITH mine AS (SELECT * FROM orders WHERE state = 'paid') SELECT count(1) FROM mine WHERE customer = {n}",
     "SELECT id FROM orders WHERE day >= date '2024-12-0{n}' AND day < date '2024-12-20' OFFSET {n}",
-    "SELECT id FROM customers WHERE id = ANY ('{{{n},5}}') AND lower(email) <> lower('C{n}')",
+    "SELECT id FROM customers WHERE id = ANY ('{{{n},5}}') AND lower(email::text) <> lower('C{n}')",
     "SELECT email FROM customers WHERE id = ANY (ARRAY[{n}, 5, 6]) AND (credit, town) > (-{n}, 'FOR UPDATE')",
     "SELECT tags[scale:scale], \"The:key\" FROM \"Odd:one\" WHERE scale = {n} AND tags <> '{{{n}}}' AND c = 'abc'",
     "SELECT x.town FROM (SELECT town, id AS i FROM customers) x WHERE x.i = {n} /* trace:{n} */",
 ]
 WRITES = [
+    "SELECT count(*) FROM logins WHERE token = 'hunter{n}'",
+    "SELECT txid_current() + id FROM customers WHERE id = {n}",
     "SELECT * FROM over_numbered WHERE id = {n}",
     "SELECT id FROM customers c WHERE id = {n} FOR KEY SHARE OF c",
     "WITH gone AS (DELETE FROM visits WHERE id = {n} RETURNING id) SELECT count(*) FROM gone",
@@ -195,7 +198,7 @@ def test_statements_of_many_kinds_run_or_are_named_as_left_out(shop: Shop, tmp_p
     assert kinds == [False] * (len(READS) + from_log) + [True] * len(WRITES), left_out
     assert all(word in left_out for word in ["pg_terminate_backend", "pg_class", "ALTER ROLE", "temporary"])
     assert ("date_trunc" in left_out) != from_log
-    assert "hunter" not in left_out
+    assert not any("hunter" in file.read_text(encoding="utf-8") for file in (tmp_path / "w").iterdir())
     shop.sql("CREATE DATABASE copied TEMPLATE postgres", "template1")
     try:
         for mode in ("simple", "prepared"):

@@ -35,6 +35,7 @@ LINES = (
     "labkit export {durability-matrix} --format trials -o {file}",
     "labkit clean --older-than 9999w --dry-run --json",
     "labkit doctor --json",
+    "labkit capture {log} -o {file} --dry-run --json",
     "labkit run read-scaling -p vus=-1",
     "labkit run no-experiment",
     "labkit report no-run",
@@ -70,9 +71,8 @@ def look(line: str) -> str:
     newest = {f"{folder.name}-newest": max(filter(_has_no_script, folder.iterdir())) for folder in SAMPLES.iterdir()}
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "written"
-        code, printed = invoke(
-            line.format(file=file, k6=Path(__file__).with_name("k6_summary.json"), **oldest, **newest)
-        )
+        k6, log = map(Path(__file__).with_name, ("k6_summary.json", "server_log.txt"))
+        code, printed = invoke(line.format(file=file, k6=k6, log=log, **oldest, **newest))
         return ", ".join([f"exit {code}", *sorted(set(keys(printed or _read(file))))])
 
 

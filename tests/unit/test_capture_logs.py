@@ -99,6 +99,54 @@ def test_a_log_of_no_use_is_refused_with_the_cause(content: bytes, cause: str) -
     assert (said.exit_code, cause in said.output, Path("captured").exists()) == (2, True, False)
 
 
+def scripts_of(log: str) -> tuple[str, str]:
+    """All that a capture of it writes, and what it prints."""
+    Path("log").write_bytes(f"{PREFIX}LOG:  duration: 9.0 ms  statement: SELECT 1\n{log}".encode())
+    said = invoke("capture", "log")
+    assert said.exit_code == 0, said.output
+    return "".join(file.read_text() for file in sorted(Path("captured").glob("*.sql"))), said.output
+
+
+SENT = f"{PREFIX}LOG:  statement: "
+NEVER_RAN = {
+    "Docker's prefix": f"db | {SENT}DELETE FROM t\ndb | \tWHERE a = '\ndb | \tLOG:  statement: DELETE FROM t --'\n",
+    "syslog": f"h postgres[7]: [5-1] {SENT}DELETE FROM t\nh postgres[7]: [5-2] #011WHERE a = 1\n",
+    "blanks for a tab": f"{SENT}DELETE FROM t\n    WHERE a = 1\n",
+    "end of the file": f"{SENT}DELETE FROM t",
+    "escaped quote": f"{SENT}SELECT 'x\\'; DELETE FROM t; --'\n",
+    "continued text": f"{SENT}SELECT E'a'\n\t'b\\'; DELETE FROM t; --'\n",
+    "body": f"{SENT}CREATE PROCEDURE p() BEGIN ATOMIC SELECT 2; DELETE FROM t; END\n",
+}
+
+
+@pytest.mark.parametrize("case", NEVER_RAN)
+def test_no_script_is_made_of_a_piece_of_a_statement_or_of_a_value(case: str) -> None:
+    scripts, said = scripts_of(NEVER_RAN[case])
+    assert "DELETE" not in scripts
+    assert "Left out" in said
+    assert "slow calls" in said  # although some have no duration
+
+
+def test_passwords_are_in_no_script() -> None:
+    sent = [
+        "UPDATE users SET password = 'hunter2', name = 'kept' WHERE id = 1",
+        """INSERT INTO users ("name", "passwordHash") VALUES ('kept', md5('hunter2'))""",
+        "INSERT INTO users (name, pwd) SELECT * FROM unnest('{kept,b}'::text[], '{hunter2,hunter3}'::text[])",
+        "SELECT password FROM users WHERE name = 'kept' AND api_key IN ('hunter2', 'hunter3')",
+        "SELECT pgp_sym_decrypt(card, 'hunter2') FROM users",
+    ]
+    scripts, _ = scripts_of("".join(f"{SENT}{sql}\n" for sql in sent))
+    assert (scripts.count("kept"), "hunter" in scripts, "'{0,0}'" in scripts) == (4, False, True)
+
+
+def test_writes_in_disguise_are_marked_and_an_interval_keeps_its_type() -> None:
+    writes = ["WITH RECURSIVE r AS (SELECT 1 a) CYCLE a SET c USING p DELETE FROM t", "SELECT * FROM search(1, 2)"]
+    read = f"{PREFIX}LOG:  execute a: SELECT now() - $1\n{PREFIX}DETAIL:  parameters: $1 = '3 days'\n"
+    scripts, _ = scripts_of("".join(f"{SENT}{sql}\n" for sql in writes) + read)
+    assert scripts.count("-- writes") == 2
+    assert "now() - '3 days'::interval;" in scripts
+
+
 def test_a_folder_that_lists_nothing_is_no_workload(tmp_path: Path) -> None:
     (tmp_path / "weights.txt").write_text("\n")
     with pytest.raises(BadInput, match="names no script"):

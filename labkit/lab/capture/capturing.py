@@ -15,7 +15,7 @@ from typing import Final
 
 from labkit import files
 from labkit.errors import BadInput
-from labkit.lab.capture import columns, kinds
+from labkit.lab.capture import columns, kinds, passwords
 from labkit.lab.capture.drawing import ValueDrawer, opened
 from labkit.lab.capture.logs import LogReader, without_statements
 from labkit.lab.capture.server import COUNTING, QUESTIONS, Catalogue, catalogue_of
@@ -33,6 +33,7 @@ _HEAVIEST: Final = 1_000_000_000
 _MOST_VALUES: Final = 10_000
 _MOST_SECONDS: Final = 86_400
 _LISTED: Final = 200
+_SETS_NAMES: Final = re.compile(r'(?i)set\s+(?:(?:session|local)\s+)?"?(?:search_path|schema|role)\b')
 
 
 @dataclass(frozen=True)
@@ -145,7 +146,7 @@ def captured(request: CaptureRequest, servers: Mapping[str, str]) -> CapturedWor
             source = all_of(log.name for log in request.logs) if len(request.logs) < 4 else f"{len(request.logs)} logs"
             database, notes = _read_logs(request, counts, catalogue)
         else:
-            when = f"for {request.seconds:g} s" if request.seconds else "since its last reset"
+            when = f"for {request.seconds:g} s" if request.seconds else "since the last reset"
             source = f"pg_stat_statements of {all_of(servers)}, {when}"
             database, notes = "", _read_statistics(asked, request.seconds, counts)
         return _workload(request, source, [*counts], database, catalogue, notes)
@@ -180,6 +181,8 @@ def _read_statistics(asked: Sequence[Catalogue], seconds: float, counts: Stateme
         with waiting("counting calls", about_s=seconds):
             sleep(seconds)
     notes = []
+    if len(asked) > 1 and not seconds:
+        notes.append("Each server counts since its own last reset or crash; --seconds counts the same time on all.")
     for server, (earlier, dropped) in zip(asked, before, strict=True):
         for key, row in server.statements().items():
             calls, time_ms, rows = row.calls, row.time_ms, row.rows
@@ -212,6 +215,8 @@ def _workload(
                 raise Unusable(f"of the database {counted.database}; choose it with --database")
             if counted.refused:
                 raise Unusable(counted.refused)
+            if _SETS_NAMES.match(counted.shape):
+                notes.append("Sessions set search_path or their role, and the scripts do not; use PGOPTIONS.")
             kinds.verb(counted.shape)
             if len(scripts) == request.most:
                 raise Unusable(f"rarer than the {count(request.most, 'statement')} that --most allows")
@@ -245,7 +250,9 @@ def _script(
     """Raises Unusable."""
     sql, _ = opened(counted)
     writes = kinds.why_it_writes(sql, catalogue)
-    drawn = ValueDrawer(counted, catalogue, values).drawn()
+    harmless = passwords.without(counted, catalogue)
+    drawn = ValueDrawer(harmless, catalogue, values).drawn()
+    drawn.guesses += [] if harmless is counted else [passwords.ZEROS]
     tree = columns.parsed(sql)
     tables = columns.tables(tree) if tree else []
     for relation in (catalogue.relation(*each) for each in tables) if catalogue else ():

@@ -5,12 +5,13 @@ from __future__ import annotations
 import functools
 import logging
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, Literal
 
 import sqlglot
 from sqlglot import exp
+from sqlglot.dialects.postgres import Postgres
 
 from labkit.lab.capture.server import Catalogue, KnownColumn, KnownRelation
 from labkit.lab.capture.shapes import HOLE
@@ -86,10 +87,11 @@ def tables(tree: _Node) -> list[tuple[str, str]]:
     return [*dict.fromkeys((_name(each.args.get("db")), _name(each.this)) for each in named if not _with_query(each))]
 
 
-def unknown_functions(tree: _Node) -> list[str]:
-    """Those that are not SQL's usual ones, or are known to be volatile."""
-    found = [each.name.lower() for each in tree.find_all(exp.Anonymous)]
-    return found + ["random"] * bool(tree.find(exp.Rand)) + ["gen_random_uuid"] * bool(tree.find(exp.Uuid))
+def functions(tree: _Node, words: Iterable[str]) -> list[str]:
+    """Those of the words that name a function."""
+    parser = Postgres.parser_class
+    names = {*parser.FUNCTIONS, *parser.FUNCTION_PARSERS, *(each.name.upper() for each in tree.find_all(exp.Anonymous))}
+    return [word for word in words if word.upper() in names]
 
 
 class ColumnFinder:
@@ -162,8 +164,11 @@ class ColumnFinder:
     def _beside(self, use: Use, other: _Node | None) -> tuple[Use, KnownColumn | None] | None:
         while isinstance(other, exp.Paren):
             other = other.this
-        if isinstance(other, exp.Lower | exp.Upper) and isinstance(other.this, exp.Column):
+        if isinstance(other, exp.Lower | exp.Upper):
             other = other.this
+        if isinstance(other, exp.Cast) and other.is_type("text") and isinstance(other.this, exp.Column):
+            column = self._column(other.this, 0)  # Django's UPPER(name::text)
+            return (use, column) if column and column.category == "S" else None
         return (use, self._column(other, 0)) if isinstance(other, exp.Column) else None
 
     def _inserted(self, insert: exp.Insert, at: int) -> KnownColumn | None:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final
 
-from labkit.lab.capture import columns
+from labkit.lab.capture import columns, passwords
 from labkit.lab.capture.columns import ColumnFinder, ParameterUse
 from labkit.lab.capture.server import Catalogue, KnownColumn
 from labkit.lab.capture.shapes import (
@@ -268,6 +268,9 @@ class ValueDrawer:
             if use.use != "stored" or column.refers or not usual:
                 raise Unusable(_NO_STATISTICS)
             return self._guess(usual, f"What is stored in {column}")
+        if passwords.is_secret(column.name) and column.category not in "BDENT":
+            self._drawn.guesses.append(passwords.ZEROS)
+            return passwords.zeros(values[0])
         if column.category == "N" and all(re.fullmatch(f"-?{NUMBER}", each) for each in values):
             values = sorted(values, key=float)
         if use.use in ("from", "to"):

@@ -21,7 +21,20 @@ _NAME_OR_HINT: Final = re.compile(r'"[^"]*"|/\*.*?\*/', re.DOTALL)
 _PREPARE: Final = re.compile(r'(?is)prepare\s+(?:\w+|"[^"]*")\s*(?:\((?:[^()]|\([^()]*\))*\))?\s*as\s+')
 _CALLED: Final = re.compile(r'(?:"([^"]+)"|(?<![\w$])([\w$]++))\s*\(')
 _LOCKS: Final = re.compile(r"\bfor\s+(?:no\s+key\s+update|update|key\s+share|share)\b")
-_CHANGING: Final = re.compile(r"[()]\s*(?:insert\s+into|update\b|delete\s+from|merge\s+into)")
+_CHANGING: Final = re.compile(r"(?<![\w$.])(?:insert\s+into|update|delete\s+from|merge\s+into)(?![\w$])")
+_USUAL: Final = re.compile(
+    r"and|or|not|in|i?like|exists|any|all|some|case|filter|array|row|cast|coalesce|nullif|greatest|least|char|date|time"
+    r"|count|sum|avg|min|max|every|bool_(?:and|or)|(?:array|string|jsonb?(?:_object)?)_agg|stddev|percentile_(?:cont|disc)"
+    r"|row_number|(?:dense_)?rank|ntile|lag|lead|(?:first|last)_value|grouping|abs|ceil(?:ing)?|floor|round|trunc|mod|power"
+    r"|sqrt|lower|upper|initcap|(?:char_)?length|[lrb]?trim|[lr]pad|left|right|substr(?:ing)?|position|strpos|replace|md5"
+    r"|concat(?:_ws)?|split_part|format|(?:en|de)code|regexp_(?:replace|match|matches)|now|age|extract|timezone|timestamp"
+    r"|(?:current|statement|transaction)_timestamp|current_(?:schema|database|setting)|version|log|ln|exp"
+    r"|date_(?:trunc|part|bin)|make_(?:date|interval)|unnest"
+    r"|to_(?:char|date|number|timestamp|jsonb?|tsvector)|(?:plain|websearch_)?to_tsquery|ts_rank|generate_series"
+    r"|cardinality|array_(?:length|position|to_string|to_json)|string_to_array|row_to_json"
+    r"|jsonb?_(?:build_(?:object|array)|(?:array_elements|each|extract_path)(?:_text)?|array_length|typeof)"
+)
+"""Words of SQL, and functions of PostgreSQL's that only read. sqlglot also knows those of other databases."""
 _ADMINISTERS: Final = re.compile(
     r"set_config|dblink\w*|pg_(?!(?:try_)?advisory_xact_lock|sleep|notify|typeof|column_size|size_pretty)\w+"
 )
@@ -68,11 +81,18 @@ def why_it_writes(sql: str, catalogue: Catalogue | None) -> str:
     for who, text in [("it", sql), *((f"its view {name}", text) for name, text in views.items())]:
         if _LOCKS.search(_bare(text)):
             return f"{who} locks rows"
+        if "txid_current" in _called(text):  # stable, by the catalogue
+            return f"{who} calls txid_current(), which a replica refuses"
         if catalogue and (volatile := [name for name in _called(text) if name in catalogue.volatile]):
             return f"{who} calls {volatile[0]}(), which is volatile"
     if not tree:
         return "labkit cannot parse it, and so cannot tell"
-    if not catalogue and (unknown := columns.unknown_functions(tree)):
+    trees = [tree, *filter(None, map(columns.parsed, views.values()))]
+    for each in (each for one in trees for each in columns.tables(one)):
+        if catalogue and catalogue.relation(*each).is_unlogged:
+            return f"{each[1]} is unlogged, so a replica cannot read it"
+    unknown = [name for name in columns.functions(tree, _called(sql)) if not _USUAL.fullmatch(name)]
+    if not catalogue and unknown:
         return f"it calls {unknown[0]}(), and no server was asked whether that is volatile"
     return ""
 

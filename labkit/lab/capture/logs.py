@@ -17,7 +17,7 @@ import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Final, cast
+from typing import IO, Final, NamedTuple, cast
 
 from labkit.errors import BadInput
 from labkit.lab.capture.shapes import StatementCounts
@@ -37,10 +37,22 @@ _RUN: Final = re.compile(r"(?:duration: (\d+\.\d+) ms  )?(?:statement|execute (?
 """Not `parse` and `bind`, nor a further fetch from the same portal: they belong to a call that is counted."""
 _PARAMETER: Final = re.compile(r"(\$\d+) = (NULL|'(?:[^']++|'')*+')")
 _NO_TEXT: Final = re.compile("[\udc80-\udcff]")
+_OF_SYSLOG: Final = re.compile(r"\[\d+\]: \[\d+-(?!1\])\d+\] ")
+"""A further piece of a message."""
+_CUT: Final = (
+    "may be cut short: the log ends there, or the next line is not as PostgreSQL wrote it; take the server's own file, "
+    "without what syslog or Docker put before each line"
+)
 _HOW: Final = "it needs log_min_duration_statement = 0, and messages in English (lc_messages = 'C')"
 
-_Said = tuple[str, str, str]
-"""A message of the severity LOG, its detail, and the database if the log names it."""
+
+class _Said(NamedTuple):
+    """A message of the severity LOG; `database` is empty if the log names none."""
+
+    message: str
+    detail: str
+    database: str
+    is_whole: bool = True
 
 
 @dataclass
@@ -57,10 +69,14 @@ class LogReader:
         calls = 0
         try:
             with _opened(file) as lines:
-                for message, detail, database in self._entries(lines):
-                    if run := _RUN.match(message):
+                for message, detail, database, is_whole in self._entries(lines):
+                    if not (run := _RUN.match(message)):
+                        continue
+                    calls += 1
+                    if is_whole:
                         self._count(message[run.end() :], detail, run[1], database)
-                        calls += 1
+                    else:  # a DELETE may have lost its WHERE
+                        self.counts.refuse(_CUT, 1, float(run[1] or 0), database)
         except (OSError, EOFError, UnicodeError, lzma.LZMAError, zlib.error) as error:
             raise BadInput(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from error
         return calls
@@ -77,7 +93,8 @@ class LogReader:
 
     def _count(self, sql: str, detail: str, duration_ms: str | None, database: str) -> None:
         time_ms = float(duration_ms or 0)
-        self.quickest_ms = min(self.quickest_ms, time_ms)
+        if duration_ms:  # what log_statement adds, such as DDL, has none
+            self.quickest_ms = min(self.quickest_ms, time_ms)
         try:
             sql, detail = self._decoded(sql), self._decoded(detail)
         except (UnicodeError, LookupError):
@@ -109,7 +126,7 @@ class LogReader:
             try:
                 entry = json.loads(line)
                 if entry["error_severity"] == "LOG":
-                    yield str(entry["message"]), str(entry.get("detail", "")), str(entry.get("dbname", ""))
+                    yield _Said(str(entry["message"]), str(entry.get("detail", "")), str(entry.get("dbname", "")))
             except (ValueError, KeyError, TypeError, RecursionError):
                 self.damaged += 1
 
@@ -126,7 +143,7 @@ class LogReader:
                 if len(row) <= _DETAIL:
                     self.damaged += bool(row)
                 elif row[_SEVERITY] == "LOG":
-                    yield row[_MESSAGE], row[_DETAIL], row[_DATABASE]
+                    yield _Said(row[_MESSAGE], row[_DETAIL], row[_DATABASE])
         finally:
             csv.field_size_limit(limit)
 
@@ -139,17 +156,24 @@ def _of_stderr(lines: Iterable[str]) -> Iterator[_Said]:
     """The server writes a message with its detail at once, and a tab before each further line of either."""
     message, detail, database = list[str](), list[str](), ""
     continued: list[str] | None = None
+    fewest_tabs = math.inf
     for line in itertools.chain(lines, [""]):
-        if line.startswith("\t"):
+        if line.startswith(("\t", "\n")):
             if continued is not None:
-                continued.append(line[1:])
+                continued.append(line.removeprefix("\t"))
             continue
-        found = _LINE.search(line)
+        if found := _LINE.search(line):
+            # Behind another program's prefix, a further line of a value may look like an entry.
+            prefix = line[: found.start()]
+            tabs = prefix.count("\t") + prefix.count("#011")
+            fewest_tabs = min(fewest_tabs, tabs)
+            found = None if tabs > fewest_tabs or _OF_SYSLOG.search(prefix) else found
         if found and found[1] == "DETAIL" and message and not detail:
             continued = detail = [line[found.end() :]]
             continue
         if message:
-            yield "".join(message), "".join(detail), database
+            is_whole = bool(found) if line else (detail or message)[-1].endswith("\n")
+            yield _Said("".join(message), "".join(detail), database, is_whole)
         message, detail, continued = [], [], None
         if found and found[1] == "LOG":
             continued = message = [line[found.end() :]]

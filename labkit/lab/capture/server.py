@@ -25,7 +25,7 @@ WHERE toplevel AND dbid = (SELECT oid FROM pg_catalog.pg_database WHERE datname 
 _DROPPED: Final = "SELECT dealloc FROM {schema}.pg_stat_statements_info"
 _VOLATILE: Final = """SELECT DISTINCT proname FROM pg_catalog.pg_proc
 WHERE provolatile = 'v' AND prorettype <> 'tsm_handler'::regtype"""
-_RELATION: Final = """SELECT c.oid, nspname, relkind, pg_table_is_visible(c.oid)
+_RELATION: Final = """SELECT c.oid, nspname, relkind, pg_table_is_visible(c.oid), relpersistence
 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
 WHERE relname = $2 AND $1::name IN ('', nspname) AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
   AND relpersistence <> 't'
@@ -87,6 +87,7 @@ class KnownColumn:
 class KnownRelation:
     schema: str
     is_on_path: bool
+    is_unlogged: bool
     columns: Mapping[str, KnownColumn]
     definition: str
     """Of a view."""
@@ -165,7 +166,7 @@ class Catalogue:
         found = self._ask(_RELATION, schema, name)
         if not found:
             raise Unusable("names a table that is temporary, or no longer there")
-        oid, in_schema, kind, is_visible = found[0]
+        oid, in_schema, kind, is_visible, persistence = found[0]
         if len(found) > 1 and is_visible == "f":
             raise Unusable("several schemas have its table; capture as a user with the application's search_path")
         columns = {}
@@ -173,7 +174,7 @@ class Catalogue:
             longest = int(modifier) - 4 if category == "S" and int(modifier) > 4 else None
             columns[column] = KnownColumn(oid, name, column, type_, category, longest, is_unique == "t", refers == "t")
         definition = self._ask(_VIEW, oid)[0][0] if kind == "v" else ""
-        return KnownRelation(in_schema, bool(schema) or is_visible == "t", columns, definition)
+        return KnownRelation(in_schema, bool(schema) or is_visible == "t", persistence == "u", columns, definition)
 
     def _values(self, column: KnownColumn) -> tuple[list[str], float]:
         """Values that the column has, and about how many different ones there are in all."""

@@ -20,7 +20,7 @@ _MOST_KEPT: Final = 200_000_000
 
 _TOKEN: Final = re.compile(
     rf"""(?=[-/'"$;:.\dEeBbXxNnUu])(?:
-        (?P<comment>--[^\n]*)
+        (?P<comment>--[^\n\r]*)
       | (?P<block>/\*)
       | (?P<name>"[^"]*+")
       | (?P<text>(?<![\w$])[eE]'(?:[^'\\]++|\\.|'')*+'|(?:(?<![\w$])(?:[bBxXnN]|[uU]&))?'(?:[^']++|'')*+')
@@ -33,6 +33,10 @@ _TOKEN: Final = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _NESTED: Final = re.compile(r"/\*|\*/")
+_CONTINUED: Final = re.compile(r"(?:\s|--[^\n\r]*+)++'")
+_WITH_BODY: Final = re.compile(r"(?is)\s*create\s+(?:(?:or\s+replace\s+)?rule\b|.*\bbegin\s+atomic\b)")
+_ESCAPED_QUOTE: Final = re.compile(r"(?<!\\)(?:\\\\)*+\\'")
+_INTERVAL: Final = re.compile(r"'-?\d+(?: (?:year|mon|day)s?\b|:\d\d:\d\d)[-+:. \dadeymnors]*'")
 _LIST: Final = re.compile(rf"(?i)(\bIN\s*\(\s*{HOLE})((?:\s*,\s*{HOLE})+)(?=\s*\))")
 _VARIABLE: Final = re.compile(r":(?=[A-Za-z_\x80-\U0010ffff])")
 """pgbench takes this for a variable even within quotation marks."""
@@ -88,10 +92,14 @@ class StatementCounts:
         """Count what a client sent once: it may be several statements, which then share the time."""
         try:
             found = shapes(sql)
+            if "\\'" in sql and any(_may_end_elsewhere(*each) for each in found):
+                raise Unusable("a text has \\', so only the session's standard_conforming_strings tells where it ends")
         except Unusable as why:
             return self.refuse(str(why), 1, time_ms, database)
         for shape, written in found:
             constants = tuple(parameters.get(each, each) for each in written) if parameters else written
+            if parameters and _INTERVAL.search("".join(constants)):
+                shape = _with_intervals(shape, constants)
             if is_whole := not any(map(is_unknown, constants)):
                 shape, constants = _lists_as_one(shape, constants)
             if (counted := self._count(shape, constants, "", 1, time_ms / len(found), database)) and is_whole:
@@ -104,7 +112,7 @@ class StatementCounts:
             found = shapes(sql)
         except Unusable as why:
             return self.refuse(str(why), calls, time_ms)
-        for shape, constants in found[:1]:  # there are more only in the body of a function that is created
+        for shape, constants in found[:1]:
             if counted := self._count(shape, constants, repr(constants), calls, time_ms, ""):
                 counted.rows = (counted.rows or 0) + rows
         return None
@@ -131,6 +139,24 @@ class StatementCounts:
         elif (at := int(self._rng.random() * counted.sampled_from)) < len(counted.samples):
             self._kept += _size(constants) - _size(counted.samples[at])
             counted.samples[at] = constants
+
+
+def _may_end_elsewhere(shape: str, constants: tuple[str, ...]) -> bool:
+    """Read in the wrong way, the rest of a value would be taken for SQL."""
+    return any(
+        constant[0] in "nN'" and _ESCAPED_QUOTE.search(constant) and not before.rstrip().lower().endswith("escape")
+        for before, constant in zip(shape.split(HOLE), constants, strict=False)
+    )
+
+
+def _with_intervals(shape: str, constants: tuple[str, ...]) -> str:
+    """The log has no types of parameters, and in `now() - '3 days'` the server would expect a timestamp."""
+    pieces = shape.split(HOLE)
+    for at, constant in enumerate(constants):
+        is_bare = pieces[at].rstrip().endswith(("+", "-")) and not pieces[at + 1].lstrip().startswith("::")
+        if is_bare and _INTERVAL.fullmatch(constant):
+            pieces[at + 1] = f"::interval{pieces[at + 1]}"
+    return HOLE.join(pieces)
 
 
 def _size(constants: tuple[str, ...]) -> int:
@@ -160,7 +186,12 @@ def shapes(sql: str) -> list[tuple[str, tuple[str, ...]]]:
             piece, at = quoted(sql[at:end]), end + len(piece)
         elif kind in ("dollars", "open"):
             raise Unusable("cut off within a quoted text")
+        elif kind == "text" and _CONTINUED.match(sql, at):
+            raise Unusable("a text is continued on another line")
         if kind == "end":
+            if _WITH_BODY.match("".join(pieces)):  # what follows was only defined, and did not run
+                at = len(sql)
+                break
             found.append(("".join(pieces), tuple(constants)))
             pieces, constants = [], []
         elif kind == "block":
