@@ -133,7 +133,7 @@ STEPS = (
     Step("http-load-generators", 8, module="benchmarks.http_load", options="--rounds 5 --seconds 3"),
     Step("scripts-beside-pgbench", 3, module="benchmarks.scripts", options="--rounds 5 --seconds 1.5 --scale 10"),
     Step("playground", 2, module="benchmarks.playground", options="--screenshot docs/playground.png"),
-    Step("scans", 6, module="benchmarks.scans"),
+    Step("scans", 3, module="benchmarks.scans"),
     Step("positions", 4, module="benchmarks.positions", options="--kills 20"),
 )
 

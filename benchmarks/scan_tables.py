@@ -1,6 +1,6 @@
 """The tables on scans in docs/results.md, from the rounds in data/reference: `python -m benchmarks.scan_tables`.
 
-With `--keep` the rounds that `benchmarks.scans` has recorded take the place of those in data/reference first.
+It also draws docs/scans.png. `--keep` first copies the rounds that `benchmarks.scans` has recorded to data/reference.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import shutil
 from collections.abc import Mapping
+from itertools import cycle
 from pathlib import Path
 
 import click
@@ -16,22 +17,34 @@ import pandas as pd
 
 from labkit import paths
 from labkit.analysis.frames.rows import matching
+from labkit.analysis.plots.style import BLACK, BLUE, GREEN, VERMILLION, Sheet, drawing, new_sheet
 from labkit.analysis.statistics import intervals
 
 SEQUENTIAL = "Seq Scan"
 SCANS = (SEQUENTIAL, "Bitmap Heap Scan", "Index Scan", "Index Only Scan")
-WARM, KERNEL, DISK = "shared_buffers", "kernel", "disk"
+WARM, COLD = "shared_buffers", "kernel"
 """Where the pages were when an execution began."""
-FROZEN, NOT_FROZEN, FRESH, UNMARKED = "frozen", "not frozen", "fresh", "unmarked"
-"""All but the last are all-visible. Fresh rows are not frozen, and the replica has written no page since they came."""
+FROZEN, NOT_FROZEN, MANY, FRESH, UNMARKED = "frozen", "not frozen", "many commits", "fresh", "unmarked"
+"""All but the last are all-visible, and only the first are frozen. The replica has written no page since fresh rows
+came. Of `MANY` each row has a transaction of its own; else one transaction made all."""
 NARROW = 226
 """Rows of two integers that fit a page."""
 _FILE = "scans.csv"
 _FIGURES = ("primary_ms", "other_ms", "ratio", "low", "high")
 _USUAL = {"other": "replica", "cache": WARM, "scan": SEQUENTIAL, "rows_per_page": NARROW, "pages": FROZEN}
-CACHES = {WARM: "warm", KERNEL: "from the kernel", DISK: "from disk"}
+PICTURE = "scans"
 Differences = Mapping[str, str | int]
 """From the usual case."""
+CAUSES: dict[str, Differences] = {
+    "frozen rows": {},
+    "frozen rows, cold": {"cache": COLD},
+    "rows with hint bits": {"pages": NOT_FROZEN},
+    "no hint bits: new rows": {"pages": FRESH},
+    "no hint bits: cold": {"pages": NOT_FROZEN, "cache": COLD},
+    "no hint bits: cold, a commit for each row": {"pages": MANY, "cache": COLD},
+    "control: no page all-visible": {"pages": UNMARKED},
+    "control: the replica, promoted": {"other": "promoted", "pages": NOT_FROZEN},
+}
 
 
 def recorded() -> Path:
@@ -67,38 +80,52 @@ def _table(every: pd.DataFrame, head: str, rows: Mapping[str, Differences], *, t
 
 
 def tables(every: pd.DataFrame) -> list[str]:
-    """The cause, the kinds of scans, the widths of rows, and rows that are not frozen."""
-    proof: dict[str, Differences] = {
-        "replica, new rows without hint bits": {"pages": FRESH},
-        "replica, after a restartpoint": {"pages": NOT_FROZEN},
-        "replica, frozen rows": {},
-        "control: replica, no page all-visible": {"pages": UNMARKED},
-        "control: the same replica, promoted": {"other": "promoted", "pages": NOT_FROZEN},
-    }
-    kinds = {f"{scan} | {CACHES[cache]}": {"scan": scan, "cache": cache} for scan in SCANS for cache in CACHES}
+    """The causes, the other kinds of scans, and wider rows."""
+    states: dict[str, Differences] = {"frozen": {}, "frozen, cold": {"cache": COLD}, "new": {"pages": FRESH}}
+    kinds = {f"{scan} | {name}": {"scan": scan, **state} for scan in SCANS[1:] for name, state in states.items()}
     widths: dict[str, Differences] = {
-        f"{rows} | {CACHES[cache]}": {"rows_per_page": rows, "cache": cache}
+        f"{rows} | {name}": {"rows_per_page": rows, "cache": cache}
         for rows in every["rows_per_page"].unique()[1:]
-        for cache in CACHES
+        for name, cache in (("frozen", WARM), ("frozen, cold", COLD))
     }
-    hints = {CACHES[cache]: {"pages": NOT_FROZEN, "cache": cache} for cache in (KERNEL, DISK)}
     return [
-        _table(every, "primary → second server", proof, times=True),
-        _table(every, "scan | pages", kinds),
-        _table(every, "rows per page | pages", widths),
-        _table(every, "rows not frozen", hints),
+        _table(every, "sequential scan", CAUSES, times=True),
+        _table(every, "scan | rows", kinds),
+        _table(every, "rows per page | rows", widths),
     ]
+
+
+def picture(every: pd.DataFrame) -> Sheet:
+    """The first table: a bar for each version, from the primary's time to the replica's."""
+    with new_sheet(4.2) as sheet:
+        ax = sheet.subplots()
+        for place, (version, colour) in enumerate(zip(every["version"].unique(), cycle((BLUE, VERMILLION, GREEN)))):
+            rows = pd.concat(case(every, {**differences, "version": version}) for differences in CAUSES.values())
+            ratio, y = rows["ratio"], np.arange(len(CAUSES)) + 0.26 * (place - 1)
+            ax.barh(y, ratio - 1, 0.24, left=1, color=colour, label=f"PostgreSQL {version}")
+            ax.hlines(y, rows["low"], rows["high"], color=BLACK, linewidth=0.8)
+        ax.axvline(1, color=BLACK, linewidth=1)
+        ax.set_yticks(range(len(CAUSES)), [name.replace(", a ", ",\na ") for name in CAUSES])
+        ax.invert_yaxis()
+        ax.grid(visible=False, axis="y")
+        ax.set_xlabel("replica's time ÷ primary's, with 95 % interval")
+        ax.legend(loc="upper right")
+        sheet.suptitle("A replica scans a table more slowly, most without hint bits", fontsize=11)
+    return sheet
 
 
 @click.command()
 @click.option("--keep", is_flag=True, help="First copy the rounds in data/evidence to data/reference.")
 def main(keep: bool) -> None:
-    """Print the tables as Markdown."""
+    """Print the tables as Markdown, and draw the picture."""
     if keep and not recorded().exists():
         raise click.ClickException("record them first: python -m benchmarks.evidence scans")
     if keep:
         shutil.copyfile(recorded(), paths.reference() / _FILE)
-    click.echo("\n\n".join(tables(cases())))
+    every = cases()
+    with drawing():
+        picture(every).savefig(paths.docs() / f"{PICTURE}.png", dpi=200)
+    click.echo("\n\n".join(tables(every)))
 
 
 if __name__ == "__main__":

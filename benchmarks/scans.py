@@ -2,7 +2,7 @@
 
 For each version of PostgreSQL a primary and a replica count the same rows, in turns. Every execution is checked: its
 plan, its rows, and where its pages came from. The rounds go to data/evidence/scans.csv; `benchmarks.scan_tables` prints
-them. It needs Linux, and its data on a disk.
+them. It needs Linux, and takes less than a minute a version.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
@@ -22,11 +23,10 @@ import pandas as pd
 import labkit
 from benchmarks import scan_tables
 from benchmarks.evidence import DEBIAN_15
-from benchmarks.scan_tables import CACHES, DISK, FRESH, FROZEN, NARROW, NOT_FROZEN, SCANS, SEQUENTIAL, UNMARKED, WARM
+from benchmarks.scan_tables import COLD, FRESH, FROZEN, MANY, NARROW, NOT_FROZEN, SCANS, SEQUENTIAL, UNMARKED, WARM
 from labkit import paths
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.sql import Connection
-from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.system import binaries
 
 PAGES = 1328
@@ -43,7 +43,9 @@ _FILLER_PAGES = 4500
 _PADDING = {NARROW: 0, 61: 92, 8: 940}
 """Rows of a page -> characters that make a row that wide."""
 _ALLOWS = dict(zip(SCANS, ("seqscan", "bitmapscan", "indexscan", "indexonlyscan"), strict=True))
-_IN_BUFFERS = "SELECT count(*) FROM pg_buffercache WHERE relfilenode = ANY(%s::int8[]::oid[]) AND relforknumber = 0"
+_IN_BUFFERS = """
+SELECT count(*) FROM pg_buffercache
+WHERE relforknumber = 0 AND relfilenode = ANY(ARRAY(SELECT pg_relation_filenode(unnest(%s::text[])::regclass)))"""
 _TIMED = """
 CREATE FUNCTION timed(query text, OUT plan json, OUT took_ms float8, OUT disk_bytes int8) LANGUAGE plpgsql AS $$
 DECLARE
@@ -58,7 +60,7 @@ BEGIN
     took_ms := 1000 * extract(epoch FROM clock_timestamp() - began) - waited_ns / 1e6;
     disk_bytes := substring(pg_read_file('/proc/self/io') FROM 'read_bytes: ([0-9]+)')::int8 - disk_bytes;
 END $$"""
-"""Without the time in which the process was ready and other programs had the cores; waits for the disk count."""
+"""Without the time in which the process was ready and other programs had the cores."""
 _IO_WORKERS_SINCE = 18
 _MOST_PASSES = 20
 _WARM_EXECUTIONS = 3
@@ -77,12 +79,13 @@ class ScannedTable:
 
     @property
     def scans(self) -> Sequence[str]:
-        return SCANS if self.pages == FROZEN else [SEQUENTIAL]
+        return SCANS if self.pages in (FROZEN, FRESH) and self.rows_per_page == NARROW else [SEQUENTIAL]
 
 
 TABLES = (
     *(ScannedTable(rows, FROZEN) for rows in _PADDING),
     ScannedTable(NARROW, NOT_FROZEN),
+    ScannedTable(NARROW, MANY),
     ScannedTable(NARROW, UNMARKED),
 )
 
@@ -112,7 +115,13 @@ def _make(connection: Connection, table: ScannedTable) -> None:
     series = f"generate_series(1, {PAGES * table.rows_per_page})"
     # Row by row: a bulk insert of later versions leaves empty pages at the end.
     connection.execute(f"CREATE TABLE {name} AS {rows} FROM {series} i WITH NO DATA".encode())
-    connection.execute(f"INSERT INTO {name} {rows} FROM {series} i".encode())
+    connection.execute("SET synchronous_commit = off")
+    if table.pages == MANY:
+        each = f"FOR i IN 1..{PAGES * table.rows_per_page} LOOP INSERT INTO {name} {rows}; COMMIT; END LOOP"
+        connection.execute(f"DO $$ BEGIN {each}; END $$".encode())
+    else:
+        connection.execute(f"INSERT INTO {name} {rows} FROM {series} i".encode())
+    connection.execute("RESET synchronous_commit")  # the next commit flushes all, so that VACUUM can mark pages
     connection.execute(f"CREATE INDEX {name}_g ON {name} (g)".encode())
     vacuum = {FROZEN: "VACUUM (FREEZE, ANALYZE)", UNMARKED: "ANALYZE"}.get(table.pages, "VACUUM (ANALYZE)")
     connection.execute(f"{vacuum} {name}".encode())
@@ -134,14 +143,9 @@ def _tables(primary: Node) -> Iterator[None]:
 class _Scanner:
     """A session of its own for each round, so that no figure is that of one process."""
 
-    def __init__(self, node: Node, connection: Connection, tables: Sequence[ScannedTable]) -> None:
-        self._data, self._connection = server_of(node).data_directory, connection
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
         connection.prepare_threshold = None
-        names = [(table, name) for table in tables for name in (table.name, f"{table.name}_g")]
-        self._files = defaultdict[ScannedTable, list[Path]](list)
-        for table, name in names:
-            ((path,),) = connection.execute("SELECT pg_relation_filepath(%s)", [name])
-            self._files[table].append(self._data / path)
         connection.execute("SELECT timed('SELECT 1')")  # compiles it
 
     def check_pages(self, tables: Sequence[ScannedTable]) -> None:
@@ -152,8 +156,8 @@ class _Scanner:
             _check((pages, marked) == wanted, f"{table.name}: {marked} of {pages} pages are all-visible")
 
     def _buffered(self, tables: Sequence[ScannedTable]) -> int:
-        nodes = [int(file.name) for table in tables for file in self._files[table]]
-        ((pages,),) = self._connection.execute(_IN_BUFFERS, [nodes])
+        names = [name for table in tables for name in (table.name, f"{table.name}_g")]
+        ((pages,),) = self._connection.execute(_IN_BUFFERS, [names])
         return int(pages)
 
     def load(self, table: ScannedTable) -> None:
@@ -165,18 +169,13 @@ class _Scanner:
                 return
         raise click.ClickException(f"{table.name} does not stay in shared_buffers")
 
-    def evict(self, tables: Sequence[ScannedTable], cache: str) -> None:
-        """From shared_buffers by reading another table, which works in every version; from the kernel's cache too."""
+    def evict(self, tables: Sequence[ScannedTable]) -> None:
+        """From shared_buffers, by reading another table, which works in every version."""
         for _ in range(_MOST_PASSES):
             self._connection.execute("SELECT pg_prewarm('filler')")
             if not self._buffered(tables):
-                break
-        else:
-            raise click.ClickException("the tables do not leave shared_buffers")
-        for path in (path for table in tables for path in self._files[table]) if cache == DISK else ():
-            with path.open("rb") as file:
-                os.fsync(file.fileno())
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                return
+        raise click.ClickException("the tables do not leave shared_buffers")
 
     def time_ms(self, table: ScannedTable, scan: str, cache: str, tries: int = 3) -> float:
         """Raises ClickException unless the execution was what it is called."""
@@ -201,10 +200,7 @@ class _Scanner:
             _check(read <= _OTHER_PAGES, f"{case}: {read} pages were not in shared_buffers")
         else:
             _check(read >= (1 if scan == "Index Only Scan" else PAGES * 0.75), f"{case}: only {read} pages were read")
-        if cache == DISK:
-            _check(from_disk >= 0.9 * 8192 * (read - 1), f"{case}: {from_disk} bytes came from a disk for {read} pages")
-        else:
-            _check(from_disk <= 8192 * PAGES / 100, f"{case}: {from_disk} bytes came from a disk")
+        _check(from_disk <= 8192 * PAGES / 100, f"{case}: {from_disk} bytes came from a disk")
         return float(took_ms)
 
 
@@ -223,7 +219,7 @@ def _round(
     for scan in SCANS:
         scanned = [table for table in tables if scan in table.scans]
         for server in servers:
-            server.evict(scanned, cache)
+            server.evict(scanned)
         for table in scanned:
             for server in servers:
                 yield server, table, scan, server.time_ms(table, scan, cache)
@@ -236,7 +232,7 @@ def _rounds(
     times = defaultdict[tuple[ScannedTable, str], tuple[list[str], list[str]]](lambda: ([], []))
     for number in range(rounds):
         with nodes[0].session() as first, nodes[1].session() as second:
-            servers = [_Scanner(nodes[0], first, tables), _Scanner(nodes[1], second, tables)]
+            servers = [_Scanner(first), _Scanner(second)]
             for server, table, scan, took_ms in _round(servers[:: -1 if number % 2 else 1], tables, cache):
                 times[table, scan][servers.index(server)].append(f"{took_ms:.3g}")
             for server in servers if number == rounds - 1 else ():
@@ -245,7 +241,7 @@ def _rounds(
         yield ScanRounds(version, other, cache, scan, table.rows_per_page, table.pages, *map(" ".join, sides))
 
 
-def measure(folder: Path, caches: Sequence[str], rounds: int) -> Iterator[list[ScanRounds]]:
+def measure(folder: Path, rounds: int) -> Iterator[list[ScanRounds]]:
     """With the programs of one version, one cache after the other. Raises ClickException, LabkitError."""
     # Each process reads its pages itself, as before 18: else its time and its bytes would be those of others.
     itself = {"io_method": "sync"} if int(binaries.version(folder).split(".")[0]) >= _IO_WORKERS_SINCE else {}
@@ -258,29 +254,33 @@ def measure(folder: Path, caches: Sequence[str], rounds: int) -> Iterator[list[S
             for extension in ("pg_prewarm", "pg_buffercache", "pg_visibility", "pageinspect"):
                 connection.execute(f"CREATE EXTENSION {extension}".encode())
             connection.execute(_TIMED)
-            if WARM in caches:  # first, while the replica has no reason to write a page
-                _make(connection, fresh := ScannedTable(NARROW, FRESH))
-                made.wait_for_catchup()
-                found = list(_rounds(made.version, made.nodes, [fresh], WARM, rounds))
-                _check(not _hinted(replica, fresh), "the replica has set hint bits on new rows")
-                yield found
+            _make(connection, fresh := ScannedTable(NARROW, FRESH))  # first, while the replica writes no page
+        made.wait_for_catchup()
+        found = list(_rounds(made.version, made.nodes, [fresh], WARM, rounds))
+        _check(not _hinted(replica, fresh), "the replica has set hint bits on new rows")
+        yield found
         with _tables(primary):
             made.wait_for_catchup()
             with replica.session() as connection:
                 connection.execute("CHECKPOINT")
-            for cache in (cache for cache in CACHES if cache in caches):
-                yield list(_rounds(made.version, made.nodes, TABLES, cache, rounds))
-            if WARM in caches:
-                replica.promote()
-                # Not the unmarked one: on a primary of version 19 a scan marks pages itself.
-                tables = [ScannedTable(NARROW, FROZEN), ScannedTable(NARROW, NOT_FROZEN)]
-                yield list(_rounds(made.version, made.nodes, tables, WARM, rounds))
+            yield list(_rounds(made.version, made.nodes, TABLES, WARM, rounds))
+            vacuumed, marked = ScannedTable(NARROW, NOT_FROZEN), [each for each in TABLES if each.pages != UNMARKED]
+            _check(_hinted(replica, vacuumed) == NARROW, "the replica has not set hint bits after a restartpoint")
+            yield list(_rounds(made.version, made.nodes, marked, COLD, rounds))
+            _check(not _hinted(replica, vacuumed, fetched=True), "the replica has kept its hint bits")
+            replica.promote()
+            yield list(_rounds(made.version, made.nodes, [vacuumed], WARM, rounds))
 
 
-def _hinted(node: Node, table: ScannedTable) -> int:
-    """Rows of its middle page that are noted as committed."""
+def _hinted(node: Node, table: ScannedTable, *, fetched: bool = False) -> int:
+    """Rows of its middle page that are noted as committed: after a scan, or when it has just been `fetched` again."""
     asked = "SELECT count(*) FROM heap_page_items(get_raw_page(%s, %s)) WHERE t_infomask & 256 > 0"
     with node.session() as connection:
+        if fetched:
+            _Scanner(connection).evict([table])
+        else:
+            _Scanner(connection).load(table)
+            connection.execute(f"SELECT count(*) FROM {table.name}".encode())
         ((rows,),) = connection.execute(asked, [table.name, PAGES // 2])
     return int(rows)
 
@@ -302,20 +302,14 @@ def _usual_folders() -> list[Path]:
 @click.command()
 @click.argument("folders", nargs=-1, type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.option("--rounds", default=12, show_default=True, type=click.IntRange(3))
-@click.option(
-    "--cache",
-    "caches",
-    multiple=True,
-    default=list(CACHES),
-    type=click.Choice(list(CACHES)),
-    help="Only pages from there.",
-)
-def main(folders: tuple[Path, ...], rounds: int, caches: tuple[str, ...]) -> None:
+def main(folders: tuple[Path, ...], rounds: int) -> None:
     """Measure with the programs in each of FOLDERS; without one: Debian's 15, labkit's own, and 19 as CI gets it."""
+    began = time.monotonic()
     for folder in folders or _usual_folders():
-        for found in measure(folder.absolute(), caches, rounds):
+        for found in measure(folder.absolute(), rounds):
             _record(found, scan_tables.recorded())
-            click.echo(f"PostgreSQL {found[0].version}, {found[0].other}, pages from {found[0].cache}", err=True)
+            done = f"PostgreSQL {found[0].version}, {found[0].other}, pages from {found[0].cache}"
+            click.echo(f"{time.monotonic() - began:3.0f} s  {done}", err=True)
     click.echo("\n\n".join(scan_tables.tables(scan_tables.cases(scan_tables.recorded()))))
 
 

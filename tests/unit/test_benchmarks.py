@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from benchmarks import evidence, figures, load
+from benchmarks import evidence, figures, load, scan_tables
 from benchmarks.contenders import Job
 from labkit import paths
 from labkit.lab.cluster.cluster import Cluster
@@ -62,7 +62,7 @@ def test_the_manual_and_the_evidence_have_the_same_commands() -> None:
 def test_every_picture_of_the_manual_can_be_drawn_again() -> None:
     drawn = {name for of_experiment in figures.FIGURES.values() for name in of_experiment}
     photographed = {Path(step.options.split()[-1]).stem for step in evidence.STEPS if "--screenshot" in step.options}
-    assert {*drawn, *photographed, figures.REPORT} == {
+    assert {*drawn, *photographed, figures.REPORT, scan_tables.PICTURE} == {
         picture.stem for picture in (paths.home() / "docs").glob("*.png")
     }
 
