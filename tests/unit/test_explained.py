@@ -46,7 +46,7 @@ def throttled(free: Executions) -> Executions:
         (side("pg1", 18), side("pg2", 18, cancelled=4), "replay conflicts", "4 of 64"),
         (side("pg1", 18, turns=2), side("pg2", 18, turns=2, cancelled=9), "replay conflicts", "2 turns"),
         (side("pg1", 18), side("pg2", 25, temporary=900), "cannot tell", "work_mem"),
-        (side("pg1", 18, all_visible_rows=0), side("pg2", 25), "cannot tell", "no sequential scan"),
+        (side("pg1", 18, all_visible_rows=0), side("pg2", 25), "cannot tell", "VACUUM (FREEZE)"),
         (side("pg1", 18), side("pg2", 500), "cannot tell", "no sequential scan"),
         (side("pg1", 25), side("pg2", 18), "cannot tell", "primary may be busier"),
         (side("pg1", 18, turns=5), side("pg2", 25, turns=5), "cannot tell", "5 turns"),

@@ -33,8 +33,9 @@ _MORE_PAGES = 0.1
 _LEAST_MS = 0.001  # the last digit of EXPLAIN
 _VISIBILITY = (
     "In a sequential scan the primary trusts a page that is marked as visible to all. "
-    "A replica does not, and checks each row."
+    "A replica does not, and checks each row. That costs least where rows are frozen."
 )
+_RECENT = " If its rows have changed lately, try again after VACUUM (FREEZE): checking such rows costs a replica more."
 
 
 @dataclass(frozen=True)
@@ -182,9 +183,10 @@ def _causes(primary: Executions, replica: Executions, low: float) -> _Found:
     extra_ms = _typical(slow.took_ms) * (1 - 1 / rest)
     # Checking a row costs less than making one and counting it, as the control does. More than that has another cause.
     if slow is primary or extra_ms > primary.all_visible_rows * _typical(replica.control_ms) / CONTROL_ROWS:
-        why = "" if slow is primary else ", and no sequential scan is large enough to explain it"
-        waits = " The primary may be busier." * (slow is primary and not found)
-        return found | {"cannot tell": f"Cannot tell {'the rest' if found else 'why'}: {same}{why}.{waits}"}
+        why = "" if slow is primary else ", and no sequential scan meets enough all-visible pages to explain it"
+        perhaps = " The primary may be busier." if slow is primary else _RECENT * (pages > 0)
+        said = f"Cannot tell the rest: {same}{why}." if found else f"Cannot tell why: {same}{why}.{perhaps}"
+        return found | {"cannot tell": said}
     each_ns = digits.rough(1e6 * extra_ms / primary.all_visible_rows)
     cost = f"That is {each_ns} ns for each of {count(primary.all_visible_rows, 'row')}."
     left = (
