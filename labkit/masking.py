@@ -11,6 +11,7 @@ _BEFORE_A_SECRET = (
     rf"{_NAME}(?:=|\"\s*:\s*)",
     rf"(?<!\S)--?[\w-]{{0,40}}{_NAME}\s+(?!-)",
     r"\bsshpass\s+-p\s*",
+    r"\b(?:ipmitool\s[^;&|]{0,200}?(?-i:-P)|fence_\w+\s[^;&|]{0,200}?(?-i:-p))(?<=\s-.)\s*",
     r"\b(?:bearer|basic)\s+",
     rf"-{_NAME}:\s+",
     r"(?<!\S)(?:-u\s*|--user[= ]\s*)['\"]?[^\s:]{1,100}:",

@@ -134,7 +134,9 @@ def _how_long(kind: Experiment, parameters: Parameters) -> str:
     given = parameters.as_dict()
     if given.get("run_id"):
         return "Drawing the report of a recorded run; nothing is measured."
-    does = "Next: set up the servers, measure, write the report."
+    if outlook := parameters.outlook():
+        return outlook
+    does = f"Next: {'set up the servers, ' * (given.get('provider') != 'attach')}measure, write the report."
     usual = f"about {course.takes(kind.notebook)} on 2 cores"
     if all(given.get(row["name"], row["default"]) == row["default"] for row in kind.parameters.table()):
         return f"{does} This takes {usual}."

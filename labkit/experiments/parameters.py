@@ -127,6 +127,10 @@ class Parameters(BaseModel):
         """Combinations that cannot work, one sentence each; called on values that are in range themselves."""
         return []
 
+    def outlook(self) -> str:
+        """What `labkit run` announces, where the time that the defaults take says nothing."""
+        return ""
+
     def adapted(self) -> list[str]:
         """Where the run deviates from a default, because it does not go with what was given; one line each."""
         return [

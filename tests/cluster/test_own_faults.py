@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -149,11 +151,12 @@ def test_a_trial_that_breaks_off_is_repaired(
     attach(cluster, monkeypatch)
     monkeypatch.setenv("MENDED", str(tmp_path / "mended"))
     repair, primary = 'echo "$LABKIT_TRIAL $LABKIT_OLD_PRIMARY_PORT" >>"$MENDED"', cluster.primary()
+    # Too short for a stall of a busy machine to count as the fault's.
+    brief = {"command_s": 1.5, "think_s": 1} if command == "true" else {}
     before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
     try:
         with pytest.raises(error, match=said):
-            # Too short for a stall of a busy machine to count as the fault's.
-            drive(fault_command=command, repair_command=repair, trials=3, command_s=0.9 if command == "true" else 30)
+            drive(fault_command=command, repair_command=repair, trials=3, **brief)
     finally:
         signal.signal(signal.SIGINT, before)
     assert (tmp_path / "mended").read_text() == f"0 {primary.port}\n"
@@ -161,6 +164,16 @@ def test_a_trial_that_breaks_off_is_repaired(
     assert "hunter2" not in str(store.open(store.ids("managed-failover")[-1]).record.problem)
     with primary.session() as connection:
         assert marks.is_marked(connection, TABLE) is None
+
+
+def test_a_stall_that_ends_before_its_command_is_a_fault(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    attach(cluster, monkeypatch)
+    monkeypatch.setenv("PRIMARY", uri(cluster.primary()))
+    lock = f"import os, psycopg; psycopg.connect(os.environ['PRIMARY']).execute('LOCK {TABLE}; SELECT pg_sleep(1.5)')"
+    run = drive(fault_command=shlex.join([sys.executable, "-c", lock]) + "; sleep 0.3", command_s=30, timeout_s=30)
+    (block,) = run.blocks_of(ManagedBlock)
+    assert (block.rto_ms or 0) > 1000
+    assert run.answer.doubts[0].tag == "no failover"
 
 
 def test_an_address_that_leads_elsewhere_is_refused_before_any_command(

@@ -68,6 +68,8 @@ def test_all_that_is_wrong_with_them_is_said_at_once() -> None:
         "psql 'host=db password=hunter2'",
         "psql postgresql://app:hun@hunter2@db/shop",
         "sshpass -p 'a hunter2' ssh db1",
+        "ipmitool -H bmc -p 623 -U admin -P hunter2 power off",
+        "fence_ipmilan -a bmc -l admin -p hunter2",
         "curl -u admin:hunter2 db1",
         "curl -H 'Authorization: Bearer hunter2' db1",
         "curl -H 'X-Api-Key: hunter2' db1",

@@ -163,7 +163,8 @@ def _label(row: Any) -> str:
 def _row(row: Any) -> Row:
     value, low, high = (digits.known(ms / 1e3) for ms in (row.net_p50_ms, row.net_low_ms, row.net_high_ms))
     remarks = [f"{row.timed} of {count(row.trials, 'trial')} timed"]
-    remarks += [f"{row.endless} without an end"] * bool(row.endless) + [f"{row.losing} lost rows"] * bool(row.losing)
+    remarks += [f"{row.endless} without an end"] * bool(row.endless)
+    remarks += [f"{row.losing} with lost rows"] * bool(row.losing)
     low = None if high is None else low
     return Row(
         label=_label(row), measure="median outage, s", value=value, low=low, high=high, remark=", ".join(remarks)

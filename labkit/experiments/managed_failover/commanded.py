@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import random
 import time
 
@@ -80,17 +81,19 @@ class CommandedTrial:
         if p.watch_s:
             seen.go_on(p.watch_s)
             return
-        began = answered = time.monotonic()
         troubled: float | None = None
-        give_up, rows, claims = began + p.command_s, 0, (1, [seen.old.name])
+        give_up, rows, claims = time.monotonic() + p.command_s, 0, (1, [seen.old.name])
+        answered = [seen.fault_ns]
         while (now := time.monotonic()) < give_up:
-            ended = [entry.kind for entry in tail.fresh() if entry.kind != ledger.INTENT]
-            if ledger.OK in ended:
-                answered, rows = now, rows + ended.count(ledger.OK)
+            now_ns, ended = seen.run.now_ns(), [entry for entry in tail.fresh() if entry.kind != ledger.INTENT]
+            # By the ledger's times: a stall may have begun and ended while the command ran.
+            answered = sorted([answered[-1], *(entry.t_ns for entry in ended if entry.kind == ledger.OK)])
+            pause_ns = max(later - earlier for earlier, later in itertools.pairwise([*answered, now_ns]))
+            rows += len(answered) - 1
             since = sum(claim.from_ns > seen.fault_ns for claim in seen.claims.found())
             before, claims = claims, (1 + since, seen.claims.now())
-            stopped = now - answered > _PAUSE_S + p.think_s
-            if stopped or claims != before or not claims[1] or set(ended) - {ledger.OK}:
+            stopped = pause_ns / 1e9 > _PAUSE_S + p.think_s or any(entry.kind != ledger.OK for entry in ended)
+            if stopped or claims != before or not claims[1]:
                 give_up = now + p.outage_s if troubled is None else give_up
                 troubled, rows = now, 0
             elif troubled is not None and now - troubled >= p.after_s and rows > p.writers:

@@ -37,7 +37,9 @@ def watch_external(p: ManagedFailover) -> Run:
 
     labkit itself starts, stops, promotes and configures nothing of them; it runs the user's commands, if there are any.
     """
-    if problems := [problem for command in commands(p) for problem in command.problems()]:
+    problems = [problem for command in commands(p) for problem in command.problems()]
+    problems += [f"through: {problem}" for problem in front.problems(p.through)] if p.through else []
+    if problems:
         raise BadInput(problems)
     cluster = attached(p.cluster)
     check_room(cluster, p.writers)

@@ -21,6 +21,7 @@ from labkit.lab.managers.declared import DECLARED, FASTEST, FENCED
 from labkit.lab.managers.fault import KINDS, ManagedFault
 from labkit.replication import Level, Replication
 from labkit.run.schema import LeftOut, ManagedBlock
+from labkit.units import count
 
 EXTERNAL: names.Manager = "external"
 BY_COMMAND = "your-command"
@@ -34,6 +35,8 @@ AnyFault = Annotated[
 ]
 Preset = Annotated[str, one_of(*_PRESETS)]
 _NO_CELL = "not from a file or a cell"
+_URI = re.compile(r"postgres(ql)?://([^@/]*@)?[^@/?=\s]*(/[^@?=]*)?(\?[^@]*)?")
+"""What `_address` can take the secrets out of. libpq's opinion is asked when the run begins."""
 
 
 def _address(uri: str) -> str:
@@ -145,11 +148,19 @@ class ManagedFailover(OnServers):
         ]
         if self.repair_command and not self.fault_command:
             found.append("repair_command: it needs a fault_command")
-        if self.through and not self.run_id:
-            from labkit.lab.managers import front  # brings psycopg along
-
-            found += [f"through: {problem}" for problem in front.problems(self.through)]
+        if self.through and not _URI.fullmatch(self.through):
+            found.append(
+                "through: it is not a URI such as postgresql://user@host:6432/database; in a password, write @ as %40 "
+                "and / as %2F"
+            )
         return found
+
+    def outlook(self) -> str:
+        if EXTERNAL not in self.manager:
+            return ""
+        if self.fault_command:
+            return f"Next: {count(self.trials, 'trial')} with your commands, each as long as your cluster needs."
+        return f"Next: write to your servers, say when to cause the fault, and watch for {self.watched_s:g} s."
 
     def _presets_there_are(self) -> list[str]:
         return list(dict.fromkeys(preset for name in self.manager for preset in DECLARED[name].presets))

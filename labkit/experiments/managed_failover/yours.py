@@ -12,6 +12,7 @@ from labkit.analysis.charts import Bar, Bars, Chart, Part
 from labkit.analysis.frames.managed import trials
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics.intervals import share_at_most
+from labkit.checkers.acknowledged import PAUSE_NS
 from labkit.experiments.managed_failover.findings import cells
 from labkit.run.schema import ManagedBlock
 from labkit.run.schema.answer import Answer, Doubt, Next
@@ -32,6 +33,8 @@ def answer(run: Run, general: Answer) -> Answer:
     outage = _time(cell.rto_p50_ms)
     if not cell.timed or math.isinf(cell.rto_p50_ms):
         says = "Writes did not come back." if cell.timed else "How long writes stopped is unknown."
+    elif not trials(run)["failed_over"].any() and cell.rto_max_ms <= PAUSE_NS / 1e6:
+        says = f"Writes went on: their longest pause took {_time(cell.rto_max_ms)}."
     elif cell.timed == 1:
         says = f"Writes stopped for {outage}."
     else:
@@ -57,14 +60,20 @@ def _median_s(cell: Any) -> dict[str, float | None]:
 
 def _doubts(run: Run, cell: Any) -> list[Doubt]:
     found, tried = [], count(cell.trials, "trial")
-    blocks = run.blocks_of(ManagedBlock)
-    if late := sum((block.healed_ns or math.inf) < (block.first_after_ns or 0) for block in blocks):
-        phrase = (
-            f"In {late} of {tried} the outage ended only after the repair began: it includes labkit's wait for that"
-        )
-        found.append(Doubt(phrase=phrase, tag="until repair"))
     if stayed := int((~trials(run)["failed_over"]).sum()):
         found.append(Doubt(phrase=f"In {stayed} of {tried} no other server became primary", tag="no failover"))
+    # Of the outages that ended after the repair had begun: whether they also began after that.
+    late = [
+        (block.last_before_ns or 0) > block.healed_ns
+        for block in run.blocks_of(ManagedBlock)
+        if block.healed_ns is not None and block.healed_ns < (block.first_after_ns or 0)
+    ]
+    if lasted := late.count(False):
+        phrase = f"In {lasted} of {tried} the outage lasted into the repair: it includes labkit's wait for that"
+        found.append(Doubt(phrase=phrase, tag="until repair"))
+    if caused := late.count(True):
+        phrase = f"In {caused} of {tried} the longest pause came after the repair began, not with the fault"
+        found.append(Doubt(phrase=phrase, tag="in repair"))
     if cell.timed and math.isnan(cell.rto_low_ms):
         found.append(Doubt(phrase=f"Only {count(cell.timed, 'timed trial')}: a range takes 6", tag="few trials"))
     return found

@@ -16,9 +16,7 @@ SELECT {STARTED}, current_database(), current_setting('synchronous_commit'),
 
 
 def problems(through: str) -> list[str]:
-    """Why it is not the URI of one address; never with a password."""
-    if not through.startswith(("postgresql://", "postgres://")):
-        return ["it is not a URI such as postgresql://user@host:6432/database"]
+    """Why libpq would not take this URI for one address; never with a password."""
     if problem := misread(through):
         return [problem]
     keywords = conninfo_to_dict(through)

@@ -52,7 +52,7 @@ class OwnCommand:
         aside(f"{self.name}: {masked(self.text)}")
 
     def run(self, variables: Mapping[str, str], *, finish: bool = False) -> None:
-        """Raises ClusterError if it fails or takes too long. With `finish` only a second Ctrl-C ends it.
+        """Raises ClusterError if it fails or takes too long. With `finish` it takes Ctrl-C twice to end it.
 
         What it leaves running in the background stays, as a server that it has started must.
         """
@@ -74,6 +74,8 @@ class OwnCommand:
                     self._wait(process, output)
                 raise
             finally:
+                if finish and process.poll() is None:
+                    notice(f"{self.name} is cut short: check your servers")
                 _end(process)
 
     def _wait(self, process: subprocess.Popen[bytes], output: IO[bytes]) -> None:
