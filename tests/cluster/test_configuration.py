@@ -1,0 +1,28 @@
+"""What is noted of how servers are set up."""
+
+from __future__ import annotations
+
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.configuration import configured
+from labkit.lab.cluster.waiting import wait_until
+from labkit.run.schema import Tuned
+
+
+def test_settings_and_indexes_are_noted_without_secrets_and_without_waiting_for_a_lock(cluster: Cluster) -> None:
+    primary = cluster.primary()
+    with primary.session() as connection:
+        connection.execute("CREATE TABLE noted (day date, total int, code text)")
+        try:
+            connection.execute("CREATE INDEX by_day ON noted (day DESC) INCLUDE (total) WHERE code = 'hunter2'")
+            primary.configure({"work_mem": "65536", "archive_command": "true hunter2"})
+            wait_until(lambda: primary.settings(["work_mem"]) == {"work_mem": "64MB"}, 30, "the reload")
+            with connection.transaction():
+                connection.execute("LOCK TABLE noted")
+                found = configured(cluster)
+        finally:
+            primary.configure({"work_mem": None, "archive_command": None})
+            connection.execute("DROP TABLE noted")
+    assert found[primary.name].settings["work_mem"] == Tuned(value="64MB", default="4MB")
+    assert (found[primary.name].indexes or {})["public.by_day"] == "noted (day desc, total included) partial"
+    assert "hunter2" not in repr(found)
+    assert "password" not in repr(found)
