@@ -29,11 +29,6 @@ class Demands:
     strict: bool
     junit: Path | None
 
-    def begin(self) -> None:
-        """Remove an older JUnit file: CI would take it for the result of a command that then fails."""
-        if self.junit:
-            self.junit.unlink(missing_ok=True)
-
     def checked(self, runs: Sequence[Run], against: Sequence[Run] = ()) -> None:
         """Raises BadInput with all that is wrong with them for recorded runs."""
         from labkit.experiments import expecting
@@ -75,10 +70,9 @@ def options(command: Callable[..., None]) -> Callable[..., None]:
             ]
         if junit and (why := _unwritable(junit)):
             problems.append(f"--junit: {why}")
-        demands = Demands(thresholds, problems, strict, junit)
-        if not problems:
-            demands.begin()
-        command(demands=demands, **others)
+        elif junit:
+            junit.unlink(missing_ok=True)  # CI would take an older one for the result of a command that then fails
+        command(demands=Demands(thresholds, problems, strict, junit), **others)
 
     return with_demands
 
@@ -88,6 +82,12 @@ def _unwritable(file: Path) -> str:
     folder = next(each for each in file.absolute().parents if os.path.exists(each))  # noqa: PTH110
     if not folder.is_dir() or not os.access(folder, os.W_OK | os.X_OK):
         return f"no file can be written in {folder}"
-    if file.exists() and (not file.is_file() or file.suffix.lower() != ".xml"):
-        return f"{file} is there already, and is no .xml file; name another"
+    if file.exists() and not (file.is_file() and _is_replaceable(file)):
+        return f"{file} is there already, and is no JUnit file; name another"
     return ""
+
+
+def _is_replaceable(file: Path) -> bool:
+    with file.open("rb") as opened:
+        head = opened.read(1024)
+    return not head or b"<testsuite" in head

@@ -95,7 +95,8 @@ def import_command(
         raise
     for remark in dict.fromkeys(remark for block in findings.blocks(run) for remark in block.remarks):
         click.echo(remark, err=True)
-    judged, page = demands.judged([run]), None if no_report else catalogue.report(run)
+    judged = demands.judged([run])
+    page = None if no_report else catalogue.report(run, judged)
     showing.finish(run, page, as_json=as_json, full=full, judged=judged)
 
 

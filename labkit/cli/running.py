@@ -18,6 +18,7 @@ from labkit.experiments.parameters import Parameters, assignments, read_yaml
 from labkit.run import labels
 
 if TYPE_CHECKING:
+    from labkit.analysis.thresholds.results import Decisions
     from labkit.experiments.declared import Experiment
     from labkit.run.store import Run
 
@@ -88,45 +89,52 @@ def run(
 
     try:
         with labels.given(label, note):
-            made, page = (_unreported(parameters), None) if no_report else _reported(kind, parameters)
+            made, judged, page = _unreported(parameters, demands) if no_report else _reported(kind, parameters, demands)
     except KeyboardInterrupt as error:
         kept = "what was measured until then, if anything, is kept: `labkit runs` lists it"
         click.echo(f"{interrupts.reason(error)}; {kept}", err=True)
         click.get_current_context().exit(interrupts.exit_code(error))
-    try:
-        judged = demands.judged([made])
-    except BadInput as error:
-        error.add_note(f"The run is kept: `labkit report {made.id} --expect …` judges it.")
-        raise
     showing.finish(made, page, as_json=as_json, full=full, judged=judged)
     catalogue.verdicts(made, parameters.fail_if)  # raises for a disturbed run, if that was asked
 
 
-def _unreported(parameters: Parameters) -> Run:
+def _judged(made: Run, demands: expecting.Demands) -> Decisions | None:
+    try:
+        return demands.judged([made])
+    except BadInput as error:
+        error.add_note(f"The run is kept: `labkit report {made.id} --expect …` judges it.")
+        raise
+
+
+def _unreported(parameters: Parameters, demands: expecting.Demands) -> tuple[Run, Decisions | None, None]:
     from labkit.experiments import by_name, catalogue
 
     made = by_name.run(parameters)
     if not parameters.as_dict().get("run_id"):
         made.keep_summary(catalogue.summary(made))  # `labkit runs` need not read its requests
-    return made
+    return made, _judged(made, demands), None
 
 
-def _reported(kind: Experiment, parameters: Parameters) -> tuple[Run, Path]:
-    """The run that the experiment's notebook makes, and its page."""
+def _reported(
+    kind: Experiment, parameters: Parameters, demands: expecting.Demands
+) -> tuple[Run, Decisions | None, Path]:
+    """The run that the experiment's notebook makes, its verdicts, and its page."""
     from labkit.analysis.report import report
     from labkit.experiments import catalogue
 
     with parameters.in_notebooks():  # the scalars are for those who read the executed copy, or run it again
         executed = report.execute(kind.notebook_path, parameters.as_dict())
     assert executed.run is not None  # execute has no place for the copy of a notebook without a run, and says so
+    judged = _judged(executed.run, demands)
     page = report.publish(
         executed,
         executed.run,
         catalogue.summary(executed.run),
         catalogue.picture(executed.run),
         catalogue.command(executed.run),
+        judged,
     )
-    return executed.run, page
+    return executed.run, judged, page
 
 
 def _how_long(kind: Experiment, parameters: Parameters) -> str:

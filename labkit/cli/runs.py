@@ -63,7 +63,7 @@ def report_command(
         return
     if as_pdf:
         pdf.browser()  # to draw the page takes longer than to say that nothing here can print it
-    page = catalogue.report(recorded)
+    page = catalogue.report(recorded, judged)
     if as_pdf:
         page = pdf.print_page(page)
     if output is not None:
@@ -119,7 +119,9 @@ def _compared(
     for each_run in (*a, *b):
         _measured(each_run)
     answer = two_runs.answer(a, b)
-    page = None if no_report else _report().compared(a, b, answer)
+    if judged is not None:
+        answer = judged.applied_to(answer)
+    page = None if no_report else _report().compared(a, b, answer, judged)
     report = {"report": near(page)} if page else {}
     if as_json:
         ids = {name: [run.id for run in side] for name, side in (("a", a), ("b", b))}

@@ -31,6 +31,8 @@ def finish(run: Run, page: Path | None, *, as_json: bool, full: bool, judged: De
         valid = summary.valid
     else:
         answer, findings = catalogue.answer(run), catalogue.kind_of(run).findings
+        if judged is not None:
+            answer = judged.applied_to(answer)
         # Scripts read the lines `run` and `report`, some of them as the last two.
         ending = {"label": run.label, "note": " ".join(run.record.note.split()), "run": run.id}
         ending = {name: text for name, text in ending.items() if text} | ({"report": near(page)} if page else {})

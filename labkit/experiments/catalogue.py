@@ -8,7 +8,7 @@ import shlex
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Any, TypeVar, cast, get_args
 from weakref import WeakKeyDictionary
 
 from labkit.analysis.answers import html, text
@@ -23,6 +23,9 @@ from labkit.experiments.parameters import FailIf
 from labkit.run.schema import IMPORTED, Scalar, Summary
 from labkit.run.schema.answer import Answer
 from labkit.run.store import Run
+
+if TYPE_CHECKING:
+    from labkit.analysis.thresholds.results import Decisions
 
 T = TypeVar("T")
 _KEPT: WeakKeyDictionary[Run, dict[object, object]] = WeakKeyDictionary()
@@ -151,10 +154,10 @@ def command(run: Run) -> str:
     return " ".join(["labkit run", run.experiment, *words, *[f"--label {shlex.quote(run.label)}"] * bool(run.label)])
 
 
-def report(run: Run) -> Path:
+def report(run: Run, judged: Decisions | None = None) -> Path:
     """Draw a recorded run with the original notebook of its experiment, as one HTML page; returns the page's path.
 
-    A notebook shows the path as a link.
+    A notebook shows the path as a link. The verdicts `judged` stand at the top of the page.
     The page lies in the run's `derived/`, beside the executed notebook. Raises LabkitError, as the notebook does, and
     RunUnreadable if no block was finished; where that is because a part is damaged, or missing of a run that was cut
     off, the error says what is missing, the run's summary says that all is unknown, and an older page is removed.
@@ -167,7 +170,7 @@ def report(run: Run) -> Path:
         if nothing := evidence.nothing_finished(run):
             raise nothing
         executed = pages.execute(kind.notebook_path, {"run_id": run})
-        return collected.LinkedPath(pages.publish(executed, run, summary(run), picture(run), command(run)))
+        return collected.LinkedPath(pages.publish(executed, run, summary(run), picture(run), command(run), judged))
     except LabkitError as error:
         if missing := evidence.problems(run):
             error.exit_code = RunDamaged.exit_code

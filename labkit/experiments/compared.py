@@ -7,7 +7,6 @@ import itertools
 import traceback
 import warnings
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -22,7 +21,7 @@ from labkit.analysis.statistics.compare import METRICS, one_run
 from labkit.checkers import evidence
 from labkit.errors import BadInput
 from labkit.experiments.asked import losses
-from labkit.run.finding import labelled, open_run
+from labkit.run.finding import Given, as_runs
 from labkit.run.schema import LoadBlock
 from labkit.run.store import Run
 
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
 else:
     ByMetric = pd.DataFrame
 
-Given = Run | str | Path
 Key = tuple[str, str, float]
 """A workload, an arm, and the users of a sweep's step, else 0."""
 _METRICS = (*METRICS, "rto_ms", "lost", "losing", "crashes")
@@ -66,7 +64,7 @@ def compare(before: Given | Sequence[Given], after: Given | Sequence[Given]) -> 
     Raises BadInput for runs of different experiments, with nothing in common, incomplete or not valid. A run that lost
     rows is compared even if it is not valid, but rules nothing out.
     """
-    sides = [_runs(before), _runs(after)]
+    sides = [as_runs(before), as_runs(after)]
     _check(*sides)
     every = [run for side in sides for run in side]
     of_runs = [[_table(run) for run in side] for side in sides]
@@ -94,12 +92,6 @@ def _caller() -> int:
     """The `stacklevel` of whoever called `compare`: `labkit.compare` is a module that passes the call on."""
     names = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(inspect.currentframe()))
     return next((level for level, name in enumerate(names) if not name.startswith("labkit.")), 1)
-
-
-def _runs(given: Given | Sequence[Given]) -> list[Run]:
-    if isinstance(given, str) and (repeated := labelled(given)):
-        return repeated
-    return [open_run(each) for each in ([given] if isinstance(given, Given) else given)]
 
 
 def _check(before: Sequence[Run], after: Sequence[Run]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from labkit.analysis.statistics import compare
@@ -21,13 +20,11 @@ from labkit.experiments.managed_failover.parameters import ManagedFailover
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.recorded import recorded
 from labkit.names import PRIMARY_ONLY
-from labkit.run.finding import labelled, open_run
+from labkit.run.finding import Given, as_runs, open_run
 from labkit.run.store import Run
 
 if TYPE_CHECKING:
     from labkit.experiments.server_parameters import OnServers
-
-Given = Run | str | Path
 
 
 def expect(
@@ -38,26 +35,23 @@ def expect(
         assert labkit.expect(run, "p99 < 50 ms", "errors < 0.1 %", "replicas: requests/s > +20 %")
         assert labkit.expect("with index", "p99 < +10 %", against="before")
 
-    `run` and `against` are each a run, its name, several runs, or their label. A limit with a sign is a change: from
-    the runs `against`, or without them from the arm that the run itself compares with. docs/thresholds.md lists all.
+    `run` and `against` are each a run, its name, several runs, or their label; without `against` a label is its newest
+    run. A limit with a sign is a change: from the runs `against`, or without them from the arm that the run itself
+    compares with. docs/thresholds.md lists all.
 
     The result is true unless a threshold is broken or a run is not valid; with `strict` only if all held. It has
     `table()` and `junit(path)`. Raises BadInput with all thresholds that are wrong.
     """
     read, problems = written.read(thresholds)
-    runs, others = _runs(run), _runs(against)
+    others = as_runs(against)
+    # As in `labkit report`: earlier runs of a label must not hide what the newest one broke.
+    runs = [open_run(run)] if isinstance(run, str) and not others else as_runs(run)
     problems += ["name a threshold, such as 'p99 < 50 ms'"] * (not thresholds) + ["name a run"] * (not runs)
     if runs:
         problems += unfit(read, runs, others)
     if problems:
         raise BadInput(problems, subject="thresholds")
     return judging.judged(read, runs, others, strict=strict)
-
-
-def _runs(given: Given | Sequence[Given]) -> list[Run]:
-    if isinstance(given, str) and (repeated := labelled(given)):
-        return repeated
-    return [open_run(each) for each in ([given] if isinstance(given, Given) else given)]
 
 
 def unfit(thresholds: Sequence[Threshold], runs: Sequence[Run], against: Sequence[Run] = ()) -> list[str]:

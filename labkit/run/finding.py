@@ -4,6 +4,7 @@ were cut off, and must not report an older run in place of one that crashed."""
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from pathlib import Path
 
 from labkit import paths
@@ -11,6 +12,8 @@ from labkit.errors import RunUnreadable
 from labkit.progress import log
 from labkit.run import labels, layout, store
 from labkit.run.store import Run, RunStore, read_run
+
+Given = Run | str | Path
 
 
 def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -> Run:
@@ -36,6 +39,13 @@ def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -
                     log.warning("%s has no results, so %s is %s", newest_first[0], name, run.id)
                 return run
     return store.open_run(name, experiment)
+
+
+def as_runs(given: Given | Sequence[Given]) -> list[Run]:
+    """One side of a comparison: a run, its name, several of these, or their label."""
+    if isinstance(given, str) and (repeated := labelled(given)):
+        return repeated
+    return [open_run(each) for each in ([given] if isinstance(given, Given) else given)]
 
 
 def labelled(label: str) -> list[Run]:

@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from labkit import paths
 from labkit.errors import BadInput, RunUnreadable
 from labkit.run import foreign, layout
 from labkit.wording import printable
@@ -32,9 +33,19 @@ def problems(label: object, note: object = "") -> list[str]:
             found.append(f"{name}: it has {len(text.strip()):,} characters, and may have {longest:,}")
         elif printable(text.strip(), keep) != text.strip():
             found.append(f"{name}: {text!r:.60} holds a control character")
-    if isinstance(label, str) and (label.strip() == PREVIOUS or label.strip().rpartition("/")[2] == layout.LATEST):
+    if isinstance(label, str) and _is_taken(label.strip()):
         found.append(f"label: {label!r} already names a run; choose another")
     return found
+
+
+def _is_taken(label: str) -> bool:
+    """A label comes before other names, so it would hide the run that lists call so."""
+    last = label.rpartition("/")[2]
+    if label == PREVIOUS or last == layout.LATEST:
+        return True
+    return bool(label) and any(
+        last == run.name or label == run.name.rpartition("-")[2] for run in layout.runs(paths.runs())
+    )
 
 
 def ignored(parameters: Mapping[str, object], label: str, note: str) -> list[str]:

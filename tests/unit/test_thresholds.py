@@ -15,6 +15,8 @@ from hypothesis import strategies as st
 
 import labkit
 from benchmarks import verdicts
+from labkit.analysis.report.page import Front, page
+from labkit.analysis.statistics import compare
 from labkit.analysis.thresholds import written
 from labkit.analysis.thresholds.results import Decisions
 from labkit.errors import BadInput, RunError
@@ -86,8 +88,11 @@ def test_the_range_decides_and_ci_is_told(make_run: MakeRun, tmp_path: Path) -> 
     assert not run.page.exists()
     suite = ElementTree.parse(file).getroot()[0]
     assert (suite.get("name"), suite.get("failures"), suite.get("skipped")) == ("labkit <b> & co", "1", "1")
-    assert invoke("report", "no such run", *words, "--junit", str(file)).exit_code == 2
+    assert invoke("report", run.id, "--expect", "p99 < soon", "--junit", str(file)).exit_code == 2
     assert not file.exists()
+    file.write_text("<project/>")
+    assert invoke("report", run.id, *words, "--junit", str(file)).exit_code == 2
+    assert file.read_text() == "<project/>"
     with pytest.raises(RunError, match="broken"):
         labkit.run("read-scaling", run_id=run.id, expect=texts)
 
@@ -95,7 +100,10 @@ def test_the_range_decides_and_ci_is_told(make_run: MakeRun, tmp_path: Path) -> 
 def test_a_threshold_on_errors_replaces_the_limit_of_one_percent_and_nothing_else(make_run: MakeRun) -> None:
     run = make_run(workloads=ONE, failures={REPLICAS: 60})
     assert run.answer.problems
-    assert invoke("report", run.id, "--no-report", "--expect", "errors < 5 %", "--strict").exit_code == 0
+    done = invoke("report", run.id, "--no-report", "--expect", "errors < 5 %", "--strict")
+    assert (done.exit_code, "Not valid" in done.stdout) == (0, False)
+    assert "Allowed by your threshold" in done.stdout
+    assert "Passed: 2 held" in page({"cells": [], "metadata": {}}, Front(judged=labkit.expect(run, "errors < 5 %")))
     assert said(labkit.expect(run, "replicas: errors < 2 %")) == ["broken"]
     assert not labkit.expect(run, "primary: errors < 5 %")
     assert said(labkit.expect(run, "replicas: p99 < 1 s")) == ["cannot tell"]
@@ -126,6 +134,27 @@ def test_labels_name_the_sides_and_a_regression_is_stopped(make_run: MakeRun) ->
     assert said(labkit.expect(old[1], "requests/s > -5 %", against=old[0])) == ["cannot tell"]
     with pytest.raises(BadInput, match="named twice"):
         labkit.expect(old[0], "requests/s > -5 %", against=old[0])
+
+
+def test_a_label_hides_neither_its_newest_run_nor_another_one(make_run: MakeRun) -> None:
+    with labels.given("main"):
+        old, _ = (make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0, rate=rate) for rate in (2000, 500))
+    assert said(labkit.expect("main", "requests/s > 900")) == ["broken"]
+    assert labels.problems(old.id)
+    assert labels.problems(old.id[-6:])
+
+
+def test_an_edited_script_and_another_version_are_named_and_no_default_is_guessed(make_run: MakeRun) -> None:
+    old, new = (make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0) for _ in range(2))
+    tuned = {"effective_io_concurrency": Tuned(value="16", default="1")}  # 16 is the default of PostgreSQL 18
+    for run, version, settings_, digit in ((old, "15.4", tuned, "a"), (new, "18.1", {}, "b")):
+        server = Configured(version=version, tls=False, settings=settings_)
+        run.update(configured={"pg1": server}, scripts={"my.sql": f"sha256:{digit * 64}"})
+    assert compare.parameters(old, new).to_numpy().tolist() == [
+        ["text of my.sql", "aaaaaa", "bbbbbb"],
+        ["PostgreSQL", "15.4", "18.1"],
+        ["effective_io_concurrency", "16", "default"],
+    ]
 
 
 def test_a_side_that_other_programs_slowed_down_is_not_blamed(make_run: MakeRun) -> None:

@@ -231,7 +231,7 @@ def _named(names: Sequence[str]) -> str:
 def _what_differs(a: Side, b: Side) -> Next:
     same = "No parameter differs. A difference would come from the machine, or from another version of the software."
     if servers.are_known([*a, *b]):
-        same = "No parameter, server setting or index differs. A difference would come from the data or the machine."
+        same = "No parameter differs, nor any setting or index that labkit notes. The data or the machine may."
     differing = _differing(a, b)
     return Next(question="What was changed?", answer=f"{_named(differing)}." if differing else same)
 

@@ -20,6 +20,7 @@ from labkit.analysis.replay import Replay
 from labkit.analysis.report.downloads import Download
 from labkit.analysis.report.executed import Document
 from labkit.analysis.report.sections import INTRODUCTION, REPLAYED, Section, sections
+from labkit.analysis.thresholds.results import Decisions
 from labkit.run.schema.answer import Answer
 
 _HERE = Path(__file__).parent
@@ -47,6 +48,7 @@ class Front:
     footer: str = ""
     home: str = ""
     replay: Replay | None = None
+    judged: Decisions | None = None
 
 
 def page(notebook: Document, front: Front) -> str:
@@ -66,6 +68,7 @@ def page(notebook: Document, front: Front) -> str:
     main = tag(
         "main",
         _facts(front),
+        _thresholds(front.judged),
         html.html(front.answer, front.picture, lambda section: anchors.get(section, ""))
         if front.answer
         else tag("h1", title),
@@ -102,6 +105,25 @@ def _document(title: str, body: Markup) -> str:
 </body>
 </html>
 """
+
+
+def _thresholds(judged: Decisions | None) -> Markup:
+    """Above the answer: whoever comes from CI asks first what failed. Unfolded unless all held."""
+    if judged is None:
+        return Markup()
+    tones = {"broken": "red", "cannot tell": "yellow", "held": "green"}
+    rows = [
+        tag(
+            "li",
+            tag("b", row.verdict, data_tone=tones[row.verdict]),
+            tag("code", row.threshold.text),
+            tag("span", f"{row.subject}: {html.unbroken(row.measured)}", f", {row.remark}" * bool(row.remark)),
+        )
+        for row in judged.worst_first
+    ]
+    tone = tones[judged.worst_first[0].verdict] if judged.passed else "red"
+    parts = tag("summary", f"Thresholds. {judged.heading}"), tag("ul", rows), tag("p", " ".join(judged.notes))
+    return tag("div.lk", tag("details.thresholds", parts, data_tone=tone, open=None if tone == "green" else "open"))
 
 
 def _replay(replay: Replay | None) -> Markup:

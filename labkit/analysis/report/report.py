@@ -18,6 +18,7 @@ from labkit.analysis.report.executed import read
 from labkit.analysis.report.in_process import execute as execute
 from labkit.analysis.report.page import Front
 from labkit.analysis.statistics.compare import label_of
+from labkit.analysis.thresholds.results import Decisions
 from labkit.errors import RunUnreadable
 from labkit.run.schema import Summary
 from labkit.run.schema.answer import Answer
@@ -34,19 +35,33 @@ def export(executed: Path, html: Path, front: Front | None = None) -> Path:
     return html
 
 
-def publish(executed: Executed, run: Run, summary: Summary, picture: Chart | None, command: str = "") -> Path:
+def publish(
+    executed: Executed,
+    run: Run,
+    summary: Summary,
+    picture: Chart | None,
+    command: str = "",
+    judged: Decisions | None = None,
+) -> Path:
     """Write the report and the summary of a run, with the command that repeats it; returns the report's path."""
     run.keep_summary(summary)
-    return export_run(executed.path, run.page, run, summary, picture, command)
+    return export_run(executed.path, run.page, run, summary, picture, command, judged=judged)
 
 
 def export_run(
-    executed: Path, html: Path, run: Run, summary: Summary, picture: Chart | None, command: str = "", home: str = ""
+    executed: Path,
+    html: Path,
+    run: Run,
+    summary: Summary,
+    picture: Chart | None,
+    command: str = "",
+    home: str = "",
+    judged: Decisions | None = None,
 ) -> Path:
     """Write the report of a run from its executed notebook, anywhere. `home` is a page that lists it among others."""
     timed = has_time(run)
     front = Front(
-        answer=summary.answer,
+        answer=judged.applied_to(summary.answer) if judged is not None and summary.answer else summary.answer,
         picture=picture,
         facts=[*filter(None, [run.label]), *_facts([run]), *filter(None, [run.record.note])],
         command=command,
@@ -56,6 +71,7 @@ def export_run(
         footer=f"Recorded with labkit as {run.id} ({run.state})",
         home=home,
         replay=_replay(run),
+        judged=judged,
     )
     return export(executed, html, front)
 
@@ -66,7 +82,7 @@ def _replay(run: Run) -> Replay | None:
     return None
 
 
-def compared(a: Sequence[Run], b: Sequence[Run], answer: Answer) -> Path:
+def compared(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged: Decisions | None = None) -> Path:
     """Write the page with the answer of the runs b against the runs a, beside the last of b; returns its path."""
     notebook, html = b[-1].comparison(a)
     named = [",".join(run.id for run in side) for side in (a, b)]
@@ -79,6 +95,7 @@ def compared(a: Sequence[Run], b: Sequence[Run], answer: Answer) -> Path:
         over_time=over_time(a, b, metrics=_FIRST) if all(map(has_time, (*a, *b))) else None,
         downloads=downloads.of_sides(a, b),
         footer=f"A {named[0]}; B {named[1]}".replace(",", ", "),
+        judged=judged,
     )
     return export(made.path, html, front)
 

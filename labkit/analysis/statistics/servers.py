@@ -1,4 +1,4 @@
-"""What differs between the servers of two sides: versions, settings, indexes and TLS."""
+"""What differs between the servers of two sides: versions, settings, indexes, TLS, and the scripts they were sent."""
 
 from __future__ import annotations
 
@@ -37,18 +37,23 @@ def differences(a: Sequence[Run], b: Sequence[Run]) -> list[Unlike]:
         for found, names in where.items():
             yield found if names == nodes else found._replace(thing=f"{thing} on {', '.join(names)}")
 
+    found: list[Unlike] = []
+    for name in (name for name in every[0].scripts if all(name in record.scripts for record in every)):
+        found += unlike(f"text of {name}", [record.scripts[name].rpartition(":")[2][:6] for record in every])
     if not nodes:
         versions = [record.postgresql.version.partition(" ")[0] for record in every if record.postgresql]
-        return unlike(VERSION, versions) if len(versions) == len(every) else []
-    found = [*on_nodes(VERSION, lambda each: each.version), *on_nodes("TLS", lambda each: "on" if each.tls else "off")]
+        return found + unlike(VERSION, versions) * (len(versions) == len(every))
+    found += [*on_nodes(VERSION, lambda each: each.version), *on_nodes("TLS", lambda each: "on" if each.tls else "off")]
     indexes = [_indexes(run) for run in (*a, *b)]
     if len(known := [each for each in indexes if each is not None]) == len(indexes):
         for name in sorted(set[str]().union(*known)):
             found += unlike(f"index {name.removeprefix('public.')}", [each.get(name, NO_INDEX) for each in known])
     servers = [record.configured[node] for record in every for node in nodes]
     defaults = {name: tuned.default for server in servers for name, tuned in server.settings.items()}
+    # Only the default of a server that has changed the setting is noted, and another major version may have another.
+    one_major = len({server.version.partition(".")[0] for server in servers}) == 1
     for name in sorted(defaults):
-        found += on_nodes(name, _setting(name, defaults[name]))
+        found += on_nodes(name, _setting(name, defaults[name] if one_major else "default"))
     return found
 
 

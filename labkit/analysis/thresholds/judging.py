@@ -49,12 +49,11 @@ def judged(thresholds: Sequence[Threshold], runs: Side, against: Side = (), *, s
     if problems := misfits(thresholds, runs, against):
         raise BadInput(problems, subject="thresholds")
     excused = {run: _excused(thresholds, run) for run in every}
-    invalid = [
-        f"{run.id}: {why}" if len(every) > 1 else why
-        for run in every
-        for why in run.answer.problems
-        if why not in excused[run]
-    ]
+    invalid: list[str] = []
+    allowed: list[str] = []
+    for run in every:
+        for why in run.answer.problems:
+            (allowed if why in excused[run] else invalid).append(f"{run.id}: {why}" if len(every) > 1 else why)
     figures = _of_trials if subjects.has_trials(runs[0].experiment) else _of_loads
     rows = [
         _decided(threshold, figure, runs, against, is_valid=not invalid)
@@ -62,14 +61,14 @@ def judged(thresholds: Sequence[Threshold], runs: Side, against: Side = (), *, s
         for figure in figures(threshold, runs, against)
     ]
     notes = []
-    if any(excused.values()):
+    if allowed:
         notes.append(f"Your threshold on errors replaces labkit's limit of {100 * ERROR_LIMIT:g} %.")
         notes.append("Latencies are those of the requests that succeeded.")
     notes += _unseen(rows, runs)
     if not subjects.has_trials(runs[0].experiment):
         notes += _doubts(thresholds, runs, against)
     name = compare.label_of(runs) or ",".join(run.id for run in runs)
-    return Decisions(runs[0].experiment, name, tuple(rows), tuple(invalid), tuple(notes), strict)
+    return Decisions(runs[0].experiment, name, tuple(rows), tuple(invalid), tuple(notes), strict, tuple(allowed))
 
 
 def misfits(thresholds: Sequence[Threshold], runs: Side, against: Side = ()) -> list[str]:
@@ -190,6 +189,11 @@ def _unseen(rows: Sequence[Decided], runs: Side) -> list[str]:
 
 def _doubts(thresholds: Sequence[Threshold], runs: Side, against: Side) -> list[str]:
     found = []
+    if against and (mixed := compare.mixed(against, runs)):
+        found.append(f"Runs of one side differ in {', '.join(mixed)}: they do not repeat one measurement.")
+    mine, theirs = (list(_together(measures.loads(run) for run in side)) for side in (runs, against))
+    if left_out := [each.title(theirs) for each in theirs if each not in _matched(mine, theirs).values()]:
+        found.append(f"Not judged, as only the first side has measured it: {'; '.join(left_out)}.")
     if against and min(len(runs), len(against)) < FEWEST and any(each.of == "change" for each in thresholds):
         assumed = f"{100 * ranges.BETWEEN_RUNS:g} % at least"
         found.append(f"With fewer than {FEWEST} runs a side, the noise between runs is assumed: {assumed}.")

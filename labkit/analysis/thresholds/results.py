@@ -15,6 +15,7 @@ import pandas as pd
 from labkit import files
 from labkit.analysis.answers import digits
 from labkit.analysis.thresholds.written import Threshold
+from labkit.run.schema.answer import Answer, Doubt
 from labkit.units import UNKNOWN
 from labkit.wording import printable
 
@@ -72,6 +73,13 @@ class Decisions:
     problems: tuple[str, ...]  # why a run is not valid, but for errors that a threshold allows
     notes: tuple[str, ...]
     strict: bool
+    allowed: tuple[str, ...] = ()  # what makes a run not valid without these thresholds
+
+    def applied_to(self, answer: Answer) -> Answer:
+        """The answer to show beside the verdicts: errors that a threshold allows are a doubt, and no more."""
+        allowed = [Doubt(phrase=f"Allowed by your threshold: {why}", tag="errors") for why in self.allowed]
+        problems = tuple(why for why in answer.problems if why not in self.allowed)
+        return answer.changed(problems=problems, doubts=(*allowed, *answer.doubts))
 
     @property
     def passed(self) -> bool:
@@ -91,6 +99,10 @@ class Decisions:
         said = "Failed" if not self.passed else "Not decided" if counts["cannot tell"] else "Passed"
         parts = ["not valid"] * bool(self.problems) + [f"{counts[word]} {word}" for word in _ORDER if counts[word]]
         return f"{said}: {', '.join(parts)}."
+
+    @property
+    def worst_first(self) -> list[Decided]:
+        return sorted(self.rows, key=lambda row: _ORDER.index(row.verdict))
 
     def table(self) -> pd.DataFrame:
         """threshold, subject, verdict, remark: str. value, low, high, limit: float, in ms, requests a second, rows,
