@@ -117,7 +117,8 @@ def _thresholds(judged: Decisions | None) -> Markup:
             "li",
             tag("b", row.verdict, data_tone=tones[row.verdict]),
             tag("code", row.threshold.text),
-            tag("span", f"{row.subject}: {html.unbroken(row.measured)}", f", {row.remark}" * bool(row.remark)),
+            tag("strong", html.unbroken(row.measured)),
+            tag("span", " · ".join(filter(None, (row.subject, row.remark)))),
         )
         for row in judged.worst_first
     ]
