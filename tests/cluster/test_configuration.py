@@ -14,6 +14,7 @@ def test_settings_and_indexes_are_noted_without_secrets_and_without_waiting_for_
         connection.execute("CREATE TABLE noted (day date, total int, code text)")
         try:
             connection.execute("CREATE INDEX by_day ON noted (day DESC) INCLUDE (total) WHERE code = 'hunter2'")
+            connection.execute('CREATE INDEX "two\nlines" ON noted (total)')
             primary.configure({"work_mem": "65536", "archive_command": "true hunter2"})
             wait_until(lambda: primary.settings(["work_mem"]) == {"work_mem": "64MB"}, 30, "the reload")
             with connection.transaction():
@@ -24,5 +25,6 @@ def test_settings_and_indexes_are_noted_without_secrets_and_without_waiting_for_
             connection.execute("DROP TABLE noted")
     assert found[primary.name].settings["work_mem"] == Tuned(value="64MB", default="4MB")
     assert (found[primary.name].indexes or {})["public.by_day"] == "noted (day desc, total included) partial"
+    assert "public.two\\nlines" in (found[primary.name].indexes or {})
     assert "hunter2" not in repr(found)
     assert "password" not in repr(found)

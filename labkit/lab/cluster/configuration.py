@@ -9,6 +9,7 @@ from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.progress import notice
 from labkit.run.schema import Configured, Tuned
+from labkit.wording import printable
 
 MOST_INDEXES = 2000
 _TEXTS = ["shared_preload_libraries", "session_preload_libraries", "synchronous_standby_names", "search_path"]
@@ -55,7 +56,12 @@ def configured(cluster: Cluster) -> dict[str, Configured]:
 def _asked(connection: sql.Connection) -> Configured:
     asked = "SELECT current_setting('server_version'), pg_is_in_recovery()"
     ((version, is_replica),) = connection.execute(asked).fetchall()
-    indexes = None if is_replica else dict(connection.execute(_INDEXES, [MOST_INDEXES + 1]).fetchall())
+    # A quoted name may hold a control character, and a run with such a name cannot be opened.
+    indexes = (
+        None
+        if is_replica
+        else {printable(name, ""): of for name, of in connection.execute(_INDEXES, [MOST_INDEXES + 1])}
+    )
     return Configured(
         version=version.partition(" ")[0],
         tls=connection.pgconn.ssl_in_use,
