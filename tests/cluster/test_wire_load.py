@@ -23,7 +23,9 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import postgres, records, wire
 from labkit.lab.load.arrivals import Arrivals, Closed, Open
+from labkit.lab.load.clients import pools
 from labkit.lab.load.spec import LoadSpec, Target
+from labkit.lab.load.transports import protocol
 from labkit.lab.routing.balancers import balancer
 from labkit.lab.workloads.get_user import GetUser
 from labkit.lab.workloads.script.reading import read
@@ -179,13 +181,22 @@ def test_another_users_row_is_wrong_after_many_right_ones(load: LoadSpec, handed
     assert not handed_back
 
 
-def test_a_script_at_a_rate_uses_all_its_connections_as_pgbench_does(odd: Node, tmp_path: Path) -> None:
-    script = read("SELECT FROM generate_series(1, :client_id);", "own.sql", {"client_id": 0})
-    spec = a_spec(
-        Scripted("own", (script,), (1,)), [Target("pg1", odd.conninfo("app"), 8)], Open(100), tmp_path / "run"
-    )
-    _, ops = first_requests(replace(spec, duration_s=60), 20)
-    assert set(ops["rows"]) == set(range(8))
+@pytest.mark.parametrize(("rate", "scripts", "used"), [(1000, 1, 32), (200, 1, 12), (200, 3, 4), (5, 1, 1)])
+def test_scripts_at_a_rate_take_turns_on_the_connections_that_the_warm_up_warms(
+    tmp_path: Path, rate: int, scripts: int, used: int
+) -> None:
+    load = Scripted("own", (read("SELECT 1;", "own.sql"),) * scripts, (1,) * scripts)
+    spec = a_spec(load, [Target("pg1", "", 32)], Open(rate), tmp_path, warmup_s=0.5)
+    speaking = protocol(spec)
+    with contextlib.closing(speaking.poller()) as poller:
+        (pool,) = pools(spec, speaking, poller)
+    pool.idle.extend(pool.slots)
+    asked = set()
+    for _ in range(100):
+        asked.add(slot := pool.idle.pop())
+        pool.idle.append(slot)
+    assert len(asked) == used
+    assert {pool.idle.pop() for _ in pool.slots} == set(pool.slots)
 
 
 @needs("pgbouncer")

@@ -31,6 +31,9 @@ _PAUSE_NS = (100_000_000, 900_000_000)
 """Shortest and longest pause of a client that has found no node. They differ at random, so that of ten clients one
 looks every twentieth of a second, and logging in to replicas leaves the servers time for more."""
 
+_WARM_AFTER = 8
+"""Runs of a script on a connection: PostgreSQL plans a prepared statement anew in the first six."""
+
 _PASSES = {"read-write": ("read-write",), "prefer-standby": ("standby", "any")}
 """What is asked of a host in each pass: libpq too looks at all hosts once more where none was a standby."""
 
@@ -40,8 +43,9 @@ def pools(spec: LoadSpec, protocol: Protocol, poller: Poller) -> list[NodePool]:
     if spec.clients is None:
         made = [NodePool(i, t.name, protocol.slots(t), poller) for i, t in enumerate(spec.targets)]
         if isinstance(spec.workload, Scripted) and isinstance(spec.arrivals, Open):
-            for pool in made:  # pgbench uses all its connections too; one backend that is asked all the time is faster
-                pool.idle = _LongestFirst()
+            warming = spec.arrivals.rate * spec.warmup_s / len(made) / len(spec.workload.scripts)
+            for pool in made:
+                pool.idle = _InTurn(max(1, int(warming / _WARM_AFTER)))
         return made
     hosts: Hosts
     if spec.clients.through and spec.ledger is not None:
@@ -101,6 +105,21 @@ class _LongestFirst(list[Slot]):
 
     def pop(self, index: SupportsIndex = 0) -> Slot:
         return super().pop(index)
+
+
+class _InTurn(list[Slot]):
+    """Idle connections, of which so many take turns; the others are for when these are busy.
+
+    pgbench uses all in turn, and one backend that is asked all the time is faster. But each block has new connections:
+    more of them than its warm-up can warm would have the first plans of their backends measured.
+    """
+
+    def __init__(self, turning: int) -> None:
+        super().__init__()
+        self._turning = turning
+
+    def pop(self, index: SupportsIndex | None = None) -> Slot:
+        return super().pop(max(len(self) - self._turning, 0) if index is None else index)
 
 
 class ClientPool(NodePool):
