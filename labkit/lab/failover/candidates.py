@@ -122,7 +122,7 @@ def decide(
     unconfirmed = None
     # The quorum is on the replica that has the most, which need not be the one that may be promoted.
     has_most = not rules.ahead_of(chosen, survivors)
-    if not old and has_most and rules.is_on_one_of(survivors, rules.weakest(promised)):
+    if not old and has_most and rules.is_on_one_of(survivors, rules.weakest(promised), chosen):
         loss, unconfirmed = None, loss if loss and loss.commits else None
     refusals = old or rules.doubts(chosen, survivors, promised, primary_lsn if known.is_end else None, loss)
     if behind > max_lag_bytes:
@@ -137,6 +137,7 @@ def decide(
     missing = [s.name for s in survivors if not s.answers]
     helps = [advice("start the old primary again")] if old else []
     helps += [advice(f"start {' and '.join(missing)}")] if refusals and missing else []
+    helps += [advice(f"let {name} replay all that it has") for name in rules.untold(survivors, chosen) if refusals]
     helps += [advice(f"choose {best.name}")] if refusals and best and best.has > chosen.has else []
     return Decision(
         chosen, tuple(survivors), choices, tuple(refusals), (), tuple(helps), primary_lsn, loss, unconfirmed

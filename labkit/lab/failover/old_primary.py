@@ -110,7 +110,7 @@ class OldPrimary:
 
         Beside one that was promoted `by_hand` the old primary may have gone on, with other replicas for its quorum.
         """
-        on_quorum = rules.is_on_one_of(decision.survivors, rules.weakest(self._evidence.promised))
+        on_quorum = rules.is_on_one_of(decision.survivors, rules.weakest(self._evidence.promised), decision.chosen)
         if self._evidence.rivals or (on_quorum and not by_hand and self.node.name not in self.strays):
             return decision
         own = None if self.node.name in self.strays else offline_state.history(self.node)

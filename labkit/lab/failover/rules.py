@@ -52,6 +52,8 @@ class SurveyedReplica:
     role: Role = "replica"
     on_disk: int | None = None
     """Where the WAL in its pg_wal ends, if that had to be read: restarted, a server says that it received nothing."""
+    may_have_more: bool = False
+    """Restarted, it has not replayed to the end of its WAL, and that cannot be read: `has` is only a lower limit."""
     delayed: bool = False
     """It applies commits later than it receives them (recovery_min_apply_delay)."""
     lacks: Mapping[str, int] = field(default_factory=dict)
@@ -127,12 +129,20 @@ def weakest(promised: Iterable[Replication]) -> Replication:
     return min(promised, key=lambda promise: promise.promises)
 
 
-def is_on_one_of(survivors: Iterable[SurveyedReplica], promise: Replication) -> bool:
-    """Whether every commit that waited as promised is on a replica that answers.
+def untold(survivors: Iterable[SurveyedReplica], chosen: SurveyedReplica | None) -> list[str]:
+    """Who may have commits that nobody knows of. The chosen one may: its promotion replays them."""
+    return [s.name for s in survivors if s.may_have_more and not (chosen and chosen.name == s.name)]
+
+
+def is_on_one_of(
+    survivors: Sequence[SurveyedReplica], promise: Replication, chosen: SurveyedReplica | None = None
+) -> bool:
+    """Whether every commit that waited as promised is on a replica that answers, and tells what it has.
 
     A stray that is told to stream confirms WAL that it cannot replay.
     """
-    return promise.promises > sum(s.stray or not s.answers for s in survivors)
+    unknown = untold(survivors, chosen)
+    return promise.promises > sum(s.stray or not s.answers or s.name in unknown for s in survivors)
 
 
 def ahead_of(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica]) -> list[SurveyedReplica]:
@@ -163,9 +173,11 @@ def doubts(
     found = []
     least = weakest(promised)
     missing = [s.name for s in survivors if not s.answers]
-    if any(promise.promises for promise in promised) and not is_on_one_of(survivors, least):
+    if any(promise.promises for promise in promised) and not is_on_one_of(survivors, least, chosen):
         silent = f"{', '.join(missing)} {'does' if len(missing) == 1 else 'do'} not answer"
         where = f"{silent}, so the only copy of one may be there" if missing else "so they may be nowhere else"
+        if not missing and (unknown := untold(survivors, chosen)):
+            where = f"the only copy of one may be on {' or '.join(unknown)}, whose WAL cannot be read after a restart"
         waited = f"commits waited for {least}" if least.promises else "some commits may have waited for no replica"
         found.append(f"the quorum cannot be proven: {waited}, and {where}")
     ahead = ahead_of(chosen, survivors)

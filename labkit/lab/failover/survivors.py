@@ -85,6 +85,7 @@ def look_at(node: Node, session: sql.Connection | None, priorities: Mapping[str,
     paused = sql.replay_paused(session)
     # Until it has streamed since its start, a server does not say what it had received before.
     says_all = position.received is not None and position.received >= (position.replayed or 0)
+    on_disk = None if says_all else offline_state.last_lsn(node)
     return SurveyedReplica(
         node.name,
         received=position.received,
@@ -92,7 +93,9 @@ def look_at(node: Node, session: sql.Connection | None, priorities: Mapping[str,
         timeline=timeline,
         replay_paused=paused,
         priority=priority,
-        on_disk=None if says_all else offline_state.last_lsn(node),
+        on_disk=on_disk,
+        # It asks for a stream, and has a received LSN, only once it has replayed all that is on its disk.
+        may_have_more=position.received is None and on_disk is None,
         delayed=is_delayed(session),
         lacks=standstill.too_low(node.control, session) if paused else {},
     )
