@@ -23,6 +23,7 @@ KEPT = {
     "search_blocks.csv": ["searches", "searches-hits"],
     "service_processes_blocks.csv": ["service-processes", "service-hits"],
     waiting.FILE: [f"wait-for-lsn-{name}" for name in ("quiet-few", "behind-few", "quiet", "behind", "far-behind")],
+    "wait_for_lsn_checks.csv": ["wait-for-lsn-no-pause", "wait-for-lsn-others"],
 }
 """File of data/reference -> the steps of benchmarks/evidence.py whose rounds it holds."""
 _MISSES, _HITS = f"{SEARCH_USERS}, no hits", f"{SEARCH_USERS}, all hits"

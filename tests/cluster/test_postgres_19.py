@@ -125,6 +125,11 @@ def test_a_token_is_reached_though_its_commit_has_filled_a_page_and_nothing_foll
         wait = f"WAIT FOR LSN '{lsn_text(wal.written_to(token))}' WITH (TIMEOUT '10s')"
         assert replica.execute(wait).fetchone() == ("success",)
         assert wal.written_to(token) == token - wal.HEADER
+        primary.execute("SELECT pg_switch_wal()")
+        ((behind_switch,),) = primary.execute("SELECT pg_current_wal_insert_lsn()::text")
+        wait = f"WAIT FOR LSN '{lsn_text(wal.written_to(parse_lsn(behind_switch)))}' WITH (TIMEOUT '10s')"
+        assert replica.execute(wait).fetchone() == ("success",)
+        assert wal.written_to(2**24 + wal.LONG_HEADER) == 2**24
 
 
 def test_attached_by_a_user_who_is_warned_at_every_login(

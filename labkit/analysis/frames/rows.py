@@ -16,7 +16,7 @@ def each(frame: pd.DataFrame) -> Iterator[Any]:
     return iter(frame.itertuples(index=False))
 
 
-def matching(frame: pd.DataFrame, **values: str) -> pd.DataFrame:
+def matching(frame: pd.DataFrame, **values: str | float) -> pd.DataFrame:
     """The rows whose columns have these values."""
     wanted = pd.Series(values)
     return frame[(frame[list(values)] == wanted).all(axis="columns")]

@@ -55,6 +55,7 @@ class ReadConsistency(TakesScripts):
         low=0,
         high=60,
     )
+    poll_s: float = param(0.001, "token-wait: seconds between two polls; 0 asks again at once", low=0, high=1)
     apply_reads: Literal["all-nodes", "own-replica"] = param(
         "all-nodes", "remote-apply: where sessions read; own-replica as under sticky-replica and the token policies"
     )

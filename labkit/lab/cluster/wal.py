@@ -17,9 +17,13 @@ def header_bytes(page: int, segment_bytes: int) -> int:
 
 def written_to(insert_lsn: int) -> int:
     """Where the last record ends, if the next one will begin at this LSN. After a full page that lies behind the next
-    page's header, where no replay comes until more is written. A segment's longer header is left as it is: without the
-    size of segments it cannot be told from the rest of a record."""
-    return insert_lsn - HEADER if insert_lsn % PAGE == HEADER else insert_lsn
+    page's header, where no replay comes until more is written.
+
+    A segment's longer header cannot be told from the rest of a record, and need not be: no whole record is so short, so
+    that one began on the page before, and replay passes the start of this page only with it.
+    """
+    into = insert_lsn % PAGE
+    return insert_lsn - into if into in (HEADER, LONG_HEADER) else insert_lsn
 
 
 def is_segment(name: str) -> bool:

@@ -93,13 +93,16 @@ def carries_tokens(policy: ReadPolicy) -> bool:
     return policy in ("token-skip", "token-wait", "token-any", "wait-for-lsn")
 
 
-def route(policy: ReadPolicy, servers: Servers, *, after_write_s: float = 1.0, wait_s: float = 0.1) -> Route:
+def route(
+    policy: ReadPolicy, servers: Servers, *, after_write_s: float = 1.0, wait_s: float = 0.1, poll_s: float = POLL_S
+) -> Route:
     """How that policy picks the node for a read.
 
     after_write_s: of `primary-after-write`: how long a session reads from the primary after a write of its own.
     wait_s: of `token-wait` and `wait-for-lsn`: how long a replica is waited for, before the primary is asked.
+    poll_s: of `token-wait`: the pause between two polls.
     """
-    routes = _Routes(servers, after_write_s, wait_s)
+    routes = _Routes(servers, after_write_s, wait_s, poll_s)
     match policy:
         case names.PRIMARY_ONLY:
             return routes.primary
@@ -122,8 +125,8 @@ def route(policy: ReadPolicy, servers: Servers, *, after_write_s: float = 1.0, w
 
 
 class _Routes:
-    def __init__(self, servers: Servers, after_write_s: float, wait_s: float) -> None:
-        self._servers, self._after_write_s, self._wait_s = servers, after_write_s, wait_s
+    def __init__(self, servers: Servers, after_write_s: float, wait_s: float, poll_s: float) -> None:
+        self._servers, self._after_write_s, self._wait_s, self._poll_s = servers, after_write_s, wait_s, poll_s
 
     async def primary(self, memory: Memory) -> int:
         del memory
@@ -162,7 +165,7 @@ class _Routes:
                 return replica
             if time.monotonic() >= give_up:
                 break
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(self._poll_s)
         memory.home = None
         return self._servers.primary
 

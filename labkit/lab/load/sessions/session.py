@@ -76,7 +76,9 @@ class Session:
         self.links = NodeConnections(nodes, level)
         self._queries = Queries(scripts, nodes, number, level) if scripts else None
         self._memory = routing.Memory(turn=number)
-        self._route = routing.route(spec.policy, self.links, after_write_s=spec.after_write_s, wait_s=spec.wait_s)
+        self._route = routing.route(
+            spec.policy, self.links, after_write_s=spec.after_write_s, wait_s=spec.wait_s, poll_s=spec.poll_s
+        )
         self._carries_tokens = routing.carries_tokens(spec.policy)
         self._timeout_s, self._think_s = spec.timeout_s, spec.think_s
         self._rng = random.Random(f"{spec.seed}:{number}")
@@ -174,7 +176,7 @@ class Session:
         if self._carries_tokens and position and position[0]:
             if not on_primary:
                 self.links.came(node, position[0])
-            self._memory.read(node, written_to(position[0]), on_primary=on_primary)
+            self._memory.read(node, written_to(position[0]) if on_primary else position[0], on_primary=on_primary)
         elif not self._carries_tokens:
             self._memory.read(node, 0, on_primary=on_primary)
         return version

@@ -6,6 +6,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 
 from labkit.lab.load.targets import Target
+from labkit.lab.routing.sessions import POLL_S
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.names import ReadPolicy
 from labkit.replication import Level
@@ -20,7 +21,7 @@ class SessionWork:
         registers: how many are shared, at most as many as there are sessions.
         reloads: how often a session reads what it has just written.
         levels: synchronous_commit of the sessions, who take them in turn.
-        after_write_s, wait_s: of the policy, see `labkit.lab.routing.sessions.route`.
+        after_write_s, wait_s, poll_s: of the policy, see `labkit.lab.routing.sessions.route`.
         timeout_s: deadline of one statement, and of one script.
         scripts: what a session runs beside its registers, where these are: a script that only reads with every read,
             one that writes with every write.
@@ -37,6 +38,7 @@ class SessionWork:
     timeout_s: float
     seed: int
     scripts: Scripted | None = None
+    poll_s: float = POLL_S
 
     @staticmethod
     def of(parameters: object, seed: int, scripts: Scripted | None) -> SessionWork:
