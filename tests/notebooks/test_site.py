@@ -261,7 +261,7 @@ def test_a_report_is_printed(site: Path, tmp_path: Path, monkeypatch: pytest.Mon
     """From a page that is drawn already."""
     (page,) = (site / "runs" / SAMPLES).glob(f"{MEASURED.parent.name}-*.html")
     drawn = Path(shutil.copy(page, tmp_path))
-    monkeypatch.setattr(catalogue, "report", lambda _: drawn)
+    monkeypatch.setattr(catalogue, "report", lambda *_: drawn)
     done = invoke("report", str(MEASURED), "--pdf", "-o", str(tmp_path / "mine.pdf"))
     assert Path(done.output.split()[-1]).resolve() == tmp_path / "mine.pdf"
     assert (tmp_path / "mine.pdf").read_bytes().startswith(b"%PDF")

@@ -80,7 +80,7 @@ def invoke(line: str) -> tuple[int, Any]:
     """Exit code, and what was printed as JSON, if it was. Pages are not drawn: they take ten seconds each."""
     if line.startswith("labkit failover"):
         labkit.up(CLUSTER, 1).node("pg1").control.kill()
-    with mock.patch.object(catalogue, "report", lambda run: run.page), mock.patch.object(runs, "_report"):
+    with mock.patch.object(catalogue, "report", lambda run, _: run.page), mock.patch.object(runs, "_report"):
         done = CliRunner().invoke(cli.main, shlex.split(line)[1:], prog_name="labkit")
     if done.exception is not None and not isinstance(done.exception, SystemExit):
         raise done.exception

@@ -32,7 +32,7 @@ SAMPLES = {path.parent.name: path for path in RunStore(paths.sample_runs()).path
 @pytest.fixture(autouse=True)
 def _no_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
-    monkeypatch.setattr(catalogue, "report", lambda run: run.path / "derived" / "report.html")
+    monkeypatch.setattr(catalogue, "report", lambda run, _: run.path / "derived" / "report.html")
 
 
 def rows_taken(printed: str) -> int:

@@ -37,7 +37,14 @@ def test_they_are_called_and_imported_from_in_any_order(program: str) -> None:
 
 
 def test_help_and_pools_of_processes_take_them_as_functions() -> None:
-    assert list(inspect.signature(labkit.run).parameters) == ["name", "executor", "parameters"]
+    assert list(inspect.signature(labkit.run).parameters) == [
+        "name",
+        "executor",
+        "label",
+        "note",
+        "expect",
+        "parameters",
+    ]
     assert "relative_high" in (inspect.getdoc(labkit.compare) or "")
     assert pickle.loads(pickle.dumps(labkit.run)) is labkit.run
 
