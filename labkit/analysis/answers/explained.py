@@ -33,7 +33,7 @@ _MORE_PAGES = 0.1
 _LEAST_MS = 0.001  # the last digit of EXPLAIN
 _VISIBILITY = (
     "In a sequential scan the primary trusts a page that is marked as visible to all. "
-    "A replica does not, and checks each row. That costs least where rows are frozen."
+    "A replica does not, and checks each row."
 )
 _RECENT = " If its rows have changed lately, try again after VACUUM (FREEZE): checking such rows costs a replica more."
 
@@ -188,7 +188,7 @@ def _causes(primary: Executions, replica: Executions, low: float) -> _Found:
         said = f"Cannot tell the rest: {same}{why}." if found else f"Cannot tell why: {same}{why}.{perhaps}"
         return found | {"cannot tell": said}
     each_ns = digits.rough(1e6 * extra_ms / primary.all_visible_rows)
-    cost = f"That is {each_ns} ns for each of {count(primary.all_visible_rows, 'row')}."
+    cost = f"That is {each_ns} ns for each of {count(primary.all_visible_rows, 'row')}; frozen rows cost least."
     left = (
         "That does not explain all of it."
         if found
