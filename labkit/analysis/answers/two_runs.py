@@ -47,7 +47,7 @@ _MEASURES = {
 }
 
 
-class _Said(NamedTuple):
+class _Told(NamedTuple):
     says: str
     adds: str
     short: str
@@ -71,13 +71,13 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
     disturbed, errors = [] if itself else _disturbed(a, b), _errors(a, b)
     problems = tuple(dict.fromkeys(f"{run.id}: {why}" for run in (*a, *b) for why in run.answer.problems))
     if itself:
-        said = _Said("A and B are the same run.", "Name two different runs.", "the same run")
+        said = _Told("A and B are the same run.", "Name two different runs.", "the same run")
     elif not every:
-        said = _Said("Nothing was compared.", "No workload and arm is in all runs.", "nothing compared")
+        said = _Told("Nothing was compared.", "No workload and arm is in all runs.", "nothing compared")
     elif n < FEWEST:
-        said = _Said(f"Cannot tell from {_runs(a, b)}.", f"It takes {FEWEST} runs of each.", "cannot tell")
+        said = _Told(f"Cannot tell from {_runs(a, b)}.", f"It takes {FEWEST} runs of each.", "cannot tell")
     elif errors and problems:
-        said = _Said("Cannot tell.", "Too many requests failed.", "cannot tell")
+        said = _Told("Cannot tell.", "Too many requests failed.", "cannot tell")
     else:
         said = _said(found, second, disturbed=any(shared(run) is not None for run in (*a, *b)))
     return Answer(
@@ -142,7 +142,7 @@ def _rows(a: Side, b: Side, metric: str) -> list[Row]:
     return rows
 
 
-def _said(found: dict[_Measure, list[Row]], side: str, *, disturbed: bool) -> _Said:
+def _said(found: dict[_Measure, list[Row]], side: str, *, disturbed: bool) -> _Told:
     """What the ranges show. Runs are not paired as rounds are, so other programs can cause or hide any difference.
 
     That it is unknown whether there were any, as with servers attached on this machine, is only a doubt.
@@ -150,16 +150,16 @@ def _said(found: dict[_Measure, list[Row]], side: str, *, disturbed: bool) -> _S
     differences = [said for measure, rows in found.items() if (said := _difference(measure, rows))]
     if disturbed:
         seen = "The runs differ, but other programs may be the cause." if differences else ""
-        return _Said("Cannot tell.", seen or "Other programs may hide a difference.", "cannot tell")
+        return _Told("Cannot tell.", seen or "Other programs may hide a difference.", "cannot tell")
     if differences:
         first, *more = differences
-        return _Said(f"{side} has {first}.", f"It has {more[0]}." if more else "", f"{side}: {first}")
+        return _Told(f"{side} has {first}.", f"It has {more[0]}." if more else "", f"{side}: {first}")
     measure, rows = next(iter(found.items()))
     limits = [limit for row in rows for limit in (row.low, row.high) if limit is not None]
     if not rows or len(limits) < 2 * len(rows):
-        return _Said("Cannot tell.", changes.no_range(FEWEST, "run"), "cannot tell")
+        return _Told("Cannot tell.", changes.no_range(FEWEST, "run"), "cannot tell")
     where = f"in {measure.noun}"
-    return _Said(*changes.not_shown("difference", rows, max(map(abs, limits)), where, f" {where}"))
+    return _Told(*changes.not_shown("difference", rows, max(map(abs, limits)), where, f" {where}"))
 
 
 def _difference(measure: _Measure, rows: Sequence[Row]) -> str:
