@@ -185,3 +185,8 @@ def test_the_separators_of_a_spreadsheet_give_the_same_or_are_named():
     for name, value in (("users", "1,000"), ("users", "1 000"), ("timeout_s", "0,5")):
         with pytest.raises(BadInput, match="with a point, and 1000 without a separator"):
             ConcurrencySweep.build({name: value})
+
+
+def test_owners_of_servers_are_told_the_highest_rate_of_the_stages() -> None:
+    assert ReadScaling.build({"rate": 50, "vus": 0}).pace == "50 requests per second"
+    assert ReadScaling.build({"rate": 50, "vus": 0, "stages": "400:1,0:0.5"}).pace == "up to 400 requests per second"

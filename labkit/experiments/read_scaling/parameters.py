@@ -85,7 +85,8 @@ class ReadScaling(InProcesses, SeveralWorkloads, InRounds, Paired):
 
     @property
     def pace(self) -> str:
-        return f"{self.rate:g} requests per second" if self.rate else super().pace
+        most = max([self.rate, *(stage.value for stage in self.stages)])
+        return f"{'up to ' * bool(self.stages)}{most:g} requests per second" if self.rate else super().pace
 
     @property
     def measured(self) -> tuple[Arm, ...]:
