@@ -141,3 +141,15 @@ def test_nothing_is_replayed_from_a_part_that_was_changed(tmp_path: Path) -> Non
     next((run.path / "writes").iterdir()).write_bytes(b"other")
     with pytest.raises(RunDamaged):
         replay(run)
+
+
+def test_a_second_primary_that_is_made_a_copy_again_is_one_no_longer() -> None:
+    of, _ = made_up(1, (0, 0), waits=False)
+    usurped = [
+        dataclasses.replace(each, role="primary", timeline=2) if 300 * MS <= each.t_ns < 600 * MS else each
+        for each in of.samples["pg2"]
+    ]
+    of = dataclasses.replace(of, fault_ns=200 * MS, lost=0, samples={**of.samples, "pg2": usurped})
+    said = [spoken(frame.story) for frame in reel(of, "").frames]
+    assert "pg1 and pg2 are primaries at the same time." in said
+    assert said[-1].startswith("pg1 is the only primary again.")

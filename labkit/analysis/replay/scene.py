@@ -55,7 +55,7 @@ class Tableau:
         if stopped or at_ns < of.fault_ns:
             is_primary = node == of.old
         elif node == self.lacking.tenure(at_ns).node != of.old:
-            is_primary = True
+            is_primary = sample is None or sample.role == "primary" or not self._has_served(node, at_ns)
         elif not any(each.node == node and each.from_ns <= at_ns for each in self.lacking.tenures):
             is_primary = False
         else:
@@ -75,6 +75,11 @@ class Tableau:
         if sample is not None and (seen is None or (is_primary and self._has_ended(node, at_ns))):
             return dataclasses.replace(view, state="dead", caption="does not answer")
         return view
+
+    def _has_served(self, node: str, at_ns: int) -> bool:
+        """Whether the newest primary has answered as one. Until then, an answer as a replica is old news."""
+        from_ns = self.lacking.tenure(at_ns).from_ns
+        return any(each.role == "primary" and from_ns <= each.t_ns <= at_ns for each in self.of.samples[node])
 
     def _has_ended(self, node: str, at_ns: int) -> bool:
         """An answer from before a promotion, however recent, does not make an old primary a second one."""

@@ -23,6 +23,9 @@ def told(scene: Tableau, servers: Sequence[ServerView], at_ns: int) -> tuple[Phr
         loses = [name for name in serving if of.new in serving and name != of.new]
         hint = f"In the end {of.new} stays. What only {all_of(loses)} has is lost." if loses else ""
         return (bad(f"{all_of(serving)} are primaries at the same time."),), (hint,)
+    if serving == [of.new] == [of.old] != [tenure.node]:
+        lost = _loss(None if of.lost is None else Bounds(of.lost, of.lost))
+        return (f"{of.old} is the only primary again. ", lost), (f"{tenure.node} was one for a while.",)
     if tenure is not scene.lacking.tenures[0]:
         when = "after" if of.samples or of.claims or of.promoted_ns else "within"  # else its first row tells
         took = f"{tenure.node} took over {when} {duration((tenure.from_ns - _failed_ns(of)) / MS)}. "

@@ -231,8 +231,9 @@ def _divided(every: pd.DataFrame) -> Next:
     if len(divided):
         survived = float(divided["by_two_survived"].sum(skipna=False))
         kept = "how many survived is unknown" if np.isnan(survived) else f"{survived:,.0f} survived"
+        place = f" ({_where(divided, 'divided')})" * (len(every) > 1)
         said = (
-            f"In {divided['divided'].sum()} of {tried} ({_where(divided, 'divided')}). They confirmed "
+            f"In {divided['divided'].sum()} of {tried}{place}. They confirmed "
             f"{count(int(divided['by_two'].sum()), 'row')} meanwhile; {kept}."
         )
     return Next(question="Did writers meet two primaries?", answer=said, section="Were there two primaries?")

@@ -46,10 +46,10 @@ def managed_failover(parameters: ManagedFailover) -> Run:
         return recorded(p)
     resumed = cut_off(p.resume, p.experiment) if p.resume else None
     if resumed is not None:
-        p = ManagedFailover.build(resumed.parameters)
-    if EXTERNAL in p.manager:
-        if resumed is not None:
+        if resumed.parameters.get("manager") == EXTERNAL:
             raise BadInput(f"resume: {resumed.id} watched servers of others, and what was done to them is over")
+        p = ManagedFailover.build(resumed.parameters)
+    elif EXTERNAL in p.manager:
         return watch_external(p)
     versions, missing = _installed(p)
     plan = [(number, cell) for number, cell in enumerate(p.cells * p.trials) if cell.manager in versions]
