@@ -24,7 +24,7 @@ from labkit import run as run
 __getattr__, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
 
 _SHOWN = (
-    *("run", "open_run", "runs", "compare", "Run", "Answer"),
+    *("run", "open_run", "runs", "from_requests", "compare", "expect", "Run", "Answer"),
     *("playground", "cluster", "TemporaryCluster", "up", "down", "Cluster", "Node", "command"),
     *("lesson", "sides_of", "exercises", "FailoverDrill", "verdicts", "collect"),
     *("replay", "over_time", "changes_chart", "throughput_chart", "frames", "tables", "plots"),

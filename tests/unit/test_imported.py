@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -63,6 +64,7 @@ def test_sides_that_took_turns_are_compared_turn_by_turn_and_the_run_is_like_any
     assert "Each round" in page
     assert "&lt;b&gt;new" in page
     assert "<b>new" not in page
+    assert not re.search("other programs|Replication lag|CPU of", page)
     assert run.answer.short[:20] in invoke("runs").output
     again = labkit.from_requests(run.requests())
     assert again.table()["p99_ms"].tolist() == pytest.approx(figures["p99_ms"].tolist())
@@ -113,6 +115,39 @@ def test_one_narrow_difference_among_many_figures_may_be_chance() -> None:
     assert labkit.from_requests(pd.concat(rounds.values())).answer.says.startswith("Perhaps: 7 % higher median latency")
 
 
+def test_throughput_decides_only_where_latency_explains_it() -> None:
+    def heading(b: Callable[[pd.DataFrame], pd.DataFrame]) -> str:
+        a = pd.concat(table(50, seed=n, seconds=3, round=n) for n in range(4)).assign(time=[*np.arange(300) / 100] * 4)
+        return labkit.from_requests(pd.concat([a.assign(side="a"), b(a).assign(side="b")])).answer.heading
+
+    def stalling(a: pd.DataFrame) -> pd.DataFrame:
+        return a.assign(time=1.5 * a["time"], latency_ms=a["latency_ms"].mask(a.index % 10 == 0, 400))
+
+    assert heading(lambda a: a.iloc[::2]).startswith("No difference shown in median")
+    assert "throughput" not in heading(lambda a: a.assign(latency_ms=2 * a["latency_ms"]))
+    assert re.match(r"Yes: 3\d % lower throughput", heading(stalling))
+
+
+def test_the_baseline_does_not_depend_on_the_order_of_rows() -> None:
+    frame = pd.concat([table(seconds=0.3, begins=1, side="new"), table(seconds=0.3, side="old")])
+    assert labkit.from_requests(frame).answer.sides == ("old", "new")
+    ordered = frame.astype({"side": pd.CategoricalDtype(["unused", "new", "old"], ordered=True)})
+    assert labkit.from_requests(ordered).answer.sides == ("new", "old")
+
+
+@pytest.mark.parametrize(
+    ("time", "latency", "arguments", "said"),
+    [
+        ([0, 20], "latency", {"unit": "ms"}, "give time_unit="),
+        ([3 * 10**12, 4 * 10**12], "latency_ms", {}, "give time_unit="),
+        ([0, 20], "latency_ms", {"unit": "s"}, "contradicts"),
+    ],
+)
+def test_a_unit_in_doubt_is_not_guessed(time: list[int], latency: str, arguments: dict[str, Any], said: str) -> None:
+    with pytest.raises(labkit.BadInput, match=said):
+        labkit.from_requests(pd.DataFrame({"time": time, latency: 5}), **arguments)
+
+
 def test_widened_ranges_hold_where_plain_ones_do_not() -> None:
     held = pieces.held(pieces.NOISES["10 s"], recordings=60)
     assert held["ratio of p50, not widened"] < 88
@@ -127,6 +162,8 @@ def test_widened_ranges_hold_where_plain_ones_do_not() -> None:
         (lambda f: f.assign(time=pd.to_datetime(f["time"], unit="s").astype(str)), {}),
         (lambda f: f.assign(time=(1000 * f["time"]).astype(int)).sample(frac=1, random_state=0), {}),
         (lambda f: f.assign(latency_ms=pd.to_timedelta(f["latency_ms"], unit="ms")), {}),
+        (lambda f: f.assign(latency_ms=pd.to_timedelta(f["latency_ms"], unit="ms").astype(str)), {}),
+        (lambda f: f.assign(time=1000 * (f["time"] - EPOCH), n=0).set_index(["n", "time"]), {"time_unit": "ms"}),
         (lambda f: pd.DataFrame({0: f["time"], 1: f["latency_ms"] / 1e3}), {"time": 0, "latency": 1, "unit": "s"}),
     ],
 )

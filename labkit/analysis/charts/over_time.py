@@ -22,7 +22,7 @@ from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_words
 from labkit.errors import BadInput
-from labkit.run.schema import LoadBlock
+from labkit.run.schema import IMPORTED, LoadBlock
 from labkit.run.store import Run
 
 Values = npt.NDArray[np.float64]
@@ -68,6 +68,7 @@ def over_time(
         return Views("Over time", {}, ["No load was measured over time."])
     views: dict[str, Panels] = {}
     nothing: dict[str, list[str]] = {}
+    driven = any(each.experiment != IMPORTED for each in (*a, *b))
     for metric in (each for each in METRICS if not metrics or each.name in metrics):
         lines, lacking = load.lines(metric), load.lacking(metric)
         values = np.concatenate([[], *(y for plot in lines.values() for _, y in plot.values())])
@@ -76,7 +77,7 @@ def over_time(
         elif np.isfinite(values).any():
             said = "; ".join(filter(None, ("0 throughout", _gaps(lacking, lines))))
             nothing.setdefault(said, []).append(metric.title)
-        elif lacking or not metric.optional:
+        elif driven and (lacking or not metric.optional):
             reasons = "; ".join(lacking) or "the run holds no values"
             nothing.setdefault(f"not measured ({reasons})", []).append(metric.title)
     below = [f"{' · '.join(titles)}: {said}." for said, titles in nothing.items()]

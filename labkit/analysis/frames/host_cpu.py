@@ -11,7 +11,7 @@ from labkit.analysis.frames.per_run_cache import read_once
 from labkit.analysis.words import cores, number
 from labkit.checkers import host_cpu as checker
 from labkit.checkers.host_cpu import BUSY, HOST, IDLE, PROCESSES, CpuCounters, Series, pooled
-from labkit.run.schema import Block, HostCpu, LoadBlock
+from labkit.run.schema import IMPORTED, Block, HostCpu, LoadBlock
 from labkit.run.store import Run
 from labkit.units import count
 
@@ -102,11 +102,11 @@ def disturbed_blocks(run: Run) -> frozenset[int]:
 def unaccounted(run: Run) -> list[str]:
     """A sentence saying that other programs' CPU is unknown for the run or some blocks; empty if all is known.
 
-    For a run that is under way it is not known yet.
+    For a run that is under way it is not known yet. An imported run has no machine to speak of.
     """
     every = _measured(run)
     unknown = [block for block, account in every if account is None or account.disturbed is None]
-    if not unknown or run.state == "running":
+    if not unknown or run.state == "running" or run.experiment == IMPORTED:
         return []
     where = "" if len(unknown) == len(every) else f" in {len(unknown)} of {count(len(every), 'block')}"
     why = " (the process that drove it was killed)" if run.state == "cut off" else ""

@@ -10,7 +10,7 @@ from labkit.analysis.answers import changes, doubts, text
 from labkit.analysis.charts import Chart
 from labkit.analysis.frames import disturbed_blocks, searches, unaccounted
 from labkit.checkers import evidence
-from labkit.run.schema import Summary
+from labkit.run.schema import IMPORTED, Summary
 from labkit.run.schema.answer import Answer
 from labkit.run.store import Run
 
@@ -59,7 +59,8 @@ def problems(run: Run, findings: Findings) -> list[str]:
 
 def disturbed(run: Run) -> bool | None:
     """Whether other programs took CPU while it was measured; None if that is not known."""
-    return True if disturbed_blocks(run) else None if unaccounted(run) or not run.blocks else False
+    unknown = unaccounted(run) or not run.blocks or run.experiment == IMPORTED
+    return True if disturbed_blocks(run) else None if unknown else False
 
 
 def completed(run: Run, findings: Findings, answer: Answer) -> Answer:

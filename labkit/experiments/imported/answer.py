@@ -11,7 +11,7 @@ from labkit.analysis.answers import changes, digits, doubts, loads
 from labkit.analysis.charts import Bar, Bars, Changes, Chart
 from labkit.analysis.frames.recorded import groups
 from labkit.analysis.frames.rows import each, grouped, matching
-from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.statistics import compare, intervals, pieces
 from labkit.analysis.thresholds import measures, written
 from labkit.experiments.imported.findings import blocks
 from labkit.experiments.imported.recording import WHOLE
@@ -41,9 +41,11 @@ def answer(run: Run) -> Answer:
 def _answer(run: Run) -> Answer:
     every = blocks(run)
     first, *others = dict.fromkeys(block.arm for block in every)
-    rows = list(_changes(run) if others else _figures(run))
-    paced = all(block.paced for block in every)
-    says, adds, short = _differences(rows, first, paced=paced) if others else _alone(run)
+    changed = list(_changes(run)) if others else []
+    rows = [row for _, row in changed] if others else list(_figures(run))
+    given = _given_rates(changed, every)
+    other_loads = [row for row in given if row.shows != "nothing" and abs(row.change or 0) > _OTHER_RATE]
+    says, adds, short = _differences(rows, first, given, other_loads) if others else _alone(run)
     rounds = len({block.round for block in every})
     # Where rows are too many, what is shown stays, then the median; the mean goes first.
     kept = sorted(rows, key=lambda row: (row.shows == "nothing", row.measure == _MEAN, row.measure != _P50))[
@@ -59,7 +61,7 @@ def _answer(run: Run) -> Answer:
         setup=f"{run.parameter('tool', str)}, {count(rounds, 'piece' if all(b.cut for b in every) else 'round')}",
         rows=tuple(row for row in rows if row in kept),
         sides=(first, others[0] if len(others) == 1 else "other") if others else ("", ""),
-        doubts=tuple(_doubts(run, rows, paced=paced)),
+        doubts=tuple(_doubts(run, other_loads)),
         next=(_how_sure(every),),
         notes=tuple(_notes(every)),
     )
@@ -85,13 +87,40 @@ def _label(run: Run, workload: str, side: str, *, sides_from: int = 2) -> str:
     return ", ".join([side] * several + [workload] * (workload != WHOLE or not several))
 
 
-def _changes(run: Run) -> Iterator[Row]:
+def _changes(run: Run) -> Iterator[tuple[str, Row]]:
+    """Each with its side."""
     rounds = frames.rounds(run)
     for metric, (measure, better) in _MEASURES.items():
         for found in each(compare.arms(run, [metric])):
             pairs = changes.pairs(matching(rounds, workload=found.workload), found.arm, found.against, metric)
             row = changes.paired(_label(run, found.workload, found.arm, sides_from=3), measure, better, *pairs)
-            yield row.changed(low=digits.known(found.relative_low), high=digits.known(found.relative_high))
+            yield found.arm, row.changed(low=digits.known(found.relative_low), high=digits.known(found.relative_high))
+
+
+def _given_rates(changed: Sequence[tuple[str, Row]], every: Sequence[ImportedBlock]) -> list[Row]:
+    """The rows of throughput that tell what was sent, not what a side can do.
+
+    Clients that wait for their answers get more done only as far as the mean latency falls (Little's law). What goes
+    beyond that comes from a rate, a share of the traffic, or more clients. And at any rate, a round lasts longer by the
+    latency of its last requests.
+    """
+    shortest_ms = min((block.to_ns - block.from_ns) / 1e6 * (pieces.PIECES if block.cut else 1) for block in every)
+    paced, found = all(block.paced for block in every), []
+    for rows in grouped(changed, lambda pair: pair[0]).values():
+        rates, means, tails = ([row for _, row in rows if row.measure == name] for name in (_RATE, _MEAN, _P99))
+        # Of all workloads: the same clients may send them, and then a slow one holds up the others.
+        least = min([1.0, *(1 / (1 + row.high) for row in means if row.high is not None)])
+        most = max([1.0, *(1 / (1 + row.low) for row in means if row.low is not None and row.low > -1)])
+        edge = max([0.0, *(ms or 0 for row in tails for ms in (row.before, row.value))]) / shortest_ms
+        found += [
+            row
+            for row in rates
+            if paced
+            or 1 + (row.low or 0) > most
+            or 1 + (row.high or 0) < least
+            or (row.shows != "nothing" and abs(row.change or 0) < min(edge, _OTHER_RATE))
+        ]
+    return found
 
 
 def _figures(run: Run) -> Iterator[Row]:
@@ -114,11 +143,11 @@ def _alone(run: Run) -> Said:
     return f"{rate}.", adds, f"{rate}, p99 {p99}"
 
 
-def _differences(rows: Sequence[Row], first: str, *, paced: bool) -> Said:
+def _differences(rows: Sequence[Row], first: str, given: Sequence[Row], other_loads: Sequence[Row]) -> Said:
     """Throughput or the median decides, whichever moved more: of four figures, one would too often differ by chance."""
     if not rows:
         return "Cannot tell.", "The sides have no workload and round in common.", "nothing compared"
-    ranged = [row for row in rows if row.low is not None and not (paced and row.measure == _RATE)]
+    ranged = [row for row in rows if row.low is not None and row not in given]
     usual = _P50 if any(row.measure == _P50 for row in ranged) else _MEAN
     deciding = [row for row in ranged if row.measure in (_RATE, usual)]
     if not deciding:
@@ -134,14 +163,17 @@ def _differences(rows: Sequence[Row], first: str, *, paced: bool) -> Said:
         mine = [row for row in deciding if row.measure == usual] or deciding
         most, where = max(max(abs(row.low or 0), abs(row.high or 0)) for row in mine), f"in {_NOUNS[mine[0].measure]}"
         says, adds, short = changes.not_shown("difference", mine, most, where, f" {where}")
-        if tail := next((row for row in ranged if row.measure == _P99 and row.shows != "nothing"), None):
-            return f"No difference shown {where}.", f"But it has {_moved(tail)}.", f"only {_moved(tail)}"
+        tails = [row for row in ranged if row.measure == _P99 and row.shows != "nothing"]
+        if other := next(iter([*tails, *other_loads]), None):
+            short = f"only {_moved(other)}" if tails else f"no difference shown {where}"
+            return f"No difference shown {where}.", f"But it has {_moved(other)}.", short
         return says, adds, short
     best = next((row for row in moved if _stands_out(row, among=len(deciding))), None)
     if best is None:
         chance = f"That may be chance, as {len(deciding)} figures were compared."
         return f"Perhaps: {_moved(moved[0])}.", chance, f"perhaps {_moved(moved[0])}"
-    more = [row for row in (*moved, *(row for row in ranged if row.measure == _P99)) if row.label == best.label]
+    tails = [row for row in ranged if row.measure == _P99]
+    more = [row for row in (*moved, *other_loads, *tails) if row.label == best.label]
     second = next((row for row in more if row.shows != "nothing" and row is not best), None)
     return (
         f"Yes: {_moved(best)}.",
@@ -165,14 +197,11 @@ def _moved(row: Row, *, named: bool = True) -> str:
     return f"{said} for {row.label}" if named and row.label != WHOLE else said
 
 
-def _doubts(run: Run, rows: Sequence[Row], *, paced: bool) -> Iterator[Doubt]:
+def _doubts(run: Run, other_loads: Sequence[Row]) -> Iterator[Doubt]:
     every = blocks(run)
-    if paced and any(
-        row.measure == _RATE and row.shows != "nothing" and abs(row.change or 0) > _OTHER_RATE for row in rows
-    ):
-        yield Doubt(
-            phrase="The sides ran at different rates, which may be why their latency differs", tag="other rates"
-        )
+    if other_loads:
+        phrase = "The sides seem to have had different loads: throughput does not tell which is faster"
+        yield Doubt(phrase=phrase, tag="other loads")
     for phrase in dict.fromkeys(phrase for block in every for phrase in block.doubts):
         yield Doubt(phrase=phrase, tag="see the log")
     if any(block.cut for block in every):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Hashable, Sequence
+from datetime import timedelta
 from typing import Any, Literal
 
 import numpy as np
@@ -33,6 +34,7 @@ _OUTCOMES = dict.fromkeys(("true", "1", "1.0", "ok", "ok-with-warning", "yes", "
 _OUTCOMES |= dict.fromkeys(("false", "0", "0.0", "fail", "failed", "unknown", "no", "error"), False)
 _FEWEST_IN_A_TURN = 10
 _MOST_NS = 2**62
+_UNIX_S = (1e9, 2.5e9)  # 2001 to 2049
 _LONGEST_NS = 20 * 86_400 * SECOND_NS
 
 
@@ -46,6 +48,7 @@ def from_requests(
     workload: Hashable = None,
     ok: Hashable = None,
     unit: Unit | None = None,
+    time_unit: Unit | None = None,
     time_is: Literal["start", "end"] = "start",
     baseline: object = None,
     warmup_s: float = 0.0,
@@ -59,10 +62,11 @@ def from_requests(
     The first six arguments name columns. One that is called as its argument is found by itself.
 
     Args:
-        time: when a request began, or ended if `time_is` says so: dates, timedeltas, or seconds. A name that ends in
-            `_ms`, `_us` or `_ns` gives another unit, and so does the size of a Unix time.
+        time: when a request began, or ended if `time_is` says so: dates, timedeltas, Unix times, or numbers whose
+            unit is `time_unit` or ends the name: `time_ms`. Other numbers are seconds, unless `unit` is another.
         latency: timedeltas, or numbers whose unit is `unit` or ends the name: `latency_ms`. A failure needs none.
-        side: what is compared. Each side is held against `baseline`, by default the side of the first row.
+        side: what is compared. Each side is held against `baseline`, by default the first of ordered categories,
+            else the side that had the first turn, else that of the first row.
         round: separate repetitions. Without it, sides that took turns have a round for each turn. A side with fewer
             than three rounds is cut into pieces, and its ranges are widened, as pieces are not independent.
         workload: kinds of requests, each with its own figures.
@@ -82,16 +86,17 @@ def from_requests(
     if time_is not in ("start", "end"):
         table.problems.append(f"time_is: {time_is!r} is neither 'start' nor 'end'")
     right = table.outcomes()
-    time_ns, latency_ns = table.times(), table.latencies(unit, right)
+    time_ns, latency_ns = table.times(time_unit, unit), table.latencies(unit, right)
     sides, workloads, rounds = table.names("side", ONLY_SIDE), table.names("workload", WHOLE), table.rounds()
-    order = [str(name) for name in pd.unique(sides)]
+    turns = _turns(sides, time_ns)
+    order = table.order(sides if turns is None else sides.take(np.argsort(time_ns, kind="stable")))
     if baseline is not None and as_name(baseline) not in order:
         table.problems.append(f"baseline: there is no side {baseline!r}; there are: {_some(order)}")
     if table.problems:
         raise BadInput(table.problems, subject="table")
     keeping.check_counts(len(order), len(workloads.categories), 1)
     if rounds is None:
-        rounds = _turns(sides, time_ns)
+        rounds = np.zeros(len(frame), np.int64) if turns is None else turns
     coarse = recording.in_whole_seconds(time_ns)
     # Of a start that is known to a second, that second tells more about the rate than an end computed from it.
     end_ns = time_ns + (SECOND_NS // 2 if coarse else latency_ns.clip(min=0) * (time_is == "start"))
@@ -108,15 +113,16 @@ def from_requests(
         return keeping.keep(found, "table", warmup_s)
 
 
-def _turns(sides: pd.Categorical[str], time_ns: Nanoseconds) -> npt.NDArray[np.int64]:
-    """The round of each request: which turn of its side it was, if sides took turns; else 0."""
+def _turns(sides: pd.Categorical[str], time_ns: Nanoseconds) -> npt.NDArray[np.int64] | None:
+    """The round of each request: which turn of its side it was. None if the sides did not take turns."""
     order = np.argsort(time_ns, kind="stable")
     codes = sides.codes[order]
     begins = np.flatnonzero(np.r_[True, codes[1:] != codes[:-1]])
     lengths = np.diff(np.r_[begins, len(codes)])
+    if lengths.min() < _FEWEST_IN_A_TURN or len(begins) > keeping.MOST_BLOCKS // 10:
+        return None
     rounds = np.zeros(len(codes), np.int64)
-    if lengths.min() >= _FEWEST_IN_A_TURN and len(begins) <= keeping.MOST_BLOCKS // 10:
-        rounds[order] = np.repeat(pd.Series(codes[begins]).groupby(codes[begins]).cumcount().to_numpy(), lengths)
+    rounds[order] = np.repeat(pd.Series(codes[begins]).groupby(codes[begins]).cumcount().to_numpy(), lengths)
     return rounds
 
 
@@ -132,9 +138,10 @@ class _Columns:
         self.found: dict[str, pd.Series[Any]] = {}
         self._index, self._zeros = frame.index, np.zeros(len(frame), np.int64)
         columns = [frame.iloc[:, place] for place in range(frame.shape[1])]
-        if frame.index.name is not None or isinstance(frame.index, pd.DatetimeIndex | pd.TimedeltaIndex):
-            index = frame.index.to_series(name=frame.index.name or "time")
-            columns += [index] * (index.name not in frame)
+        for level in map(frame.index.get_level_values, range(frame.index.nlevels)):
+            if level.name is not None or isinstance(level, pd.DatetimeIndex | pd.TimedeltaIndex):
+                index = level.to_series(name=level.name or "time")
+                columns += [index] * (index.name not in frame)
         there = _some([column.name for column in columns])
         for role, name in named.items():
             if not isinstance(name, Hashable):
@@ -173,13 +180,17 @@ class _Columns:
         self._refuse("ok", np.array([each is None for each in meant])[codes], "which is neither true nor false")
         return np.array([each is not False for each in meant])[codes]
 
-    def times(self) -> Nanoseconds:
+    def times(self, unit: str | None, of_latency: str | None) -> Nanoseconds:
         if (column := self.found.get("time")) is None:
             return self._zeros
         if not types.is_numeric_dtype(column) and column.dtype.kind not in "mM":
             numbers = pd.to_numeric(column.astype(str), errors="coerce")
-            dates = numbers.isna().all()
-            column = pd.to_datetime(column, errors="coerce", utc=True, format="ISO8601") if dates else numbers
+            if _as_timedeltas(column):
+                column = pd.to_timedelta(column, errors="coerce")
+            elif numbers.isna().all():
+                column = pd.to_datetime(column, errors="coerce", utc=True, format="ISO8601")
+            else:
+                column = numbers
         if self._refuse("time", column.isna(), "which is neither a number nor a date such as 2026-01-31 12:00:00.5"):
             return self._zeros
         if column.dtype.kind in "mM":
@@ -187,29 +198,53 @@ class _Columns:
                 return np.asarray(column.dt.as_unit("ns").astype("int64"), np.int64)
             self.problems.append(f"time: {column.name!r} has dates that are centuries away")
             return self._zeros
-        each_ns = _NS.get(_ending(column)) or unix_unit_ns(float(column.median()))
         values = column.to_numpy(np.float64)
+        typical = float(np.median(values))
+        if _UNIX_S[0] < typical * (usual := unix_unit_ns(typical)) / SECOND_NS < _UNIX_S[1]:
+            each_ns = self._unit_ns("time", "time_unit", unit, usual)
+        else:  # A stopwatch may count in the latency's unit, and large numbers are no seconds.
+            seconds = column.name == "second" or (of_latency in (None, "s") and abs(typical) < _UNIX_S[0])
+            each_ns = self._unit_ns("time", "time_unit", unit, SECOND_NS if seconds else None)
         if self._refuse("time", ~(np.abs(values) * each_ns < _MOST_NS), "which is no time"):
             return self._zeros
         return column.to_numpy(np.int64) * each_ns if types.is_integer_dtype(column) else to_ns(values, each_ns)
 
     def latencies(self, unit: str | None, right: npt.NDArray[np.bool_]) -> Nanoseconds:
-        if unit is not None and unit not in _NS:
-            self.problems.append(f"unit: {unit!r} is not among {', '.join(_NS)}")
         if (column := self.found.get("latency")) is None:
             return self._zeros
+        given = column.notna().to_numpy()
+        if _as_timedeltas(column):
+            column = pd.to_timedelta(column, errors="coerce")
         if column.dtype.kind == "m":
             values = column.dt.total_seconds().to_numpy(np.float64, na_value=np.nan) * SECOND_NS
         else:
-            if unit is None and _ending(column) not in _NS:
-                self.problems.append(
-                    f'latency: the unit of {column.name!r} is unknown; give unit="ms", "s", "us" or "ns"'
-                )
             numbers = pd.to_numeric(column if types.is_numeric_dtype(column) else column.astype(str), errors="coerce")
-            values = numbers.to_numpy(np.float64, na_value=np.nan) * _NS.get(unit or _ending(column), 1)
+            values = numbers.to_numpy(np.float64, na_value=np.nan) * self._unit_ns("latency", "unit", unit)
         known = (values >= 0) & (values < _LONGEST_NS)
-        self._refuse("latency", ~known & (right | column.notna().to_numpy()), "which is no latency")
+        self._refuse("latency", ~known & given, "which is no latency")
+        self._refuse("latency", right & ~given, "but only a failure needs none: mark those by ok=, or drop the rows")
         return np.where(known, values, UNKNOWN_NS).round().astype(np.int64)
+
+    def _unit_ns(self, role: str, argument: str, unit: str | None, usual: int | None = None) -> int:
+        """What 1 stands for in a column of numbers: by the argument, else by its name, else `usual`."""
+        name, ending = self.found[role].name, _ending(self.found[role])
+        if unit is not None and unit not in _NS:
+            self.problems.append(f"{argument}: {unit!r} is not among {', '.join(_NS)}")
+        elif unit is not None and ending in _NS and ending != unit:
+            self.problems.append(f"{argument}: {unit!r} contradicts the name {name!r}")
+        elif each_ns := _NS.get(unit or ending, usual):
+            return each_ns
+        else:
+            self.problems.append(f'{role}: the unit of {name!r} is unknown; give {argument}="s", "ms", "us" or "ns"')
+        return 1
+
+    def order(self, sides: pd.Categorical[str]) -> list[str]:
+        """The sides as they first occur, unless their column is one of ordered categories."""
+        found = [str(name) for name in pd.unique(sides)]
+        if isinstance(kind := getattr(self.found.get("side"), "dtype", None), pd.CategoricalDtype) and kind.ordered:
+            places = {as_name(name): place for place, name in enumerate(kind.categories)}
+            found.sort(key=lambda name: places.get(name, 0))
+        return found
 
     def names(self, role: str, usual: str) -> pd.Categorical[str]:
         if role not in self.found or self._refuse(role, self.found[role].isna(), "which is no name"):
@@ -228,6 +263,12 @@ class _Columns:
         if sides.groupby(numbers).nunique().max() == 1:
             numbers = numbers.groupby(sides).rank(method="dense").astype(int) - 1
         return numbers.to_numpy(np.int64)
+
+
+def _as_timedeltas(column: pd.Series[Any]) -> bool:
+    """Whether it holds timedeltas as objects, or as the text that `to_csv` makes of them."""
+    first = next(iter(column.dropna().head(1)), None)
+    return column.dtype.kind != "m" and (isinstance(first, timedelta) or " days " in str(first))
 
 
 def _ending(column: pd.Series[Any]) -> str:
