@@ -16,7 +16,7 @@ from labkit.errors import BadInput, LabkitError
 from labkit.remedies import setting
 
 _BETWEEN_TRIES_S = 0.05
-_HAS_LOCKS = find_spec("fcntl") is not None  # Windows has none: it reads runs, and drives none
+HAS_LOCKS = find_spec("fcntl") is not None  # Windows has none: it reads runs, and drives none
 
 
 def replace(file: Path, content: str | bytes, *, mode: int = 0o666, durable: bool = True) -> None:
@@ -79,7 +79,7 @@ def locked(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float 
     still holds it at the deadline, and LabkitError if the folder cannot be written to. The file stays: deleting it
     could let two processes hold two files of one name.
     """
-    if not _HAS_LOCKS:
+    if not HAS_LOCKS:
         raise LabkitError("this needs Linux or macOS; on this system labkit reads and analyses runs")
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -103,7 +103,7 @@ def locked(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float 
 
 def is_locked(file: Path) -> bool:
     """Whether a process holds the lock; false if there is no such file, or a link in its place."""
-    if not _HAS_LOCKS or file.is_symlink():
+    if not HAS_LOCKS or file.is_symlink():
         return False
     try:
         descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK)

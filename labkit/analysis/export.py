@@ -95,12 +95,14 @@ def k6(run: Run, file: TextIO) -> None:
 def _metrics(blocks: list[MeasuredBlock], tags: str) -> dict[str, Any]:
     found = figures(blocks)
     answered, errors, seconds = found["requests"] - found["dropped"], found["errors"], found["measured_s"]
-    right = answered - (errors - found["dropped"])
+    right = answered if np.isnan(errors) else answered - (errors - found["dropped"])
     values = {
         "iterations": _metric("counter", count=answered, rate=answered / seconds),
         "dropped_iterations": _metric("counter", count=found["dropped"], rate=found["dropped"] / seconds),
         "checks": _metric("rate", rate=right / answered if answered else 0.0, passes=right, fails=answered - right),
     }
+    if np.isnan(errors):
+        del values["checks"]
     if right:
         times = {
             "avg": found["mean_ms"],

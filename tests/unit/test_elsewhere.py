@@ -28,6 +28,7 @@ command("audit", "422c93")
 command("export", "bda1f1", "--format", "hlog", "-o", "latencies.hlog")
 assert labkit.open_run("bda1f1").requests().size and labkit.compare("bda1f1", "777bd0").size
 assert "confirmed rows" in labkit.open_run("latest").report().read_text(encoding="utf-8")
+assert labkit.from_requests(labkit.open_run("bda1f1").requests()[:300]).report().is_file()
 assert not {"psycopg", "docker", "faker", "IPython", "nbformat", "papermill"} & sys.modules.keys()
 labkit.run("failover")
 """

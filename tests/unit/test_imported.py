@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 import labkit
 from benchmarks import pieces
 from labkit import paths
+from labkit.analysis.export import export
 from labkit.analysis.frames import recorded
 from labkit.analysis.statistics import intervals
 from labkit.cli import main
@@ -65,7 +66,7 @@ def test_sides_that_took_turns_are_compared_turn_by_turn_and_the_run_is_like_any
     assert "&lt;b&gt;new" in page
     assert "<b>new" not in page
     assert not re.search("other programs|Replication lag|CPU of", page)
-    assert run.answer.short[:20] in invoke("runs").output
+    assert run.answer.short[:20] in invoke("runs", "-n", "1").output
     again = labkit.from_requests(run.requests())
     assert again.table()["p99_ms"].tolist() == pytest.approx(figures["p99_ms"].tolist())
     assert invoke("export", run.id, "--format", "blocks").exit_code == 0
@@ -83,6 +84,8 @@ def test_what_nobody_recorded_is_left_out(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(recorded, "ROWS_AT_ONCE", 1000)  # as in a long run
     run = labkit.from_requests(table())
     assert {"errors", "service_p50_ms", "offered_per_s"}.isdisjoint(run.table())
+    assert labkit.frames.blocks(run)[["errors", "nodes"]].isna().all(axis=None)
+    assert "checks" not in json.loads(export(run, "k6").read_text(encoding="utf-8"))["metrics"]
     assert run.per_second()[["errors_per_minute", "wait_p50_ms"]].isna().all(axis=None)
     assert [row.verdict for row in labkit.expect(run, "errors < 1 %", "p50 < 9 ms").rows] == ["cannot tell", "held"]
     assert run.table()["p50_ms"].item() == pytest.approx(table()["latency_ms"].median())

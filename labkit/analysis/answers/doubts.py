@@ -99,7 +99,7 @@ def of_the_load(run: Run) -> list[Doubt]:
 
 def few_errors(run: Run) -> list[Doubt]:
     """That some requests failed, though too few to make the run worthless."""
-    loads = [load for load in each(frames.headline(run)) if load.errors]
+    loads = [load for load in each(frames.headline(run)) if load.errors > 0]
     if not loads or any(load.errors > ERROR_LIMIT * load.requests for load in loads):
         return []
     failed = f"{sum(load.errors for load in loads):,} of {frames.headline(run)['requests'].sum():,} requests failed"

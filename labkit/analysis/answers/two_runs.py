@@ -18,7 +18,9 @@ from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare, servers
 from labkit.analysis.statistics.compare import FEWEST, Side
 from labkit.analysis.words import arm_words
+from labkit.run.schema import IMPORTED, ImportedBlock
 from labkit.run.schema.answer import Answer, Better, Doubt, Next, Row
+from labkit.run.store import Run
 from labkit.units import count
 
 _SIDES = ("A", "B")
@@ -61,7 +63,7 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
     of requests was fixed in some run.
     """
     if not metrics:
-        metrics = ["p99_ms"] if any(map(frames.is_open, [*a, *b])) else ["requests_per_s", "p99_ms"]
+        metrics = ["p99_ms"] if any(map(_at_a_rate, [*a, *b])) else ["requests_per_s", "p99_ms"]
     found = {_MEASURES[metric]: _rows(a, b, metric) for metric in metrics}
     every = [row for rows in found.values() for row in rows]
     shown = sorted(sorted(every, key=lambda row: row.shows == "nothing")[:MOST_ROWS], key=every.index)
@@ -106,6 +108,10 @@ def picture(found: Answer) -> Chart | None:
         pair = [Bar(first, row.before, tone="grey"), Bar(second, row.value)]
         bars.setdefault(row.measure, []).extend(pair)
     return Beside([Bars(measure, pairs) for measure, pairs in bars.items()]) if bars else None
+
+
+def _at_a_rate(run: Run) -> bool:
+    return frames.is_open(run) or any(isinstance(block, ImportedBlock) and block.paced for block in run.blocks)
 
 
 def _quoted(side: str) -> str:
@@ -230,7 +236,9 @@ def _named(names: Sequence[str]) -> str:
 
 def _what_differs(a: Side, b: Side) -> Next:
     same = "No parameter differs. A difference would come from the machine, or from another version of the software."
-    if servers.are_known([*a, *b]):
+    if all(run.experiment == IMPORTED for run in (*a, *b)):
+        same = "Imported runs do not say. Give them a label or a note to remember it."
+    elif servers.are_known([*a, *b]):
         same = "No parameter differs, nor any setting or index that labkit notes. The data or the machine may."
     differing = _differing(a, b)
     return Next(question="What was changed?", answer=f"{_named(differing)}." if differing else same)

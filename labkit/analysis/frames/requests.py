@@ -78,7 +78,7 @@ def _with_waits(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
         "p95_ms": p95,
         "p99_ms": p99,
         "max_ms": max(block.slowest_ms for block in blocks) if right else np.nan,
-        "errors": requests - right,
+        "errors": requests - right if all(block.facts.knows_errors for block in blocks) else np.nan,
         "service_p50_ms": service_p50,
         "service_p99_ms": service_p99,
         "dropped": sum(block.errors[DROPPED] for block in blocks),

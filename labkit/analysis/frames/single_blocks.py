@@ -10,6 +10,7 @@ from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.recorded import measured
 from labkit.analysis.frames.requests import figures
 from labkit.analysis.frames.rows import each
+from labkit.run.schema import IMPORTED
 from labkit.run.store import Run
 from labkit.units import count
 
@@ -24,10 +25,11 @@ def blocks(run: Run) -> pd.DataFrame:
     rows = []
     for block in measured(run):
         facts = block.facts
+        nodes = np.nan if run.experiment == IMPORTED else len(facts.nodes)
         rows.append(
             block.named("block", "workload", "arm", "round")
             | figures([block])
-            | {"vus": np.nan if facts.vus is None else facts.vus, "nodes": len(facts.nodes)}
+            | {"vus": np.nan if facts.vus is None else facts.vus, "nodes": nodes}
             | {"generator_cpu_percent": facts.generator_cpu_percent}
             | {"phase": facts.phase, "holds": facts.holds and not facts.interrupted}
             | {"reasons": "interrupted" if facts.interrupted else ", ".join(facts.reasons)}

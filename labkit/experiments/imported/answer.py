@@ -199,7 +199,7 @@ def _moved(row: Row, *, named: bool = True) -> str:
 
 def _doubts(run: Run, other_loads: Sequence[Row]) -> Iterator[Doubt]:
     every = blocks(run)
-    if other_loads:
+    if other_loads and not frames.validity(run):  # requests that fail lower the throughput too
         phrase = "The sides seem to have had different loads: throughput does not tell which is faster"
         yield Doubt(phrase=phrase, tag="other loads")
     for phrase in dict.fromkeys(phrase for block in every for phrase in block.doubts):

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 import numpy as np
 import pandas as pd
 
-from labkit import paths
+from labkit import files, paths
 from labkit.distribution import __version__
 from labkit.errors import BadInput
 from labkit.experiments.imported import cutting
@@ -41,7 +41,7 @@ def keep(sides: Mapping[str, Rounds], tool: str, warmup_s: float = 0.0) -> Run:
     parameters = {"tool": tool, "warmup_s": float(warmup_s)}
     run = RunStore(paths.runs()).create(IMPORTED, parameters, comparisons=compared, versions={"labkit": __version__})
     try:
-        with run.driven():
+        with run.driven() if files.HAS_LOCKS else contextlib.nullcontext():  # an import needs no Linux
             blocks = [_block(number, each, zero_ns, pauses[id(each.of)]) for number, each in enumerate(stretches)]
             for block, each in zip(blocks, stretches, strict=True):
                 _write(run, block.block, each.rows, zero_ns)

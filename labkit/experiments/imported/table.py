@@ -222,7 +222,7 @@ class _Columns:
             values = numbers.to_numpy(np.float64, na_value=np.nan) * self._unit_ns("latency", "unit", unit)
         known = (values >= 0) & (values < _LONGEST_NS)
         self._refuse("latency", ~known & given, "which is no latency")
-        self._refuse("latency", right & ~given, "but only a failure needs none: mark those by ok=, or drop the rows")
+        self._refuse("latency", right & ~given, "which only a failed request may be: give ok=, or drop the rows")
         return np.where(known, values, UNKNOWN_NS).round().astype(np.int64)
 
     def _unit_ns(self, role: str, argument: str, unit: str | None, usual: int | None = None) -> int:
