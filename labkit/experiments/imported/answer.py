@@ -204,16 +204,16 @@ def _doubts(run: Run, other_loads: Sequence[Row]) -> Iterator[Doubt]:
         yield Doubt(phrase=phrase, tag="other loads")
     for phrase in dict.fromkeys(phrase for block in every for phrase in block.doubts):
         yield Doubt(phrase=phrase, tag="see the log")
-    if any(block.cut for block in every):
-        phrase = "The rounds are pieces of a recording: they do not show how one test differs from the next"
-        yield Doubt(phrase=phrase, tag="pieces")
-    elif (fewest := min(map(len, grouped(every, lambda block: block.cell).values()))) < intervals.FEWEST:
-        yield doubts.no_range(fewest)
     sides = grouped(every, lambda block: block.arm).values()
     spans = sorted((min(block.from_ns for block in side), max(block.to_ns for block in side)) for side in sides)
     if any(earlier[1] <= later[0] for earlier, later in itertools.pairwise(spans)):
         phrase = "The sides did not take turns: whatever else changed in between looks like their difference"
         yield Doubt(phrase=phrase, tag="not in turns")
+    if any(block.cut for block in every):
+        phrase = "The rounds are pieces of a recording: they do not show how one test differs from the next"
+        yield Doubt(phrase=phrase, tag="pieces")
+    elif (fewest := min(map(len, grouped(every, lambda block: block.cell).values()))) < intervals.FEWEST:
+        yield doubts.no_range(fewest)
     yield from doubts.few_errors(run)
 
 
