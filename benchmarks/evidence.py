@@ -84,7 +84,7 @@ _WAITS = {
     "behind": {"delay_s": "0.01"},
     "far-behind": {"delay_s": "0.2", "rounds": "6", "block_s": "1.5"},
     "no-pause": {"sessions": "2", "poll_s": "0", "policies": "primary-only,token-wait,wait-for-lsn"},
-    "others": {"delay_s": "0.05", "bound_ms": "1", "rounds": "3"},
+    "others": {"delay_s": "0.05", "bound_ms": "1", "rounds": "2"},
 }
 STEPS = (
     Step("read-scaling", 17, "read-scaling", "original", _SHORT),
