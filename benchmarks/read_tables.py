@@ -172,7 +172,17 @@ def waits_in_pairs() -> str:
     return _table(("what differs", "", *(name for name, *_ in columns)), rows)
 
 
-TABLES = (searches, processes, own_writes, policies, orders, waits_of_few, waits_of_many, waits_in_pairs)
+def waits_rule_out() -> str:
+    counted = ("stale_own_write", "unseen_write")
+    rows = (
+        (f"`{policy}`", *(f"{its[name].sum():,} of {its[f'{name}_chances'].sum():,}" for name in counted))
+        for policy, its in rounds("wait-for-lsn-others").groupby("policy", sort=False)
+    )
+    return _table(("policy", "missed its own write", "missed a confirmed write"), rows)
+
+
+_WAITS = (waits_of_few, waits_of_many, waits_in_pairs, waits_rule_out)
+TABLES = (searches, processes, own_writes, policies, orders, *_WAITS)
 
 
 def _keep() -> None:

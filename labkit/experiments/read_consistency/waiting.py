@@ -19,7 +19,7 @@ FEW, MANY = 2, 16
 NAMES = {
     "primary-only": "the primary",
     "sticky-replica": "a replica, no wait",
-    "token-wait": "polling",
+    "token-wait": "polling, each ms",
     "wait-for-lsn": "WAIT FOR LSN",
     "remote-apply": "remote_apply",
 }
@@ -56,7 +56,7 @@ def picture() -> Chart:
             for state, delay_s in (("replica keeps up", 0), ("replica 10 ms behind", 0.01))
         }
         most = max(bar.high or 0 for bars in sides.values() for bar in bars)
-        rows.append(Beside([Bars(name, bars, f"{sessions} users", most) for name, bars in sides.items()]))
+        rows.append(Beside([Bars(name, bars, f"{sessions}\N{NO-BREAK SPACE}users", most) for name, bars in sides.items()]))
     return Below(rows)
 
 
