@@ -46,7 +46,7 @@ _CUT: Final = (
 _HOW: Final = "it needs log_min_duration_statement = 0, and messages in English (lc_messages = 'C')"
 
 
-class _Said(NamedTuple):
+class _LoggedMessage(NamedTuple):
     """A message of the severity LOG; `database` is empty if the log names none."""
 
     message: str
@@ -111,7 +111,7 @@ class LogReader:
             return text
         return text.encode(errors="surrogateescape").decode(self.encoding or "utf-8")
 
-    def _entries(self, lines: Iterator[str]) -> Iterator[_Said]:
+    def _entries(self, lines: Iterator[str]) -> Iterator[_LoggedMessage]:
         """A file may begin within an entry, and with lines that the server wrote before its logger ran."""
         head = list(itertools.islice(lines, _LOOKED_AT))
         for at, line in enumerate(head):
@@ -121,16 +121,18 @@ class LogReader:
                 return self._of_csv(itertools.chain(head[at:], lines))
         return _of_stderr(itertools.chain(head, lines))
 
-    def _of_json(self, lines: Iterable[str]) -> Iterator[_Said]:
+    def _of_json(self, lines: Iterable[str]) -> Iterator[_LoggedMessage]:
         for line in filter(str.strip, lines):
             try:
                 entry = json.loads(line)
                 if entry["error_severity"] == "LOG":
-                    yield _Said(str(entry["message"]), str(entry.get("detail", "")), str(entry.get("dbname", "")))
+                    yield _LoggedMessage(
+                        str(entry["message"]), str(entry.get("detail", "")), str(entry.get("dbname", ""))
+                    )
             except (ValueError, KeyError, TypeError, RecursionError):
                 self.damaged += 1
 
-    def _of_csv(self, lines: Iterable[str]) -> Iterator[_Said]:
+    def _of_csv(self, lines: Iterable[str]) -> Iterator[_LoggedMessage]:
         rows, limit = csv.reader(lines), csv.field_size_limit(_LONGEST_LINE)
         try:
             while True:
@@ -143,7 +145,7 @@ class LogReader:
                 if len(row) <= _DETAIL:
                     self.damaged += bool(row)
                 elif row[_SEVERITY] == "LOG":
-                    yield _Said(row[_MESSAGE], row[_DETAIL], row[_DATABASE])
+                    yield _LoggedMessage(row[_MESSAGE], row[_DETAIL], row[_DATABASE])
         finally:
             csv.field_size_limit(limit)
 
@@ -152,7 +154,7 @@ def without_statements(files: Iterable[Path]) -> BadInput:
     return BadInput(f"no statement was found in {', '.join(map(str, files))}; {_HOW}")
 
 
-def _of_stderr(lines: Iterable[str]) -> Iterator[_Said]:
+def _of_stderr(lines: Iterable[str]) -> Iterator[_LoggedMessage]:
     """The server writes a message with its detail at once, and a tab before each further line of either."""
     message, detail, database = list[str](), list[str](), ""
     continued: list[str] | None = None
@@ -173,7 +175,7 @@ def _of_stderr(lines: Iterable[str]) -> Iterator[_Said]:
             continue
         if message:
             is_whole = bool(found) if line else (detail or message)[-1].endswith("\n")
-            yield _Said("".join(message), "".join(detail), database, is_whole)
+            yield _LoggedMessage("".join(message), "".join(detail), database, is_whole)
         message, detail, continued = [], [], None
         if found and found[1] == "LOG":
             continued = message = [line[found.end() :]]

@@ -43,7 +43,7 @@ def without(counted: CountedStatement, catalogue: Catalogue | None) -> CountedSt
     if _TAKES_A_KEY.search(counted.shape):
         raise Unusable("it hands a password or a key to pgcrypto")
     calls = [counted.first, *counted.samples]
-    texts = [at for at in range(len(counted.first)) if any("'" in each[at] for each in calls)]
+    texts = {at for at in range(len(counted.first)) if any("'" in each[at] for each in calls)}
     if not texts:
         return counted
     numbered = [f"${at + 1}" if at in texts else "1" for at in range(len(counted.first))]
@@ -54,7 +54,8 @@ def without(counted: CountedStatement, catalogue: Catalogue | None) -> CountedSt
         return counted
     uses = columns.ColumnFinder(catalogue).uses(tree)
     secret = {number for number, use in uses.items() if use.column and is_secret(use.column.name)}
-    secret |= {int(each.name) for each in tree.find_all(exp.Parameter) if each.name.isdecimal() and _is_beside(each)}
+    parameters = tree.find_all(exp.Parameter) if _SECRET.search(counted.shape) else ()
+    secret |= {int(each.name) for each in parameters if each.name.isdecimal() and _is_beside(each)}
     if not secret:
         return counted
     first, *samples = (
@@ -67,7 +68,7 @@ def without(counted: CountedStatement, catalogue: Catalogue | None) -> CountedSt
 def _is_beside(node: exp.Expr) -> bool:
     """Whether it is compared with such a column or goes into it, also within an expression."""
     insert = node.find_ancestor(exp.Insert)
-    listed = insert.this.expressions if insert and isinstance(insert.this, exp.Schema) else []
+    listed = insert.this.expressions if insert and isinstance(insert.this, exp.Schema | exp.Tuple) else []
     while parent := node.parent:
         if isinstance(parent, exp.Predicate | exp.Kwarg):
             return any(is_secret(each.name) for each in parent.find_all(exp.Identifier, exp.Var) if _is_column(each))
