@@ -10,6 +10,7 @@ import grimp
 from generate.declared import experiments, folder, lessons
 from generate.marks import Texts
 from labkit.lab.routing.balancers.known import BALANCERS
+from labkit.lab.system.binaries import WHEEL
 
 FILES = (
     ".ci/packages",
@@ -19,6 +20,7 @@ FILES = (
     "labkit/lab/system/processes.py",
     "labkit/run/schema/record.py",
     "pyproject.toml",
+    "slim/pyproject.toml",
 )
 
 
@@ -54,4 +56,5 @@ TEXTS: Texts = {
     "lessons": lambda: "\n".join(f'"{lesson}",' for lesson in lessons()),
     "blocks": lambda: "\n".join(f'"{each.name}": {each.blocks.__name__},' for each in experiments()),
     "modules that read": _reading_modules,
+    "wheel of PostgreSQL": lambda: f'"{WHEEL}",',
 }

@@ -56,7 +56,9 @@ def picture() -> Chart:
             for state, delay_s in (("replica keeps up", 0), ("replica 10 ms behind", 0.01))
         }
         most = max(bar.high or 0 for bars in sides.values() for bar in bars)
-        rows.append(Beside([Bars(name, bars, f"{sessions}\N{NO-BREAK SPACE}users", most) for name, bars in sides.items()]))
+        rows.append(
+            Beside([Bars(name, bars, f"{sessions}\N{NO-BREAK SPACE}users", most) for name, bars in sides.items()])
+        )
     return Below(rows)
 
 
