@@ -20,6 +20,8 @@ USERS    ?=
 VUS      ?=
 DURATION ?=
 PARAMS   := $(if $(USERS),-p users=$(USERS)) $(if $(VUS),-p vus=$(VUS)) $(if $(DURATION),-p duration_s=$(DURATION))
+# Who gives no duration gets rounds that end as soon as the change is known.
+ENOUGH   := $(if $(DURATION),,-f configs/experiments/report.yaml)
 
 .PHONY: help report docker-report lab site unit test test-more walks check generated bench sample evidence release clean install install-dev
 
@@ -41,7 +43,7 @@ help:
 	@echo "make clean    stop the clusters, delete them, .venv and caches; runs in data/runs stay"
 
 report: install
-	$(BIN)/labkit run read-scaling $(PARAMS)
+	$(BIN)/labkit run read-scaling $(ENOUGH) $(PARAMS)
 
 docker-report: install
 	$(BIN)/labkit run read-scaling -p provider=docker $(PARAMS)

@@ -145,6 +145,8 @@ def _how_long(kind: Experiment, parameters: Parameters) -> str:
     if outlook := parameters.outlook():
         return outlook
     does = f"Next: {'set up the servers, ' * (given.get('provider') != 'attach')}measure, write the report."
+    if limit_s := given.get("time_limit_s"):
+        return f"{does} Measuring ends after about {limit_s:g} s, or sooner."
     usual = f"about {course.takes(kind.notebook)} on 2 cores"
     if all(given.get(row["name"], row["default"]) == row["default"] for row in kind.parameters.table()):
         return f"{does} This takes {usual}."

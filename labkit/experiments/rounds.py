@@ -20,12 +20,19 @@ def measure(reads: ReadLoad, plan: Sequence[Planned[Serves]], repeats: int) -> N
     driven again on all of its arms, as a round of its own, which replaces it if undisturbed.
     Raises LoadError, LoadInterrupted.
     """
-    known = reads.run.record.planned or {}
-    reads.run.update(planned={**known, **Counter(planned.cell.name for planned in plan)})
+    measure_in_parts(reads, [plan], repeats)
+
+
+def measure_in_parts(reads: ReadLoad, parts: Iterable[Sequence[Planned[Serves]]], repeats: int) -> None:
+    """As `measure`, of a plan that is decided as it goes: a part is asked for when those before it are driven."""
+    known, plan = reads.run.record.planned or {}, list[Planned[Serves]]()
     turns: dict[tuple[str, int, Arrivals], list[tuple[Planned[Serves], int]]] = {}
-    for planned in plan:
-        turn = planned.cell.workload, planned.cell.round, planned.when
-        turns.setdefault(turn, []).append((planned, drive(reads, planned).block))
+    for part in parts:
+        plan += part
+        reads.run.update(planned={**known, **Counter(planned.cell.name for planned in plan)})
+        for planned in part:
+            turn = planned.cell.workload, planned.cell.round, planned.when
+            turns.setdefault(turn, []).append((planned, drive(reads, planned).block))
     fresh = 1 + max(planned.cell.round for planned in plan)
     note_host_cpu(reads.run, reads.sampler)
     for number in range(fresh, fresh + repeats):

@@ -14,6 +14,7 @@ import pandas as pd
 from labkit.analysis import frames
 from labkit.analysis.answers import digits
 from labkit.analysis.frames import searches
+from labkit.analysis.frames.recorded import counted
 from labkit.analysis.statistics import intervals
 from labkit.run.schema.answer import MOST_SHORT, Better, Row
 from labkit.run.store import Run
@@ -30,10 +31,13 @@ MEASURES: dict[str, tuple[str, Better]] = {
 }
 
 
-def paired(label: str, measure: str, better: Better, before: npt.ArrayLike, after: npt.ArrayLike) -> Row:
+def paired(
+    label: str, measure: str, better: Better, before: npt.ArrayLike, after: npt.ArrayLike, widened_by: float = 1.0
+) -> Row:
     """Figures of the same rounds on two sides. Its values are geometric means, so they agree with its change."""
     sides = [np.asarray(side, dtype=np.float64) for side in (before, after)]
-    middle, low, high = (digits.known(float(limit) - 1) for limit in intervals.ratio_of_pairs(*sides))
+    limits = intervals.widened(intervals.ratio_of_pairs(*sides), widened_by)
+    middle, low, high = (digits.known(float(limit) - 1) for limit in limits)
     both = (sides[0] > 0) & (sides[1] > 0)
     return Row(
         label=label,
@@ -60,10 +64,11 @@ def typical(values: npt.ArrayLike) -> float | None:
 def of_arms(run: Run, arm: str, against: str, metric: str) -> list[Row]:
     """A row for each workload that both arms of a run measured in the same rounds. `metric`: one of `MEASURES`."""
     rounds, rows = frames.rounds(run), []
+    widened_by = max((block.widening for block in counted(run)), default=1.0)
     for workload, blocks in rounds.groupby("workload", sort=False):
         before, after = pairs(blocks, arm, against, metric)
         if len(before):
-            rows.append(paired(searches.label(run, str(workload)), *MEASURES[metric], before, after))
+            rows.append(paired(searches.label(run, str(workload)), *MEASURES[metric], before, after, widened_by))
     return rows
 
 

@@ -18,6 +18,7 @@ from labkit.analysis.words import arm_in_prose, capital
 from labkit.checkers import offered
 from labkit.run.schema import DROPPED
 from labkit.run.schema.answer import Answer, Next, Row
+from labkit.run.schema.events import RoundsEnded
 from labkit.run.store import Run
 from labkit.units import count
 
@@ -69,6 +70,22 @@ def how_sure(rows: Sequence[Row], section: str) -> Next:
     shows = f"The change is known to about ± {digits.points(max(widths))} %." if widths else ""
     said = f"{count(n, 'round')} of each side, in turn. {shows or f'A range takes {FEWEST} that differ.'}"
     return Next(question="How sure is this?", answer=said if n else changes.no_range(n), section=section)
+
+
+def ended(run: Run) -> list[str]:
+    """Why rounds that could end early ended, and what that did to the ranges; nothing for other runs."""
+    said = []
+    for event in run.events_of(RoundsEnded):
+        within = run.parameter("within_percent", float)
+        why = {
+            "within_percent": f"the change was known to ± {within:g} %",
+            "time_limit_s": "time was up",
+            "rounds": "no more were allowed",
+        }
+        said.append(f"Measuring ended after {count(event.rounds, 'round')}: {why[event.why]}.")
+    if (factor := max((block.widening for block in counted(run)), default=1.0)) > 1:
+        said.append(f"Ranges of changes are {factor:g} times as wide, as rounds that agree by chance end a run sooner.")
+    return [" ".join(said)] if said else []
 
 
 def limit(run: Run, arm: str, question: str, section: str = "What was the bottleneck?") -> Next:

@@ -226,6 +226,12 @@ def disturbances(a: Side, b: Side) -> list[str]:
 
 
 _NO_CONDITION = ("run_id", "cluster", "keep_cluster")
+_BEFORE_THEY_WERE = {"within_percent": 0.0, "time_limit_s": 0.0}
+"""Parameters as they were in runs that do not have them yet."""
+
+
+def _asked(run: Run, name: str) -> object:
+    return run.parameters.get(name, _BEFORE_THEY_WERE.get(name))
 
 
 @of_sides
@@ -236,7 +242,7 @@ def parameters(a: Side, b: Side) -> pd.DataFrame:
     """
     rows = []
     for name in dict.fromkeys(name for run in (*a, *b) for name in run.parameters):
-        values = [list(dict.fromkeys(run.parameters.get(name) for run in side)) for side in (a, b)]
+        values = [list(dict.fromkeys(_asked(run, name) for run in side)) for side in (a, b)]
         if name not in _NO_CONDITION and len({*values[0], *values[1]}) > 1:
             shown = [found[0] if len(found) == 1 else " or ".join(map(str, found)) for found in values]
             rows.append({"parameter": name, "A": shown[0], "B": shown[1]})
@@ -272,7 +278,7 @@ def mixed(a: Side, b: Side) -> list[str]:
     return [
         name
         for name in parameters(a, b)["parameter"]
-        if name != "seed" and any(len({run.parameters.get(name) for run in side}) > 1 for side in (a, b))
+        if name != "seed" and any(len({_asked(run, name) for run in side}) > 1 for side in (a, b))
     ] + [found.thing for found in servers.differences(a, b) if len(found.a) > 1 or len(found.b) > 1]
 
 

@@ -61,6 +61,7 @@ def _answer(run: Run) -> Answer:
         doubts=(*doubts.confounded(run), *doubts.of_the_load(run)),
         next=_with_why(run, pair, [*first, *(row for rows in others for row in rows)], asked),
         notes=(
+            *loads.ended(run),
             *_connections(run, pair, metrics[0]),
             *_scripts(run),
             *(f"EXPLAIN of {each.measured.statement}: {each}" for each in reasons.explanations(run)),

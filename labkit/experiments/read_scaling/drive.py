@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from concurrent.futures import Executor
 
@@ -9,8 +10,9 @@ from labkit.experiments import explaining
 from labkit.experiments.interventions import intervene
 from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import ReadLoad, reading
-from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.rounds import measure
+from labkit.experiments.read_scaling import enough
+from labkit.experiments.read_scaling.parameters import ReadScaling, ReadsOnArms
+from labkit.experiments.rounds import measure, measure_in_parts
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.arrivals import Arrivals, Closed, Open
@@ -36,7 +38,9 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
     if p.run_id:
         return recorded(p)
     seconds = len(p.asked) * p.rounds * len(p.measured) * (p.warmup_s + p.block_s) + p.interventions_s
-    doing = f"measuring {count(p.rounds, 'round')}"
+    may_end_early = bool(p.within_percent or p.time_limit_s)
+    seconds = min(seconds, p.time_limit_s or seconds)
+    doing = f"measuring {'at most ' * may_end_early}{count(p.rounds, 'round')}"
     with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor, doing=doing) as reads:
         plan = [
             Planned(Cell(workload=name, arm=str(arm), round=r), load, reads.serving[arm], arrivals_of(p), p.block_s)
@@ -46,7 +50,11 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
         ]
         watched = cluster.nodes if isinstance(reads.own, Scripted) else []
         before = explaining.pages_so_far(watched)
-        measure(reads, plan, p.repeat_disturbed)
+        if may_end_early:
+            widened = dataclasses.replace(reads, widened_by=enough.widening(p))
+            measure_in_parts(widened, enough.until_enough(reads, plan, p), p.repeat_disturbed)
+        else:
+            measure(reads, plan, p.repeat_disturbed)
         pages = before, explaining.pages_so_far(watched)
         intervene(reads, plan, p)
         _explain(reads, cluster, p, pages)
@@ -74,7 +82,7 @@ def _explain(
         explaining.note_servers(run, (primary, replica), pages, p.timeout_s, crowds=crowds)
 
 
-def arrivals_of(p: ReadScaling) -> Arrivals:
+def arrivals_of(p: ReadsOnArms) -> Arrivals:
     """Users who wait for answers, or requests at a rate."""
     if p.rate:
         return Open(p.rate, p.arrival, p.max_in_flight, p.stages)

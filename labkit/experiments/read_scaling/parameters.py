@@ -26,10 +26,8 @@ from labkit.lab.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, A
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
 
 
-class ReadScaling(InProcesses, SeveralWorkloads, InRounds, Paired):
-    """Read load against the primary only and against the replicas, in interleaved rounds."""
-
-    experiment = "read-scaling"
+class ReadsOnArms(InProcesses, SeveralWorkloads, InRounds, Paired):
+    """Read load on several arms in paired rounds, by users or at a rate."""
 
     arms: Several[ReadArm] = param(joined(_ARMS), "where reads go")
     vus: int = param(
@@ -107,6 +105,27 @@ class ReadScaling(InProcesses, SeveralWorkloads, InRounds, Paired):
     def _staged_s(self) -> float:
         """How long the stages take after the warm-up."""
         return sum(stage.seconds for stage in self.stages) - self.warmup_s
+
+
+class ReadScaling(ReadsOnArms):
+    """Read load against the primary only and against the replicas, in interleaved rounds."""
+
+    experiment = "read-scaling"
+
+    within_percent: float = param(
+        0.0, "end the rounds once the change of requests/s is known to ± so many percent; 0: never", low=0, high=100
+    )
+    time_limit_s: float = param(
+        0.0, "end the rounds, after 3 or more, so that the run takes so many seconds; 0: never", low=0, high=86_400
+    )
+
+    def conflicts(self) -> list[str]:
+        found = super().conflicts()
+        if self.within_percent and self.rate:
+            found.append("within_percent: at a rate all arms answer as many requests as were asked for; set it to 0")
+        if self.within_percent and len(self.measured) < 2:
+            found.append("within_percent: one arm shows no change; name two in arms, or set it to 0")
+        return found
 
 
 EXPERIMENT = Experiment(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Generic, Protocol, TypeVar, runtime_checkable
 
 import numpy as np
@@ -96,6 +96,8 @@ class Blocks:
     timeout_s: float
     seed: int
     live: LiveView | None
+    widened_by: float = field(default=1.0, kw_only=True)
+    """What each block says of ranges over such rounds, so that it holds of a run that is cut off too."""
 
     def drive(self, planned: Planned[Serves]) -> LoadBlock:
         """Run one block and note it, also when it was interrupted.
@@ -123,6 +125,7 @@ class Blocks:
         if live:
             live.begin(cell, planned.when, files)
         length_s, began, behind_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.done
+        more = {} if self.widened_by == 1 else {"widened_by": self.widened_by}
 
         def show() -> None:
             self.bar.update(behind_s + min(time.monotonic() - began, length_s))
@@ -133,7 +136,7 @@ class Blocks:
             shards = self.generators.load(spec, show)
         except LoadInterrupted as interrupt:
             if interrupt.results:
-                run.note_block(told(run, spec, cell, interrupt.results))
+                run.note_block(told(run, spec, cell, interrupt.results, **more))
             raise
         finally:
             if spec.stop_file is not None:
@@ -141,7 +144,7 @@ class Blocks:
             if live:
                 live.end(files)
         self.bar.update(behind_s + length_s)
-        block = told(run, spec, cell, shards)
+        block = told(run, spec, cell, shards, **more)
         run.note_block(block)
         if self.live and not live:
             self.live.add(block)

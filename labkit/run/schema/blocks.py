@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Literal, Self
 
-from pydantic import model_validator
+from pydantic import Field, model_validator
 
 from labkit.names import Policy
 from labkit.replication import Level, Replication
@@ -125,6 +125,7 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
     connections: dict[str, int]  # to each of them, or to the service, as they were opened
     shards: list[LoadFigures] = []  # of a load in several processes: what each did
     replaced: bool = False  # it was disturbed, or compared with one that was: no part of any figure
+    widened_by: float = Field(1.0, ge=1, le=20)  # ranges over such rounds: pieces, or rounds that may end early
     holds: bool = True  # of max-throughput: whether the rate held
     reasons: list[str] = []  # of max-throughput: why it did not
 
@@ -135,7 +136,7 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
     @property
     def widening(self) -> float:
         """By how many times a range over rounds like this one must be widened; see `intervals.widened`."""
-        return 1.0
+        return self.widened_by
 
     @property
     def stands_for(self) -> float:

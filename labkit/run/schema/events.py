@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 from labkit.names import Policy
 from labkit.replication import Level
@@ -231,6 +231,20 @@ class Rebuilt(Event):
     kind: str = "rebuilt"
     node: str
     seconds: float
+
+
+# --- read-scaling whose rounds may end early ------------------------------------------------------------------------
+
+WhyEnded = Literal["within_percent", "time_limit_s", "rounds"]
+"""The parameter that ended them."""
+
+
+class RoundsEnded(Event):
+    """No further round was begun."""
+
+    kind: str = "rounds_ended"
+    why: WhyEnded
+    rounds: int
 
 
 # --- read-scaling with scripts --------------------------------------------------------------------------------------

@@ -23,17 +23,12 @@ class ImportedBlock(LoadBlock):
     connections: dict[str, int] = {}
     files: list[str] = []  # the names of those that it was read from
     cut: bool = False  # it is a piece of a longer recording
-    widened_by: float = Field(1.0, ge=1, le=20)  # ranges over such pieces, as they are not independent
     one_in: float = Field(1.0, ge=1)  # of a sampled log: one in so many requests was recorded
     paced: bool = False  # the log shows that requests were sent at a rate
     waits_recorded: bool = False  # if not, wait_ns is -1
     errors_recorded: bool = True  # if not, nobody said which requests failed
     doubts: list[str] = []  # what the log shows that speaks against its figures
     remarks: list[str] = []  # how it was read, and what was left out
-
-    @property
-    def widening(self) -> float:
-        return self.widened_by
 
     @property
     def stands_for(self) -> float:

@@ -1,0 +1,56 @@
+"""Rounds that end when the change is known, or when time is up."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+import labkit
+from labkit import paths
+from labkit.analysis import frames
+from labkit.analysis.answers import changes
+from labkit.analysis.statistics import compare, intervals, stopping
+from labkit.checkers import evidence
+from labkit.experiments.read_scaling.answer import answer
+from labkit.lab.cluster.cluster import Cluster
+from labkit.names import PRIMARY_ONLY, REPLICAS
+from labkit.run.schema.events import RoundsEnded
+from labkit.run.store import Run, open_run
+
+SHORT: dict[str, Any] = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 2, "connections": 2}
+SHORT |= {"workloads": "get-user", "arms": f"{PRIMARY_ONLY},{REPLICAS}", "think_s": 0.01, "rounds": 20}
+SHORT |= {"duration_s": 10, "warmup_s": 0.1, "interventions_s": 0}
+
+
+def recorded(**more: Any) -> Run:
+    p = labkit.ReadScaling.load(paths.configs() / "experiments" / "report.yaml", SHORT | more)
+    return open_run(labkit.read_scaling(p).path)
+
+
+def test_rounds_end_once_the_change_is_known_and_the_run_shows_the_wider_range(
+    cluster: Cluster, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert cluster.nodes
+    run = recorded(within_percent=100, time_limit_s=0)
+    assert [(each.why, each.rounds) for each in run.events_of(RoundsEnded)] == [("within_percent", 6)]
+    assert not evidence.problems(run)
+    rates = changes.pairs(frames.rounds(run), REPLICAS, PRIMARY_ONLY, "requests_per_s")
+    middle, low, high = np.log(intervals.ratio_of_pairs(*rates))
+    valid = pytest.approx(np.expm1(middle + stopping.WIDER * (np.array([low, high]) - middle)))
+    row, table = answer(run).rows[0], compare.arms(run, ["requests_per_s"]).iloc[0]
+    assert [row.low, row.high] == valid
+    assert [table["relative_low"], table["relative_high"]] == valid
+    assert "ended after 6 rounds" in answer(run).notes[0]
+    said = capfd.readouterr().err
+    assert said.count("First answer") == 1
+    assert changes.listed([row]) in said
+
+
+def test_rounds_end_when_time_is_up_but_give_a_range(cluster: Cluster) -> None:
+    assert cluster.nodes
+    run = recorded(within_percent=0, time_limit_s=1)
+    assert [(each.why, each.rounds) for each in run.events_of(RoundsEnded)] == [("time_limit_s", 3)]
+    assert not evidence.problems(run)
+    assert answer(run).rows[0].low is not None
