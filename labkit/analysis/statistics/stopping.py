@@ -1,10 +1,8 @@
 """When paired rounds may end because their range is narrow enough, and what that costs.
 
 The rule looks at the width of a range, never at where it lies, so it does not wait for a gain. But it ends sooner
-where rounds happen to agree, and Student's range is then too narrow: Y. S. Chow, H. Robbins, "On the asymptotic theory
-of fixed-width sequential confidence intervals for the mean", Annals of Mathematical Statistics 36 (1965). So it does
-not end before `FEWEST_TO_END` rounds, and every range of such a run is `WIDER`. `python -m benchmarks.stopping` shows
-how often they hold.
+where rounds happen to agree, and Student's range is then too narrow. So it does not end before `FEWEST_TO_END` rounds,
+and the ranges of such a run are `WIDER`. `python -m benchmarks.stopping` shows how often they hold.
 """
 
 from __future__ import annotations

@@ -18,7 +18,8 @@ from labkit.run.schema.events import RoundsEnded, WhyEnded
 from labkit.run.store import Run
 from labkit.units import count
 
-FIRST_ANSWER_S = 60.0
+FIRST_ANSWER_S = 55.0
+"""Of the run, which begins after its command: that has then taken less than a minute."""
 Rates = tuple[list[float], list[float]]
 """Requests per second in each round: of the arm that is compared with, and of the other."""
 
