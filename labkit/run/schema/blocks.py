@@ -125,7 +125,7 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
     connections: dict[str, int]  # to each of them, or to the service, as they were opened
     shards: list[LoadFigures] = []  # of a load in several processes: what each did
     replaced: bool = False  # it was disturbed, or compared with one that was: no part of any figure
-    widened_by: float = Field(1.0, ge=1, le=20)  # ranges over such rounds: pieces, or rounds that may end early
+    widened_by: float = Field(default=1.0, ge=1, le=20)  # ranges over pieces, or over rounds that may end early
     holds: bool = True  # of max-throughput: whether the rate held
     reasons: list[str] = []  # of max-throughput: why it did not
 
