@@ -20,7 +20,7 @@ from labkit.run.schema.events import RoundsEnded
 from labkit.run.store import Run, open_run
 
 SHORT: dict[str, Any] = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 2, "connections": 2}
-SHORT |= {"workloads": "get-user", "arms": f"{PRIMARY_ONLY},{REPLICAS}", "think_s": 0.05, "rounds": 20}
+SHORT |= {"workloads": "get-user", "arms": f"{PRIMARY_ONLY},{REPLICAS}", "think_s": 0.002, "rounds": 20}
 SHORT |= {"duration_s": 10, "warmup_s": 0.1, "interventions_s": 0}
 
 
