@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import ReadWorkload
 from labkit.experiments.parameters import like, param
-from labkit.experiments.read_scaling.parameters import ReadsOnArms
+from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.values import Several, joined, one_of
 from labkit.lab.cluster.powers import Limitable
 from labkit.lab.providers.declared import ProviderName
@@ -20,21 +20,24 @@ BudgetArm = Annotated[Arm, one_of(PRIMARY_ONLY, *map(some_replicas, range(1, MOS
 Budget = Literal["shared", "limited"]
 
 
-class CpuBudget(ReadsOnArms):
+class CpuBudget(ReadScaling):
     """Read load on 1 … all nodes, with the machine's CPU shared by all of them and with a budget of each node's own."""
 
     experiment = "cpu-budget"
 
     provider: ProviderName = param("docker", "where the servers come from; CPU limits need docker")
-    users: int = like(ReadsOnArms, "users", 100_000)
-    workloads: Several[ReadWorkload] = like(ReadsOnArms, "workloads", GET_USER)
+    users: int = like(ReadScaling, "users", 100_000)
+    workloads: Several[ReadWorkload] = like(ReadScaling, "workloads", GET_USER)
     arms: Several[BudgetArm] = param(
         joined((PRIMARY_ONLY, some_replicas(1), REPLICAS, ALL_NODES)),
         f"where reads go; {some_replicas(1)} is one replica alone",
     )
-    connections: int = like(ReadsOnArms, "connections", 30)
+    connections: int = like(ReadScaling, "connections", 30)
     budgets: Several[Budget] = param("shared,limited", "CPU shared by all nodes, or limited for each")
     node_cpus: float = param(0.25, "CPUs that each node may use under the budget `limited`", low=0.01, high=64)
+    # No parameters here: all rounds are measured.
+    within_percent: ClassVar[float] = 0.0  # type: ignore[misc]
+    time_limit_s: ClassVar[float] = 0.0  # type: ignore[misc]
 
     @property
     def measured(self) -> tuple[Arm, ...]:

@@ -11,7 +11,7 @@ from labkit.experiments.interventions import intervene
 from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import ReadLoad, reading
 from labkit.experiments.read_scaling import enough
-from labkit.experiments.read_scaling.parameters import ReadScaling, ReadsOnArms
+from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.rounds import measure, measure_in_parts
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.cluster.cluster import Cluster
@@ -82,7 +82,7 @@ def _explain(
         explaining.note_servers(run, (primary, replica), pages, p.timeout_s, crowds=crowds)
 
 
-def arrivals_of(p: ReadsOnArms) -> Arrivals:
+def arrivals_of(p: ReadScaling) -> Arrivals:
     """Users who wait for answers, or requests at a rate."""
     if p.rate:
         return Open(p.rate, p.arrival, p.max_in_flight, p.stages)

@@ -26,8 +26,10 @@ from labkit.lab.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, A
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
 
 
-class ReadsOnArms(InProcesses, SeveralWorkloads, InRounds, Paired):
-    """Read load on several arms in paired rounds, by users or at a rate."""
+class ReadScaling(InProcesses, SeveralWorkloads, InRounds, Paired):
+    """Read load against the primary only and against the replicas, in interleaved rounds."""
+
+    experiment = "read-scaling"
 
     arms: Several[ReadArm] = param(joined(_ARMS), "where reads go")
     vus: int = param(
@@ -48,6 +50,12 @@ class ReadsOnArms(InProcesses, SeveralWorkloads, InRounds, Paired):
         18.0, "measured seconds of each workload on each arm, all rounds together", low=1, high=86_400
     )
     rounds: int = param(12, "paired rounds; order alternates A B, B A, …", low=1, high=1000)
+    within_percent: float = param(
+        0.0, "end the rounds once the change of requests/s is known to ± so many percent; 0: never", low=0, high=100
+    )
+    time_limit_s: float = param(
+        0.0, "end the rounds, after 3 or more, so that the run takes so many seconds; 0: never", low=0, high=86_400
+    )
 
     def fitting(self) -> Iterator[Fit]:
         yield from super().fitting()
@@ -65,6 +73,10 @@ class ReadsOnArms(InProcesses, SeveralWorkloads, InRounds, Paired):
             found.append("vus: 0 users and rate: 0 requests per second ask for nothing; set one of them")
         if self.rate and self.think_s:
             found.append(f"think_s: {self.think_s:g} s, but at a rate there are no users who think; set it to 0")
+        if self.within_percent and self.rate:
+            found.append("within_percent: at a rate all arms answer as many requests as were asked for; set it to 0")
+        if self.within_percent and len(self.measured) < 2:
+            found.append("within_percent: one arm shows no change; name two in arms, or set it to 0")
         among = {"max_in_flight": self.max_in_flight} if self.rate else {"vus": self.vus}
         found += too_many_processes(self.processes, **among)
         if self._staged_s > self.block_s:
@@ -105,27 +117,6 @@ class ReadsOnArms(InProcesses, SeveralWorkloads, InRounds, Paired):
     def _staged_s(self) -> float:
         """How long the stages take after the warm-up."""
         return sum(stage.seconds for stage in self.stages) - self.warmup_s
-
-
-class ReadScaling(ReadsOnArms):
-    """Read load against the primary only and against the replicas, in interleaved rounds."""
-
-    experiment = "read-scaling"
-
-    within_percent: float = param(
-        0.0, "end the rounds once the change of requests/s is known to ± so many percent; 0: never", low=0, high=100
-    )
-    time_limit_s: float = param(
-        0.0, "end the rounds, after 3 or more, so that the run takes so many seconds; 0: never", low=0, high=86_400
-    )
-
-    def conflicts(self) -> list[str]:
-        found = super().conflicts()
-        if self.within_percent and self.rate:
-            found.append("within_percent: at a rate all arms answer as many requests as were asked for; set it to 0")
-        if self.within_percent and len(self.measured) < 2:
-            found.append("within_percent: one arm shows no change; name two in arms, or set it to 0")
-        return found
 
 
 EXPERIMENT = Experiment(
