@@ -164,6 +164,9 @@ READS = [
     "SELECT email FROM customers WHERE id = ANY (ARRAY[{n}, 5, 6]) AND (credit, town) > (-{n}, 'FOR UPDATE')",
     "SELECT tags[scale:scale], \"The:key\" FROM \"Odd:one\" WHERE scale = {n} AND tags <> '{{{n}}}' AND c = 'abc'",
     "SELECT x.town FROM (SELECT town, id AS i FROM customers) x WHERE x.i = {n} /* trace:{n} */",
+    "SELECT id FROM customers WHERE upper(email::text) LIKE upper('c%') OR town ILIKE '%' || '{n}' || '%' ESCAPE '/'",
+    "SELECT id FROM orders WHERE day > current_date - {n} AND day < now() + interval '{n} h'",
+    "SELECT date_trunc('month', day), count(*) FROM orders WHERE id > {n} GROUP BY date_trunc('month', day)",
 ]
 WRITES = [
     "SELECT count(*) FROM logins WHERE token = 'hunter{n}'",
@@ -175,7 +178,11 @@ WRITES = [
     "INSERT INTO customers AS c (id, credit) VALUES ({n}, {n}) ON CONFLICT (id) DO UPDATE SET credit = c.credit + {n}",
     "UPDATE customers SET email = 'new{n}', town = NULL WHERE id = {n} RETURNING id",
 ]
-ONLY_IN_LOGS = ["SELECT date_trunc('month', day), count(*) FROM orders WHERE state::text LIKE '%{n}' GROUP BY 1"]
+ONLY_IN_LOGS = [
+    "SELECT coalesce(town, 'x'), count(*) FROM customers WHERE id > {n} GROUP BY coalesce(town, 'x')",
+    "DELETE FROM orders WHERE day < now() - interval '{n}00 years'",
+    "DELETE FROM orders WHERE day < '190{n}-01-01'",
+]
 NEVER = [
     "SELECT pg_terminate_backend(0) WHERE {n} < 0",
     "SELECT count(*) FROM pg_class WHERE relpages > {n}",
@@ -195,9 +202,9 @@ def test_statements_of_many_kinds_run_or_are_named_as_left_out(shop: Shop, tmp_p
     found = capture(shop.uri("watcher"), tmp_path / "w", *logs[-1:] * from_log)
     left_out = (tmp_path / "w" / "left_out.txt").read_text()
     kinds = sorted(bool(script["writes"]) for script in found["scripts"])
-    assert kinds == [False] * (len(READS) + from_log) + [True] * len(WRITES), left_out
+    assert kinds == [False] * (len(READS) + from_log) + [True] * (len(WRITES) + 2 * from_log), left_out
     assert all(word in left_out for word in ["pg_terminate_backend", "pg_class", "ALTER ROLE", "temporary"])
-    assert ("date_trunc" in left_out) != from_log
+    assert [word in left_out for word in ["coalesce", "DELETE"]] == [not from_log] * 2
     assert not any("hunter" in file.read_text(encoding="utf-8") for file in (tmp_path / "w").iterdir())
     shop.sql("CREATE DATABASE copied TEMPLATE postgres", "template1")
     try:

@@ -139,6 +139,11 @@ def test_passwords_are_in_no_script() -> None:
     assert (scripts.count("kept"), "hunter" in scripts, "'{0,0}'" in scripts) == (4, False, True)
 
 
+def test_different_tokens_stay_different_as_their_column_may_be_unique() -> None:
+    scripts, _ = scripts_of("".join(f"{SENT}UPDATE users SET token = 'hunter{n}' WHERE id = {n}\n" for n in (7, 8)))
+    assert all(sql in scripts for sql in ["'0' WHERE id = 7", "'1' WHERE id = 8"])
+
+
 def test_writes_in_disguise_are_marked_and_an_interval_keeps_its_type() -> None:
     writes = ["WITH RECURSIVE r AS (SELECT 1 a) CYCLE a SET c USING p DELETE FROM t", "SELECT * FROM search(1, 2)"]
     read = f"{PREFIX}LOG:  execute a: SELECT now() - $1\n{PREFIX}DETAIL:  parameters: $1 = '3 days'\n"

@@ -22,13 +22,16 @@ _SAME_VALUE: Final = (exp.Paren, exp.Cast, exp.Lower, exp.Upper)
 _DEEPEST: Final = 20
 _TYPED: Final = re.compile(r"(?i)\b(date|interval|time(?:stamp)?(?:tz| with(?:out)? time zone)?|uuid|jsonb?)\s+\0")
 
-Use = Literal["equal", "from", "to", "array", "element", "stored", "step", "limit", "offset", "shown"]
+Use = Literal[
+    "equal", "from", "to", "array", "element", "pattern", "stored", "step", "limit", "offset", "shown", "span", "wild"
+]
 
 
 @dataclass(frozen=True)
 class ParameterUse:
-    """A parameter is compared with a column (`equal`, `from`, `to`; `array` for `= ANY ($1)`, `element` for
-    one of a list), is `stored` in it or added to it (`step`); or it is a `limit`, an `offset`, or only `shown`."""
+    """A parameter is compared with a column (`equal`, `from`, `to`; `array` for `= ANY ($1)`, `element` for one of a
+    list, `pattern` after LIKE), is `stored` in it or added to it (`step`); or it is a `limit`, an `offset`, only
+    `shown`, a `span` of time, or the `wild` card that || puts beside a pattern."""
 
     use: Use
     column: KnownColumn | None = None
@@ -106,13 +109,41 @@ class ColumnFinder:
         return {int(each.name): use for each in numbered if (use := self._use(each))}
 
     def _use(self, parameter: _Node) -> ParameterUse | None:
-        if parameter.find_ancestor(exp.Group):
-            return None  # it must be the same as in the list of columns, and no two variables are
+        if _must_be_repeated(parameter):
+            return None
         node, is_cast = parameter, False
         while isinstance(node.parent, _SAME_VALUE):
             node, is_cast = node.parent, is_cast or isinstance(node.parent, exp.Cast)
         found = self._place(node)
+        guessed: tuple[Use, KnownColumn | None] | None = ("span", None) if self._is_span(node) else None
+        guessed = guessed or self._in_pattern(node)
+        if guessed and not changes_old_rows(parameter.root()):
+            found = guessed
         return found and ParameterUse(*found, is_cast)
+
+    def _is_span(self, node: _Node) -> bool:
+        """Without a cast, what is taken from now() may also be a time; not so if the result is one."""
+        total = node.parent
+        if not isinstance(total, exp.Add | exp.Sub):
+            return False
+        if isinstance(node, exp.Cast):
+            return isinstance(node.this, exp.Parameter) and node.to.sql().startswith("INTERVAL")
+        is_from_now = isinstance(total.this, exp.CurrentTimestamp | exp.CurrentDate | exp.Localtimestamp)
+        while isinstance(total.parent, exp.Paren):
+            total = total.parent
+        _, column = self._place(total) or ("", None)
+        return is_from_now and column is not None and column.category == "D"
+
+    def _in_pattern(self, node: _Node) -> tuple[Use, KnownColumn | None] | None:
+        """Of `$1 || $2 || $3` the middle is taken for the text, of `$1 || $2` the first."""
+        whole = node
+        while isinstance(whole.parent, (exp.DPipe, *_SAME_VALUE)):
+            whole = whole.parent
+        if not isinstance(whole.parent, exp.Like | exp.ILike) or whole.arg_key != "expression":
+            return None
+        parts = [*whole.find_all(exp.Parameter, bfs=False)]
+        is_text = any(each is parts[(len(parts) - 1) // 2] for each in node.walk())
+        return self._beside("pattern" if is_text else "wild", whole.parent.this)
 
     def _place(self, node: _Node) -> tuple[Use, KnownColumn | None] | None:
         parent = node.parent
@@ -220,6 +251,26 @@ class ColumnFinder:
             elif _name(shown.args.get("alias") or shown) == name and isinstance(column := shown.unalias(), exp.Column):
                 return self._column(column, depth)
         return None
+
+
+def changes_old_rows(tree: _Node) -> bool:
+    """Then no pattern or time is guessed: a wrong one could empty the table that other scripts read."""
+    return tree.find(exp.Update, exp.Delete, exp.Merge) is not None
+
+
+def _must_be_repeated(parameter: _Node) -> bool:
+    """What GROUP BY has, or ORDER BY after DISTINCT, must be the same in the list of columns. No two variables are,
+    and pg_stat_statements may hide only one of the two constants."""
+    query = parameter.find_ancestor(exp.Select)
+    if not query or parameter.find_ancestor(exp.Where, exp.Join, exp.Select) is not query:
+        return False
+    clauses = [query.args.get("group"), query.args.get("distinct") and query.args.get("order")]
+    keys = [key for clause in clauses if clause for key in clause.expressions if key.find(exp.Literal, exp.Parameter)]
+    names = {column.name.lower() for key in keys for column in key.find_all(exp.Column)}
+    whole = parameter
+    while whole.parent and whole.parent is not query:
+        whole = whole.parent
+    return isinstance(whole, exp.Group) or any(column.name.lower() in names for column in whole.find_all(exp.Column))
 
 
 def _sources(scope: _Node) -> Iterator[tuple[str, _Node]]:

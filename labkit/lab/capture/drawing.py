@@ -12,7 +12,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final
 
@@ -45,8 +45,16 @@ _DENSE: Final = 0.8
 _HIGHEST: Final = {"smallint": 2**15 - 1, "integer": 2**31 - 1, "bigint": 2**62}
 _BY_CATEGORY: Final = {"N": "1", "S": "'x'", "B": "false", "D": "now()", "A": "'{}'", "T": "'1 s'"}
 _BY_TYPE: Final = {"json": "'{}'", "jsonb": "'{}'", "uuid": "gen_random_uuid()", "bytea": "''"}
+_BY_WORDS: Final = {
+    r"date_trunc\s*\(": ("'day'", "The unit of date_trunc()"),
+    r"at\s+time\s+zone": ("'UTC'", "Its time zone"),
+    r"escape": ("''", "Its ESCAPE"),
+}
+"""What stands before a hidden constant; a guess, and of what."""
 _NO_VALUE: Final = "a constant is hidden, and no column suggests a value; a log has it"
-_NO_STATISTICS: Final = "pg_stats shows no values of a column: run ANALYZE, or GRANT SELECT on the table"
+_NO_STATISTICS: Final = (
+    "pg_stats shows no values of a column: it needs ANALYZE, two rows, and GRANT SELECT on the table"
+)
 
 
 @dataclass
@@ -71,9 +79,10 @@ class ValueDrawer:
     """Writes one statement. Raises Unusable."""
 
     def __init__(self, counted: CountedStatement, catalogue: Catalogue | None, most_values: int) -> None:
-        self._counted, self._catalogue, self._most = counted, catalogue, most_values
+        self._catalogue, self._most = catalogue, most_values
         self._drawn, self._names = DrawnStatement(), Counter(AUTOMATIC)
-        sql, self._holes = opened(counted)
+        self._counted = counted if counted.samples else self._by_words(counted)
+        sql, self._holes = opened(self._counted)
         self._tree = columns.parsed(sql)
         uses = ColumnFinder(catalogue).uses(self._tree) if self._tree else {}
         self._uses = {at: uses[number] for number, at in enumerate(self._holes, 1) if number in uses}
@@ -195,6 +204,20 @@ class ValueDrawer:
 
     # -- the values of the statistics ---------------------------------------------------------------------------
 
+    def _by_words(self, counted: CountedStatement) -> CountedStatement:
+        """GROUP BY may still show the constant that is hidden in the list of columns, and the two must be the same."""
+        tree = columns.parsed(opened(counted)[0])
+        if not tree or columns.changes_old_rows(tree):
+            return counted
+        guessed: dict[str, str] = {}
+        for words, (usual, what) in _BY_WORDS.items():
+            pieces = zip(counted.shape.split(HOLE), counted.first, strict=False)
+            found = {one for before, one in pieces if re.search(rf"(?i)\b{words}\s*$", before)}
+            hidden = {*filter(is_unknown, found)}
+            if hidden and len(shown := found - hidden) <= 1:
+                guessed |= dict.fromkeys(hidden, self._guess(min(shown, default=usual), what))
+        return replace(counted, first=tuple(guessed.get(one, one) for one in counted.first))
+
     def _from_statistics(self, constants: Sequence[str]) -> None:
         if self._holes and not self._catalogue:
             raise Unusable("the log has no values for its parameters; see log_parameter_max_length, or name a server")
@@ -202,6 +225,9 @@ class ValueDrawer:
             raise Unusable("labkit cannot parse it, and so finds no values; a log has them")
         if len(self._holes) > _MOST_VARIABLES:
             raise Unusable(f"more than {_MOST_VARIABLES} parameters; a log has their values")
+        limiting = {each.use for each in self._uses.values()} - {"stored", "step", "shown"}
+        if limiting in ({"from"}, {"to"}) and self._tree and columns.changes_old_rows(self._tree):
+            raise Unusable("it changes all rows beyond a hidden bound, and a guess could hit all; a log has the bound")
         # A parameter may stand twice, as in `$1 IS NULL OR a = $1`: the place with a column decides.
         values: dict[str, str] = {}
         for at in sorted(self._uses, key=lambda at: (self._uses[at].column is None, at)):
@@ -250,7 +276,11 @@ class ValueDrawer:
             return self._guess("0", "Its OFFSET")
         if use.use == "shown" and not use.is_cast:
             return self._guess("'1'", "A constant in its answer")
-        if not column or (use.use == "step" and column.category != "N"):
+        if use.use == "span":
+            return self._guess("'1 day'", "Its span of time") + ("" if use.is_cast else "::interval")
+        if use.use == "wild":
+            return self._guess("'%'", "What is joined to its pattern")
+        if not column or column.category != {"step": "N", "pattern": "S"}.get(use.use, column.category):
             raise Unusable(_NO_VALUE)
         if use.use == "step":
             return self._guess("1", f"What is added to {column}, or taken from it,")
@@ -273,6 +303,10 @@ class ValueDrawer:
             return passwords.zeros(values[0])
         if column.category == "N" and all(re.fullmatch(f"-?{NUMBER}", each) for each in values):
             values = sorted(values, key=float)
+        if use.use == "pattern":
+            guess = f"Its pattern is not known; here a value of {column}, then %. With % in front it may cost far more."
+            self._drawn.guesses.append(guess)
+            return self._one_of([f"{each}%" for each in _spread(values, min(self._most, MOST_BRANCHES))], column)
         if use.use in ("from", "to"):
             # Both ends of a range are neighbours, so that it is neither empty nor half of the table.
             self._drawn.guesses.append(f"Its range of {column} is not known; the bounds are values of pg_stats.")

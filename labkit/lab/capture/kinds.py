@@ -16,7 +16,6 @@ _OF_SESSIONS: Final = (
     *("begin", "start", "commit", "end", "rollback", "abort", "savepoint", "release"),
     *("set", "reset", "show", "discard", "deallocate"),
 )
-SESSIONS: Final = "BEGIN, COMMIT, SET and the like: each script is a transaction of its own"
 _NAME_OR_HINT: Final = re.compile(r'"[^"]*"|/\*.*?\*/', re.DOTALL)
 _PREPARE: Final = re.compile(r'(?is)prepare\s+(?:\w+|"[^"]*")\s*(?:\((?:[^()]|\([^()]*\))*\))?\s*as\s+')
 _CALLED: Final = re.compile(r'(?:"([^"]+)"|(?<![\w$])([\w$]++))\s*\(')
@@ -53,7 +52,7 @@ def verb(sql: str) -> str:
     first = re.search(r"[a-z]+", _bare(sql))
     word = first[0] if first else ""
     if word in _OF_SESSIONS:
-        raise Unusable(SESSIONS)
+        raise Unusable("BEGIN, COMMIT, SET and the like: each script is a transaction of its own")
     if word not in _QUERIES + _CHANGES:
         raise Unusable("neither a query nor a change of rows: DDL, COPY, cursors, EXECUTE and the like")
     return word

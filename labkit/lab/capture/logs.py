@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import IO, Final, NamedTuple, cast
 
 from labkit.errors import BadInput
-from labkit.lab.capture.shapes import StatementCounts
+from labkit.lab.capture.shapes import NO_TEXT, StatementCounts
 from labkit.units import count
 
 _LONGEST_LINE: Final = 2**24
@@ -36,7 +36,6 @@ _OF_PREFIX: Final = re.compile(r"\b(?:db|database)=([^\s,\]]+)|\S@([^\s:,@/\[\]]
 _RUN: Final = re.compile(r"(?:duration: (\d+\.\d+) ms  )?(?:statement|execute (?!fetch from )[^\n]*?): ")
 """Not `parse` and `bind`, nor a further fetch from the same portal: they belong to a call that is counted."""
 _PARAMETER: Final = re.compile(r"(\$\d+) = (NULL|'(?:[^']++|'')*+')")
-_NO_TEXT: Final = re.compile("[\udc80-\udcff]")
 _OF_SYSLOG: Final = re.compile(r"\[\d+\]: \[\d+-(?!1\])\d+\] ")
 """A further piece of a message."""
 _CUT: Final = (
@@ -107,7 +106,7 @@ class LogReader:
 
     def _decoded(self, text: str) -> str:
         """Each database writes in its own encoding, so one log may have several."""
-        if text.isascii() or not _NO_TEXT.search(text):
+        if text.isascii() or not NO_TEXT.search(text):
             return text
         return text.encode(errors="surrogateescape").decode(self.encoding or "utf-8")
 

@@ -18,18 +18,18 @@ _SECRET: Final = re.compile(
 )
 _TAKES_A_KEY: Final = re.compile(r'(?i)\b(?:crypt|hmac|(?:pgp_(?:sym|pub)_)?(?:en|de)crypt(?:_bytea|_iv)?)"?\s*\(')
 _ELEMENT: Final = re.compile(r'"(?:[^"\\]|\\.)*+"|[^,{}"]+')
-ZEROS: Final = "Zeros stand for what may be a password, a token or a key."
+ZEROS: Final = "Numbers from 0 stand for what may be a password, a token or a key."
 
 
 def is_secret(column: str) -> bool:
     return bool(_SECRET.search(column))
 
 
-def zeros(value: str) -> str:
+def zeros(value: str, number: int = 0) -> str:
     """A constant that fits where that value did: a text, a uuid, JSON, or an array of the same length."""
 
     def one(text: str) -> str:
-        return "0" * (32 if len(text) >= 32 else 1)
+        return str(number).zfill(32 if len(text) >= 32 else 1)
 
     if re.match(r'\{\s*"[^"]*"\s*:', value):
         return "'{}'"
@@ -58,10 +58,15 @@ def without(counted: CountedStatement, catalogue: Catalogue | None) -> CountedSt
     secret |= {int(each.name) for each in parameters if each.name.isdecimal() and _is_beside(each)}
     if not secret:
         return counted
-    first, *samples = (
-        tuple(zeros(one.partition("'")[2][:-1]) if n in secret and "'" in one else one for n, one in enumerate(each, 1))
-        for each in calls
-    )
+    # Different values stay different, as their column may be unique.
+    numbers: dict[int, dict[str, int]] = {n: {} for n in secret}
+
+    def hidden(n: int, one: str) -> str:
+        if n not in secret or "'" not in one:
+            return one
+        return zeros(one.partition("'")[2][:-1], numbers[n].setdefault(one, len(numbers[n])))
+
+    first, *samples = (tuple(hidden(n, one) for n, one in enumerate(each, 1)) for each in calls)
     return dataclasses.replace(counted, first=first, samples=samples)
 
 

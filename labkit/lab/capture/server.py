@@ -15,7 +15,7 @@ from psycopg import generators, pq
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit.errors import BadInput, ClusterError
-from labkit.lab.capture.shapes import Unusable
+from labkit.lab.capture.shapes import NO_TEXT, Unusable
 
 _ABOUT: Final = """SELECT current_database(), (SELECT extnamespace::regnamespace FROM pg_catalog.pg_extension
   WHERE extname = 'pg_stat_statements')"""
@@ -59,7 +59,6 @@ QUESTIONS: Final[Mapping[str, str]] = {
 
 _HIDDEN: Final = "<insufficient privilege>"
 _LOCKED: Final = b"55P03"
-_NO_TEXT: Final = re.compile("[\udc80-\udcff]")
 _INSTALL: Final = (
     "add pg_stat_statements to shared_preload_libraries, restart, and run CREATE EXTENSION pg_stat_statements in "
     "this database (after an upgrade: ALTER EXTENSION pg_stat_statements UPDATE); or name a log"
@@ -146,7 +145,7 @@ class Catalogue:
             refused = ""
             if sql == _HIDDEN:
                 refused = "of other users, and hidden from this one; GRANT pg_read_all_stats to see them"
-            elif not sql or _NO_TEXT.search(sql):
+            elif not sql or NO_TEXT.search(sql):
                 refused = "the server has no text for them, or none in UTF-8"
             same = found.get(key, StatementRow("", "", 0, 0, 0))  # hidden ones have no queryid
             sums = same.calls + int(calls), same.time_ms + float(time_ms), same.rows + int(answered)
@@ -181,7 +180,7 @@ class Catalogue:
         rows = self._ask(_VALUES, column.relation, column.name)
         # Autovacuum analyses partitions and never their parent, but a user may have rights on the parent alone.
         rows = [row for row in rows if row[0] == "f"] or rows
-        values = {value for _, _, listed in rows for value in json.loads(listed or "[]") if not _NO_TEXT.search(value)}
+        values = {value for _, _, listed in rows for value in json.loads(listed or "[]") if not NO_TEXT.search(value)}
         return sorted(values), sum(float(distinct) for _, distinct, _ in rows)
 
 

@@ -13,6 +13,8 @@ HOLE: Final = "\0"
 SQUASHED: Final = "..."
 """Follows a parameter that stands for a list of unknown length: PostgreSQL 18's `IN ($1 /*, ... */)`."""
 NUMBER: Final = r"(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?"
+NO_TEXT: Final = re.compile("[\udc80-\udcff]")
+"""Stands for a byte that is not UTF-8."""
 _LONGEST: Final = 100_000
 _MOST_SHAPES: Final = 20_000
 _MOST_KEPT: Final = 200_000_000
