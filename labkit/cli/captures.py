@@ -21,12 +21,18 @@ _SHOWN, _WIDTH = 10, 120
 
 @click.command("capture")
 @click.argument("logs", nargs=-1, type=click.Path(path_type=Path, readable=False), metavar="[LOG]...")
-@click.option("-o", "--output", type=click.Path(path_type=Path), default="captured", help="The new folder [captured].")
-@click.option("--seconds", type=float, default=0.0, help="Count only the calls of the next so many seconds.")
-@click.option("--database", default="", help="Whose statements to take from a log [the server's, or the busiest].")
-@click.option("--encoding", default="", help="Of a log that is not in UTF-8 [the server's].")
-@click.option("--most", type=int, default=128, help="Keep so many statements, the most frequent ones [128].")
-@click.option("--values", type=int, default=100, help="Keep so many values for a parameter [100].")
+@click.option(
+    "-o", "--output", type=click.Path(path_type=Path), default="captured", show_default=True, help="The new folder."
+)
+@click.option(
+    "--seconds", type=float, default=0.0, help="Watch for this long, and count only the calls made meanwhile."
+)
+@click.option("--database", default="", help="Of a log: the one to take.  [default: the server's, or the busiest]")
+@click.option("--encoding", default="", help="Of a log that is not in UTF-8.  [default: the server's]")
+@click.option(
+    "--most", type=int, default=128, show_default=True, help="How many statements to keep, the commonest first."
+)
+@click.option("--values", type=int, default=100, show_default=True, help="How many values to keep for a parameter.")
 @click.option("--dry-run", is_flag=True, help="Show what would be sent to the servers; send and write nothing.")
 @as_json_option
 def capture_command(

@@ -19,6 +19,7 @@ GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Measure, and read the results": {
         "run": ("running", "Run an experiment and write its report."),
         "capture": ("captures", "Make a workload of what a server really runs."),
+        "import": ("imports", "Judge what pgbench, k6 or JMeter measured."),
         "runs": ("listing", "List recorded runs with their answers."),
         "report": ("runs", "Show the answer of a run and write its report again."),
         "compare": ("runs", "Compare runs of one experiment."),
@@ -48,7 +49,6 @@ GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Share results": {
         "site": ("sites", "Write lessons, manual and reports as a static site."),
         "export": ("runs", "Write a run in a format for other tools."),
-        "import": ("imports", "Judge what pgbench, k6 or JMeter measured."),
     },
 }
 """Every command: the module of labkit/cli/ that defines it, and what it does.

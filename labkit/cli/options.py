@@ -15,7 +15,7 @@ full_option = click.option("--full", is_flag=True, help="Print the whole answer 
 
 def label_options(command: Callable[..., None]) -> Callable[..., None]:
     """`--label` and `--note`, of a command that makes a run."""
-    label = click.option("--label", default="", help="A name for the run; give runs that repeat it the same.")
+    label = click.option("--label", default="", help="A name for the run. Give its repetitions the same name.")
     return label(click.option("--note", default="", help="What you want to remember of the run.")(command))
 
 

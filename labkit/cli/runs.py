@@ -51,7 +51,7 @@ def report_command(
     RUN is a run's label, its id or a part of it, as `labkit runs` shows it, its directory, or `latest`.
 
     The exit code is 1 if the run is not valid, was cut off, is still running, or has a damaged file. The report then
-    begins with what is wrong. A run without a finished block has no report.
+    begins with what is wrong. A run without a finished block has no report. A broken threshold gives 1 too.
     """
     if no_report and (output or as_pdf):
         raise BadInput("--no-report writes no file; leave out -o and --pdf")
