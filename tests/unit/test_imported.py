@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 import labkit
 from benchmarks import pieces
 from labkit import paths
+from labkit.analysis.answers import two_runs
 from labkit.analysis.export import export
 from labkit.analysis.frames import recorded
 from labkit.analysis.statistics import intervals
@@ -65,7 +66,7 @@ def test_sides_that_took_turns_are_compared_turn_by_turn_and_the_run_is_like_any
     assert "Each round" in page
     assert "&lt;b&gt;new" in page
     assert "<b>new" not in page
-    assert not re.search("other programs|Replication lag|CPU of", page)
+    assert not re.search("other programs|Replication lag|CPU of|vacuum", page)
     assert run.answer.short[:20] in invoke("runs", "-n", "1").output
     again = labkit.from_requests(run.requests())
     assert again.table()["p99_ms"].tolist() == pytest.approx(figures["p99_ms"].tolist())
@@ -78,6 +79,10 @@ def test_imported_runs_are_compared_with_each_other() -> None:
     shown = invoke("compare", *(",".join(run.id for run in side) for side in (a, b)), "--no-report")
     assert shown.exit_code == 0
     assert "higher p99 latency" in shown.output
+    assert "different loads" not in shown.output
+    canary = two_runs.answer(a, [labkit.from_requests(table(seed=5 + n, seconds=3)[::2]) for n in range(3)])
+    assert "throughput" not in canary.heading
+    assert [doubt.tag for doubt in canary.doubts] == ["other loads"]
 
 
 def test_what_nobody_recorded_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -179,6 +184,18 @@ def test_times_are_read_however_they_are_written(written: Callable[[Any], Any], 
     )
 
 
+def test_a_coarse_clock_gives_the_rate_and_tells_turns_from_sides_that_ran_together() -> None:
+    def imported(tick_s: int, *parts: pd.DataFrame) -> labkit.Run:
+        rows = pd.concat(parts).sort_values("side", kind="stable")
+        return labkit.from_requests(rows.assign(time=rows["time"] // 1 * tick_s))
+
+    together = imported(60, *(table(begins=0.7, seconds=4.5, side=side) for side in "ab"))
+    assert together.table()["requests_per_s"].tolist() == pytest.approx([100 / 60] * 2, rel=0.05)
+    assert not any("No request" in doubt.phrase for doubt in together.answer.doubts)
+    in_turns = imported(1, *(table(seed=n, begins=0.5 + 3 * n, seconds=3, side="ab"[n % 2]) for n in range(6)))
+    assert in_turns.answer.setup == "table, 3 rounds"
+
+
 def test_all_problems_of_a_table_come_at_once_and_no_run_is_left() -> None:
     frame = pd.DataFrame({"time": [1, None], "latency": [3, -1], "ok": ["yes", "perhaps"]})
     with pytest.raises(labkit.BadInput) as refused:
@@ -222,6 +239,20 @@ def test_pgbench_has_a_file_for_each_round_and_thread() -> None:
     assert labkit.open_run("index").id == found["id"]
     assert "a.sql" in shown.stderr
     assert found["headline"][0]["service_p50_ms"] == pytest.approx(found["headline"][0]["p50_ms"] - 0.06)
+
+
+def test_a_rate_that_neither_side_keeps_up_with_is_no_sign_of_different_loads() -> None:
+    for n in range(3):
+        for side, per_s, us in (("a", 50, 30_000), ("b", 100, 10_000)):
+            ends = (divmod(i * 10**6 // per_s, 10**6) for i in range(2 * per_s))
+            lines = (
+                f"0 {i} {us + n} 0 {EPOCH + 6 * n + 3 * (side == 'b') + s} {part} 9000\n"
+                for i, (s, part) in enumerate(ends)
+            )
+            Path(f"{side}.{n}").write_text("".join(lines), encoding="utf-8")
+    found = from_logs("pgbench", ["a=a.*", "b=b.*"]).answer
+    assert "lower median latency" in found.says
+    assert not found.doubts
 
 
 def test_sampling_shows_in_the_numbers_of_transactions() -> None:
@@ -306,6 +337,12 @@ def test_k6_gives_its_rate_from_whole_seconds_and_its_latency_from_all_requests(
     ]
     assert "dropped 1 iteration" in run.answer.doubt
     assert "secret" not in (run.path / "run.json").read_text("utf-8")
+
+
+def test_errors_stay_unknown_when_the_logs_of_two_machines_are_joined() -> None:
+    for name, text in {"a.csv": k6_csv(), "b.csv": k6_csv().replace(".5", ".6")}.items():
+        Path(name).write_text(text.replace("expected_response", "other"), encoding="utf-8")
+    assert "errors" not in from_logs("k6", ["a.csv", "b.csv"]).table()
 
 
 def test_jmeter_counts_each_sample_once_in_csv_and_xml() -> None:

@@ -6,4 +6,6 @@ loads     what the answers of all read loads share
 doubts    what casts doubt on runs of any kind
 text      an answer in a terminal
 html      an answer on a page and in a notebook
+
+For imports, offered_rates tells whether a change in throughput only shows what was sent.
 """

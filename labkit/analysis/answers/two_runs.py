@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from labkit.analysis import frames
-from labkit.analysis.answers import changes, digits
+from labkit.analysis.answers import changes, digits, offered_rates
 from labkit.analysis.answers.changes import MOST_ROWS
 from labkit.analysis.charts import Bar, Bars, Beside, Changes, Chart
 from labkit.analysis.frames.diagnosis import ERROR_LIMIT
@@ -72,6 +72,7 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
     itself = len(a) == len(b) == 1 and bool(compare.one_run(a[0], b[0]))
     disturbed, errors = [] if itself else _disturbed(a, b), _errors(a, b)
     problems = tuple(dict.fromkeys(f"{run.id}: {why}" for run in (*a, *b) for why in run.answer.problems))
+    offered = _offered(a, b) if "requests_per_s" in metrics and n >= FEWEST and not errors else offered_rates.Offered()
     if itself:
         said = _Told("A and B are the same run.", "Name two different runs.", "the same run")
     elif not every:
@@ -81,7 +82,9 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
     elif errors and problems:
         said = _Told("Cannot tell.", "Too many requests failed.", "cannot tell")
     else:
-        said = _said(found, second, disturbed=any(shared(run) is not None for run in (*a, *b)))
+        deciding = {measure: [r for r in rows if r not in offered.undeciding] for measure, rows in found.items()}
+        deciding = {measure: rows for measure, rows in deciding.items() if rows} or found
+        said = _said(deciding, second, disturbed=any(shared(run) is not None for run in (*a, *b)))
     return Answer(
         question=f"Does {second} differ from {first}?",
         says=said.says,
@@ -90,7 +93,7 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
         setup=f"{count(len(a), 'run')} of {first} and {len(b)} of {second}",
         rows=tuple(shown),
         sides=sides,
-        doubts=(*errors, *_confounded(a, b), *disturbed),
+        doubts=(*errors, *[offered_rates.OTHER_LOADS] * bool(offered.other_loads), *_confounded(a, b), *disturbed),
         next=() if itself else (_what_differs(a, b), _how_sure(a, b)),
         notes=() if itself else (*_notes(a, b), *compare.disturbances(a, b)),
         problems=problems,
@@ -112,6 +115,14 @@ def picture(found: Answer) -> Chart | None:
 
 def _at_a_rate(run: Run) -> bool:
     return frames.is_open(run) or any(isinstance(block, ImportedBlock) and block.paced for block in run.blocks)
+
+
+def _offered(a: Side, b: Side) -> offered_rates.Offered:
+    """Of labkit's own runs the parameters tell the load."""
+    if not (blocks := [block for run in (*a, *b) for block in run.blocks if isinstance(block, ImportedBlock)]):
+        return offered_rates.Offered()
+    rows = [row for metric in ("requests_per_s", "mean_ms", "p99_ms") for row in _rows(a, b, metric)]
+    return offered_rates.among(rows, blocks)
 
 
 def _quoted(side: str) -> str:

@@ -23,6 +23,7 @@ class Metric:
     lines: tuple[str, ...] = ()
     per: float = 1.0  # of the frame's unit make one of `unit`
     optional: bool = False
+    of_servers: str = ""  # more of the hint, where it is known that PostgreSQL answered
 
 
 def _times(name: str, title: str, prefix: str, hint: str) -> Metric:
@@ -35,7 +36,8 @@ def _bytes(name: str, title: str, column: str, hint: str) -> Metric:
     return Metric(name, title, unit, (column,), hint, nodes="host" if name.startswith("host") else "servers", per=MIB)
 
 
-_STEPS = "A step between rounds: the load or the machine changed. A dip may be a checkpoint, vacuum or another program."
+_STEPS = "A step between rounds: the load or the machine changed."
+_DIP = "A dip may be a checkpoint, vacuum or another program."
 _STATES = tuple(f"connections_{state}" for state in ("active", "idle", "idle_in_transaction", "other"))
 _GROWTH = "It should not grow while the requests stay the same."
 _CACHE = "The kernel's cache of files. If it stays level, the data fits."
@@ -44,7 +46,7 @@ _LOOPBACK = "This includes the loopback interface, if the system counts it."
 _LAG = "A read on a replica can be this stale. Without writes it should stay near zero."
 
 METRICS = (
-    Metric("throughput", "Throughput", "requests/s", ("requests_per_s",), _STEPS, "per_second"),
+    Metric("throughput", "Throughput", "requests/s", ("requests_per_s",), _STEPS, "per_second", of_servers=_DIP),
     Metric("errors", "Errors", "per minute", ("errors_per_minute",), "Requests without a right answer.", "per_second"),
     _times("latency", "Latency", "", "The further p99 lies above p50, the less even the service is."),
     Metric(

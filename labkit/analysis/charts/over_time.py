@@ -68,7 +68,6 @@ def over_time(
         return Views("Over time", {}, ["No load was measured over time."])
     views: dict[str, Panels] = {}
     nothing: dict[str, list[str]] = {}
-    driven = any(each.experiment != IMPORTED for each in (*a, *b))
     for metric in (each for each in METRICS if not metrics or each.name in metrics):
         lines, lacking = load.lines(metric), load.lacking(metric)
         values = np.concatenate([[], *(y for plot in lines.values() for _, y in plot.values())])
@@ -77,7 +76,7 @@ def over_time(
         elif np.isfinite(values).any():
             said = "; ".join(filter(None, ("0 throughout", _gaps(lacking, lines))))
             nothing.setdefault(said, []).append(metric.title)
-        elif driven and (lacking or not metric.optional):
+        elif load.driven and (lacking or not metric.optional):
             reasons = "; ".join(lacking) or "the run holds no values"
             nothing.setdefault(f"not measured ({reasons})", []).append(metric.title)
     below = [f"{' · '.join(titles)}: {said}." for said, titles in nothing.items()]
@@ -98,6 +97,7 @@ class _Load:
 
     def __init__(self, a: Sequence[Run], b: Sequence[Run], arms: Collection[str]) -> None:
         self._a, self._b = a, b
+        self.driven = any(each.experiment != IMPORTED for each in (*a, *b))
         if len(a) > 1 and not b:
             raise BadInput("over_time takes one run, or two sides to compare")
         sides = [("A", a), ("B", b)]
@@ -216,7 +216,8 @@ def _panels(load: _Load, metric: Metric, lines: Lines, note: str) -> Panels:
         )
 
     rows = {row: [plot(row, column) for column in load.columns if (row, column) in load.measured] for row in load.rows}
-    return Panels(", ".join(filter(None, (metric.title, metric.unit))), rows, metric.hint, note)
+    hint = f"{metric.hint} {metric.of_servers * load.driven}".rstrip()
+    return Panels(", ".join(filter(None, (metric.title, metric.unit))), rows, hint, note)
 
 
 def _broken(x: Values, y: Values) -> tuple[Values, Values]:

@@ -7,11 +7,11 @@ import math
 from collections.abc import Iterator, Sequence
 
 from labkit.analysis import frames
-from labkit.analysis.answers import changes, digits, doubts, loads
+from labkit.analysis.answers import changes, digits, doubts, loads, offered_rates
 from labkit.analysis.charts import Bar, Bars, Changes, Chart
 from labkit.analysis.frames.recorded import groups
 from labkit.analysis.frames.rows import each, grouped, matching
-from labkit.analysis.statistics import compare, intervals, pieces
+from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.thresholds import measures, written
 from labkit.experiments.imported.findings import blocks
 from labkit.experiments.imported.recording import WHOLE
@@ -28,7 +28,6 @@ _MEASURES: dict[str, tuple[str, Better]] = {
     "p99_ms": (_P99, "less"),
 }
 _NOUNS = {_RATE: "throughput", _MEAN: "mean latency", _P50: "median latency", _P99: "p99 latency"}
-_OTHER_RATE = 0.1
 Said = tuple[str, str, str]
 """`says`, `adds` and `short` of an answer."""
 
@@ -43,8 +42,10 @@ def _answer(run: Run) -> Answer:
     first, *others = dict.fromkeys(block.arm for block in every)
     changed = list(_changes(run)) if others else []
     rows = [row for _, row in changed] if others else list(_figures(run))
-    given = _given_rates(changed, every)
-    other_loads = [row for row in given if row.shows != "nothing" and abs(row.change or 0) > _OTHER_RATE]
+    sides = grouped(changed, lambda pair: pair[0]).values()
+    offered = [offered_rates.among([row for _, row in side], every) for side in sides]
+    given = [row for side in offered for row in side.undeciding]
+    other_loads = [row for side in offered for row in side.other_loads]
     says, adds, short = _differences(rows, first, given, other_loads) if others else _alone(run)
     rounds = len({block.round for block in every})
     # Where rows are too many, what is shown stays, then the median; the mean goes first.
@@ -95,32 +96,6 @@ def _changes(run: Run) -> Iterator[tuple[str, Row]]:
             pairs = changes.pairs(matching(rounds, workload=found.workload), found.arm, found.against, metric)
             row = changes.paired(_label(run, found.workload, found.arm, sides_from=3), measure, better, *pairs)
             yield found.arm, row.changed(low=digits.known(found.relative_low), high=digits.known(found.relative_high))
-
-
-def _given_rates(changed: Sequence[tuple[str, Row]], every: Sequence[ImportedBlock]) -> list[Row]:
-    """The rows of throughput that tell what was sent, not what a side can do.
-
-    Clients that wait for their answers get more done only as far as the mean latency falls (Little's law). What goes
-    beyond that comes from a rate, a share of the traffic, or more clients. And at any rate, a round lasts longer by the
-    latency of its last requests.
-    """
-    shortest_ms = min((block.to_ns - block.from_ns) / 1e6 * (pieces.PIECES if block.cut else 1) for block in every)
-    paced, found = all(block.paced for block in every), []
-    for rows in grouped(changed, lambda pair: pair[0]).values():
-        rates, means, tails = ([row for _, row in rows if row.measure == name] for name in (_RATE, _MEAN, _P99))
-        # Of all workloads: the same clients may send them, and then a slow one holds up the others.
-        least = min([1.0, *(1 / (1 + row.high) for row in means if row.high is not None)])
-        most = max([1.0, *(1 / (1 + row.low) for row in means if row.low is not None and row.low > -1)])
-        edge = max([0.0, *(ms or 0 for row in tails for ms in (row.before, row.value))]) / shortest_ms
-        found += [
-            row
-            for row in rates
-            if paced
-            or 1 + (row.low or 0) > most
-            or 1 + (row.high or 0) < least
-            or (row.shows != "nothing" and abs(row.change or 0) < min(edge, _OTHER_RATE))
-        ]
-    return found
 
 
 def _figures(run: Run) -> Iterator[Row]:
@@ -200,8 +175,7 @@ def _moved(row: Row, *, named: bool = True) -> str:
 def _doubts(run: Run, other_loads: Sequence[Row]) -> Iterator[Doubt]:
     every = blocks(run)
     if other_loads and not frames.validity(run):  # requests that fail lower the throughput too
-        phrase = "The sides seem to have had different loads: throughput does not tell which is faster"
-        yield Doubt(phrase=phrase, tag="other loads")
+        yield offered_rates.OTHER_LOADS
     for phrase in dict.fromkeys(phrase for block in every for phrase in block.doubts):
         yield Doubt(phrase=phrase, tag="see the log")
     sides = grouped(every, lambda block: block.arm).values()
@@ -235,6 +209,10 @@ def _notes(every: Sequence[ImportedBlock]) -> Iterator[str]:
         yield f"The log holds one in {one_in} transactions: requests/s is scaled up, counts are those of the log."
     if not all(block.errors_recorded for block in every):
         yield "Nobody recorded which requests failed: errors are unknown, and all requests count as answered."
-    numbers = [{block.round for block in side} for side in grouped(every, lambda block: block.arm).values()]
+    sides = grouped(every, lambda block: block.arm).values()
+    workloads = [{block.workload for block in side} for side in sides]
+    if lone := sorted(set().union(*(workloads[0] ^ other for other in workloads[1:]))):
+        yield f"Not on both sides, and left out of the differences: {', '.join(lone)}."
+    numbers = [{block.round for block in side} for side in sides]
     if alone := set().union(*(numbers[0] ^ other for other in numbers[1:])):
         yield f"{count(len(alone), 'round is', 'rounds are')} not on both sides, and left out of the differences."

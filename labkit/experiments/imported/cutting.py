@@ -13,7 +13,7 @@ import pandas as pd
 
 from labkit.analysis.statistics.intervals import FEWEST
 from labkit.analysis.statistics.pieces import PIECES, SLICES, widening
-from labkit.experiments.imported.recording import SECOND_NS, Recording
+from labkit.experiments.imported.recording import Recording
 
 Rounds = Mapping[int, Recording]
 """Of one side, by their numbers. Those of several sides with one number are compared with each other."""
@@ -71,7 +71,7 @@ def _of_side(side: str, rounds: Rounds, numbers: list[int]) -> Iterator[Stretch]
 def _edges(recording: Recording, parts: int) -> Edges:
     """Of so many parts of equal length, as far as its clock can tell them apart."""
     from_ns, to_ns = recording.span_ns
-    tick = SECOND_NS if recording.whole_seconds else 1
+    tick = recording.tick_ns or 1
     return from_ns + np.unique(np.linspace(0, (to_ns - from_ns) // tick, parts + 1).round().astype(np.int64)) * tick
 
 

@@ -99,15 +99,27 @@ def _unfit(recording: Recording, warmup_s: float) -> str:
         return f"its requests are {(to_ns - from_ns) // (86_400 * SECOND_NS):,} days apart; check the times"
     if to_ns - from_ns > 1:
         return ""
-    if recording.whole_seconds:
-        return "its times are whole seconds, and it lasts too few of them to tell a rate; record longer, or finer times"
+    if recording.tick_ns:
+        return f"its times come in {_steps(recording)}, too few of them to tell a rate; record longer, or finer times"
     return "its requests take no time at all; check the times"
+
+
+def _steps(recording: Recording) -> str:
+    return "whole seconds" if recording.tick_ns == SECOND_NS else f"steps of {recording.tick_ns // SECOND_NS:,} s"
+
+
+def _clock(recording: Recording) -> list[str]:
+    """A remark on a coarse one."""
+    said = f"Times come in {_steps(recording)}, so requests/s leaves out the first and the last of a recording."
+    if recording.tick_ns > SECOND_NS:
+        said += " Charts over time show all requests of a step in one second."
+    return [said] * bool(recording.tick_ns)
 
 
 def _pause(side: str, recording: Recording) -> list[str]:
     """A doubt, if nothing happened for long: an outage looks the same as two tests in one file."""
     gaps = np.diff(np.sort(recording.rows["end_ns"].to_numpy()))
-    least = max(_PAUSE * gaps.sum(), _PAUSE_GAPS * gaps.sum() / max(len(gaps), 1), SECOND_NS)
+    least = max(_PAUSE * gaps.sum(), _PAUSE_GAPS * gaps.sum() / max(len(gaps), 1), SECOND_NS, recording.tick_ns)
     if not len(gaps) or gaps.max() <= least:
         return []
     of = "" if side == ONLY_SIDE else f" of {side}"
@@ -140,11 +152,8 @@ def _block(number: int, stretch: Stretch, zero_ns: int, pause: list[str]) -> Imp
         waits_recorded=bool(len(rows) and rows["wait_ns"].max() != UNKNOWN_NS),
         errors_recorded=of.errors_recorded,
         doubts=[*of.doubts, *pause],
-        remarks=[*of.remarks, *[_WHOLE_SECONDS] * of.whole_seconds],
+        remarks=[*of.remarks, *_clock(of)],
     )
-
-
-_WHOLE_SECONDS = "Times are whole seconds, so requests/s leaves out the first and the last second of a recording."
 
 
 def _write(run: Run, block: int, every: pd.DataFrame, zero_ns: int) -> None:

@@ -18,7 +18,7 @@ import pandas as pd
 
 from labkit.errors import BadInput
 from labkit.experiments.imported import recording, texts
-from labkit.experiments.imported.recording import SECOND_NS, WHOLE, Recording, as_name
+from labkit.experiments.imported.recording import WHOLE, Recording, as_name
 from labkit.experiments.imported.texts import LogColumns
 from labkit.run.schema import UNEXPLAINED
 from labkit.units import count
@@ -142,13 +142,13 @@ def _recording(
     found: LogColumns, by: str, latency: str, right: Any, status: str, message: str, *, time_is_end: bool
 ) -> Recording:
     time_ns, latency_ns = found.times_ns("timestamp"), found.latencies_ns(latency, whole=latency == "elapsed")
-    coarse = recording.in_whole_seconds(time_ns)
+    tick_ns = recording.coarse_tick_ns(time_ns)
     failed = found.rows[~right]
     known = failed[status].str.fullmatch(r"[1-5]\d\d")
     state, error = np.full(len(right), "", object), np.full(len(right), "", object)
     state[~right] = ("LK" + failed[status]).where(known, UNEXPLAINED)
     error[~right] = ("status " + failed[status]).where(known, texts.without_secrets(failed[message]))
-    end_ns = time_ns + (SECOND_NS // 2 if coarse else 0 if time_is_end else latency_ns)
+    end_ns = time_ns + (tick_ns // 2 if tick_ns else 0 if time_is_end else latency_ns)
     workload = found.names(by).to_numpy() if by else WHOLE
     rows = recording.requests(end_ns, latency_ns, workload=workload, state=state, error=error)
-    return Recording(rows, (as_name(found.file.name),), whole_seconds=coarse, remarks=found.remarks)
+    return Recording(rows, (as_name(found.file.name),), tick_ns=tick_ns, remarks=found.remarks)

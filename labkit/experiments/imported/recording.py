@@ -30,7 +30,7 @@ class Recording:
 
     rows: pd.DataFrame
     files: tuple[str, ...] = ()
-    whole_seconds: bool = False  # its clock has no more; end_ns is then the middle of the second
+    tick_ns: int = 0  # of a clock with whole seconds or longer steps; end_ns is then the middle of the step
     one_in: float = 1.0
     paced: bool = False
     errors_recorded: bool = True
@@ -40,10 +40,10 @@ class Recording:
 
     @property
     def span_ns(self) -> tuple[int, int]:
-        """The time that its throughput is of. Of whole seconds the first and the last are only partly filled."""
+        """The time that its throughput is of. The first and the last step of a coarse clock are only partly filled."""
         ends = self.rows["end_ns"]
-        if self.whole_seconds:
-            first, end = int(ends.min()) + SECOND_NS // 2, int(ends.max()) - SECOND_NS // 2
+        if self.tick_ns:
+            first, end = int(ends.min()) + self.tick_ns // 2, int(ends.max()) - self.tick_ns // 2
         else:
             first, end = int((ends - self.rows["latency_ns"].clip(lower=0)).min()), int(ends.max()) + 1
         return first if self.from_ns is None else self.from_ns, end
@@ -52,8 +52,8 @@ class Recording:
         """Without the requests that ended in its first seconds."""
         if not warmup_s:
             return self
-        warm_ns = int(np.ceil(warmup_s)) * SECOND_NS if self.whole_seconds else round(warmup_s * SECOND_NS)
-        from_ns = self.span_ns[0] + warm_ns
+        tick_ns = self.tick_ns or 1
+        from_ns = self.span_ns[0] - round(-warmup_s * SECOND_NS) // tick_ns * tick_ns  # rounded up to whole steps
         return replace(self, rows=self.rows[self.rows["end_ns"] >= from_ns], from_ns=from_ns)
 
 
@@ -86,9 +86,11 @@ def too_long(names: Sequence[str]) -> list[str]:
     return [f"the name {long[0][:30]!r}… has more than {_LONGEST_NAME} characters; shorten it"] if long else []
 
 
-def in_whole_seconds(time_ns: np.typing.NDArray[np.int64]) -> bool:
-    """Whether a clock knows only seconds. One request each second, on the second, is no sign of that."""
-    return not (time_ns % SECOND_NS).any() and len(np.unique(time_ns)) < len(time_ns)
+def coarse_tick_ns(time_ns: np.typing.NDArray[np.int64]) -> int:
+    """The step of a clock that knows only seconds, minutes or the like; else 0. One request a step is no sign of it."""
+    if (time_ns % SECOND_NS).any() or len(times := np.unique(time_ns)) == len(time_ns):
+        return 0
+    return int(np.gcd.reduce(np.diff(times))) or SECOND_NS
 
 
 def check_size(count: int, what: object) -> None:
@@ -105,9 +107,10 @@ def joined(recordings: Sequence[Recording]) -> Recording:
     return Recording(
         rows.astype(dict.fromkeys(("workload", "state", "error"), "category")),
         files=tuple(name for each in recordings for name in each.files),
-        whole_seconds=any(each.whole_seconds for each in recordings),
+        tick_ns=max(each.tick_ns for each in recordings),
         one_in=sum(each.one_in * len(each.rows) for each in recordings) / len(rows),
         paced=any(each.paced for each in recordings),
+        errors_recorded=all(each.errors_recorded for each in recordings),
         doubts=tuple(dict.fromkeys(said for each in recordings for said in each.doubts)),
         remarks=tuple(dict.fromkeys(said for each in recordings for said in each.remarks)),
     )

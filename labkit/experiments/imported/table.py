@@ -88,7 +88,8 @@ def from_requests(
     right = table.outcomes()
     time_ns, latency_ns = table.times(time_unit, unit), table.latencies(unit, right)
     sides, workloads, rounds = table.names("side", ONLY_SIDE), table.names("workload", WHOLE), table.rounds()
-    turns = _turns(sides, time_ns)
+    tick_ns = recording.coarse_tick_ns(time_ns)
+    turns = _turns(sides, time_ns, tick_ns)
     order = table.order(sides if turns is None else sides.take(np.argsort(time_ns, kind="stable")))
     if baseline is not None and as_name(baseline) not in order:
         table.problems.append(f"baseline: there is no side {baseline!r}; there are: {_some(order)}")
@@ -97,9 +98,8 @@ def from_requests(
     keeping.check_counts(len(order), len(workloads.categories), 1)
     if rounds is None:
         rounds = np.zeros(len(frame), np.int64) if turns is None else turns
-    coarse = recording.in_whole_seconds(time_ns)
     # Of a start that is known to a second, that second tells more about the rate than an end computed from it.
-    end_ns = time_ns + (SECOND_NS // 2 if coarse else latency_ns.clip(min=0) * (time_is == "start"))
+    end_ns = time_ns + (tick_ns // 2 if tick_ns else latency_ns.clip(min=0) * (time_is == "start"))
     state = pd.Categorical.from_codes((~right).astype(int), pd.Index(["", UNEXPLAINED]))
     groups = recording.requests(end_ns, latency_ns, workload=workloads, state=state).groupby(
         [sides, rounds], observed=True
@@ -108,18 +108,23 @@ def from_requests(
     found: dict[str, dict[int, Recording]] = {name: {} for name in sorted(order, key=lambda n: n != as_name(baseline))}
     key: Any
     for key, rows in groups:
-        found[key[0]][int(key[1])] = Recording(rows, whole_seconds=coarse, errors_recorded="ok" in table.found)
+        found[key[0]][int(key[1])] = Recording(rows, tick_ns=tick_ns, errors_recorded="ok" in table.found)
     with labels.given(label, note):
         return keeping.keep(found, "table", warmup_s)
 
 
-def _turns(sides: pd.Categorical[str], time_ns: Nanoseconds) -> npt.NDArray[np.int64] | None:
+def _turns(sides: pd.Categorical[str], time_ns: Nanoseconds, tick_ns: int) -> npt.NDArray[np.int64] | None:
     """The round of each request: which turn of its side it was. None if the sides did not take turns."""
-    order = np.argsort(time_ns, kind="stable")
+    arrives = np.zeros(len(time_ns), bool)
+    if tick_ns:  # within a step of the clock, the side that was there in the step before comes first
+        now, before = (pd.MultiIndex.from_arrays([sides.codes, time_ns - ago]) for ago in (0, tick_ns))
+        arrives = ~before.isin(now.unique())
+    order = np.lexsort((arrives, time_ns))
     codes = sides.codes[order]
     begins = np.flatnonzero(np.r_[True, codes[1:] != codes[:-1]])
     lengths = np.diff(np.r_[begins, len(codes)])
-    if lengths.min() < _FEWEST_IN_A_TURN or len(begins) > keeping.MOST_BLOCKS // 10:
+    at_once = time_ns[order[begins]] == time_ns[order[begins + lengths - 1]]
+    if lengths.min() < _FEWEST_IN_A_TURN or at_once.any() or len(begins) > keeping.MOST_BLOCKS // 10:
         return None
     rounds = np.zeros(len(codes), np.int64)
     rounds[order] = np.repeat(pd.Series(codes[begins]).groupby(codes[begins]).cumcount().to_numpy(), lengths)
