@@ -28,6 +28,14 @@ def lookup(replica_round_trip_ms: float = 0.05) -> Explained:
     return Explained.model_validate({"statement": "<b>.sql", "primary": primary, "replica": replica})
 
 
+def under_a_quota() -> Explained:
+    """The replica has the quicker core, and every second turn waits for it."""
+    found, turns = lookup(), [ms for each in TURNS for ms in (0.7 * each, 5 * each)]
+    primary = found.primary.changed(took_ms=TURNS * 2, control_ms=TURNS * 2)
+    control = [ms for each in TURNS for ms in (each, 5 * each)]
+    return found.changed(primary=primary, replica=found.replica.changed(took_ms=turns, control_ms=control))
+
+
 HALF_THE_CORES = {"crowd_ms": [2.0, 2.1, 1.9, 2.0, 2.2, 2.0]}
 
 
@@ -39,6 +47,8 @@ HALF_THE_CORES = {"crowd_ms": [2.0, 2.1, 1.9, 2.0, 2.2, 2.0]}
         ([lookup(), servers(HALF_THE_CORES, {})], True, "Cannot tell"),
         ([lookup(), servers({}, {"read": 3000})], True, "pg2 has a colder cache: during the load it fetched 25 %"),
         ([lookup(), servers({}, {"hit": 9, "read": 3})], True, "Cannot tell"),
+        ([under_a_quota()], True, "pg2 gets less CPU"),
+        ([under_a_quota()], False, "Cannot tell"),
         ([lookup(2.0), servers({}, {})], True, "pg2 is further away"),
         ([lookup(0.1), servers({}, {})], True, "Cannot tell from EXPLAIN: run alone, no statement is slower on pg2"),
         ([NotExplained(statement="<b>.sql", why="it is refused")], True, "Cannot tell. No EXPLAIN of <b>.sql"),

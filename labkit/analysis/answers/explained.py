@@ -47,6 +47,7 @@ class Explanation(Chart):
             `high` are its 95 % range, NaN for fewer than six turns.
         says: how the times compare. `because`: the `cause` with its evidence, or why it cannot be told.
         also: further causes that are shown.
+        is_held_up: whether "less CPU" is the replica's and shows only in the means, whatever the `ratio` says.
     """
 
     measured: Explained
@@ -57,6 +58,7 @@ class Explanation(Chart):
     says: str
     because: str
     also: tuple[Cause, ...] = ()
+    is_held_up: bool = False
 
     def __str__(self) -> str:
         return f"{self.says} {self.because}".strip()
@@ -110,11 +112,11 @@ def explanation(measured: Explained) -> Explanation:
         )
     else:
         found["cannot tell"] = "The times scatter too much to tell whether they differ."
-    if "less CPU" not in found and (held_up := _held_up(primary, replica)):
+    if held_up := "" if "less CPU" in found else _held_up(primary, replica):
         says, found["less CPU"] = f"At best: {says[0].lower()}{says[1:]}", held_up
     cause, *also = [each for each in found if each not in UNNAMED] or list(found)
     because = " ".join(filter(None, [*found.values(), _at_first(primary, replica)]))
-    return Explanation(measured, ratio, low, high, cause, says, because, tuple(also))
+    return Explanation(measured, ratio, low, high, cause, says, because, tuple(also), bool(held_up))
 
 
 def scans(side: Executions) -> str:
@@ -125,7 +127,11 @@ def scans(side: Executions) -> str:
 
 def _fastest(took_ms: tuple[float, ...]) -> list[float]:
     """Of each part of the turns. Other programs only ever add time, so the fastest execution says most."""
-    return [max(float(part.min()), _LEAST_MS) for part in np.array_split(took_ms, min(_PARTS, len(took_ms)))]
+    return _of_parts(took_ms, min)
+
+
+def _of_parts(took_ms: tuple[float, ...], one: Callable[[list[float]], float]) -> list[float]:
+    return [max(one(part.tolist()), _LEAST_MS) for part in np.array_split(took_ms, min(_PARTS, len(took_ms)))]
 
 
 def _typical(took_ms: tuple[float, ...]) -> float:
@@ -133,7 +139,7 @@ def _typical(took_ms: tuple[float, ...]) -> float:
 
 
 def _means(took_ms: tuple[float, ...]) -> list[float]:
-    return [max(float(part.mean()), _LEAST_MS) for part in np.array_split(took_ms, min(_PARTS, len(took_ms)))]
+    return _of_parts(took_ms, statistics.fmean)
 
 
 def _ratio(

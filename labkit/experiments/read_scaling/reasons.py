@@ -48,7 +48,7 @@ def explanations(run: Run) -> list[Explanation]:
 def why(run: Run, *, replicas_lost: bool) -> Next:
     """Why the replicas did worse, or better; else what keeps the run from telling."""
     found: dict[str, str] = {}
-    for each in (*conflicts(run), *_of_statements(run), *of_servers(run)):
+    for each in _shown(run):
         if each.is_replica == replicas_lost:
             found.setdefault(each.cause, each.says)
     said = sorted(found.items(), key=lambda each: each[0] != "replay conflicts")
@@ -60,7 +60,11 @@ def why(run: Run, *, replicas_lost: bool) -> Next:
 
 def has_slower_replica(run: Run) -> bool:
     """Whether something is shown to cost a replica time, even if the arms do not differ."""
-    return any(each.is_replica for each in (*conflicts(run), *_of_statements(run), *of_servers(run)))
+    return any(each.is_replica for each in _shown(run))
+
+
+def _shown(run: Run) -> list[SlowerBy]:
+    return [*conflicts(run), *_of_statements(run), *of_servers(run)]
 
 
 def of_servers(run: Run) -> Iterator[SlowerBy]:
@@ -97,12 +101,13 @@ def _of_statements(run: Run) -> Iterator[SlowerBy]:
             causes.remove("replay conflicts")
             ended = f"{count(replica.cancelled, 'execution')} of {name} on {replica.node}"
             yield SlowerBy("replay conflicts", True, f"Replay conflicts ended {ended}.")
-        if causes and differs:
+        if found.is_held_up and not (differs and found.ratio > 1):  # at best the replica may even be the faster one
+            causes.remove("less CPU")
+            yield SlowerBy("less CPU", True, f"{replica.node} gets less CPU: on average {name} takes longer there.")
+        if causes:
             side = replica if found.ratio > 1 else found.measured.primary
             takes = f"{name} takes {digits.rough(max(found.ratio, 1 / found.ratio))} times as long on {side.node}"
             yield SlowerBy(causes[0], side is replica, f"{takes}: {'; '.join(_IN_SHORT[each] for each in causes)}.")
-        elif causes:  # it shows only in the means
-            yield SlowerBy("less CPU", True, f"{replica.node} gets less CPU: on average {name} takes longer there.")
 
 
 def _cpu(compared: ServersCompared) -> Iterator[SlowerBy]:
