@@ -29,6 +29,12 @@ class Demands:
     strict: bool
     junit: Path | None
 
+    def open(self, name: str) -> Run:
+        """A recorded run. One that is to be judged is not guessed. Raises RunNotFound, RunUnreadable."""
+        from labkit.run import finding, store
+
+        return finding.exactly(name) if self.thresholds else store.open_run(name)
+
     def checked(self, runs: Sequence[Run], against: Sequence[Run] = ()) -> None:
         """Raises BadInput with all that is wrong with them for recorded runs."""
         from labkit.experiments import expecting

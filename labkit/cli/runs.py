@@ -55,7 +55,7 @@ def report_command(
     """
     if no_report and (output or as_pdf):
         raise BadInput("--no-report writes no file; leave out -o and --pdf")
-    recorded = open_run(run_name)
+    recorded = demands.open(run_name)
     demands.checked([recorded])
     judged = demands.judged([recorded])
     if no_report:
@@ -97,14 +97,16 @@ def compare_command(
 
     With --expect the exit code is 1 if B breaks a threshold, or a run is not valid. Failovers can be compared too then.
     """
-    a, b = compare.named(runs_a, runs_b)
+    a, b = compare.named(runs_a, runs_b, demands.open)
     if a and b:
         demands.checked(b, a)
-    judged = demands.judged(b, a) if a and b else None
-    if judged is not None and b[0].experiment not in compare.COMPARABLE:
+    if any(run.experiment not in compare.COMPARABLE or run.experiment != [*a, *b][0].experiment for run in (*a, *b)):
         _each_by_itself(a, b)
+    if a and b and b[0].experiment not in compare.COMPARABLE and (judged := demands.judged(b, a)) is not None:
         tell(as_json, {"thresholds": judged.as_json()}, str(judged))
     else:
+        compare.comparable(a, b)  # first: a comparison that is refused leaves no JUnit file
+        judged = demands.judged(b, a)
         _compared(a, b, judged, no_report=no_report, full=full, as_json=as_json)
     if judged is not None and not judged.passed:
         click.get_current_context().exit(1)
@@ -113,14 +115,11 @@ def compare_command(
 def _compared(
     a: list[Run], b: list[Run], judged: Decisions | None, *, no_report: bool, full: bool, as_json: bool
 ) -> None:
-    if any(run.experiment not in compare.COMPARABLE or run.experiment != [*a, *b][0].experiment for run in (*a, *b)):
-        _each_by_itself(a, b)
-    compare.comparable(a, b)
     for each_run in (*a, *b):
         _measured(each_run)
     answer = two_runs.answer(a, b)
     if judged is not None:
-        answer = judged.applied_to(answer)
+        answer = two_runs.with_verdict(judged.applied_to(answer), judged, a, b)
     page = None if no_report else _report().compared(a, b, answer, judged)
     report = {"report": near(page)} if page else {}
     if as_json:
@@ -131,7 +130,7 @@ def _compared(
         content |= {} if judged is None else {"thresholds": judged.as_json()}
         click.echo(json.dumps(content | {"answer": answer.model_dump(mode="json")}, ensure_ascii=False, indent=1))
     elif full:
-        ending = {name: ", ".join(run.id for run in side) for name, side in (("A", a), ("B", b))}
+        ending = {name: ", ".join(run.id for run in side) for name, side in compare.called(a, b)}
         showing.show_all(answer, [tables.parameters(a, b), tables.two_runs(a, b)], ending | report, judged)
     else:
         name = namer()
@@ -144,7 +143,7 @@ def _compared(
 def _each_by_itself(a: list[Run], b: list[Run]) -> None:
     """The short answers of runs that cannot be compared. They go with the refusal, so that stdout stays empty."""
     name = namer()
-    for key, side in (("A", a), ("B", b)):
+    for key, side in compare.called(a, b):
         for run in side:
             try:
                 said = run.answer.short + " (not valid)" * bool(run.answer.problems)

@@ -66,7 +66,7 @@ def show_all(
 
 
 def _lines(ending: Mapping[str, str]) -> list[str]:
-    return [f"{name:<8}{value}" for name, value in ending.items()]
+    return [f"{name:<7} {value}" for name, value in ending.items()]
 
 
 def _bold(line: str) -> str:

@@ -20,7 +20,7 @@ from labkit.experiments.managed_failover.parameters import ManagedFailover
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.recorded import recorded
 from labkit.names import PRIMARY_ONLY
-from labkit.run.finding import Given, as_runs, open_run
+from labkit.run.finding import Given, as_runs, exactly
 from labkit.run.store import Run
 
 if TYPE_CHECKING:
@@ -43,9 +43,9 @@ def expect(
     `table()` and `junit(path)`. Raises BadInput with all thresholds that are wrong.
     """
     read, problems = written.read(thresholds)
-    others = as_runs(against)
+    others = as_runs(against, exactly)
     # As in `labkit report`: earlier runs of a label must not hide what the newest one broke.
-    runs = [open_run(run)] if isinstance(run, str) and not others else as_runs(run)
+    runs = [exactly(run)] if isinstance(run, str) and not others else as_runs(run, exactly)
     problems += ["name a threshold, such as 'p99 < 50 ms'"] * (not thresholds) + ["name a run"] * (not runs)
     if runs:
         problems += unfit(read, runs, others)
@@ -67,6 +67,7 @@ def unfit(thresholds: Sequence[Threshold], runs: Sequence[Run], against: Sequenc
 def unplanned(thresholds: Sequence[Threshold], p: OnServers) -> list[str]:
     """The same of a run that these parameters are going to make, as far as they tell."""
     if p.run_id:
+        exactly(p.run_id, p.experiment)
         return unfit(thresholds, [recorded(p)])
     if getattr(p, "resume", ""):
         return subjects.misfits(thresholds, p.experiment, None, None)

@@ -4,13 +4,14 @@ were cut off, and must not report an older run in place of one that crashed."""
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from labkit import paths
-from labkit.errors import RunUnreadable
+from labkit.errors import RunNotFound, RunUnreadable
 from labkit.progress import log
-from labkit.run import labels, layout, store
+from labkit.remedies import advice
+from labkit.run import labels, layout, run_names, store
 from labkit.run.store import Run, RunStore, read_run
 
 Given = Run | str | Path
@@ -41,11 +42,24 @@ def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -
     return store.open_run(name, experiment)
 
 
-def as_runs(given: Given | Sequence[Given]) -> list[Run]:
+def exactly(name: Given, experiment: str | None = None) -> Run:
+    """A run for a verdict, where no other may stand in: neither one whose id holds the name by chance, nor for `latest`
+    a sample or a run before one that crashed. Raises RunNotFound, RunUnreadable."""
+    if isinstance(name, Run):
+        return name
+    is_latest = str(name).rpartition("/")[2] == layout.LATEST
+    for root in (paths.runs(), *[paths.sample_runs()] * (not is_latest)):
+        if (path := run_names.find(root, name, experiment, parts=False)) is not None:
+            return read_run(path)
+    helps = advice("thresholds take a run's label, its name in the list of runs, its whole id or its directory")
+    raise RunNotFound(f"there is no run {str(name)!r} in {paths.runs()}", remedy=helps)
+
+
+def as_runs(given: Given | Sequence[Given], opened: Callable[[Given], Run] = open_run) -> list[Run]:
     """One side of a comparison: a run, its name, several of these, or their label."""
     if isinstance(given, str) and (repeated := labelled(given)):
         return repeated
-    return [open_run(each) for each in ([given] if isinstance(given, Given) else given)]
+    return [opened(each) for each in ([given] if isinstance(given, Given) else given)]
 
 
 def labelled(label: str) -> list[Run]:

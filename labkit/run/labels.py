@@ -77,16 +77,18 @@ def facts() -> Facts:
     return found
 
 
-def of(path: Path) -> str:
-    """The label of a run's directory; empty if it has none, or cannot be read. Quicker than to open the run."""
-    with contextlib.suppress(OSError, ValueError, AttributeError, RecursionError, RunUnreadable):
+def _begun(path: Path, label: str) -> str:
+    """When a run began; empty if it has not that label, or cannot be read. Quicker than to open the run."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError, RecursionError, RunUnreadable):
         foreign.check_entry(file := path / layout.RECORD)
-        if b'"label"' in (content := file.read_bytes()) and isinstance(label := json.loads(content).get("label"), str):
-            return label
+        if b'"label"' in (content := file.read_bytes()) and (record := json.loads(content))["label"] == label:
+            return str(record["epoch"]["utc"])
     return ""
 
 
 def runs(root: Path, label: str, experiment: str | None = None) -> list[Path]:
     """The runs with a label in a folder of runs, oldest first; those of an experiment, if one is named."""
     every = [path for path in layout.runs(root) if experiment in (None, path.parent.name)] if label else []
-    return [path for path in every if of(path) == label]
+    begun = {path: when for path in every if (when := _begun(path, label))}
+    # Names tell only the second, and one second can see several imports.
+    return sorted(begun, key=lambda path: (path.name.partition("-")[0], begun[path]))

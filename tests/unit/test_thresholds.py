@@ -19,7 +19,7 @@ from labkit.analysis.report.page import Front, page
 from labkit.analysis.statistics import compare
 from labkit.analysis.thresholds import written
 from labkit.analysis.thresholds.results import Decisions
-from labkit.errors import BadInput, RunError
+from labkit.errors import BadInput, RunError, RunNotFound
 from labkit.run import labels
 from labkit.run.schema import Configured, HostCpu, Tuned
 from labkit.run.store import Run
@@ -132,6 +132,9 @@ def test_labels_name_the_sides_and_a_regression_is_stopped(make_run: MakeRun) ->
     # One run a side shows what is larger than the noise between runs, and no more.
     assert said(labkit.expect(new[0], "requests/s > -5 %", against=old[0])) == ["broken"]
     assert said(labkit.expect(old[1], "requests/s > -5 %", against=old[0])) == ["cannot tell"]
+    full = invoke("compare", old[0].id, new[0].id, "--expect", "requests/s > -5 %", "--no-report", "--full").stdout
+    assert "“main” breaks requests/s > -5 %. That assumes 10 %" in " ".join(full.split())
+    assert not {"Cannot", "A", "B"} & set(full.split())
     with pytest.raises(BadInput, match="named twice"):
         labkit.expect(old[0], "requests/s > -5 %", against=old[0])
 
@@ -144,15 +147,32 @@ def test_a_label_hides_neither_its_newest_run_nor_another_one(make_run: MakeRun)
     assert labels.problems(old.id[-6:])
 
 
+def test_no_other_run_is_judged_in_the_place_of_one_that_is_missing(make_run: MakeRun) -> None:
+    sample = sample_of("durability-matrix")
+    for name in ("latest", "durability-matrix/latest", sample.id[-5:], sample.id[-3:]):
+        done = invoke("report", name, "--no-report", "--expect", "outage < 10 min")
+        assert (done.exit_code, "there is no run" in done.stderr) == (2, True)
+    assert labkit.open_run(sample.id[-5:]).id == sample.id
+    with pytest.raises(RunNotFound):
+        labkit.open_run(sample.id[-3:])
+    run = make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0)
+    assert labkit.expect(run.id[-6:], "p50 < 1 min")
+    assert invoke("compare", "read", run.id, "--no-report", "--expect", "p50 < +1 %").exit_code == 2
+    with pytest.raises(RunNotFound):
+        labkit.run("read-scaling", run_id=run.id[-5:], expect="p50 < 1 min")
+
+
 def test_an_edited_script_and_another_version_are_named_and_no_default_is_guessed(make_run: MakeRun) -> None:
     old, new = (make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0) for _ in range(2))
     tuned = {"effective_io_concurrency": Tuned(value="16", default="1")}  # 16 is the default of PostgreSQL 18
-    for run, version, settings_, digit in ((old, "15.4", tuned, "a"), (new, "18.1", {}, "b")):
-        server = Configured(version=version, tls=False, settings=settings_)
+    ssl = {"ssl": Tuned(value="on", default="off")}
+    for run, version, settings_, digit in ((old, "15.4", tuned, "a"), (new, "18.1", ssl, "b")):
+        server = Configured(version=version, tls="ssl" in settings_, settings=settings_)
         run.update(configured={"pg1": server}, scripts={"my.sql": f"sha256:{digit * 64}"})
     assert compare.parameters(old, new).to_numpy().tolist() == [
         ["text of my.sql", "aaaaaa", "bbbbbb"],
         ["PostgreSQL", "15.4", "18.1"],
+        ["TLS", "off", "on"],
         ["effective_io_concurrency", "16", "default"],
     ]
 

@@ -17,13 +17,14 @@ from labkit.analysis.frames.requests import figures
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare, servers
 from labkit.analysis.statistics.compare import FEWEST, Side
+from labkit.analysis.thresholds.ranges import BETWEEN_RUNS
+from labkit.analysis.thresholds.results import Decisions
 from labkit.analysis.words import arm_words
 from labkit.run.schema import IMPORTED, ImportedBlock
 from labkit.run.schema.answer import Answer, Better, Doubt, Next, Row
 from labkit.run.store import Run
 from labkit.units import count
 
-_SIDES = ("A", "B")
 _MOST_NAMED = 3
 _OF_THE_LOAD = ("vus", "rate", "users", "connections", "workloads", "workload", "think_s", "hit_ratio", "replicas")
 """These are named first: they change the figures more than how long or how often was measured."""
@@ -68,7 +69,7 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
     every = [row for rows in found.values() for row in rows]
     shown = sorted(sorted(every, key=lambda row: row.shows == "nothing")[:MOST_ROWS], key=every.index)
     n, sides = min(len(a), len(b)), compare.side_names(a, b)
-    first, second = map(_quoted, sides)
+    (first, _), (second, _) = compare.called(a, b)
     itself = len(a) == len(b) == 1 and bool(compare.one_run(a[0], b[0]))
     disturbed, errors = [] if itself else _disturbed(a, b), _errors(a, b)
     problems = tuple(dict.fromkeys(f"{run.id}: {why}" for run in (*a, *b) for why in run.answer.problems))
@@ -100,6 +101,22 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
     )
 
 
+def with_verdict(found: Answer, judged: Decisions, a: Side, b: Side) -> Answer:
+    """The answer above thresholds. Where they tell and it cannot, it says their verdict and what that assumes."""
+    broken = [row for row in judged.rows if row.verdict == "broken"]
+    all_held = judged.passed and all(row.verdict == "held" for row in judged.rows)
+    if found.short != "cannot tell" or not (broken or all_held):
+        return found
+    rows, (_, (name, _)) = broken or judged.rows, compare.called(a, b)
+    texts = list(dict.fromkeys(row.threshold.text for row in rows))
+    said = f"{name} {'breaks' if broken else 'holds'} {texts[0] if len(texts) == 1 else count(len(texts), 'threshold')}"
+    short = changes.fitted(said)
+    if min(len(a), len(b)) >= FEWEST or all(row.threshold.of != "change" for row in rows):
+        return found.changed(says=f"{said}.", adds="", short=short)
+    assumes = f"That assumes {100 * BETWEEN_RUNS:g} % of noise between runs, or that of their rounds if it is more."
+    return found.changed(says=f"{said}.", adds=assumes, short=short)
+
+
 def picture(found: Answer) -> Chart | None:
     """Each change with its range; where there are no ranges, the figures of both sides as bars."""
     rows = found.rows
@@ -125,14 +142,9 @@ def _offered(a: Side, b: Side) -> offered_rates.Offered:
     return offered_rates.among(rows, blocks)
 
 
-def _quoted(side: str) -> str:
-    """A label in a sentence."""
-    return side if side in _SIDES else f"“{side}”"
-
-
 def _notes(a: Side, b: Side) -> list[str]:
     """What people have noted of the runs, each once."""
-    sides = zip(map(_quoted, compare.side_names(a, b)), (a, b), strict=True)
+    sides = compare.called(a, b)
     said = (f"Note on {name}: {run.record.note}" for name, side in sides for run in side if run.record.note)
     return list(dict.fromkeys(said))
 
@@ -195,7 +207,7 @@ def _difference(measure: _Measure, rows: Sequence[Row]) -> str:
 def _errors(a: Side, b: Side) -> list[Doubt]:
     """Requests that failed have no latency, so a side that fails them can look faster."""
     found = []
-    for name, side in zip(map(_quoted, compare.side_names(a, b)), (a, b), strict=True):
+    for name, side in compare.called(a, b):
         loads = [load for run in side for load in each(frames.headline(run)) if load.requests]
         if (most := max((load.errors / load.requests for load in loads), default=0.0)) > ERROR_LIMIT:
             share = digits.percent(most, math.ceil)

@@ -147,10 +147,10 @@ def two_runs(a: Side, b: Side) -> pd.DataFrame:
     with fewer than three runs a side.
     """
     compared, figures = compare.runs(a, b), compare.pooled(a, b).set_index(["side", "workload", "arm"])
-    rows = {}
+    rows, names = {}, _side_names(a, b)
     for key in (tuple(row) for row in compared[["workload", "arm"]].drop_duplicates().itertuples(index=False)):
         for figure, label in FIGURES.items():
-            row = {side: number(float(figures.loc[(side, *key), figure])) for side in ("A", "B")}
+            row = {name: number(float(figures.loc[(side, *key), figure])) for side, name in names.items()}
             for found in each(matching(compared, workload=key[0], arm=key[1], metric=figure)):
                 row["difference"] = percent(found.relative)
                 row["95 % interval"] = interval(found.relative_low, found.relative_high)
@@ -163,7 +163,11 @@ def parameters(a: Side, b: Side) -> pd.DataFrame:
     found = compare.parameters(a, b)
     if found.empty:
         return instead("parameters that differ", "none")
-    return Words(found.set_index("parameter").rename_axis(None))
+    return Words(found.set_index("parameter").rename_axis(None).rename(columns=_side_names(a, b)))
+
+
+def _side_names(a: Side, b: Side) -> dict[str, str]:
+    return {letter: name for letter, (name, _) in zip("AB", compare.called(a, b), strict=True)}
 
 
 def bottleneck(run: Run) -> pd.DataFrame:
@@ -274,7 +278,7 @@ def conditions_of(a: Side, b: Side) -> pd.DataFrame:
     """The conditions of all runs of two sides, one column per run: A, or A 1, A 2 … where a side has several."""
     columns = {
         f"{side} {place}" if len(runs) > 1 else side: pd.Series(_conditions(run))
-        for side, runs in (("A", a), ("B", b))
+        for side, runs in compare.called(a, b)
         for place, run in enumerate(runs, start=1)
     }
     facts = list(dict.fromkeys(name for column in columns.values() for name in column.index))

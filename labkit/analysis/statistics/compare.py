@@ -28,6 +28,7 @@ from labkit.checkers.comparisons import comparisons as of_blocks
 from labkit.errors import BadInput, RunUnreadable
 from labkit.names import PRIMARY_ONLY, REPLICAS
 from labkit.run.finding import labelled
+from labkit.run.labels import PREVIOUS
 from labkit.run.schema import Comparison, LoadBlock
 from labkit.run.schema.record import BLOCKS
 from labkit.run.store import Run, open_run
@@ -142,15 +143,15 @@ def sides(runs_a: str, runs_b: str) -> tuple[list[Run], list[Run]]:
     return a, b
 
 
-def named(runs_a: str, runs_b: str) -> tuple[list[Run], list[Run]]:
+def named(runs_a: str, runs_b: str, opened: Callable[[str], Run] = open_run) -> tuple[list[Run], list[Run]]:
     """The same, whether they can be compared or not."""
-    b = _by_names(runs_b)
-    return [_before(b)] if runs_a.strip() == "previous" and b else _by_names(runs_a), b
+    b = _by_names(runs_b, opened)
+    return [_before(b)] if runs_a.strip() == PREVIOUS and b else _by_names(runs_a, opened), b
 
 
-def _by_names(names: str) -> list[Run]:
+def _by_names(names: str, opened: Callable[[str], Run]) -> list[Run]:
     each = [name.strip() for name in names.split(",") if name.strip()]
-    return labelled(names.strip()) or [run for name in each for run in labelled(name) or [open_run(name)]]
+    return labelled(names.strip()) or [run for name in each for run in labelled(name) or [opened(name)]]
 
 
 def label_of(side: Side) -> str:
@@ -162,6 +163,12 @@ def side_names(a: Side, b: Side) -> tuple[str, str]:
     """What the sides are called: their labels, or A and B where these do not tell them apart."""
     names = label_of(a) or "A", label_of(b) or "B"
     return names if names[0] != names[1] else ("A", "B")
+
+
+def called(a: Side, b: Side) -> tuple[tuple[str, Side], tuple[str, Side]]:
+    """Each side after its name as sentences and tables have it: a label is in quotes."""
+    first, second = (name if name in ("A", "B") else f"“{name}”" for name in side_names(a, b))
+    return (first, a), (second, b)
 
 
 def _before(side: Side) -> Run:
@@ -219,7 +226,7 @@ def disturbances(a: Side, b: Side) -> list[str]:
     """Which of the runs other programs disturbed, or of which that is not known: a sentence for each of them."""
     return [
         f"{name} ({run.id}): {said[0].lower()}{said[1:]}"
-        for name, side in (("A", a), ("B", b))
+        for name, side in called(a, b)
         for run in side
         for said in (*frames.disturbances(run), *frames.unaccounted(run))
     ]

@@ -43,7 +43,8 @@ def differences(a: Sequence[Run], b: Sequence[Run]) -> list[Unlike]:
     if not nodes:
         versions = [record.postgresql.version.partition(" ")[0] for record in every if record.postgresql]
         return found + unlike(VERSION, versions) * (len(versions) == len(every))
-    found += [*on_nodes(VERSION, lambda each: each.version), *on_nodes("TLS", lambda each: "on" if each.tls else "off")]
+    tls = list(on_nodes("TLS", lambda each: "on" if each.tls else "off"))
+    found += [*on_nodes(VERSION, lambda each: each.version), *tls]
     indexes = [_indexes(run) for run in (*a, *b)]
     if len(known := [each for each in indexes if each is not None]) == len(indexes):
         for name in sorted(set[str]().union(*known)):
@@ -52,7 +53,7 @@ def differences(a: Sequence[Run], b: Sequence[Run]) -> list[Unlike]:
     defaults = {name: tuned.default for server in servers for name, tuned in server.settings.items()}
     # Only the default of a server that has changed the setting is noted, and another major version may have another.
     one_major = len({server.version.partition(".")[0] for server in servers}) == 1
-    for name in sorted(defaults):
+    for name in sorted(defaults.keys() - ({"ssl"} if tls else set())):  # to switch TLS on is one change, not two
         found += on_nodes(name, _setting(name, defaults[name] if one_major else "default"))
     return found
 

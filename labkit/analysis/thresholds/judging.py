@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 from labkit.analysis import frames
@@ -74,20 +74,22 @@ def judged(thresholds: Sequence[Threshold], runs: Side, against: Side = (), *, s
 def misfits(thresholds: Sequence[Threshold], runs: Side, against: Side = ()) -> list[str]:
     """A sentence for each threshold that would judge nothing of these runs."""
     experiment = runs[0].experiment
-    if subjects.has_trials(experiment):
-        mine, theirs = (list(_together(measures.trials(run) for run in side)) for side in (runs, against))
-    elif subjects.has_loads(experiment):
-        mine, theirs = (list(_together(measures.loads(run) for run in side)) for side in (runs, against))
-    else:
+    if not subjects.has_trials(experiment) and not subjects.has_loads(experiment):
         return subjects.misfits(thresholds, experiment, None, None)
+    mine, theirs = _subjects(runs), _subjects(against)
     compared = _matched(mine, theirs) if against else _arms(runs, mine)
     return subjects.misfits(thresholds, experiment, mine, list(compared))
 
 
-def _together(of_runs: Iterator[Mapping[Subject, T]]) -> dict[Subject, list[T]]:
+def _subjects(side: Side) -> list[Subject]:
+    found = (measures.trials(run) if subjects.has_trials(run.experiment) else measures.loads(run) for run in side)
+    return list(dict.fromkeys(subject for of_run in found for subject in of_run))
+
+
+def _together(of_run: Callable[[Run], Mapping[Subject, T]], side: Side) -> dict[Subject, list[T]]:
     found: dict[Subject, list[T]] = {}
-    for of_run in of_runs:
-        for subject, blocks in of_run.items():
+    for run in side:
+        for subject, blocks in of_run(run).items():
             found.setdefault(subject, []).append(blocks)
     return found
 
@@ -109,7 +111,7 @@ def _arms(runs: Side, mine: Sequence[Subject]) -> dict[Subject, Subject]:
 
 
 def _of_loads(threshold: Threshold, runs: Side, against: Side) -> Iterator[Figure]:
-    mine, theirs = (_together(measures.loads(run) for run in side) for side in (runs, against))
+    mine, theirs = _together(measures.loads, runs), _together(measures.loads, against)
     others = _matched(list(mine), list(theirs)) if against else _arms(runs, list(mine))
     for subject in (each for each in mine if each.is_meant(threshold)):
         title, blocks = subject.title(list(mine)), mine[subject]
@@ -130,7 +132,7 @@ def _units(of_runs: Sequence[Blocks]) -> Sequence[Blocks]:
 
 
 def _of_trials(threshold: Threshold, runs: Side, against: Side) -> Iterator[Figure]:
-    mine, theirs = (_together(measures.trials(run) for run in side) for side in (runs, against))
+    mine, theirs = _together(measures.trials, runs), _together(measures.trials, against)
     others = _matched(list(mine), list(theirs))
     for subject in (each for each in mine if each.is_meant(threshold)):
         title, some = subject.title(list(mine)), [trial for run in mine[subject] for trial in run]
@@ -176,11 +178,11 @@ def _unseen(rows: Sequence[Decided], runs: Side) -> list[str]:
     """No range knows of what has not happened yet. Says how often that could still be, where it matters."""
     held = [row.threshold for row in rows if row.verdict == "held" and row.threshold.of != "change"]
     if subjects.has_trials(runs[0].experiment):
-        tried = min(sum(map(len, each)) for each in _together(measures.trials(run) for run in runs).values())
+        tried = min(sum(map(len, each)) for each in _together(measures.trials, runs).values())
         said = "What held in {n} may still break in up to {share} of failovers."
         n, matters = count(tried, "trial"), any(each.is_counted for each in held)
     else:
-        loads = _together(measures.loads(run) for run in runs).values()
+        loads = _together(measures.loads, runs).values()
         tried = min(sum(len(measures.rounds(blocks)) for blocks in each) for each in loads)
         said = "{n} can miss stalls or bursts of errors that strike up to {share} of rounds."
         n, matters = count(tried, "round"), any(each.metric in ("errors", "max") or each.percent >= 90 for each in held)
@@ -191,7 +193,7 @@ def _doubts(thresholds: Sequence[Threshold], runs: Side, against: Side) -> list[
     found = []
     if against and (mixed := compare.mixed(against, runs)):
         found.append(f"Runs of one side differ in {', '.join(mixed)}: they do not repeat one measurement.")
-    mine, theirs = (list(_together(measures.loads(run) for run in side)) for side in (runs, against))
+    mine, theirs = _subjects(runs), _subjects(against)
     if left_out := [each.title(theirs) for each in theirs if each not in _matched(mine, theirs).values()]:
         found.append(f"Not judged, as only the first side has measured it: {'; '.join(left_out)}.")
     if against and min(len(runs), len(against)) < FEWEST and any(each.of == "change" for each in thresholds):
