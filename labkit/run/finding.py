@@ -51,8 +51,10 @@ def exactly(name: Given, experiment: str | None = None) -> Run:
     for root in (paths.runs(), *[paths.sample_runs()] * (not is_latest)):
         if (path := run_names.find(root, name, experiment, parts=False)) is not None:
             return read_run(path)
-    helps = advice("thresholds take a run's label, its name in the list of runs, its whole id or its directory")
-    raise RunNotFound(f"there is no run {str(name)!r} in {paths.runs()}", remedy=helps)
+    takes = "thresholds take a run's label, its name in the list of runs, its whole id or its directory"
+    helps = advice("no sample is judged in its place" if is_latest else takes)
+    of = f" of {experiment}" if experiment else ""
+    raise RunNotFound(f"there is no run {str(name)!r}{of} in {paths.runs()}", remedy=helps)
 
 
 def as_runs(given: Given | Sequence[Given], opened: Callable[[Given], Run] = open_run) -> list[Run]:

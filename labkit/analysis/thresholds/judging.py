@@ -77,8 +77,9 @@ def misfits(thresholds: Sequence[Threshold], runs: Side, against: Side = ()) -> 
     if not subjects.has_trials(experiment) and not subjects.has_loads(experiment):
         return subjects.misfits(thresholds, experiment, None, None)
     mine, theirs = _subjects(runs), _subjects(against)
-    compared = _matched(mine, theirs) if against else _arms(runs, mine)
-    return subjects.misfits(thresholds, experiment, mine, list(compared))
+    if against:
+        return subjects.misfits(thresholds, experiment, mine, list(_matched(mine, theirs)), subjects.ON_ONE_SIDE)
+    return subjects.misfits(thresholds, experiment, mine, list(_arms(runs, mine)))
 
 
 def _subjects(side: Side) -> list[Subject]:

@@ -55,7 +55,7 @@ class Decided:
             return "+" * (of == "change" and plain > 0) + digits.figure(plain, 3, rounding), " %"
         if metric in ("errors", "lost", "losing"):
             return f"{number:,.0f}", ""
-        if metric != "requests/s" and self.threshold.limit >= 1000:
+        if metric != "requests/s" and self.value >= 1000:
             return digits.figure(number / 1000, 3, rounding), " s"
         return digits.figure(float(number), 3, rounding), "" if metric == "requests/s" else " ms"
 

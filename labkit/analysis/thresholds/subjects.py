@@ -12,6 +12,8 @@ from labkit.run.schema import BLOCKS, AuditedBlock, Block, LoadBlock, RouteBlock
 from labkit.units import count
 
 _MOST_NAMED = 12
+_IN_ONE_RUN = "that is compared with nothing in this run; for a change between runs use `labkit compare`"
+ON_ONE_SIDE = "only one side has measured that, so there is no change to judge"
 
 
 @dataclass(frozen=True)
@@ -54,16 +56,19 @@ def misfits(
     experiment: str,
     subjects: Sequence[Subject] | None,
     compared: Sequence[Subject] | None,
+    uncompared: str = _IN_ONE_RUN,
 ) -> list[str]:
     """A sentence for each threshold that would judge nothing. `compared` are the subjects that have a change; None
     stands for what is not known yet."""
-    found = ((each, _misfit(each, experiment, subjects, compared)) for each in thresholds)
+
+    def lacks_change(each: Threshold) -> bool:
+        return each.of == "change" and compared is not None and not any(other.is_meant(each) for other in compared)
+
+    found = ((each, _misfit(each, experiment, subjects) or uncompared * lacks_change(each)) for each in thresholds)
     return [about(each.text, problem) for each, problem in found if problem]
 
 
-def _misfit(
-    threshold: Threshold, experiment: str, subjects: Sequence[Subject] | None, compared: Sequence[Subject] | None
-) -> str:
+def _misfit(threshold: Threshold, experiment: str, subjects: Sequence[Subject] | None) -> str:
     if not has_trials(experiment) and not has_loads(experiment):
         those = ", ".join(name for name in BLOCKS if has_trials(name) or has_loads(name))
         return f"{experiment} takes no thresholds; these do: {those}"
@@ -74,6 +79,4 @@ def _misfit(
         names = [*dict.fromkeys(arm_words(name) for each in subjects for name in each.names)]
         there = ", ".join(names[:_MOST_NAMED]) + " and more" * (len(names) > _MOST_NAMED)
         return f"nothing that is measured is called {' and '.join(threshold.names)}; there are: {there}"
-    if threshold.of == "change" and compared is not None and not any(each.is_meant(threshold) for each in compared):
-        return "that is compared with nothing in this run; for a change between runs use `labkit compare`"
     return ""
