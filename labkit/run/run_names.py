@@ -6,11 +6,7 @@ from pathlib import Path
 
 from labkit import paths
 from labkit.errors import RunNotFound, RunUnreadable
-from labkit.progress import log
 from labkit.run import labels, layout, unknown_run
-
-_SHORTEST_PART = 4
-"""A shorter one, such as `15`, is in some id by chance."""
 
 
 def ids(root: Path, experiment: str | None = None) -> list[str]:
@@ -34,13 +30,9 @@ def find(root: Path, name: str | Path, experiment: str | None = None, *, parts: 
     if text == layout.LATEST or text.endswith(f"/{layout.LATEST}"):
         known = ids(root, experiment if text == layout.LATEST else text.removesuffix(f"/{layout.LATEST}"))
         return root / known[-1] if known else None
-    near = [
-        each for each in ids(root) if _is_called(each, text) or (parts and text in each and len(text) >= _SHORTEST_PART)
-    ]
+    near = [each for each in ids(root) if text and (text in each if parts else _is_called(each, text))]
     of_it = [each for each in near if each.split("/")[0] == experiment]
     if len(one := of_it or near) == 1:
-        if not _is_called(one[0], text):
-            log.warning("no run has the label %r, so it is taken as a part of the id %s", text, one[0])
         return root / one[0]
     if near:
         raise RunNotFound(f"more than one run matches {text!r} in {root}; these do:{unknown_run.listed(near)}")
