@@ -41,7 +41,7 @@ MOMENTS: dict[str, str] = {
     "the record is written": "cluster.json",
     "initdb works": "servers/pg1/data/PG_VERSION",
     "the primary starts": "servers/pg1/data/postmaster.pid",
-    "base backups run": "servers/pg2/data",
+    "the replicas are copied": "servers/pg2/data",
     "the last replica starts": "servers/pg3/data/postmaster.pid",
 }
 
@@ -101,7 +101,7 @@ def test_up_after_an_up_that_was_killed(labkit: Labkit, make_cluster: MakeCluste
     assert {process.pid for process in programs() if process.is_running()} <= members
 
 
-@pytest.mark.parametrize("moment", ["initdb works", "base backups run"])
+@pytest.mark.parametrize("moment", ["initdb works", "the replicas are copied"])
 def test_down_after_an_up_that_was_killed(labkit: Labkit, provider: EmbeddedProvider, moment: str) -> None:
     cut_off(labkit, moment, signal.SIGKILL)
     provider.down("own")
@@ -132,7 +132,7 @@ def test_a_replica_that_was_being_added_when_killed_is_added_again(
 
 @pytest.mark.parametrize(
     ("moment", "number", "by", "code"),
-    [("initdb works", signal.SIGINT, "Ctrl-C", 130), ("base backups run", signal.SIGTERM, "SIGTERM", 143)],
+    [("initdb works", signal.SIGINT, "Ctrl-C", 130), ("the replicas are copied", signal.SIGTERM, "SIGTERM", 143)],
 )
 def test_an_interrupt_while_a_cluster_is_made_removes_it(
     labkit: Labkit, moment: str, number: signal.Signals, by: str, code: int

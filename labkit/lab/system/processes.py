@@ -32,6 +32,8 @@ _PROGRAMS |= {
     "pgpool",
     # end of generated
 }
+COPY = ("cp", "-R", "-p", "-P", "--")
+"""How the data of a new cluster is copied, in words by which `within` knows it."""
 _SHARED = re.compile(r"/dev/shm/PostgreSQL\.\d+$", re.MULTILINE)
 _KNOWING = 8
 """Among so many processes of a server are those that live as long as it does, and have all its lasting memory mapped.
@@ -176,11 +178,18 @@ def within(folder: Path) -> list[psutil.Process]:
     found = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
-            if process.name() not in _PROGRAMS or process.status() == psutil.STATUS_ZOMBIE:
+            if not _is_ours(process) or process.status() == psutil.STATUS_ZOMBIE:
                 continue
             if Path(process.cwd().removesuffix(" (deleted)")).is_relative_to(folder):
                 found.append(process)
     return found
+
+
+def _is_ours(process: psutil.Process) -> bool:
+    """Of `cp` only the one that makes a new replica: a user may be copying a server's files."""
+    if (name := process.name()) == COPY[0]:
+        return process.cmdline()[: len(COPY)] == list(COPY)
+    return name in _PROGRAMS
 
 
 def end_within(folder: Path, deadline_s: float = 10.0) -> bool:

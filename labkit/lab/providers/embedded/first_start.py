@@ -15,7 +15,7 @@ from labkit.lab.cluster.node import DATABASE, Node
 from labkit.lab.providers.embedded import creation
 from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.providers.embedded.state import NodeState
-from labkit.lab.system import conf_files
+from labkit.lab.system import conf_files, processes
 from labkit.lab.system.account import Account
 from labkit.lab.system.owned_files import make_folder
 
@@ -41,7 +41,7 @@ def copy(stopped: NodeState, nodes: Sequence[NodeState], account: Account) -> No
     """Copy the data of a stopped server into each node, at the same time. Raises ClusterError."""
     for node in nodes:
         make_folder(node.folder, account)
-    commands = [(node, ["cp", "-Rp", str(stopped.data), str(node.data)]) for node in nodes]
+    commands = [(node, [*processes.COPY, str(stopped.data), str(node.data)]) for node in nodes]
     creation.finish([(node.name, creation.begin(command, account, node.folder)) for node, command in commands])
 
 
