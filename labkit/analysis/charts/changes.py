@@ -34,7 +34,9 @@ class Changes(Chart):
 
     def html(self) -> Markup:
         scale = self._scale()
-        ticks = [tag("span", _tick(tick), style=at(left=scale.share(tick))) for tick in scale.ticks(5)]
+        # A label at the very edge would run into the name beside it.
+        inner = [tick for tick in scale.ticks(5) if 0.04 < scale.share(tick) < 0.96]
+        ticks = [tag("span", _tick(tick), style=at(left=scale.share(tick))) for tick in inner]
         names = [tag("span.n", side) for side in self.sides]
         parts = [
             tag(

@@ -15,7 +15,7 @@ from labkit.run.schema.events import Explained, NotExplained, ServersCompared
 from labkit.run.store import Run
 from labkit.units import count
 
-SECTION = "Why do the arms differ?"
+SECTION = "Why do your queries differ?"
 _CONFLICT = "40001"
 """On a replica, where nothing is written or serializable, this SQLSTATE has no other cause."""
 _MORE_FETCHED, _FEWEST_PAGES = 0.1, 1000
