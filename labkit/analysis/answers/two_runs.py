@@ -260,7 +260,8 @@ def _named(names: Sequence[str]) -> str:
 def _what_differs(a: Side, b: Side) -> Next:
     same = "No parameter differs. A difference would come from the machine, or from another version of the software."
     if all(run.experiment == IMPORTED for run in (*a, *b)):
-        same = "Imported runs do not say. Give them a label or a note to remember it."
+        is_noted = all(run.record.label or run.record.note for run in (*a, *b))
+        same = "Imported runs do not say." + ("" if is_noted else " Give them a label or a note to remember it.")
     elif servers.are_known([*a, *b]):
         same = "No parameter differs, nor any setting or index that labkit notes. The data or the machine may."
     differing = _differing(a, b)
