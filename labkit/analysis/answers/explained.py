@@ -111,7 +111,7 @@ def explanation(measured: Explained) -> Explanation:
             "" if primary.plan == replica.plan else f"Yet the plans differ: {_plans(primary, replica)}."
         )
     else:
-        found["cannot tell"] = "The times scatter too much to tell whether they differ."
+        found["cannot tell"] = "The times scatter too much to name a cause."
     if held_up := "" if "less CPU" in found else _held_up(primary, replica):
         says, found["less CPU"] = f"At best: {says[0].lower()}{says[1:]}", held_up
     cause, *also = [each for each in found if each not in UNNAMED] or list(found)

@@ -320,6 +320,8 @@ class ValueDrawer:
                 return self._variable(column.name, f"random({values[0]}, {values[-1]})")
         values = _spread(values, self._most)
         self._drawn.remarks.append(f"{column}: {count(len(values), 'value')} from pg_stats.")
+        if use.use in ("equal", "element") and len(values) <= MOST_BRANCHES:
+            self._drawn.guesses.append(f"It looks for common values of {column}; yours may match far fewer rows.")
         if len(values) == 1 or not _may_be_picked(use, len(values)):
             # Those of a list begin at different places, or a branch would have one value several times.
             turn = len(self._choices) % len(values) if use.use == "element" else 0
