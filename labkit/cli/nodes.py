@@ -46,6 +46,7 @@ def rebuild(node: str | None, name: str, provider_name: str) -> None:
         primary = cluster.source_for(node) if node else cluster.primary()
         for each in [node] if node else [other.name for other in cluster.nodes if other is not primary]:
             target = cluster.node(each)
+            rejoining.check_copy(target, primary)  # before it is stopped
             if (discarded := rejoining.discarded(cluster, target, primary)) != 0:
                 warn(target, primary, discarded)
             with rejoining.promise_kept(cluster, target, primary):

@@ -23,12 +23,16 @@ from labkit.lab import clusters, doctor
 from labkit.lab.cluster import sql, wal
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
-from labkit.lab.failover import FailoverSteps, Policy, faults, ghosts, readback, rejoining
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.failover import FailoverSteps, Policy, faults, ghosts, readback, rejoining, survivors
 from labkit.lab.load import writing
 from labkit.lab.load.sessions.nodes import KnownNodes, NodeConnections
 from labkit.lab.load.targets import Target
+from labkit.lab.managers.own_steps.returning import bring_back
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
+from labkit.lab.providers.embedded.server import server_of
 from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.lab.system.owned_files import make_folder
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.lsn import lsn_text, parse_lsn
 from labkit.run.schema import ConsistencyBlock
@@ -174,6 +178,53 @@ def test_a_replica_that_is_copied_while_rows_are_written_has_them_all(nineteen: 
     nineteen.wait_for_catchup(30)
     query = "SELECT (count(*), sum(value ORDER BY value))::text FROM busy"
     assert one(replica, query) == one(primary, query) != "(0,)"
+
+
+def test_no_data_is_deleted_for_a_copy_that_a_tablespace_rules_out(nineteen: Cluster) -> None:
+    primary, (replica,) = nineteen.primary(), nineteen.replicas()
+    server = server_of(primary)
+    make_folder(folder := server.state.folder / "space", server.account)
+    with primary.session() as connection:
+        connection.execute("SET synchronous_commit = local")
+        connection.execute(f"CREATE TABLESPACE space LOCATION '{folder}'")
+        try:
+            with pytest.raises(LabkitError, match=r"tablespaces \(space\)"):
+                EmbeddedProvider().rebuild(NAME, replica.name)
+            assert replica.role() == "replica"
+            with pytest.raises(LabkitError, match="tablespaces"):
+                EmbeddedProvider().up(ClusterSpec(NAME, 2))
+            if lacks("pg_rewind"):
+                with pytest.raises(LabkitError, match="tablespaces"):
+                    rejoining.rejoin(nineteen, replica, primary)
+                replica.start()
+            nineteen.wait_for_catchup(30)
+        finally:
+            connection.execute("DROP TABLESPACE space")
+    nineteen.wait_for_catchup(30)
+
+
+def test_a_restarted_replica_is_not_rebuilt_for_wal_that_it_has_yet_to_replay(nineteen: Cluster) -> None:
+    primary, (replica,) = nineteen.primary(), nineteen.replicas()
+    replica.configure({survivors.DELAY: "1h"})
+    primary.configure({"wal_keep_size": "0"})
+    try:
+        with primary.session() as connection:
+            connection.execute("SET synchronous_commit = local")
+            connection.execute("CREATE TABLE late ()")
+            held = connection.execute("SELECT pg_switch_wal()::text").fetchall()[0][0]
+
+            def is_gone() -> bool:
+                connection.execute("SELECT pg_switch_wal(); CHECKPOINT")
+                return sql.oldest_wal(connection) > parse_lsn(held)
+
+            wait_until(is_gone, 30, "the primary to drop WAL that the replica has received", interval_s=0.2)
+        replica.control.stop("fast")
+        replica.start()
+        assert bring_back(nineteen, replica, primary) == ""
+    finally:
+        replica.configure({survivors.DELAY: None})
+        primary.configure({"wal_keep_size": None})
+    nineteen.wait_for_catchup(30)
 
 
 def test_a_failover_keeps_what_was_confirmed_and_the_old_primary_comes_back(nineteen: Cluster) -> None:

@@ -14,6 +14,10 @@ class Copyable(Protocol):
 
     def has(self, program: str) -> bool: ...
 
+    def check_copy(self, primary: Connection) -> None:
+        """Raises ClusterError if no base backup of it can be taken here, with or without pg_basebackup."""
+        ...
+
     def copy_from(self, primary: Connection, settings: Mapping[str, str]) -> None:
         """Take a base backup, where there is no data, over an administrator's connection. Raises ClusterError."""
         ...

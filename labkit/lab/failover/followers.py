@@ -87,7 +87,7 @@ def never(
     if problem := beyond(replica.replayed or 0, shared, new.name):
         helps = cluster.remedy("rejoin", "takes them back", node=replica.name)
         return ClusterError(problem, node=replica.name, remedy=helps)
-    if replica.has < sql.oldest_wal(source):
+    if not replica.may_have_more and replica.has < sql.oldest_wal(source):
         return ClusterError(starved(replica.has, new.name), node=replica.name)
     return None
 

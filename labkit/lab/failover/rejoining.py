@@ -49,6 +49,8 @@ def rejoin(
     Raises ClusterError, WaitTimeout.
     """
     control = _stopped(old, new)
+    if _lacks(old, "pg_rewind"):
+        check_copy(old, new)
     strays.beside(cluster, new)
     begun = note.returning(cluster, old.name)
     if keep is not None and begun.kept != str(keep):
@@ -85,6 +87,7 @@ def rejoin(
         if log is not None:
             log(happened.RewindFailed.named(), reason=str(error))
         new.role()  # raises if it has failed meanwhile: nothing is deleted then
+        check_copy(old, new)
         how = "a copy" if _lacks(old, "pg_basebackup") else "pg_basebackup"
         note.write_return(cluster, old.name, replace(begun, replacing=True))
         _copy(new, old, control)
@@ -98,6 +101,13 @@ def rejoin(
     if log is not None:
         log(happened.Rejoined.named(), node=old.name, how=how)
     return how
+
+
+def check_copy(old: Node, new: Node) -> None:
+    """Raises ClusterError if a copy of `new` could not take the place of the data of `old`."""
+    if isinstance(old.control, Copyable):
+        with new.session() as connection:
+            old.control.check_copy(connection)
 
 
 def source(cluster: Cluster, old: Node) -> Node:

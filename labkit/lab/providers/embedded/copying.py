@@ -16,20 +16,27 @@ from labkit.errors import ClusterError
 from labkit.lab.cluster import sql, wal
 from labkit.lab.system import conf_files
 from labkit.lab.system.account import Account
+from labkit.remedies import advice
 
 _EMPTIED = ("pg_wal", "pg_replslot", "pg_dynshmem", "pg_notify", "pg_serial", "pg_snapshots", "pg_subtrans")
 _LEFT_OUT = ("postmaster.pid", "postmaster.opts", "backup_label", "backup_manifest", "pgsql_tmp")
+
+
+def check(primary: sql.Connection, node: str) -> None:
+    """Raises ClusterError if it has tablespaces outside its data directory: a copy would need the same folders."""
+    found = primary.execute("SELECT spcname FROM pg_tablespace WHERE pg_tablespace_location(oid) ^@ '/' ORDER BY 1")
+    if names := ", ".join(name for (name,) in found):
+        reason = f"its primary cannot be copied: a copy on this machine would share its tablespaces ({names})"
+        raise ClusterError(reason, node=node, remedy=advice("drop them first"))
 
 
 def base_backup(primary: sql.Connection, target: Path, account: Account, settings: Mapping[str, str]) -> None:
     """Make `target` the data directory of a replica with these settings. A slot must hold the WAL meanwhile.
 
     The copy takes its place when it is whole. It need not wait for the disk: a server does that before it recovers.
-    Backup mode ends with the connection at the latest. Raises ClusterError, OSError.
+    Backup mode ends with the connection at the latest. `check` comes first. Raises ClusterError, OSError.
     """
     source = Path(sql.settings(primary, ["data_directory"])["data_directory"])
-    if any((source / "pg_tblspc").iterdir()):
-        raise ClusterError("it has tablespaces, whose folders a copy on this machine would share")
     fresh = target.with_suffix(".new")
     shutil.rmtree(fresh, ignore_errors=True)  # of a copy that was cut off
     try:

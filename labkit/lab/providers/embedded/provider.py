@@ -20,7 +20,7 @@ from labkit.lab.cluster.node import USERS, Node
 from labkit.lab.cluster.powers import StopMode
 from labkit.lab.providers import checks
 from labkit.lab.providers.declared import EMBEDDED
-from labkit.lab.providers.embedded import creation, first_start, state
+from labkit.lab.providers.embedded import copying, creation, first_start, state
 from labkit.lab.providers.embedded.server import EmbeddedServer, server_of
 from labkit.lab.providers.embedded.state import ClusterState, NodeState
 from labkit.lab.providers.provisioning import ClusterSpec
@@ -99,7 +99,7 @@ class EmbeddedProvider:
     def rebuild(self, name: str, node: str) -> None:
         """Replace a node's data, whatever it was, by a copy of the current primary's; the node is a replica then.
 
-        Raises ClusterError if the node is the only primary, or there is none to copy.
+        Raises ClusterError if the node is the only primary, or there is none that can be copied.
         """
         with checks.alone_on(paths.clusters(), name, self.lock_deadline_s):
             recorded = self._recorded(name)
@@ -109,6 +109,8 @@ class EmbeddedProvider:
             user = account.choose()
             chosen = account.reachable(binaries.find(recorded.extension), user)
             known = server_of(target).state
+            with primary.session() as connection:
+                server_of(target).check_copy(connection)
             server_of(target).stop("immediate")
             # It stays in the record: if this is cut off it may stream, and have the only copy of a commit.
             server_of(target).clear()
@@ -249,6 +251,8 @@ class EmbeddedProvider:
                 )
         missing = [name for name in spec.node_names if name not in {node.name for node in recorded.nodes}]
         if missing:
+            with cluster.primary().session() as connection:
+                copying.check(connection, missing[0])
             taken = [node.port for node in recorded.nodes]
             size = max(server_of(node).disk_usage()["data_directory_bytes"] for node in cluster.nodes)
             checks.check_disk(

@@ -259,6 +259,10 @@ class EmbeddedServer:
         """Some builds of PostgreSQL come with the server alone."""
         return has_program(self.binaries, program)
 
+    def check_copy(self, primary: sql.Connection) -> None:
+        """Raises ClusterError if it cannot be copied to this machine."""
+        copying.check(primary, self.state.name)
+
     def copy_from(self, primary: sql.Connection, settings: Mapping[str, str]) -> None:
         """Take a base backup without pg_basebackup. Raises ClusterError."""
         try:
