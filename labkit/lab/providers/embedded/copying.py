@@ -20,13 +20,16 @@ from labkit.remedies import advice
 
 _EMPTIED = ("pg_wal", "pg_replslot", "pg_dynshmem", "pg_notify", "pg_serial", "pg_snapshots", "pg_subtrans")
 _LEFT_OUT = ("postmaster.pid", "postmaster.opts", "backup_label", "backup_manifest", "pgsql_tmp")
+# One within the data directory can be copied, but the copy starts only where the setting is on.
+_TABLESPACES = """
+SELECT spcname FROM pg_tablespace, pg_tablespace_location(oid) AS folder
+WHERE folder ^@ '/' OR (folder <> '' AND current_setting('allow_in_place_tablespaces', true) <> 'on') ORDER BY 1"""
 
 
 def check(primary: sql.Connection, node: str) -> None:
-    """Raises ClusterError if it has tablespaces outside its data directory: a copy would need the same folders."""
-    found = primary.execute("SELECT spcname FROM pg_tablespace WHERE pg_tablespace_location(oid) ^@ '/' ORDER BY 1")
-    if names := ", ".join(name for (name,) in found):
-        reason = f"its primary cannot be copied: a copy on this machine would share its tablespaces ({names})"
+    """Raises ClusterError if it has tablespaces: a copy on this machine would need the same folders."""
+    if names := ", ".join(name for (name,) in primary.execute(_TABLESPACES)):
+        reason = f"its primary cannot be copied: a copy on this machine cannot have its tablespaces ({names})"
         raise ClusterError(reason, node=node, remedy=advice("drop them first"))
 
 
