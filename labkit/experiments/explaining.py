@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from labkit.analysis.statistics.intervals import FEWEST
 from labkit.errors import BadInput, ClusterError
 from labkit.lab import explain as explains
 from labkit.lab.cluster.cluster import Cluster
@@ -37,7 +38,6 @@ MOST = 4
 _CROWD_S, _MOST_SESSIONS = 8.0, 32
 _APART = 0.1
 """Of the logarithm of two arms' throughput: from there on it is worth some seconds to compare the servers' CPU."""
-_FEWEST_ROUNDS = 3  # that give a range
 _LAST_BLOCKS = 6
 Pages = Mapping[str, tuple[int, int]]
 """Node -> pages that it has found in shared_buffers so far, and fetched from outside."""
@@ -126,7 +126,7 @@ def _sessions(run: Run, primary: Node, replica: Node) -> int:
         [each for each in blocks if each.nodes == [primary.name]],
         [each for each in blocks if replica.name in each.nodes],
     ]
-    if min(map(len, sides)) < _FEWEST_ROUNDS:
+    if min(map(len, sides)) < FEWEST:
         return 0
     alone, other = (
         statistics.fmean(math.log(max(each.measured, 1) / each.measured_s) for each in side) for side in sides

@@ -61,10 +61,15 @@ def typical(values: npt.ArrayLike) -> float | None:
     return float(np.exp(np.log(sample).mean()) if (sample > 0).all() else sample.mean())
 
 
+def widening(run: Run) -> float:
+    """How many times as wide the ranges of a run's changes are."""
+    return max((block.widening for block in counted(run)), default=1.0)
+
+
 def of_arms(run: Run, arm: str, against: str, metric: str) -> list[Row]:
     """A row for each workload that both arms of a run measured in the same rounds. `metric`: one of `MEASURES`."""
     rounds, rows = frames.rounds(run), []
-    widened_by = max((block.widening for block in counted(run)), default=1.0)
+    widened_by = widening(run)
     for workload, blocks in rounds.groupby("workload", sort=False):
         before, after = pairs(blocks, arm, against, metric)
         if len(before):

@@ -83,7 +83,7 @@ def ended(run: Run) -> list[str]:
             "rounds": "no more were allowed",
         }
         said.append(f"Measuring ended after {count(event.rounds, 'round')}: {why[event.why]}.")
-    if (factor := max((block.widening for block in counted(run)), default=1.0)) > 1:
+    if (factor := changes.widening(run)) > 1:
         said.append(f"Ranges of changes are {factor:g} times as wide, as rounds that agree by chance end a run sooner.")
     return [" ".join(said)] if said else []
 
