@@ -117,6 +117,7 @@ def test_a_replica_that_is_behind_gets_no_reads_until_it_has_caught_up(served: C
         try:
             write_wal(served.primary(), 1000)
             wait_until(lambda: state().endswith(" behind"), ANSWER_S, "the service to notice")
+            answers_more(statuses)  # a read that was under way there is counted when it ends
             before = metric(client, "labkit_query_seconds_count", node=replica.name)
             answers_more(statuses)
             assert metric(client, "labkit_query_seconds_count", node=replica.name) == before
