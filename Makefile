@@ -39,7 +39,7 @@ help:
 	@echo "make bench    labkit's load generator beside pgbench and other clients, and over HTTP beside wrk, k6 and others"
 	@echo "make sample NAME=failover   record a small run for data/sample; data/README.md lists them"
 	@echo "make release NAME=0.3.0   write down what a release offers, and keep small things that it stored   (COMMIT=HEAD)"
-	@echo "make evidence   record afresh all that README and docs quote: hours; says first what is left, and may be interrupted"
+	@echo "make evidence   record afresh all that README and docs quote: hours; says first what is left, and may be interrupted   (STEPS='envoy matrix': only these)"
 	@echo "make clean    stop the clusters, delete them, .venv and caches; runs in data/runs stay"
 
 report: install
@@ -96,7 +96,7 @@ sample: install-dev
 	$(BIN)/python -m benchmarks.samples $(NAME) $(if $(INSTEAD),--instead $(INSTEAD))
 
 evidence: install-dev
-	$(BIN)/python -m benchmarks.evidence
+	$(BIN)/python -m benchmarks.evidence $(STEPS)
 
 release: install-dev
 	PYTHONPATH=tests $(BIN)/python -m releases.record $(NAME) $(COMMIT)
