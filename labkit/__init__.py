@@ -8,7 +8,8 @@
 
 `open_run("latest")` reads a recorded run, with no server at all, and `compare` takes two. `cluster` gives servers to
 your own tests.
-Names are loaded on first use, so that a load generator's process does not import what only draws.
+
+Names are loaded on first use, so that a load generator's process does not import the plotting libraries.
 """
 
 from labkit import missing as missing  # first: it says what helps where one of the others is not installed

@@ -4,6 +4,7 @@
     ├── BadInput          parameters or arguments: every problem at once, before anything starts
     ├── ClusterError      a server or the machinery around it
     │   ├── Declined      tables that could not be made; the servers are as whole as before
+    │   ├── Refused       a failover that would lose data, or cannot be done; nothing was promoted
     │   ├── WaitTimeout   a condition that did not come true before its deadline
     │   └── ProviderUnavailable   no PostgreSQL binaries, no engine: what to install
     ├── LoadError         the load could not be started or had to be abandoned
@@ -91,7 +92,7 @@ class LabkitError(renamed.Members, Exception):
 
     @staticmethod
     def from_dict(plain: Mapping[str, Any]) -> LabkitError:
-        """The error of these fields. It is a LabkitError, whatever it was: its class says nothing more to a reader."""
+        """The error with these fields: a plain LabkitError, whichever subclass it was."""
         remedies = [Remedy.from_dict(each) for each in plain["remedies"]]
         made = LabkitError(plain["reason"], node=plain["node"], remedy=remedies, log_tail=plain["log_tail"])
         made.exit_code = plain["exit_code"]

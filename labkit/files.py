@@ -1,4 +1,4 @@
-"""Files that are replaced whole, and files that are locks: written once, for everything that labkit keeps on disk."""
+"""Files that are replaced whole, and files that are locks, for everything that labkit keeps on disk."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def new_folder(folder: Path, what: str) -> Iterator[Path]:
 
 
 def tail(file: Path, lines: int) -> str:
-    """The last lines of a log, as far as 400 bytes for each reach; empty if there is no such file."""
+    """The last lines of a log, read from its last `400 * lines` bytes; empty if there is no such file."""
     try:
         with file.open("rb") as opened:
             opened.seek(0, 2)

@@ -20,7 +20,7 @@ class PackageMissing(ModuleNotFoundError):
 
 
 class _Last:
-    """Finds nothing, and says what helps if it was labkit that asked."""
+    """The last finder: it finds no module, and says what helps if the import was labkit's."""
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> None:

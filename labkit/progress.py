@@ -60,7 +60,7 @@ def in_report() -> bool:
 
 @contextlib.contextmanager
 def reporting() -> Iterator[None]:
-    """Meanwhile `in_report` holds."""
+    """`in_report` is true within the with-block."""
     token = _IN_REPORT.set(True)
     try:
         yield
@@ -142,7 +142,7 @@ def _kernel() -> Any:
 
 
 def _typing() -> bool:
-    """Whether this is a kernel at which somebody can type. A widget's message does not say so, but comes from one."""
+    """Whether this is a kernel at which somebody can type. A message from a widget counts as that too."""
     asked = kernel.get_parent() if (kernel := _kernel()) else {}
     return bool(asked.get("content", {}).get("allow_stdin")) or asked.get("msg_type") == "comm_msg"
 

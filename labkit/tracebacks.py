@@ -18,7 +18,7 @@ from labkit.errors import called_at
 
 
 def shorten() -> None:
-    """Do so from now on. Nothing outside of IPython, or where somebody else handles exceptions there."""
+    """Have IPython show these as a sentence from now on. Does nothing outside IPython, or if it has another handler."""
     shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
     if shell is not None and not shell.custom_exceptions:
         shell.set_custom_exc((KeyboardInterrupt, NameError), _show)
@@ -36,7 +36,7 @@ def _show(shell: Any, kind: type[BaseException], error: Any, trace: TracebackTyp
 
 
 def _said(error: BaseException) -> str:
-    """Empty if it has nothing to do with labkit, or is a bug of labkit's."""
+    """The sentence for an error; empty if it has nothing to do with labkit, or is a bug of labkit's."""
     frames = traceback.extract_tb(error.__traceback__)
     within = any(Path(frame.filename).is_relative_to(Path(__file__).parent) for frame in frames)
     if isinstance(error, NameError):

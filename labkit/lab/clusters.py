@@ -1,4 +1,4 @@
-"""The front door: clusters held by hand, with a manager or without."""
+"""`labkit.up` and `labkit.down`: clusters that the user starts and stops, with a manager or without."""
 
 from __future__ import annotations
 
@@ -41,15 +41,17 @@ def up(
 ) -> Cluster:
     """Bring a cluster up, or find it running: one primary `pg1` and its replicas `pg2` ….
 
-    `base_port` 0 takes free ports. `settings` are PostgreSQL settings on top of configs/postgresql/.
+    The servers run until `labkit.down`, also after this process has ended. `provider` says where they come from:
+    embedded (processes on this machine), docker (containers) or attach (those that $LABKIT_ATTACH names). `base_port` 0
+    takes free ports. `settings` are PostgreSQL settings on top of configs/postgresql/.
 
-    `manager` (labkit, patroni, pg_auto_failover, repmgr) has that program watch the cluster and promote; one that is
-    there already is taken over with its rows. `preset` names the manager's timings (default, fastest), `timings` are
-    single ones that differ, in the manager's own units, and `stores` is how many members its store has. A cluster that
-    has a manager keeps it, and all that is not given here stays as it is.
+    `manager` (labkit, patroni, pg_auto_failover, repmgr) has that program watch the cluster and promote; an existing
+    cluster is taken over with its rows. `preset` names the manager's timings (default, fastest), `timings` are single
+    ones that differ, in the manager's own units, and `stores` is how many members its store has. A cluster that has a
+    manager keeps it; these three and `settings` stay as they are unless they are given.
 
-    `makes_tables`: whether there will be tables of labkit's, and `seeds`, whether the users table is one of them;
-    on attached servers, the rights for that are checked.
+    `makes_tables` and `seeds` say which rights are checked on attached servers: those to create labkit's tables, and
+    those to seed the users table.
 
     Raises BadInput, ClusterError, and ProviderUnavailable if this machine cannot run servers, or lacks the manager.
     """
@@ -100,7 +102,7 @@ def up(
 
 
 def _as_it_is(name: str, known: ManagerRecord | None, servers: ClusterState | None) -> ManagedSpec:
-    """What there is of a cluster, as something to ask for; a manager's defaults where it has none."""
+    """The specification of a cluster as it is now; with the default preset if it has no manager."""
     spec = ManagedSpec(name, settings=servers.settings if servers else {}, preset=DEFAULT)
     if known is None:
         return spec
@@ -135,7 +137,7 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
 
 
 def started_by_hand(name: str, provider: ProviderName) -> bool:
-    """Whether servers of a cluster run that no run has undertaken to stop. For who has reserved the cluster."""
+    """Whether servers of a cluster run that no run is going to stop. The caller has reserved the cluster."""
     there = None if noted(provider, name, "run") else providers.provider(provider).find(name)
     return there is not None and any(node.control.running() for node in there.nodes)
 

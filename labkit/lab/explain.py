@@ -121,9 +121,9 @@ def in_turns(
 
 
 def crowded(nodes: Sequence[Node], sessions: int, seconds: float, timeout_s: float) -> list[tuple[float, ...]]:
-    """For each node, by turn: the control's mean time in so many sessions at once. Raises as `in_turns` does.
+    """For each node and turn: the mean time of the control, a fixed query that needs only CPU, in so many sessions.
 
-    One session alone is as quick on two cores as on sixteen.
+    They run at once: one session alone is as quick on two cores as on sixteen. Raises as `in_turns` does.
     """
     until = time.monotonic() + seconds
     with ThreadPoolExecutor(sessions) as threads, contextlib.ExitStack() as stack:
@@ -144,7 +144,7 @@ def crowded(nodes: Sequence[Node], sessions: int, seconds: float, timeout_s: flo
 
 
 def pages_so_far(node: Node) -> tuple[int, int]:
-    """Those that its database has found in shared_buffers, and fetched from outside. Raises ClusterError."""
+    """How many pages its database has found in shared_buffers, and how many it has read. Raises ClusterError."""
     with node.session(user="app") as connection:
         ((hit, read),) = connection.execute(_PAGES)
     return hit, read
@@ -193,7 +193,7 @@ class _Explaining:
 
     @property
     def repeats(self) -> int:
-        """With how many the control takes about as long as the statement.
+        """With how many repeats the control query takes about as long as the statement.
 
         A shorter one would slip between other programs, and hide that they take the CPU from the statement.
         """

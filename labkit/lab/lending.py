@@ -64,8 +64,9 @@ def lent(provider: ProviderName, spec: ClusterSpec, run: str, *, stays: bool, by
 
 
 def _whole(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
-    """A run that did not end well may have left two primaries, a delayed replica, or half a rewind. Whatever it is, a
-    new cluster has none of it; but only labkit's own is replaced."""
+    """A run that did not end well may have left two primaries, a delayed replica, or half a rewind. The cluster is then
+    made anew, but only if it is labkit's own.
+    """
     source, name = providers.provider(provider), spec.name
     if last := noted(provider, name, "unfinished"):
         if noted(provider, name, "own"):

@@ -1,4 +1,4 @@
-"""What this process has running for play. It ends before a measurement, from which it would take the CPU."""
+"""Ends what this process has running for play before a measurement, from which it would take the CPU."""
 
 from __future__ import annotations
 
@@ -13,6 +13,6 @@ def ends(end: Callable[[str], object]) -> None:
 
 
 def make(why: str = "Stopped, so that it does not disturb the measurement.") -> None:
-    """Returns when all of it has ended."""
+    """Make the process quiet: call all that was given to `ends`. Returns when all of it has ended."""
     while _ends:
         _ends.pop()(why)

@@ -31,7 +31,7 @@ from labkit.remedies import advice
 
 TEMPORARY = "tmp-of-"
 _GLANCE_S = 0.2
-"""Who only looks whether a lock is held takes it for a moment."""
+"""A process that only checks whether a lock is held takes it for a moment."""
 _GUARD_S = 300.0
 # A shell costs nothing while it waits. Batch systems send SIGTERM to all that a job has started.
 _GUARD = "trap '' HUP INT TERM; read -r _ || exec \"$@\""

@@ -84,7 +84,7 @@ class CaptureRequest:
     values: int = 100
 
     def servers(self) -> dict[str, str]:
-        """Those to ask, by name; for a log the first is enough. Raises BadInput with every problem of the request."""
+        """The servers to ask, by name; for a log the first is enough. Raises BadInput with every problem."""
         problems = [f"{log} is no file that can be read" for log in self.logs if not _is_readable(log)]
         if len({os.path.realpath(log) for log in self.logs}) < len(self.logs):
             problems.append("a log is named twice; its calls would count twice")

@@ -254,7 +254,7 @@ class ColumnFinder:
 
 
 def changes_old_rows(tree: _Node) -> bool:
-    """Then no pattern or time is guessed: a wrong one could empty the table that other scripts read."""
+    """If so, no pattern or time is guessed: a wrong one could empty the table that other scripts read."""
     return tree.find(exp.Update, exp.Delete, exp.Merge) is not None
 
 

@@ -1,4 +1,4 @@
-"""Which statements belong in a workload, and which of them are plain reads. In doubt a statement is none."""
+"""Which statements belong in a workload, and which of them are plain reads. In doubt, it is no plain read."""
 
 from __future__ import annotations
 

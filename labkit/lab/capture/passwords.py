@@ -1,4 +1,4 @@
-"""Passwords, tokens and keys stay out of the scripts. Only the name of a column or of a function tells them."""
+"""Passwords, tokens and keys stay out of the scripts. They are recognized only by the name of a column or function."""
 
 from __future__ import annotations
 

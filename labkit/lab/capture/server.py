@@ -89,7 +89,7 @@ class KnownRelation:
     is_unlogged: bool
     columns: Mapping[str, KnownColumn]
     definition: str
-    """Of a view."""
+    """The query of a view."""
 
 
 @dataclass(frozen=True)

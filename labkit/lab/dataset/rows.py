@@ -41,7 +41,10 @@ _BIRTHDATES = np.datetime_as_string(np.arange("1940-01-01", "2006-01-01", dtype=
 
 @dataclass(frozen=True)
 class DatasetSpec:
-    """Which rows: how many users, the language of their names, the seed. Raises BadInput."""
+    """The rows that `labkit.seed` puts into the users table: how many, the language of their names, the seed.
+
+    Raises BadInput.
+    """
 
     users: int
     locale: str = "en_US"
@@ -60,12 +63,12 @@ class DatasetSpec:
 
     @property
     def ids(self) -> bytes:
-        """See `ids`."""
+        """The ids of all users in order, 16 bytes each."""
         return ids(self)
 
     @property
     def names(self) -> Names:
-        """See `names`."""
+        """The names of all users."""
         return names(self)
 
     @property
@@ -199,7 +202,7 @@ def _pools(locale: str, seed: int) -> _Pools:
 
 
 def _draw_quickly(fake: Faker) -> None:
-    """Have it draw the same names, but add up the frequencies of a list once: for every name that takes 2 s in all."""
+    """Have Faker draw the same names, but add up the frequencies of a list only once: that saves 2 s."""
     person = fake.provider("faker.providers.person")
     draw, added_up = person.random_element, {}
 

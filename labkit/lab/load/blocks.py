@@ -97,13 +97,13 @@ class Blocks:
     seed: int
     live: LiveView | None
     widened_by: float = field(default=1.0, kw_only=True)
-    """What each block says of ranges over such rounds, so that it holds of a run that is cut off too."""
+    """The factor that widens ranges over rounds that may end early. Each block records it: a run may be cut off."""
 
     def drive(self, planned: Planned[Serves]) -> LoadBlock:
         """Run one block and note it, also when it was interrupted.
 
-        Of a service `timings` says where the time of the compared answers went. Of several scripts `scripts` says
-        which of them each request was. Raises LoadError, LoadInterrupted.
+        For a service, the table `timings` says where the time of the compared answers went. For several scripts, the
+        table `scripts` says which of them each request was. Raises LoadError, LoadInterrupted.
         """
         planned.before()
         run, cell, load, serving, number = self.run, planned.cell, planned.load, planned.serving, len(self.run.blocks)

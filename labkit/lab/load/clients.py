@@ -67,7 +67,7 @@ def pools(spec: LoadSpec, protocol: Protocol, poller: Poller) -> list[NodePool]:
 class AnyHost(Hosts):
     """All hosts in random order, until one serves as it should.
 
-    `passes`: of each pass over the hosts their connection strings; the second is for what the first has not found.
+    `passes`: the connection strings for each pass over the hosts; the second is made if the first finds none.
     """
 
     def __init__(self, passes: Sequence[Sequence[str]], lifetime_s: float) -> None:
@@ -81,7 +81,7 @@ class AnyHost(Hosts):
 
 
 class ThroughBalancer(Hosts):
-    """A balancer: which node a connection was given it asks once, when it is opened."""
+    """A balancer. Each connection asks once, when it is opened, which node it has reached."""
 
     question = b"SHOW port"
     """On one machine each server has its own port."""

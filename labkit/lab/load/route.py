@@ -64,7 +64,7 @@ def chooser(spec: LoadSpec) -> Callable[[Sequence[NodePool]], Pick]:
 
 
 def timed(pack: Callable[..., None], pools: Sequence[NodePool]) -> Callable[..., None]:
-    """`pack` of a recorder, which every answer passes, for a policy that has to know how long those of a node took."""
+    """A recorder's `pack` that also notes each node's latency, for a policy that needs it."""
 
     def pack_and_note(
         buffer: bytearray, at: int, start: int, wait: int, latency: int, rows: int, ended: int, node: int, script: int

@@ -51,7 +51,7 @@ class Client(Protocol):
 
 class ScriptStep(Protocol):
     def take(self, client: Client) -> int:
-        """Do it; gives the number of the next step, and ~number if there is something to wait for before."""
+        """Do it; gives the number of the next step, or ~number if something must be waited for first."""
         ...
 
 

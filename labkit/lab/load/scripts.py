@@ -21,7 +21,7 @@ from labkit.lab.workloads.script.workload import Scripted
 
 
 def statements(workload: Scripted) -> list[First]:
-    """What every connection runs before its first script, and then prepares, which has a name."""
+    """What every connection runs before its first script, then the statements that it prepares, with their names."""
     first: list[First] = [(None, sql.encode()) for sql in workload.first]
     return first + [
         (statement_name(number, i), step.sql.encode(), *step.types)

@@ -45,7 +45,7 @@ _CONNECT_NS = 4_000_000  # and to open one connection, where several shards do s
 
 
 class Stoppable(Protocol):
-    """What a load of any kind is told that runs in the background."""
+    """The spec of any load that runs in the background."""
 
     @property
     def stop_file(self) -> Path | None: ...
@@ -300,13 +300,13 @@ def _end_with_parent() -> None:
 
 
 def _agree() -> None:
-    """What the last one to come does for all."""
+    """Set when all begin; the last worker to reach the barrier does this."""
     assert _start is not None
     _start.value = time.monotonic_ns() + _SOON_NS
 
 
 def _meet() -> int:
-    """Return when every worker has come here, so that each has taken one of as many tasks: when to begin together."""
+    """Wait until every worker has come here, so that none takes two tasks; returns when they are to begin."""
     if _together is None or _start is None:
         time.sleep(0.05)  # workers elsewhere have nothing to meet at
         return 0

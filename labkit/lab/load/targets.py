@@ -1,6 +1,4 @@
-"""The targets of a load, and their connections. Imports next to nothing: the service, which has policies only, does
-too.
-"""
+"""The targets of a load, and their connections. Imports next to nothing, as the service imports it too."""
 
 from __future__ import annotations
 

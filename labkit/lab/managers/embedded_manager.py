@@ -110,8 +110,8 @@ class EmbeddedManager(ABC, Generic[C]):
     def guarded(self, spec: ManagedSpec) -> ManagedSpec:
         """The same, with relays if PostgreSQL is too old for `require_auth`: they lead to no other user's program.
 
-        Its libpq sends the password in clear text to whoever asks for that. A cluster that its manager runs without
-        relays stays as it is. Raises ProviderUnavailable if a program of the manager is missing.
+        A libpq that old sends the password in clear text to whoever asks for it. A cluster that its manager runs
+        without relays stays as it is. Raises ProviderUnavailable if a program of the manager is missing.
         """
         self.check()
         known, recorded = record.read(spec.name), state.read(paths.clusters(), spec.name)

@@ -1,4 +1,4 @@
-"""Whose a port of this machine is. Any user may listen on that of a dead server, and ask its callers for passwords."""
+"""Who listens on a port of this machine. Any user may take a dead server's, and ask its callers for passwords."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from labkit.lab.managers.callers import ask_kernel
 
 
 def is_foreign(address: tuple[str, int], uid: int) -> bool:
-    """Whether another user listens there than that one, or than the lab's own.
+    """Whether the user who listens there is neither `uid` nor the lab's own.
 
     False where the kernel does not tell (sock_diag(7)), as on other systems than Linux.
     """

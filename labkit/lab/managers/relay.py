@@ -47,7 +47,7 @@ _DROP_EVERY_S = 1.0
 
 @dataclass(frozen=True)
 class Door:
-    """An address that a relay listens on, and what it stands in front of: that of kind `primary`, of whoever leads."""
+    """An address that a relay listens on, and its target. A door of kind `primary` leads to whoever is primary."""
 
     owner: str
     kind: Kind

@@ -71,7 +71,7 @@ class Book:
         return self.floor + top, self.last(self.standing & ~self.on[server] & (1 << top) - 1, most)
 
     def audited(self, primary: str, lost: Keys, present: Keys) -> None:
-        """What the one primary lacks is gone. What an earlier audit missed, and it has, is back."""
+        """What the one primary lacks is gone. What an earlier audit found missing is back if it has that."""
         there = self.bits(present)
         self.on[primary] |= there
         self.gone = (self.gone | self.bits(lost)) & ~there

@@ -63,7 +63,7 @@ class Machines:
         return None
 
     def trim_logs(self) -> None:
-        """A copy that cannot follow says so several times a second."""
+        """Empty the logs that have grown large: a copy that cannot follow says so several times a second."""
         for path in (*self.links.folder.glob("*.log"), *self.links.folder.glob("*/*.log")):
             with contextlib.suppress(OSError), path.open("r+b") as file:
                 if path.stat().st_size > _LOG_BYTES:

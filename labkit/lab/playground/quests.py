@@ -224,7 +224,7 @@ GOALS = {
 
 
 class QuestBoard:
-    """Those that are shown, and which of them are done. Under a manager there are no two primaries."""
+    """The quests that are shown, and which are done. That of two primaries is left out under a manager."""
 
     def __init__(self, names: Sequence[str], *, managed: bool) -> None:
         self._names = [name for name in names if not (managed and name == "split")]

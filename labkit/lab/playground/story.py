@@ -85,7 +85,7 @@ def _of_audit(found: Reckoning) -> Phrase:
 
 
 def repair(now: Situation) -> Move:
-    """There is one in every situation, and they end with a whole cluster."""
+    """The next move towards a whole cluster; every situation has one."""
     if now.returning:
         return Move((f"{now.returning} gives up what only it has, and fetches what it has missed.",))
     if now.is_split:

@@ -27,7 +27,7 @@ class Arm(str):
 
     @property
     def least_replicas(self) -> int:
-        """How many replicas there must be. All of them, beside the primary, may be none."""
+        """How many replicas there must be. An arm of the primary and all replicas needs none."""
         if self.more_connections:
             return 2  # as many for a single replica are no more
         if self.replicas == "all":

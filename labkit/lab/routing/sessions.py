@@ -1,6 +1,6 @@
 """Read policies with a memory: where a session reads next, given what it wrote and read before. Imports no server.
 
-It is a token: an LSN that a replica must have replayed before it may answer. PostgreSQL says nothing of the
+The memory is a token: an LSN that a replica must have replayed before it may answer. PostgreSQL says nothing of the
 kind by itself, so the application asks for it and carries it along (a cookie, a header, a column of its session):
 
     after a commit              pg_current_wal_insert_lsn() on the primary, as a statement of its own: asked within the

@@ -1,4 +1,4 @@
-"""Ways to replicas beside a pool for each of them: see who serves, let libpq choose, or a balancer."""
+"""Ways to replicas beside a plain pool for each: pools of watched nodes, the choice of libpq, or a balancer."""
 
 from __future__ import annotations
 

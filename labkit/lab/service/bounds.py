@@ -80,7 +80,7 @@ def bounded(spec: ServiceSpec) -> type[HttpToolsProtocol]:
             super().on_response_complete()
 
         def _give_up_answer(self) -> None:
-            """uvicorn tells the request that came last, and the one before it fails, with a traceback in the log."""
+            """uvicorn tells only the last request that its client is gone: an earlier one would log a traceback."""
             if self._answering is not None:
                 self._answering.disconnected = True
 

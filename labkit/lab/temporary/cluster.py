@@ -68,7 +68,7 @@ class TemporaryCluster(Cluster):
 
     @property
     def admin_url(self) -> Url:
-        """The same for a superuser."""
+        """As `url`, for a superuser."""
         return self._url("admin")
 
     def synchronous(
@@ -266,7 +266,7 @@ class TemporaryCluster(Cluster):
     # --- parts ------------------------------------------------------------------------------------------------------
 
     def remedy(self, verb: Verb, effect: str = "", **arguments: Argument) -> Remedy:
-        """Something that a test can do with this cluster. Commands would find it in use."""
+        """A remedy as a call that a test can make: labkit's commands would find this cluster in use."""
         call = _CALLS.get(verb, "cluster.reset()").format(node=repr(arguments.get("node")))
         return advice(f"`{call}` {effect}".strip())
 

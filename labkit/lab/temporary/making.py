@@ -30,7 +30,7 @@ SETTINGS = {
 """What differs from configs/postgresql/, which is made for measurements."""
 _ANY_ROLE = "host all all samehost scram-sha-256\n"
 passwords: set[str] = set()
-"""Of all temporary clusters of this process: the pytest plugin keeps them out of its reports."""
+"""The passwords of all temporary clusters of this process: the pytest plugin keeps them out of its reports."""
 
 
 @contextlib.contextmanager

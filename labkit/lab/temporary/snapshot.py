@@ -80,7 +80,7 @@ class Snapshots:
         return next(reversed(self._kept.values()), None)
 
     def take(self, folders: Sequence[Path], owner: Account) -> None:
-        """Raises OSError, and the earlier ones stay."""
+        """Take a snapshot for the current `taker`. Raises OSError; the earlier ones then stay."""
         self._folder.mkdir(mode=0o700, exist_ok=True)
         place = self._folder / uuid.uuid4().hex
         try:

@@ -35,7 +35,7 @@ class OwnStepsCluster(ManagedCluster):
         """The same nodes, for the steps themselves: by hand they are refused."""
 
     def check_owned(self, verb: str) -> None:
-        """Never refused: these are the steps that its watcher takes, and one takes them at a time."""
+        """Never refused: the watcher takes the same steps, and only one process at a time may take them."""
 
     def start_watcher(self) -> None:
         """Start the watcher; no error if it runs. Raises ClusterError."""

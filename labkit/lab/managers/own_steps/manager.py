@@ -18,7 +18,7 @@ from labkit.lab.system import binaries
 
 
 class OwnStepsManager(EmbeddedManager[OwnStepsCluster]):
-    """It changes nothing of the servers that would have to be undone: an `up` that has failed goes on with the next."""
+    """It changes nothing on the servers that would have to be undone: after a failed `up`, the next one goes on."""
 
     declared = LABKIT
 

@@ -189,7 +189,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         self._settled(give_up)
 
     def _settled(self, give_up: float) -> str:
-        """Which node is primary, once it has done all that the monitor told it; before, that takes no more orders."""
+        """Which node is primary, once it has done all that the monitor told it; until then that takes no orders."""
 
         def settled() -> str | None:
             rows = self.monitor.nodes()

@@ -40,8 +40,9 @@ class RepmgrCluster(ManagedCluster):
         self.programs, self._interval_s = programs, interval_s
 
     def members(self) -> list[Member]:
-        """The nodes as `repmgr cluster show` has them on the node with the most WAL. An old primary has a role of that
-        name.
+        """The nodes as `repmgr cluster show` has them on the node with the most WAL.
+
+        An old primary has the role `old primary`.
         """
         return shown(self.programs[self._best().name].tell("cluster", "show", accepted=(0, SAYS_TROUBLE)))
 

@@ -77,7 +77,7 @@ class Backend:
 
 @dataclass(frozen=True)
 class Frontend:
-    """An endpoint for clients. `asks`: the path that the health check of a node answers with 200 if it is led to."""
+    """An endpoint for clients. `asks`: the path of its health check; it leads to nodes that answer with 200."""
 
     name: str
     port: int

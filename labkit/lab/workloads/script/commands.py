@@ -174,7 +174,7 @@ class Script:
 
     @property
     def sleeps_s(self) -> float:
-        """How long a run of it sleeps at least, as far as that is written there; or a branch of it, if that is more."""
+        """The sum of its constant sleeps outside branches, or the longest constant sleep if that is more."""
         rests = {
             i: double(step.time.value) * step.unit_s
             for i, step in enumerate(self.steps)

@@ -105,7 +105,7 @@ def _strict(function: Callable[..., Value], arguments: Sequence[Expression], mad
 
 
 def _and(made: Sequence[Evaluated]) -> Evaluated:
-    """The second side is not looked at if the first decides, and that does so if it is NULL too."""
+    """The second side is not evaluated if the first is false or NULL."""
     first, second = made
 
     def both(variables: Variables) -> Value:

@@ -154,7 +154,7 @@ def _replaced(step: Statement, connection: sql.Connection) -> list[str]:
 
 
 def _by_hand(connection: sql.Connection) -> dict[_Part, str]:
-    """What no setup that has ended made, each in words."""
+    """The objects that no finished setup has made, each in words."""
     return {(classid, objid, column): words for classid, objid, column, words in connection.execute(_BY_HAND)}
 
 

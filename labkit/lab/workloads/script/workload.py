@@ -50,8 +50,7 @@ class Scripted:
 
     @property
     def named_apart(self) -> str:
-        """The scripts where those that read and those that write do not share one stream: a weight counts only among
-        several of a kind."""
+        """The scripts' names where reads and writes are chosen apart: with a weight only among several of a kind."""
         kinds = self.writing or (False,) * len(self.scripts)
         return ",".join(
             f"{script.name}@{weight}" if kinds.count(kind) > 1 else script.name
