@@ -187,13 +187,13 @@ EXERCISES = (
             difficulty="easy",
             minutes=2,
             hint="Here a script sees at once that the primary is gone. What is left is to choose a replica, to "
-            "promote it, and for the writers to connect again.",
+            "promote it, and to have the other one follow it, because commits wait for a replica.",
             explanation="An outage is a sum: the time to notice the failure, to choose and promote a replica, and for "
             "the writers to find it. Here it is short, because a killed server refuses connections at once and the "
             "replica has little WAL left to replay. In production the first part is usually the largest, since a "
             "manager waits for seconds to be sure that a silent primary is dead.",
-            solution="Add up the steps: almost nothing to notice, some tens of milliseconds to choose and promote, "
-            "and as many to reconnect. Predict about 150 ms; a busy machine takes longer.",
+            solution="Predict the outage that the lesson's run measured on your machine: the steps are the same. "
+            "docs/failover.md, under 'Where the outage goes', has the time of each.",
         ),
     ),
     RunExercise(

@@ -164,8 +164,8 @@ EXERCISES = (
     RunExercise(
         name="change-one-thing",
         lesson="16_compare_runs.ipynb",
-        task="Show that one parameter makes a difference. Run read-scaling three times, change one parameter, run it "
-        "three times again, and name both sides, each with its runs separated by commas.",
+        task="Show that one parameter makes a difference. Run read-scaling three times with a change and three times "
+        "without, in turns. Then name both sides, each with its runs separated by commas.",
         experiment="read-scaling",
         check=_one_change,
         answer=("RUNS_A", "RUNS_B"),
@@ -180,8 +180,8 @@ EXERCISES = (
             "three runs with it and three without.",
             explanation="Two runs differ even when nothing was changed, so one run on each side cannot tell a change "
             "from noise. Several runs on each side show how large the noise is, and the interval of the difference "
-            "takes it into account. With exactly one parameter changed there is one suspect, and taking the sides in "
-            "turns keeps a slow quarter of an hour from becoming a second.",
+            "takes it into account. With exactly one parameter changed there is one suspect, and if the sides take "
+            "turns, a slow quarter of an hour affects both.",
             solution="Make six runs in turns: without a change, with connections=2, without, with, without, with. "
             "Name the first, third and fifth as side A, and the others as side B.",
         ),

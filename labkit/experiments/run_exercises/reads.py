@@ -92,7 +92,7 @@ EXERCISES = (
     ),
     RunExercise(
         name="find-the-queue",
-        task="More users ask than there are connections. On the primary alone, for how many percent of its time "
+        task="More users ask than there are connections. On the primary alone, for what percentage of its time "
         "does a request wait for a connection? If the run has several queries, the first counts.",
         experiment="read-scaling",
         check=figure(

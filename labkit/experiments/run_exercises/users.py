@@ -151,8 +151,9 @@ EXERCISES = (
             "commits wait until every replica has replayed them.",
             solution="Name every policy that does not rule the anomaly out. primary-only rules out all five. "
             "sticky-replica rules out older than before, reply without original, and opposite orders. token-wait and "
-            "token-skip rule out a missed own write. remote-apply, with all replicas waited for, rules out both kinds "
-            "of missed write. The others promise nothing.",
+            "token-skip rule out a missed own write; older than before and reply without original only while no read "
+            "falls back to the primary. remote-apply, with all replicas waited for, rules out both kinds of missed "
+            "write. The others promise nothing.",
         ),
     ),
     RunExercise(
