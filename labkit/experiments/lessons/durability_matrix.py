@@ -69,7 +69,7 @@ LESSON = Lesson(
         "modes": "for whom a commit waits: async, FIRST 1, ANY 1, ANY 2",
         "levels": "on: it waits for a replica's disk; local: for the primary's only",
         "faults": "how the primary dies; explained below",
-        "kills": "trials of each combination, some five seconds each",
+        "kills": "trials of each combination, a few seconds each",
     },
     questions=(
         Question("Which commits lose confirmed rows?", _losers, choices=(_NONE, _UNWAITED, _ALSO_WAITED)),
