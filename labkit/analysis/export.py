@@ -181,7 +181,7 @@ def _has_arms(run: Run) -> bool:
 def export(run: Run, name: str, path: Path | None = None) -> Path:
     """Write a run in the format of that name, to derived/ unless told otherwise; gives the path.
 
-    Raises BadInput if a run of this experiment does not hold what the format tells.
+    Raises BadInput if a run of this experiment has nothing to write in that format.
     """
     suffix, write = FORMATS[name]
     if name == "trials" and run.experiment not in _TRIALS:

@@ -45,7 +45,7 @@ def instead(what: str, why: str) -> Words:
 
 
 def whole(value: float | None) -> str:
-    """No decimals, thousands apart; a dash for what is unknown."""
+    """No decimals, with commas between thousands; a dash for what is unknown."""
     return UNKNOWN if value is None or math.isnan(value) else f"{value:,.0f}"
 
 
@@ -55,7 +55,7 @@ def cores(value: float | None) -> str:
 
 
 def percent(share: float, *, signed: bool = True) -> str:
-    """A share as percent with one decimal, whatever its size, thousands apart: 0.031 is +3.1 %, 1.5792 is +157.9 %."""
+    """A share as percent with one decimal, with commas between thousands: 0.031 is +3.1 %, 1.5792 is +157.9 %."""
     if math.isnan(share):
         return UNKNOWN
     shown = round(100 * share, 1) + 0.0  # without the sign of a negative zero

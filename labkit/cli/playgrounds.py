@@ -11,7 +11,7 @@ from labkit.playing.plan import MANAGERS, PlaygroundPlan
 
 
 def _switches(command: Callable[..., None]) -> Callable[..., None]:
-    """Not as choices of click, which would tell one mistake at a time."""
+    """An option for each switch. They are not click's choices, which would report one mistake at a time."""
     before = ""
     options = []
     for switch in SWITCHES:

@@ -23,7 +23,7 @@ from labkit.run.store import Run, open_run
 
 
 def _report() -> Any:
-    """What draws pages is loaded late: wrong names are refused before."""
+    """The module that draws pages. It is loaded late, so that a wrong name is refused at once."""
     from labkit.analysis.report import report
 
     return report

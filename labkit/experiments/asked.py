@@ -27,7 +27,7 @@ _HEADLINE = ["workload", "arm", "requests_per_s", "p99_ms"]
 
 
 def answer(run: Run) -> Answer:
-    """What a run found. Without a finished block, or without a table that the answer rests on: that, and why."""
+    """What a run found. If no block was finished, or a table that it needs is missing, the answer says so, and why."""
     try:
         return catalogue.answer(run)
     except RunDamaged:
@@ -108,7 +108,7 @@ def _reported(run: Run) -> pd.DataFrame:
 
 
 def _figures(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
-    """Where a table is not kept that they rest on: a warning, and the medians of what run.json holds of its blocks."""
+    """The figures. If a table that they need is not kept, it warns and gives medians of the blocks in run.json."""
     if evidence.nothing_finished(run):
         return pd.DataFrame(columns=_HEADLINE)
     try:

@@ -33,10 +33,10 @@ def run(
         run = labkit.run("failover", mode="ANY 1")
         assert run.passed, run.problem
 
-    The experiments and their parameters are those of the command `labkit run`. In place of the name it takes what
-    `from_notebook` returns. With `run_id` nothing is driven: the recorded run is returned. `quick=True` is
-    the short version. `executor` is where the load generators run, if they can be spread: docs/more_load.md.
-    `label` names the run, and `note` is kept with it. `expect` are thresholds: RunError is raised if one is broken.
+    The experiments and their parameters are those of the command `labkit run`. `name` may also be what `from_notebook`
+    returns. With `run_id` nothing is driven: the recorded run is returned. `quick=True` is the short version.
+    `executor` is where the load generators run, if they can be spread: docs/more_load.md. `label` names the run, and
+    `note` is kept with it. `expect` takes thresholds: RunError is raised if one is broken.
 
     Raises BadInput with all that is wrong before anything starts, and another LabkitError if the run cannot be driven
     to its end. A run that ends but does not pass is returned, unless `fail_if` is given here: see `verdicts`.

@@ -133,7 +133,7 @@ def shown(run: Run) -> dict[str, Any]:
 
 
 def changed(run: Run) -> dict[str, Scalar]:
-    """The parameters of a run that have not their defaults. One that labkit no longer has is left out."""
+    """The parameters of a run that differ from their defaults. One that labkit no longer has is left out."""
     usual = {} if run.experiment == IMPORTED else defaults(run.experiment)
     given = {name: value for name, value in run.parameters.items() if name in usual and name != "run_id"}
     # labkit records no command. One in a run.json is somebody else's, and the line that repeats a run gets pasted.
@@ -142,7 +142,7 @@ def changed(run: Run) -> dict[str, Scalar]:
 
 
 def defaults(name: str) -> dict[str, Scalar]:
-    """The parameters of an experiment, with what they are unless they are set."""
+    """The parameters of an experiment, with their defaults."""
     return {row["name"]: row["default"] for row in experiment(name).parameters.table()}
 
 
@@ -157,10 +157,11 @@ def command(run: Run) -> str:
 def report(run: Run, judged: Decisions | None = None) -> Path:
     """Draw a recorded run with the original notebook of its experiment, as one HTML page; returns the page's path.
 
-    A notebook shows the path as a link. The verdicts `judged` stand at the top of the page.
-    The page lies in the run's `derived/`, beside the executed notebook. Raises LabkitError, as the notebook does, and
-    RunUnreadable if no block was finished; where that is because a part is damaged, or missing of a run that was cut
-    off, the error says what is missing, the run's summary says that all is unknown, and an older page is removed.
+    A notebook shows the path as a link. The verdicts `judged` stand at the top of the page. The page lies in the run's
+    `derived/`, beside the executed notebook.
+
+    Raises LabkitError, as the notebook does, and RunUnreadable if no block was finished. If a part of the run is
+    damaged or missing, the error names it, the run's summary says that all is unknown, and an older page is removed.
     """
     # Only here: the lists of experiments do without it.
     from labkit.analysis.report import report as pages

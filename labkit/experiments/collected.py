@@ -35,7 +35,7 @@ class LinkedPath(type(Path())):  # type: ignore[misc]  # before Python 3.12, Pat
 
 
 def figures(run: Run, answer: Answer, changed: Mapping[str, Scalar]) -> dict[str, Any]:
-    """What a notebook holds of a run beside its picture. `changed`: the parameters that have not their defaults."""
+    """What a notebook holds of a run beside its picture. `changed`: the parameters that differ from their defaults."""
     return {
         "run": run.id,
         "experiment": run.experiment,
@@ -64,10 +64,10 @@ def collect(folder: str | Path) -> pd.DataFrame:
 
     notebook, run, experiment: str. valid, disturbed: bool, None if not known. problem: str, why the run is not valid,
     or why the notebook did not end; a notebook without figures has one row, which says why. label, measure, unit: str,
-    what was measured. value, low, high: float, with its 95 % range. Where two sides are compared, `value` is that `of`
-    one and `before` that of the side it is compared `against`; the range is then that of their ratio less one: change,
-    change_low, change_high. Then a column for each parameter that some notebook set. Raises BadInput if there is no
-    notebook.
+    what was measured. value, low, high: float, with its 95 % range. Where two sides are compared, `value` belongs to
+    the side named in `of`, and `before` to that in `against`. The range is then that of value ÷ before − 1: change,
+    change_low, change_high. Last comes a column for each parameter that some notebook set. Raises BadInput if there is
+    no notebook.
     """
     root = Path(folder)
     found = {

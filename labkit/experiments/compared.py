@@ -53,16 +53,16 @@ def compare(before: Given | Sequence[Given], after: Given | Sequence[Given]) -> 
     warning names the arms that a run lacks. A sweep has a row for each step, and the column vus.
 
     workload, arm: str. before, after: float, in the metric's unit; of several runs their geometric mean, or their mean
-    if one is 0. difference: after less before. relative: float, after ÷ before − 1. relative_low, relative_high: its
+    if one is 0. difference: after − before. relative: float, after ÷ before − 1. relative_low, relative_high: its
     limits. unit: str, what they rest on; n: int, how many of these the smaller side has.
 
     With three runs a side the unit is "run", and the limits are a 95 % interval. With fewer it is "round", which is a
-    round or a trial, and a warning says that the limits leave out the noise between runs. No change is ruled out with
-    fewer than three units, by the rounds of a disturbed run, or for a figure that is 0: the limits are -1 and inf, and
-    an assertion on them fails.
+    round or a trial, and a warning says that the limits leave out the noise between runs. The limits are -1 and inf, so
+    that an assertion on them fails, where a side has fewer than three units, the units are rounds and a run was
+    disturbed, or a figure is 0.
 
-    Raises BadInput for runs of different experiments, with nothing in common, incomplete or not valid. A run that lost
-    rows is compared even if it is not valid, but rules nothing out.
+    Raises BadInput if the runs are of different experiments, have nothing in common, are incomplete or are not valid. A
+    run that lost rows is compared even if it is not valid; the limits are then -1 and inf.
     """
     sides = [as_runs(before), as_runs(after)]
     _check(*sides)

@@ -31,7 +31,7 @@ class Experiment:
     """Those that a list of runs shows."""
     blocks: type[Block] = LoadBlock
     drive: str = ""
-    """The function of drive.py that makes a run, unless it is called as the folder is."""
+    """The function of drive.py that makes a run, unless it has the folder's name."""
 
     @property
     def name(self) -> str:
@@ -55,7 +55,7 @@ class Experiment:
 
 
 class Imports:
-    """What is asked of an Experiment to read its runs, for those that labkit did not drive: see the folder imported."""
+    """Stands in for an Experiment where labkit reads a run that it did not drive: see imported/."""
 
     question = "What do these requests show?"
     key_parameters = ("tool",)

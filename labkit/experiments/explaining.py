@@ -30,14 +30,14 @@ if TYPE_CHECKING:
     from labkit.analysis.answers.explained import Explanation
 
 SECONDS = 4.0
-"""For the turns of all statements of a run."""
+"""The time for explaining all statements of a run."""
 OVERTIME_S = 30.0
-"""More for all of them, where they are too slow for a range in that time."""
+"""Extra time for all of them, if they are too slow to give a range in `SECONDS`."""
 MOST = 4
-"""Statements of a run that are explained."""
+"""The most statements of a run that are explained."""
 _CROWD_S, _MOST_SESSIONS = 8.0, 32
 _APART = 0.1
-"""Of the logarithm of two arms' throughput: from there on it is worth some seconds to compare the servers' CPU."""
+"""If the logarithms of two arms' throughput differ by more, comparing the servers' CPU is worth some seconds."""
 _LAST_BLOCKS = 6
 Pages = Mapping[str, tuple[int, int]]
 """Node -> pages that it has found in shared_buffers so far, and fetched from outside."""
@@ -49,9 +49,10 @@ def explain(cluster: Cluster | str, statement: str, *, seconds: float = 5.0, tim
         found = labkit.explain(cluster, "SELECT count(*) FROM orders WHERE region = 3")
         print(found.cause, found.ratio)
 
-    In the place of a cluster it takes connection strings as LABKIT_ATTACH does; these may lead through a pool.
-    It is run on the primary and on the first replica, in turns, 60 times or for about `seconds`: as the application's
-    user, in read-only transactions that are rolled back. Raises BadInput, also for what a server refuses, ClusterError.
+    `cluster` may also be connection strings, written as in LABKIT_ATTACH; they may lead through a pool. The statement
+    is run on the primary and on the first replica, in turns, 60 times or for about `seconds`: as the application's
+    user, in read-only transactions that are rolled back. Raises BadInput, also for a statement that a server refuses,
+    and ClusterError.
     """
     from labkit.analysis.answers.explained import explanation
 
@@ -79,7 +80,7 @@ def explain(cluster: Cluster | str, statement: str, *, seconds: float = 5.0, tim
 
 
 def pages_so_far(nodes: Iterable[Node]) -> Pages:
-    """Of those that answer."""
+    """The pages that each node has found and fetched so far; one that does not answer is left out."""
     found = {}
     for node in nodes:
         with contextlib.suppress(ClusterError):
@@ -164,9 +165,9 @@ def note_statements(
 
 
 def _statements(load: Scripted, primary: Node, timeout_s: float) -> Iterator[tuple[str, explains.SentStatement, float]]:
-    """With one choice of values and their scripts' shares of the load, the commonest first.
+    """The statements to explain, each with one choice of values and its script's share of the load, commonest first.
 
-    After one that sets something they would run otherwise.
+    Those that follow a statement that sets something are left out: by themselves they would run differently.
     """
     writing = load.writing or (False,) * len(load.scripts)
     by_weight = sorted(zip(load.weights, load.scripts, writing, strict=True), key=lambda each: -each[0])

@@ -307,7 +307,7 @@ def too_few_connections(asked: int, shared_out: Mapping[Arm, tuple[int, int]], g
 
 
 def too_many_processes(processes: int, **shared: int) -> list[str]:
-    """`shared`: what the load generators share out among themselves, by parameter; 0 is not asked for."""
+    """Parameters in `shared` whose value is too small to share out among the load generators; 0 is ignored."""
     return [
         f"processes: {processes} load generators cannot share {name}: {limit}; use at most {limit}"
         for name, limit in shared.items()

@@ -53,7 +53,7 @@ def prepared(
 ) -> tuple[Scripted | None, Mapping[Arm, Serving]]:
     """The scripts as a workload, once their tables are there and servers take every statement; and who serves them.
 
-    None if the load is one of labkit's own. Whoever asks servers of others is told how much that will be.
+    None if the load is one of labkit's own. On servers of others it first says how much load they will get.
 
     Raises BadInput with everything that a server refuses, and if all scripts write where replicas are to serve.
     """

@@ -88,8 +88,9 @@ class Parameters(BaseModel):
     def from_notebook(cls, namespace: Mapping[str, Any]) -> Self:
         """The parameters as a notebook's cells have set them; pass `globals()`.
 
-        A misspelt name is an error, in the parameter cell and in the cell that papermill injects. So is what papermill
-        sets and a recorded run ignores; the parameter cell always sets everything, and gets a warning.
+        A misspelt name is an error, in the parameter cell and in the cell that papermill injects. A recorded run
+        ignores other parameters: one that papermill sets is then an error, and one that was edited in the parameter
+        cell gets a warning.
         """
         if (checked := cls.checked_before()) is not None:
             return checked
@@ -108,7 +109,7 @@ class Parameters(BaseModel):
         return checked if isinstance(checked := _CHECKED.get(), cls) else None
 
     def warn_of_ignored(self, names: Set[str], injected: Set[str]) -> None:
-        """Where a cell names a recorded run: of those among `names` that were edited, and are not as it had them."""
+        """If a cell names a recorded run, warn of each of `names` that was edited and differs from that run's."""
         if any(getattr(self, name, "") for name in _NAMES_A_RUN if name not in injected):
             edited = self.as_dict().items() - cells.as_they_come()
             for problem in _ignored(self, {name for name, _ in edited} & names):
@@ -116,7 +117,7 @@ class Parameters(BaseModel):
 
     @contextlib.contextmanager
     def in_notebooks(self) -> Iterator[None]:
-        """Meanwhile `from_notebook` gives these in this thread, and parses nothing. `fail_if` is left to the caller."""
+        """Within the with-block `from_notebook` gives these in this thread. `fail_if` is left to the caller."""
         token = _CHECKED.set(self.model_copy(update={"fail_if": "never"}))
         try:
             yield
@@ -128,7 +129,7 @@ class Parameters(BaseModel):
         return []
 
     def outlook(self) -> str:
-        """What `labkit run` announces, where the time that the defaults take says nothing."""
+        """What `labkit run` announces in place of the usual duration, where that would mislead; mostly empty."""
         return ""
 
     def adapted(self) -> list[str]:
@@ -139,8 +140,10 @@ class Parameters(BaseModel):
         ]
 
     def fitting(self) -> Iterator[Fit]:
-        """What would go with the other parameters where a parameter does not. It counts only in place of a default,
-        also one that a notebook spells out, and does so at once: what is yielded later sees it."""
+        """For each parameter that does not go with the others, a value that does, and why.
+
+        It replaces only a default, also one that a notebook spells out. It applies at once: later ones see it.
+        """
         return iter(())
 
     def model_post_init(self, _context: object, /) -> None:
@@ -163,8 +166,10 @@ class Parameters(BaseModel):
         return self.model_dump()
 
     def replace(self, **changes: Any) -> Self:
-        """A validated copy, in which defaults adapt again. A recorded run that it names already is compared with the
-        changes alone."""
+        """A validated copy with these changes, in which defaults adapt again.
+
+        If it names a recorded run already, only the changes are checked against that run.
+        """
         changes = {name: default for name, (default, _) in self._gave_way.items()} | changes
         unrecorded = {name: value for name, value in vars(self).items() if name in ("fail_if", *from_caller.NAMES)}
         values = self.as_dict() | unrecorded | changes

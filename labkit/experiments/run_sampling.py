@@ -1,7 +1,7 @@
 """What is sampled while a run is driven.
 
-sampled(…)      samples, and who follows whom before and after
-accounted(…)    without them: who used this machine's CPU, and no more
+sampled(…)      servers, host and load generators, and who follows whom before and after
+accounted(…)    only who used this machine's CPU
 """
 
 from __future__ import annotations

@@ -174,7 +174,10 @@ def cut_off(name: str, experiment: str) -> Run:
 def fresh_clusters(
     p: OnServers, resumed: Run | None = None
 ) -> contextlib.AbstractContextManager[tuple[Run, Callable[[int], Cluster]]]:
-    """`made_clusters` of the provider, or copies of one; what recreates it takes how many replicas it is to have."""
+    """As `made_clusters`, with the provider's clusters; embedded ones are copies of one.
+
+    `recreate` takes the number of replicas.
+    """
     if p.provider == EMBEDDED.name:
         copies = Copies(f"{p.cluster}-spare")
         return made_clusters(p, copies.up, resumed, [copies.spare])

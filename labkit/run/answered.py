@@ -49,9 +49,9 @@ class Answered:
     def report(self, path: str | Path | None = None) -> Path:
         """Write its report as one HTML page, and return its path.
 
-        Without a `path` the page lies in the run's directory. If that cannot be written, or is a sample of an installed
-        labkit, it lies in `reports/` of the data folder. Raises RunUnreadable if nothing was measured, and BadInput if
-        the page cannot be written.
+        Without a `path` the page is written into the run's directory. If that is read-only, or the run is a sample of
+        an installed labkit, the page goes into `reports/` of the data folder. Raises RunUnreadable if nothing was
+        measured, and BadInput if the page cannot be written.
         """
         return cast(Path, _experiments("asked").report(self, path))
 
@@ -75,9 +75,9 @@ class Answered:
     def per_second(self) -> pd.DataFrame:
         """`requests()` second by second, one row per workload, arm and second. A long read load has longer spans.
 
-        workload, arm: str. round: int. second: float, the middle of the span. requests_per_s: float, right answers
-        that came in it. Of the requests that were due in it: errors_per_minute, p50_ms, p90_ms, p99_ms: float; NaN
-        where none was answered rightly. A read load has more columns, see `frames.per_second`.
+        workload, arm: str. round: int. second: float, the middle of the span. requests_per_s: float, right answers that
+        came in it. errors_per_minute, p50_ms, p90_ms, p99_ms: float, of the requests that were due in it; the latencies
+        are NaN where none got a right answer. A read load has more columns, see `frames.per_second`.
         """
         return cast("pd.DataFrame", _experiments("asked").per_second(self))
 

@@ -44,7 +44,7 @@ def _experiment(run: Path) -> object:
 
 
 def size_bytes(run: Path) -> int:
-    """Of all that deleting it frees."""
+    """The bytes that deleting a run frees."""
     return sum(file.lstat().st_size for file in run.rglob("*"))
 
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class EventLog:
-    """The events of a run. `record` is what the run has noted, `events` of it how far they went at the last block."""
+    """The events of a run. `record.events` says how far the file had grown when the last block was noted."""
 
     def __init__(self, file: Path, record: RunRecord[Any]) -> None:
         self._file, self._record = file, record

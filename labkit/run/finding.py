@@ -43,8 +43,11 @@ def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -
 
 
 def exactly(name: Given, experiment: str | None = None) -> Run:
-    """A run for a verdict, where no other may stand in: neither one whose id holds the name by chance, nor for `latest`
-    a sample or a run before one that crashed. Raises RunNotFound, RunUnreadable."""
+    """The run of exactly that name, for a verdict.
+
+    An id that holds the name by chance does not count. `latest` is never a sample, nor a run before one that crashed.
+    Raises RunNotFound, RunUnreadable.
+    """
     if isinstance(name, Run):
         return name
     is_latest = str(name).rpartition("/")[2] == layout.LATEST

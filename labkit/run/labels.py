@@ -39,7 +39,7 @@ def problems(label: object, note: object = "") -> list[str]:
 
 
 def _is_taken(label: str) -> bool:
-    """A label comes before other names, so it would hide the run that lists call so."""
+    """Whether it is the name of a run already. Labels are looked up first, so it would hide that run."""
     last = label.rpartition("/")[2]
     if label == PREVIOUS or last == layout.LATEST:
         return True
@@ -49,7 +49,7 @@ def _is_taken(label: str) -> bool:
 
 
 def ignored(parameters: Mapping[str, object], label: str, note: str) -> list[str]:
-    """That they would be lost, where the parameters name a run that is there already."""
+    """The problems of a label or a note that would be ignored, because the parameters name a recorded run."""
     by = [name for name in ("run_id", "resume") if parameters.get(name)]
     named = [name for name, text in (("label", label), ("note", note)) if text]
     return [f"{name}: it would be ignored, as {each} names a recorded run" for name in named for each in by]
@@ -57,7 +57,7 @@ def ignored(parameters: Mapping[str, object], label: str, note: str) -> list[str
 
 @contextlib.contextmanager
 def given(label: str = "", note: str = "") -> Iterator[None]:
-    """Meanwhile the runs that this thread creates have this label and note. Raises BadInput."""
+    """Within the with-block, the runs that this thread creates have this label and note. Raises BadInput."""
     if wrong := problems(label, note):
         raise BadInput(wrong)
     outer_label, outer_note = _GIVEN.get()  # `labkit run` names a run that a notebook makes

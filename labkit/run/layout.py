@@ -44,7 +44,7 @@ def of_block(block: int, view: View | None = None) -> str:
 
 
 def beginning(block: int | str | None, view: View | None = None) -> str:
-    """How the names of a block's files begin; without a block, of all files. The beginning itself will do as well."""
+    """The prefix of a block's file names; empty without a block. A text is taken to be the prefix itself."""
     return "" if block is None else block if isinstance(block, str) else of_block(block, view)
 
 
@@ -78,7 +78,7 @@ def shard(path: Path, number: int) -> Path:
 
 
 def is_shard(part: Path, of: Path) -> bool:
-    """Whether a part is what one of several load generators wrote, which were to write `of` together."""
+    """Whether a part is one load generator's `shard` of the part `of`."""
     of_load = of.parent.name in ("ops", "timings", "scripts")
     return part.parent == of.parent and of_load and part.stem.removeprefix(f"{of.stem}-").isdecimal()
 

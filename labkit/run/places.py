@@ -1,4 +1,4 @@
-"""Paths as a run keeps them: it is handed on, and should not tell of the machine's folders or of its user."""
+"""Paths as a run keeps them: it is handed on, and should not reveal the machine's folders or its user."""
 
 from __future__ import annotations
 

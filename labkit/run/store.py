@@ -58,7 +58,8 @@ E = TypeVar("E", bound=Event)
 class Run(Answered, renamed.Members):
     """One run of any experiment: ask it for `answer`, `passed`, `table()`, `requests()`, `per_second()` or `report()`.
 
-    `record` holds what run.json does; `update`, `note_block` and `mark` change both. `tables` is what is bulky.
+    `record` is the content of run.json; `update`, `note_block` and `mark` change it, in the file too. `tables` reads
+    the raw tables.
     """
 
     def __init__(self, path: Path, record: RunRecord[Any]) -> None:
@@ -92,7 +93,7 @@ class Run(Answered, renamed.Members):
         return dict(self.record.parameters)
 
     def parameter(self, name: str, kind: type[P]) -> P:
-        """One of the parameters, of the type that it must have. Raises RunUnreadable if run.json has none of that."""
+        """One of the parameters. Raises RunUnreadable if it is missing, or not of the type `kind`."""
         return reading.parameter(self.path / layout.RECORD, self.record, name, kind)
 
     @property
@@ -165,7 +166,7 @@ class Run(Answered, renamed.Members):
         logged.status(self.record)
 
     def _seal(self) -> None:
-        """Take the digests of what is whole by now: between two loads, as it reads that."""
+        """Take the digests of the files that are whole by now. That reads them, so it is done between two loads."""
         with self._alone:
             if self.record.digests is not None:
                 self.record.digests = self.tables.sealed()
@@ -189,7 +190,7 @@ class Run(Answered, renamed.Members):
 
     @property
     def state(self) -> State:
-        """What has become of it: without an end it is running as long as a process drives it, else it was cut off."""
+        """What has become of it. A run that has not ended is running while a process drives it, else cut off."""
         if self.status == "complete" or self.status == "failed":
             return self.status
         return "running" if files.is_locked(self.path / layout.DRIVEN) else "cut off"
@@ -239,10 +240,11 @@ class Run(Answered, renamed.Members):
     ) -> pd.DataFrame:
         """The figures of its report, a row per workload and arm: requests_per_s, p99_ms and the experiment's own.
 
-        vus: float, the users of a read load; a sweep has a row for each. passed: bool, `passed` for that row.
+        vus: float, the users of a read load; a sweep has a row for each number of users. passed: bool, whether that row
+        passed. It warns if the run has no figures.
 
-        With a name it is a raw table as data/README.md describes it, warm-up included, or one block's part of it; text
-        columns are categories. Raises RunUnreadable.
+        Given the name of a `table`, it returns that raw table as data/README.md describes it, warm-up included; with
+        `block`, only that block's rows. Text columns are categories. Raises RunUnreadable.
         """
         if table is None:
             return self._figures()[list(columns)] if columns else self._figures()
@@ -382,8 +384,8 @@ def read_run(path: Path) -> Run:
 def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
     """A recorded run: by label, id, a unique part of it, its directory, `latest` or `<experiment>/latest`.
 
-    Looks among the runs first, then among the samples that come with labkit. With an `experiment`, `latest` is that of
-    it, and runs of it are named where there is no such run. Raises RunNotFound, RunUnreadable.
+    Looks among the runs first, then among the samples that come with labkit. With an `experiment`, `latest` is its
+    newest run, and the error for an unknown name lists its runs. Raises RunNotFound, RunUnreadable.
     """
     own, samples = RunStore(paths.runs()), RunStore(paths.sample_runs())
     for store in (own, samples):
@@ -394,5 +396,5 @@ def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
 
 
 def runs() -> list[Path]:
-    """The directories of all runs, oldest first."""
+    """The directories of your own runs, oldest first. The samples that come with labkit are not among them."""
     return list(RunStore(paths.runs()).paths())

@@ -1,4 +1,4 @@
-"""Rows of paired rounds, and what their ranges allow to say of a gain."""
+"""Rows of paired rounds, and what their ranges show of a gain."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from labkit.run.store import Run
 from labkit.units import count, named
 
 MOST_ROWS = 6
-"""Of an answer."""
+"""The most rows that an answer has."""
 TOO_WIDE = 0.3
 """A range that holds both no change and a gain of this share tells too little for "no gain shown"."""
 MEASURES: dict[str, tuple[str, Better]] = {

@@ -220,7 +220,7 @@ def _held_up(primary: Executions, replica: Executions) -> str:
 
 
 def _plans(primary: Executions, replica: Executions) -> str:
-    """Where they part."""
+    """Where the two plans differ."""
     pairs = itertools.zip_longest(primary.plan, replica.plan, fillvalue="nothing")
     one, other = next(pair for pair in pairs if pair[0] != pair[1])
     return f"{primary.node} has {one.strip()} where {replica.node} has {other.strip()}"

@@ -102,7 +102,7 @@ def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
 
 
 def with_verdict(found: Answer, judged: Decisions, a: Side, b: Side) -> Answer:
-    """The answer above thresholds. Where they tell and it cannot, it says their verdict and what that assumes."""
+    """The answer to show with thresholds. If it cannot tell and they can, it gives their verdict and its assumption."""
     broken = [row for row in judged.rows if row.verdict == "broken"]
     all_held = judged.passed and all(row.verdict == "held" for row in judged.rows)
     if found.short != "cannot tell" or not (broken or all_held):

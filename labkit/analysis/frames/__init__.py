@@ -1,4 +1,4 @@
-"""Frames: a recorded run as tidy tables, one function a table, pure functions of the run.
+"""Frames: a recorded run as tidy tables. Each is a pure function of the run.
 
 Latencies are milliseconds, percentiles interpolate linearly (numpy's default, k6's too) over pooled requests and are
 never averages of percentiles. A request counts if it was due inside the measured part of its block, that is after the
@@ -6,23 +6,23 @@ warm-up, whenever it ended; requests per second are the right answers that came 
 answered rightly; the others are counted as errors.
 
     headline(run)      one row per workload and arm: requests, rate, latency percentiles, errors
-    errors(run)        what went wrong, by SQLSTATE
     rounds(run)        the same for every block: what paired comparisons need
     blocks(run)        one row per block, with what was asked for
-    scripts(run)       the same for each script of a load of several
+    scripts(run)       rate, latency and errors of each script of a load of several
+    errors(run)        what went wrong, by SQLSTATE
     per_second(run)    one row per second of measured time
     ecdf(run)          the distribution of latencies
     resources(run)     what the samples say, counters as rates
+    not_measured(run)  what the samples cannot say, and why
     disk_space(run)    what the servers occupied, first and last
-    not_measured(run)  what they cannot say, and why
     utilisation(run)   how busy servers, load generator, lab, other programs and connections were
     host_cpu(run)      who used the machine's CPU in each block
-    disturbances(run)  that other programs took CPU from the measurement, if they did
-    disturbed_blocks   in which blocks
-    unaccounted(run)   that it is not known whether they did, if it is not
-    uneven_speed(run)  that the machine was faster in some rounds than in others, if it was
+    disturbances(run)  a sentence if other programs took CPU from the measurement
+    disturbed_blocks   the numbers of the blocks in which they did
+    unaccounted(run)   a sentence if it is not known whether they did
+    uneven_speed(run)  a sentence if the machine was faster in some rounds than in others
     littles_law(run)   whether users, throughput and latency fit together
-    piled_up(run)      where answers did not keep up with a rate, and the others waited longer and longer
+    piled_up(run)      where answers did not keep up with a rate, and requests waited longer and longer
     validity(run)      what makes the measurement worthless, if anything
     reference()        the original report's figures in the shape of headline
 """

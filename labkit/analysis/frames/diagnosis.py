@@ -27,7 +27,7 @@ _LONGER = 1.25  # times: what waits in a queue that grows
 
 
 def utilisation(run: Run) -> pd.DataFrame:
-    """One row per workload and arm: how busy everything was. What limited it is for interventions to say.
+    """One row per workload and arm: how busy everything was. What limited throughput is for `bottleneck` to say.
 
     workload, arm: str. In cores of the machine that drove the run: generator_cores: float, all load generators.
     <node>_cores: float, each server. lab_cores, kernel_cores, others_cores, idle_cores, stolen_cores: float, see
@@ -99,10 +99,11 @@ def _wait_share(blocks: list[MeasuredBlock]) -> float:
 def littles_law(run: Run) -> pd.DataFrame:
     """One row per closed workload and arm: throughput × mean time of a request = users.
 
-    workload, arm: str. vus: float, virtual users. answers_per_s: float, right and wrong. mean_s: float, mean latency
-    of both, seconds, and the time that a user thinks. in_flight: float, their product. deviation_percent: float, of
-    in_flight from vus. ok: bool, within 5 %, or what few answers scatter by. An open workload has no users, so it has
-    no row. J. D. C. Little, "A Proof for the Queuing Formula L = λW", Operations Research 9 (1961).
+    workload, arm: str. vus: float, virtual users. answers_per_s: float, right and wrong. mean_s: float, their mean
+    latency plus the time that a user thinks. in_flight: float, answers_per_s × mean_s. deviation_percent: float, of
+    in_flight from vus. ok: bool, whether that is within 5 %; with few answers, within two standard errors. An open
+    workload has no users, so it has no row. J. D. C. Little, "A Proof for the Queuing Formula L = λW", Operations
+    Research 9 (1961).
 
     Each side is found in its own way, so that requests that were lost or timed wrongly show: the users are those that
     the load had, and the time is the whole latency of what was asked for in the measured part.
@@ -158,8 +159,10 @@ def piled_up(run: Run) -> pd.DataFrame:
 
 
 def _slows_down(block: MeasuredBlock) -> bool:
-    """Whether right answers to what was due in the last third of a block, or of one that was cut off came there, took
-    clearly longer than those of the first third."""
+    """Whether right answers took clearly longer in the last third of a block than in the first.
+
+    A request belongs to the third in which it was due; in a block that was cut off, to that in which it was answered.
+    """
     spans = block.spans(block.measured_s / 3, 3, asked=not block.facts.interrupted)
     mean_ms = {third: float(rows.latency_ms[rows.ok].mean()) for third, rows in spans if rows.ok.any()}
     return {0, 2} <= mean_ms.keys() and mean_ms[2] > _LONGER * mean_ms[0]

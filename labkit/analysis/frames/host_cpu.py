@@ -16,7 +16,7 @@ from labkit.run.store import Run
 from labkit.units import count
 
 STEADY = 0.8
-"""A share of a processor's highest speed in rounds of the same kind: a slower round may change a conclusion."""
+"""A round in which a processor had less than this share of its highest speed may change a conclusion."""
 _PARTS = ("cores", "generator", "lab", "kernel", "others", "idle", "stolen")
 
 
@@ -71,8 +71,7 @@ def account_of(run: Run, blocks: Iterable[LoadBlock]) -> HostCpu | None:
 
 
 def disturbances(run: Run) -> list[str]:
-    """What a reader has to know first: that other programs took CPU while figures were measured. Empty if none did,
-    or if that is not known."""
+    """A sentence saying that other programs took CPU from the measurement; empty if none did, or if that is unknown."""
     if (found := shared(run)) is None:
         return []
     blocks, every, mean = found

@@ -15,9 +15,9 @@ _STEP = 1.0  # percent
 def percentiles(reports: Sequence[Reported], percents: Sequence[float]) -> list[float]:
     """Percentiles of the right answers of all reports pooled, ms; NaN for what does not follow from them.
 
-    One report has what it lists. Several are pooled if each lists a percentile for every percent at least: from them
-    follows how many of its answers took at most so long, between two by linear interpolation, and the sum over all
-    reports is turned round.
+    A single report gives the percentiles that it lists. Several are pooled if each lists a percentile for every percent
+    at least. Linear interpolation then gives how many answers of each took at most a given time, and the sum of these
+    curves is inverted.
     """
     answered = [each for each in reports if each.percentiles_ms]
     if not answered:

@@ -23,13 +23,13 @@ def headline(run: Run) -> pd.DataFrame:
     """One row per workload and arm, over all rounds pooled.
 
     workload, arm: str. measured_s: float, seconds. requests: int, those that were due in the measured part, whenever
-    they ended. requests_per_s: float, right answers a second; a user's request that was under way only partly in it
-    counts for that part. mean_ms, p50_ms, p90_ms, p95_ms, p99_ms, max_ms: float, latency of right answers from the
-    moment the user wanted to ask, waiting for a connection included; NaN if there was none. errors: int, answers that
-    were refused, wrong or unknown, and requests that were dropped.
-    service_p50_ms, service_p99_ms: float, latency without waiting for a connection: all that a closed loop with as
-    many users as connections would see. dropped: int, requests of an open workload that were never sent.
-    offered_per_s: float, the rate at which an open workload asked; NaN for a closed one.
+    they ended. requests_per_s: float, right answers a second; in a closed workload, a request that lies only partly in
+    the measured part counts by that share. mean_ms, p50_ms, p90_ms, p95_ms, p99_ms, max_ms: float, latency of right
+    answers from the moment the user wanted to ask, waiting for a connection included; NaN if there was none. errors:
+    int, answers that were refused, wrong or unknown, and requests that were dropped. service_p50_ms, service_p99_ms:
+    float, latency without waiting for a connection: all that a closed loop with as many users as connections would see.
+    dropped: int, requests of an open workload that were never sent. offered_per_s: float, the rate at which an open
+    workload asked; NaN for a closed one.
     """
     return pd.DataFrame([{"workload": w, "arm": a, **figures(blocks)} for w, a, blocks in groups(run)])
 
@@ -119,16 +119,16 @@ def errors(run: Run) -> pd.DataFrame:
 
 
 def per_second(run: Run) -> pd.DataFrame:
-    """One row per second of measured time, the rounds of an arm joined end to end; 600 at most, of longer spans then.
+    """One row per second of measured time, the rounds of an arm joined end to end.
 
-    A block is cut into equal bins as near to that length as they can be, so that no bin is a remainder and none spans
-    two rounds. A block whose load generator only summed up its requests has none.
+    Beyond ten minutes the bins are longer, so that a workload has about 600 on each arm. A block is cut into equal bins
+    as near to that length as they can be, so that no bin is a remainder and none spans two rounds. A block whose load
+    generator only summed up its requests has none.
 
-    workload, arm: str. round: int. second: float, the middle of the bin on the arm's own time axis.
-    requests_per_s: float, right answers that came. Of what was due: errors_per_minute: float. p50_ms, p90_ms, p99_ms:
-    float, latency.
-    wait_p50_ms, wait_p99_ms: float, waiting for a connection. service_p50_ms, service_p99_ms: float, latency
-    without that wait. NaN where a bin has no right answer.
+    workload, arm: str. round: int. second: float, the middle of the bin on the arm's own time axis. requests_per_s:
+    float, right answers that came in the bin. The other columns are of the requests that were due in it.
+    errors_per_minute: float. p50_ms, p90_ms, p99_ms: float, latency. wait_p50_ms, wait_p99_ms: float, waiting for a
+    connection. service_p50_ms, service_p99_ms: float, latency without that wait. NaN where a bin has no right answer.
     """
     rows = []
     for workload, arm, blocks in groups(run):

@@ -45,9 +45,9 @@ def resources(run: Run) -> pd.DataFrame:
     cpu_percent_of_limit is percent of what a server may use; lag_bytes, lag_s, memory_bytes, read_bytes_per_s …
     value: float. What was not measured has no rows.
 
-    A rate is made of two neighbouring samples of one block, never of two blocks. A counter that fell (the server
-    was restarted) gives no rate for that interval. Of an arm that took more than ten minutes one sample in every
-    600th part of that time is taken.
+    A rate is made of two neighbouring samples of one block, never of two blocks. A counter that fell (the server was
+    restarted) gives no rate for that interval. An arm that took more than ten minutes is cut into 600 spans, and one
+    sample of each is kept.
     """
     blocks = counted(run)
     if not run.has("samples") or not blocks:

@@ -25,10 +25,9 @@ def latency_parts(run: Run) -> pd.DataFrame:
     """One row per block on a service: the mean latency of its requests, and of each part of it, in ms.
 
     workload, arm, phase: str. block, round: int. requests: int, and latency_ms: float, the mean of all of them, in the
-    measured part.
-    wait_ms … way_out_ms: float, means of the requests of which the service says where their time went; timed: int, how
-    many these are. added_up: float, the parts together as a share of latency_ms: 1 but for the chance of who was timed.
-    A block without such requests has no row.
+    measured part. wait_ms … way_out_ms: float, means of the requests of which the service says where their time went;
+    timed: int, how many these are. added_up: float, the parts together as a share of latency_ms: near 1, as the timed
+    requests are a sample. A block without such requests has no row.
     """
     rows = []
     for block in measured(run):

@@ -20,7 +20,7 @@ _QUANTILES = {"p50_ms": ("p50", "-"), "p90_ms": ("p90", "--"), "p99_ms": ("p99",
 
 
 _MOST_MARKED = 400
-"""Of more points a line shows none: they would run together, and are most of what a page weighs."""
+"""A line with more points has no markers: they would run together, and make up most of a page's size."""
 
 
 def _over_time(frame: Any, ax: Axes, column: str, label: str | None = None, **style: Any) -> None:

@@ -1,6 +1,6 @@
 """A notebook that drives servers. Its executed copy has papermill's notes: the parameters, and how each cell went.
 
-papermill itself is not asked: with its kernels and clouds it takes as long to import as a page takes to draw.
+papermill itself is not used: with its kernels and clouds it takes as long to import as a page takes to draw.
 """
 
 from __future__ import annotations

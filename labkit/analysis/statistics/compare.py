@@ -183,9 +183,9 @@ def _before(side: Side) -> Run:
 def runs(a: Side, b: Side, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     """The runs b against the runs a, for each workload and arm that all have; columns as in `arms`.
 
-    `against` is "run A". A run is one value, whatever its rounds: they share the same noise, and what one run has
-    in common with no other is part of the noise between runs. n: int, the runs of the smaller side; with fewer than
-    three a side no difference can be shown. The intervals are those of `intervals.ratio`.
+    `against` is "run A". A run is one value, however many rounds it has: they share the noise of that run. n: int, the
+    runs of the smaller side; with fewer than three a side no difference can be shown. The intervals are those of
+    `intervals.ratio`.
     """
     blocks = [_by_arm(side) for side in (a, b)]
     rows = [
@@ -234,7 +234,7 @@ def disturbances(a: Side, b: Side) -> list[str]:
 
 _NO_CONDITION = ("run_id", "cluster", "keep_cluster")
 _BEFORE_THEY_WERE = {"within_percent": 0.0, "time_limit_s": 0.0}
-"""Parameters as they were in runs that do not have them yet."""
+"""The values that parameters had in effect in runs from before they existed."""
 
 
 def _asked(run: Run, name: str) -> object:

@@ -107,8 +107,8 @@ def median(values: npt.ArrayLike) -> Limits:
     """Medians along the last axis with their intervals, which take no shape of the noise for granted; limits are NaN
     where values are too few (fewer than six).
 
-    The limits are values themselves, as far from the ends as a coin that is thrown once for each of them allows:
-    W. J. Conover, "Practical Nonparametric Statistics" (1999), section 3.2.
+    The limits are values themselves, whose ranks follow from the binomial distribution: W. J. Conover, "Practical
+    Nonparametric Statistics" (1999), section 3.2.
     """
     sample = np.sort(np.asarray(values, dtype=np.float64), axis=-1)
     n = sample.shape[-1]
@@ -133,13 +133,13 @@ def ratios_to_first(values: npt.ArrayLike, *, at_once: bool = True) -> Limits:
     """Every other condition ÷ the first, measured once in each round: (…, rounds, conditions); NaN: not measured.
 
     Geometric means with intervals, (…, conditions − 1) of each, which hold all at once in 95 % of the cases; without
-    `at_once` each by itself, which will do for what takes every one of them to be said. A logarithm is taken to be its
+    `at_once` each by itself, which is enough for a claim that needs all of them to hold. A logarithm is taken to be its
     round's level, its condition's, and noise of one size in all conditions (randomised blocks: R. A. Fisher, "The
     Design of Experiments", 1935), fitted by least squares. All blocks together give the size of the noise, so that few
     rounds give (rounds − 1) · (conditions − 1) degrees of freedom for Student's t, whose 5 % the ratios share: O. J.
-    Dunn, "Multiple comparisons among means", Journal of the American Statistical Association
-    56 (1961). NaN where a value is not above zero; limits also for a condition that fewer than `FEWEST` rounds measured
-    beside the first, or where nothing scatters. What was not measured must be the same along the leading axes.
+    Dunn, "Multiple comparisons among means", Journal of the American Statistical Association 56 (1961). NaN where a
+    value is not above zero; limits also for a condition that fewer than `FEWEST` rounds measured beside the first, or
+    where nothing scatters. What was not measured must be the same along the leading axes.
     """
     table = np.asarray(values, dtype=np.float64)
     measured = np.asarray(~np.isnan(table).all(axis=tuple(range(table.ndim - 2))))

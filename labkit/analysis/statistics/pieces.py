@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 PIECES = 6
 SLICES = 4
-"""Of each piece."""
+"""The slices of each piece."""
 _MOST = 0.97  # at 1 a recording never forgets, and no range would be wide enough
 _CAUTION = 0.5  # standard errors that are added to a correlation: few slices often show less than there is
 

@@ -18,7 +18,7 @@ from labkit.run.store import Run
 def ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Throughput as a multiple of the primary alone, one bar per arm with its 95 % interval; requests/s above it.
 
-    No bar where fewer than three rounds give no interval.
+    With fewer than three rounds there is no interval, and no bar.
 
     `frame`: rows of `speedup` of one workload.
     """

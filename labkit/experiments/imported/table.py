@@ -59,7 +59,7 @@ def from_requests(
 
         run = labkit.from_requests(frame, time="sent", latency="took", unit="ms", side="version")
 
-    The first six arguments name columns. One that is called as its argument is found by itself.
+    The first six arguments name columns. A column that has the name of its argument need not be given.
 
     Args:
         time: when a request began, or ended if `time_is` says so: dates, timedeltas, Unix times, or numbers whose

@@ -75,8 +75,9 @@ class CommandedTrial:
         return {"LABKIT_TRIAL": str(self._seen.block), **about("LABKIT_OLD_PRIMARY", self._seen.old)}
 
     def _let_it_last(self, tail: ledger.LedgerTail) -> None:
-        """For `watch_s` if that is given. Else until the fault has shown, and writers have since been left in peace
-        for `after_s`; or for `outage_s`, if they are not. Raises ClusterError if it does not show."""
+        """For `watch_s` if that is given. Else until the fault has shown, and writers have since had no trouble for
+        `after_s`; or for `outage_s`, if the trouble goes on. Raises ClusterError if it does not show.
+        """
         seen, p = self._seen, self._p
         if p.watch_s:
             seen.go_on(p.watch_s)

@@ -38,7 +38,7 @@ Recreate = Callable[[TrialKind, str], ManagedCluster]
 def managed_failover(parameters: ManagedFailover) -> Run:
     """Try every cell `trials` times, each on a whole cluster of its manager; in rounds over all cells.
 
-    What is not installed is left out by name. Interrupted, it keeps every finished trial, and `resume` goes on behind
+    What is not installed is left out by name. Interrupted, it keeps every finished trial, and `resume` continues after
     the last. Raises LabkitError.
     """
     p = parameters

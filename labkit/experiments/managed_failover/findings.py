@@ -112,12 +112,13 @@ def _times(group: pd.DataFrame, managers: dict[tuple[str, str], Watched]) -> dic
 def arms(run: Run) -> pd.DataFrame:
     """One row per manager and preset, in the order of the plan: how long its outages are, and what that costs.
 
-    manager, arm: str. fault, mode, level: of the cell with the longest median outage among those that left the old
-    primary unable to serve and that every manager and preset was tried with; timed, rto_p50_ms, rto_low_ms,
-    rto_high_ms: its; empty, 0 and NaN without one. Numbers of trials: watched_over and false_failovers, of faults that
-    left it able to serve; judged and losing, where commits waited for no replica; judged_waiting and losing_waiting,
-    where they did, and failovers_waiting, those of them with a failover. net_p50_ms, net_low_ms, net_high_ms: of that
-    same cell, which is chosen by them. Only faults that all managers were tried with count for false_failovers.
+    manager, arm: str. fault, mode, level, timed, rto_p50_ms, rto_low_ms, rto_high_ms, net_p50_ms, net_low_ms,
+    net_high_ms: those of its worst cell; empty, 0 and NaN without one. That is the cell with the longest net_p50_ms
+    among those that left the old primary unable to serve, and that every manager and preset was tried with.
+
+    Numbers of trials: watched_over and false_failovers, of faults that left it able to serve; judged and losing, where
+    commits waited for no replica; judged_waiting and losing_waiting, where they did, and failovers_waiting, those of
+    them with a failover. Only faults that all managers were tried with count for false_failovers.
     """
     groups = [group for _, group in cells(run).groupby(["manager", "preset"], sort=False)]
     common = set.intersection(*(_tried(group[group["fatal"]]) for group in groups))

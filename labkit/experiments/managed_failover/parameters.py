@@ -167,7 +167,7 @@ class ManagedFailover(OnServers):
 
     @property
     def watched_s(self) -> float:
-        """How long a fault lasts that the primary survives, or servers of others are watched."""
+        """How long a fault lasts if the primary survives it; with manager=external, how long servers are watched."""
         return self.watch_s or (_BY_OTHERS_S if EXTERNAL in self.manager else _WATCHED_S)
 
     def drawn(self, number: int, cell: TrialKind) -> tuple[float, int]:

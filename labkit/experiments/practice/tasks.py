@@ -20,7 +20,7 @@ Task: TypeAlias = "Exercise | RunExercise"
 
 @cache
 def every() -> Mapping[str, Task]:
-    """By name; lesson by lesson, the easier one first, unless its lesson has just answered it."""
+    """By name, lesson by lesson, the easier one first. Those that their lesson has just answered come last in it."""
     from labkit.experiments.run_exercises import RUN_EXERCISES  # with pandas
 
     def place(task: Task) -> tuple[str, bool, int, int]:

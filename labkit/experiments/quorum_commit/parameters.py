@@ -42,7 +42,7 @@ class QuorumCommit(OnACluster):
 
     @property
     def arms(self) -> list[Replication]:
-        """Every mode at its levels: with no replica to wait for, only those differ that ask the primary alone."""
+        """Each mode at the levels that matter for it: async at the local ones, the others at the remote ones."""
         return [
             mode.at(level)
             for mode in self.modes

@@ -64,7 +64,10 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
 def _explain(
     reads: ReadLoad, cluster: Cluster, p: ReadScaling, pages: tuple[explaining.Pages, explaining.Pages]
 ) -> None:
-    """Where scripts went to a replica. Servers of others are spared it with the short rounds, and keep a given rate."""
+    """Run EXPLAIN on the primary and a replica, if scripts went to one.
+
+    On servers of others it keeps to a given `rate`, and `interventions_s=0` turns it off.
+    """
     run, owns = reads.run, DECLARED[p.provider].owns
     primary, *_ = (cluster.node(node.name) for node in run.record.nodes if node.role == "primary")
     replicas = {node.name: node for who in reads.serving.values() for node in who.nodes if node.name != primary.name}

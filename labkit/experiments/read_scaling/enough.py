@@ -19,7 +19,7 @@ from labkit.run.store import Run
 from labkit.units import count
 
 FIRST_ANSWER_S = 55.0
-"""Of the run, which begins after its command: that has then taken less than a minute."""
+"""The first answer comes by then on the run's clock: within a minute of the command's start."""
 Rates = tuple[list[float], list[float]]
 """Requests per second in each round: of the arm that is compared with, and of the other."""
 
@@ -29,7 +29,8 @@ def until_enough(
 ) -> Iterator[Sequence[Planned[Serves]]]:
     """The plan round by round, as far as it is needed; each is driven before the next is asked for.
 
-    Only one answer is said on the way. After it only the width is: who sees every range stops at one that pleases.
+    Only one answer is shown on the way, and otherwise only the width of the range: a user who saw every range could
+    stop at one that pleases.
     """
     run, began_s = reads.run, _now_s(reads.run)
     rates: dict[str, Rates] = {name: ([], []) for name in reads.loads}
@@ -89,7 +90,7 @@ def _per_s(run: Run, block: LoadBlock) -> float:
 
 
 def widening(p: ReadScaling) -> float:
-    """Of the ranges of such a run. The clock alone does not look at the rounds, and costs nothing."""
+    """How many times as wide the run's ranges are. A time limit does not depend on the results, and widens none."""
     return stopping.WIDER if p.within_percent else 1.0
 
 

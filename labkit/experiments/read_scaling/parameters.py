@@ -1,4 +1,4 @@
-"""Parameters of the experiments about reading from replicas, and about replication itself."""
+"""Parameters of read-scaling."""
 
 from __future__ import annotations
 
@@ -100,10 +100,10 @@ class ReadScaling(InProcesses, SeveralWorkloads, InRounds, Paired):
 
     @property
     def measured(self) -> tuple[Arm, ...]:
-        """The arms.
+        """The arms that are measured.
 
-        More connections are no default for a single replica, which has no more than the primary alone, on servers of
-        others, which need theirs, and where there cannot be as many.
+        By default the arm with more connections is left out in three cases: with a single replica, where it would have
+        no more than the primary alone; on servers of others, which need theirs; and where max_connections is too low.
         """
         most = self.connections * self.replicas + SPARE_CONNECTIONS
         spared = self.replicas == 1 or not DECLARED[self.provider].owns or most > max_connections()

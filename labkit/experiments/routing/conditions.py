@@ -21,7 +21,7 @@ _CATCHUP_S = 60.0
 
 @contextlib.contextmanager
 def condition(name: Condition, cluster: Cluster, node: Node, max_lag_bytes: int) -> Iterator[None]:
-    """The node, a replica, is so for as long as the with-block. Raises ClusterError."""
+    """Keep a replica in that condition within the with-block. Raises ClusterError."""
     if name == "slowed":
         with slowed(node):
             yield

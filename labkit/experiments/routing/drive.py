@@ -60,7 +60,7 @@ def routing(parameters: Routing) -> Run:
 def _failovers(
     reads: ReadLoad, cluster: Cluster, routes: Sequence[ReadRoute], what: Trouble, pids: list[int], p: Routing
 ) -> None:
-    """All trials of one kind. Some balancers are told once who is a replica, and each failover changes that."""
+    """All trials of one kind, each on routes opened anew: some balancers learn only once who is a replica."""
     for number in range(p.trials):
         with opened(reads.run, cluster, routes, p, p.pool, pids) as ways:
             trial(reads, routes, ways, what, number, p)

@@ -68,7 +68,7 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], ways: Routes, p
 def _round(
     reads: ReadLoad, load: Workload, state: Condition, served: Mapping[ReadRoute, Serves], r: int, p: Routing
 ) -> list[Planned[Serves]]:
-    """One round of a load, back in every other one; numbered behind those that there are, repeated ones among them."""
+    """One round of a load, in the order of `in_round`. Its number follows all so far, repeated rounds included."""
     name = labelled(load.name, state)
     number = 1 + max((block.round for block in _blocks(reads, name)), default=-1)
     return [

@@ -20,7 +20,7 @@ from labkit.units import count
 _RATE = "requests_per_s"
 _SIDES = (arm_words(PRIMARY), arm_words(REPLICAS))
 _IDLE = 0.2
-"""Of the connections: with fewer idle ones, there may be too few."""
+"""If less than this share of the connections is idle, there may be too few."""
 _PARTS: dict[service.Part, tuple[str, Tone]] = {
     "way_in": ("on its way to the service", "grey"),
     "handler": ("in the HTTP framework", "purple"),

@@ -36,7 +36,7 @@ from labkit.run.store import Run
 
 _DOING = "asking through the service and past it, in turns"
 _STEP_WARMUP_S = 0.5
-"""At most, of a pool size or a policy: they are compared with each other, and all are as short."""
+"""The longest warm-up of a pool size or a policy: they are compared only with each other."""
 
 
 def through_a_service(parameters: ThroughAService, executor: Executor | None = None) -> Run:
@@ -170,7 +170,7 @@ class _Services:
     def plan(
         self, load: Workload, asked: Mapping[str, _Service | Serving], rounds: int, block_s: float, phase: str = ""
     ) -> Iterator[Planned[_Service | Serving]]:
-        """Rounds of a load on all of these, by the names of their arms; back in every other round."""
+        """Rounds of a load on all of these, by the names of their arms; reversed in every other round."""
         for r in range(rounds):
             for arm, who in in_round(r, asked.items()):
                 cell = Cell(workload=load.name, arm=arm, round=r, phase=phase)

@@ -16,7 +16,7 @@ from labkit.run.store import Run
 _PARTS = dict(zip(attribution.PARTS.values(), (GREY, PURPLE, ORANGE, BLUE, SKY), strict=True))
 _PROCESSES = {"servers": BLUE, "service": VERMILLION, "load generator": GREEN}
 _LABELLED = 0.1
-"""Of the longest bar: a shorter part has no room for its words."""
+"""A part shorter than this share of the longest bar has no room for its words."""
 
 Bar = tuple[str, Mapping[str, tuple[float, str]]]
 """A bar's label, and of each of its parts the length and what is written on it."""

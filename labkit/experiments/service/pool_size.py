@@ -22,7 +22,7 @@ from labkit.run.store import Run
 WORTH = 0.10
 """More connections are worth having if they give more throughput by this share."""
 HALF = 0.5
-"""Of the highest throughput: a load that a team would call normal, for which waits are computed."""
+"""Waits are computed for this share of the highest throughput, a load that a team would call normal."""
 
 
 @dataclass(frozen=True)

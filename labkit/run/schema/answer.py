@@ -8,7 +8,7 @@ from labkit.run.schema.base import Record
 
 Better = Literal["more", "less"]
 MOST_SHORT = 80
-"""Characters of an answer in a list."""
+"""The most characters that an answer has in a list."""
 
 
 class Row(Record):
@@ -27,7 +27,7 @@ class Row(Record):
 
     @property
     def shows(self) -> Literal["better", "worse", "nothing"]:
-        """What its range allows us to say about the change."""
+        """What its range shows of the change."""
         if self.before is None or self.low is None or self.high is None or not self.better:
             return "nothing"
         if self.low <= 0 <= self.high:
@@ -52,7 +52,12 @@ class Next(Record):
 
 
 class Answer(Record):
-    """What a run found, in no more words than its ranges allow."""
+    """What a run found. It claims no more than its 95 % ranges show.
+
+    `says` answers the `question` in one sentence, `adds` may be a second one, and `short` is the answer in a few words.
+    `rows` are the figures behind it. `doubts` are reasons to trust it less, the heaviest first. `problems` say why the
+    run is not valid; a valid run has none. `next` holds further questions with their answers.
+    """
 
     question: str
     says: str  # the answer, in one short sentence

@@ -152,7 +152,7 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
         return True
 
     def came(self, start_ns: Any, latency_ns: Any) -> Any:
-        """Of some requests, arrays of ns, those whose answer came in the measured part."""
+        """Which requests were answered in the measured part. Both arguments are arrays of ns."""
         done_ns = start_ns + latency_ns
         return (done_ns >= self.warm_until_ns) & (done_ns < self.to_ns)
 
@@ -172,8 +172,8 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
     def asked_for(self, start_ns: Any, latency_ns: Any) -> Any:
         """Those that were due in the measured part, whenever they ended: latencies and errors are of these.
 
-        What ended in it would leave out the slowest, as their answers come later, and few of those due before it are
-        there yet. Of a block that was cut off those count that had ended by then: the others were given up.
+        Counting the requests that ended in it would leave out the slowest, whose answers come later. In a block that
+        was cut off, only those count that had ended by then: the others were given up.
         """
         due = (start_ns >= self.warm_until_ns) & (start_ns < self.to_ns)
         return due & self.came(start_ns, latency_ns) if self.interrupted else due

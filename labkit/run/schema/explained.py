@@ -5,13 +5,13 @@ from __future__ import annotations
 from labkit.run.schema.base import Record
 
 CONTROL_ROWS = 20_000
-"""Of the control: a statement that counts so many rows and reads no table, so that its time is that of the CPU."""
+"""The control statement counts this many rows and reads no table, so its time shows the speed of the CPU."""
 FEWEST_TURNS = 6
-"""That give a range."""
+"""The fewest turns that give a range."""
 
 
 class Executions(Record):
-    """The times are by turn; pages are medians. It holds no value of a parameter or a row."""
+    """A statement's executions on one server: a time per turn, pages as medians. No value of a parameter or row."""
 
     node: str
     plan: tuple[str, ...]  # its nodes from the top down, each indented by its depth

@@ -17,7 +17,7 @@ class PhaseReached(Record):
 
 
 class Watched(Record):
-    """A manager with one of its presets, as a run was to try it, as the manager declares it.
+    """A manager and preset that a run was to try, with what the manager declares about itself.
 
     `promises`: fault -> the shortest and the longest outage in seconds that `source` gives for these timings;
     `phases`: fault -> phase -> the same for the time from the fault to the end of that phase. Empty where nobody says.
