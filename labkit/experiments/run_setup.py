@@ -22,7 +22,7 @@ from labkit.experiments.refusals import check_unmanaged
 from labkit.experiments.room import check_allowance
 from labkit.experiments.server_parameters import OnACluster, OnServers
 from labkit.lab import environment, folders, lending, providers, quiet
-from labkit.lab.cluster import synchronize
+from labkit.lab.cluster import logins, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.lab.providers.declared import EMBEDDED
@@ -224,6 +224,7 @@ def made_clusters(
                     keep_logs(run, cluster, "" if name == p.cluster else f"{name}-")
 
 
+@logins.shared()
 def _note_cluster(run: Run, p: OnServers, cluster: Cluster) -> None:
     run.update(
         provider=p.provider,

@@ -87,6 +87,7 @@ class FailoverDrill:
         from labkit.experiments.failover.trial import TrialSteps
         from labkit.experiments.run_sampling import sampled
         from labkit.experiments.run_setup import held, replication_restored
+        from labkit.lab.cluster import logins
         from labkit.lab.load.shards import Generators
 
         if parameters.cluster in _left_open:
@@ -96,9 +97,10 @@ class FailoverDrill:
             self.run, self.cluster = stack.enter_context(held(parameters, by_hand=parameters.by_hand, beside=begun))
             generators = stack.enter_context(begun())  # once more, so that they end before the servers
             generators.wait_ready()
-            stack.enter_context(replication_restored(self.cluster))
-            replication = parameters.replication
-            self.cluster.synchronous(replication.mode, replication.k, replication.level)
+            with logins.shared():
+                stack.enter_context(replication_restored(self.cluster))
+                replication = parameters.replication
+                self.cluster.synchronous(replication.mode, replication.k, replication.level)
             sampling = sampled(self.run, self.cluster, parameters.sample_interval_s, generators.pids)
             sampler = stack.enter_context(sampling)
             taking = TrialSteps(_trial(parameters), self.cluster, self.run, generators, sampler)

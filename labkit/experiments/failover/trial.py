@@ -13,6 +13,7 @@ import psycopg
 from labkit.checkers import audit
 from labkit.errors import ClusterError
 from labkit.experiments.failover.parameters import LosesPrimary
+from labkit.lab.cluster import logins
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.failover import faults, ghosts, readback, rejoining, rules, survivors
@@ -116,8 +117,9 @@ class TrialSteps:
         """Hold replicas back where the fault says so, inject it, and notice that the primary is gone."""
         known: dict[str, Any] = {"replication": self.trial.replication}
         if self._noted.done is None:  # an attempt that was cut off later may have lost it already
-            with Watch(self.old, self.cluster.replicas()) as watch:
-                survivors.connect(self.cluster.replicas(), self._readers)
+            replicas = self.cluster.replicas()
+            with Watch(self.old, replicas) as watch:
+                survivors.connect(replicas, self._readers)
                 self._hold_back()
                 self._sampler.sample_now()  # what a killed server has used cannot be read afterwards
                 watch.probe()
@@ -186,6 +188,7 @@ class TrialSteps:
             self._bring_back()
         self._positions.close()  # the last step: the trial is noted next, with the digests of its parts
 
+    @logins.shared()
     def _bring_back(self) -> None:
         decision = self.failover.decision
         assert self.facts is not None

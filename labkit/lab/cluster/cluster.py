@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from labkit import renamed
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.lab.cluster import missed, sql, stalls, standstill, synchronize
+from labkit.lab.cluster import logins, missed, sql, stalls, standstill, synchronize
 from labkit.lab.cluster.node import Node, replay_is_paused, role_or_none, why_detached, why_never
 from labkit.lab.cluster.sql import Connection, Role
 from labkit.lab.cluster.waiting import wait_until
@@ -110,11 +110,13 @@ class Cluster(renamed.Members):
         roles = self.roles()
         return [node for node in self.nodes if roles[node.name] == "replica"]
 
+    @logins.shared()
     def replication(self) -> list[dict[str, Any]]:
         """The primary's pg_stat_replication, one plain dict per connected replica. Raises ClusterError."""
         with self.primary().session() as connection:
             return sql.replication(connection)
 
+    @logins.shared()
     def lag(self) -> list[ReplicaLag]:
         """How far every other node's replay is behind the primary, in node order. Raises ClusterError."""
         primary = self.primary()
@@ -134,6 +136,7 @@ class Cluster(renamed.Members):
             found.append(ReplicaLag(node.name, lag_bytes, lag_s, row["state"], row["sync_state"]))
         return found
 
+    @logins.shared()
     def synchronous(
         self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 15.0, *, wait: bool = True
     ) -> dict[str, str]:
@@ -159,6 +162,7 @@ class Cluster(renamed.Members):
         """The nodes that may answer, but are known not to reach `primary`. It lists them as streaming for a while."""
         return set()
 
+    @logins.shared()
     def wait_streaming(self, deadline_s: float = 60.0) -> None:
         """Until every other node streams from the primary for good.
 
@@ -189,6 +193,7 @@ class Cluster(renamed.Members):
                         error.remedies = (standstill.ends_with(lacks, "lets it follow"), *error.remedies)
                     raise
 
+    @logins.shared()
     def detached_replicas(self) -> dict[str, ClusterError]:
         """Nodes that do not follow the primary, or would not if `up` started them, as a failover leaves an old one.
 
@@ -209,6 +214,7 @@ class Cluster(renamed.Members):
             if reason
         }
 
+    @logins.shared()
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
         """Until every replica has replayed all that is committed on the primary now. Raises WaitTimeout."""
         with self.primary().session() as connection:

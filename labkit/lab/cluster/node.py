@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, Literal
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit.errors import ClusterError
-from labkit.lab.cluster import environment, promotion, sql, standstill
+from labkit.lab.cluster import environment, logins, promotion, sql, standstill
 from labkit.lab.cluster.following import Following
 from labkit.lab.cluster.powers import NodeControl, Repairable
 from labkit.lab.cluster.sql import Connection, Role, WalPosition
@@ -153,8 +154,9 @@ class Node:
 
         Whatever the server refuses in it, or a connection that breaks, becomes a ClusterError naming this node.
         """
+        plain, log_in = kwargs.keys() <= {"connect_timeout"}, partial(self.connect, **kwargs)
         try:
-            with self.connect(**kwargs) as connection:
+            with logins.lent(self, log_in, sql.is_open) if plain else log_in() as connection:
                 yield connection
         except psycopg.Error as error:
             raise ClusterError(str(error).strip(), node=self.name) from error

@@ -18,7 +18,7 @@ from psycopg.sql import SQL, Identifier
 from psycopg.sql import Literal as Quoted
 
 from labkit.errors import ClusterError
-from labkit.lab.cluster import environment
+from labkit.lab.cluster import environment, logins
 from labkit.lsn import lsn_text, parse_lsn
 from labkit.remedies import Remedy
 
@@ -103,6 +103,13 @@ def settings(connection: Connection, names: Iterable[str]) -> dict[str, str]:
     return {name: found[name] for name in wanted}
 
 
+def known_settings(connection: Connection, names: Iterable[str]) -> dict[str, str]:
+    """As `settings`, of names that every server shows to everybody, in a fifth of the time: outages contain it."""
+    wanted = list(names)
+    values = _row(connection, "SELECT " + ", ".join(["current_setting(%s)"] * len(wanted)), wanted)
+    return dict(zip(wanted, values, strict=True))
+
+
 def configure(connection: Connection, changes: Mapping[str, str | None]) -> None:
     """ALTER SYSTEM for each change (None resets it), then reload. Raises ClusterError if one is refused."""
     for name, value in changes.items():
@@ -126,6 +133,7 @@ _QUOTED_LIST = re.compile(r"\w+_libraries|search_path|temp_tablespaces|unix_sock
 
 def reload(connection: Connection) -> None:
     """Have the server read its configuration files again; it does so within moments, not at once."""
+    logins.outdate(connection)
     connection.execute("SELECT pg_reload_conf()")
 
 
@@ -309,6 +317,16 @@ def answer(connection: Connection, question: bytes, patience_s: float) -> str:
             raise ClusterError(said or "the connection was closed")
         found = (result.get_value(0, 0) or b"").decode()
     raise ClusterError(f"timed out after {patience_s:g} s waiting for an answer")
+
+
+def is_open(connection: Connection, patience_s: float = 2.0) -> bool:
+    """Whether a connection that was opened earlier still answers; if not, it is closed."""
+    try:
+        answer(connection, b"SELECT 1", patience_s)
+    except (psycopg.Error, ClusterError):
+        connection.close()
+        return False
+    return True
 
 
 def connect_within(conninfo: str, patience_s: float, *, hide_service: bool = False) -> Connection:

@@ -55,11 +55,12 @@ def ahead(
 
 def lower_than(primary: sql.Connection, replica: sql.Connection) -> dict[str, int]:
     """Settings that will be too low once its replay reaches them, found by asking the primary."""
-    return _below({name: int(value) for name, value in sql.settings(primary, _REQUIRED.values()).items()}, replica)
+    its = sql.known_settings(primary, _REQUIRED.values())
+    return _below({name: int(value) for name, value in its.items()}, replica)
 
 
 def _below(needed: Mapping[str, int], connection: sql.Connection) -> dict[str, int]:
-    own = sql.settings(connection, needed)
+    own = sql.known_settings(connection, needed)
     return {name: value for name, value in needed.items() if int(own[name]) < value}
 
 

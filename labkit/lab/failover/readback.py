@@ -9,7 +9,7 @@ from psycopg.sql import SQL, Identifier
 
 from labkit.checkers import acknowledged, audit
 from labkit.errors import ClusterError
-from labkit.lab.cluster import sql
+from labkit.lab.cluster import logins, sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Signalled
@@ -110,6 +110,7 @@ class TrialRecord:
     def note(self, moment: type[happened.StepEvent], **details: object) -> None:
         self.event(moment.named(), **details)
 
+    @logins.shared()
     def prepare(self, cluster: Cluster, workload: AppendRows, deadline_s: float) -> None:
         """Have commits wait as this trial asks, and make the empty table. Raises ClusterError, WaitTimeout."""
         asked = self.replication

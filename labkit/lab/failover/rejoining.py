@@ -15,7 +15,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit import replication
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.lab.cluster import history, missed, sql, standstill, synchronize
+from labkit.lab.cluster import history, logins, missed, sql, standstill, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.copyable import Copyable
 from labkit.lab.cluster.node import Node
@@ -171,6 +171,7 @@ def promised(cluster: Cluster, old: Node, new: Node) -> Replication:
     return replication.strictest(found)  # the new primary's among equals
 
 
+@logins.shared()
 def promise_again(
     cluster: Cluster, new: Node, wanted: Replication, since: int, back: Node | None = None, deadline_s: float = 120.0
 ) -> None:

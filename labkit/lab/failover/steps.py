@@ -207,7 +207,7 @@ class FailoverSteps:
             if not self._is_back():
                 note.promise(self.cluster, self.old.name, self._wanted())
             wanted = synchronize.settings(self._quorum(held=self.policy.hold_writes), self._standbys())
-            inherited = sql.settings(self._session(new), wanted)
+            inherited = sql.known_settings(self._session(new), wanted)
             changes = {name: value for name, value in wanted.items() if value != inherited[name]}
             if changes:
                 sql.configure(self._session(new), changes)

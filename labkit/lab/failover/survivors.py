@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 
-import psycopg
-
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster import sql, standstill
 from labkit.lab.cluster.cluster import Cluster
@@ -18,7 +16,6 @@ from labkit.lab.failover.rules import SurveyedReplica
 
 _ENDING_BY_ITSELF_S = 0.1
 DELAY = "recovery_min_apply_delay"
-_PATIENCE_S = 2.0  # with a survivor that was there before
 
 Sessions = dict[str, sql.Connection]
 
@@ -26,7 +23,7 @@ Sessions = dict[str, sql.Connection]
 def connect(nodes: Sequence[Node], sessions: Sessions) -> None:
     """Open a connection to each node that answers; existing connections that still work are kept."""
     for node in nodes:
-        if not _is_open(sessions.get(node.name)):
+        if node.name not in sessions or not sql.is_open(sessions[node.name]):
             sessions.pop(node.name, None)
             with contextlib.suppress(ClusterError):
                 sessions[node.name] = node.connect(connect_timeout=2)
@@ -107,16 +104,4 @@ def _stands_still(session: sql.Connection) -> bool:
 
 
 def is_delayed(session: sql.Connection) -> bool:
-    return sql.settings(session, [DELAY])[DELAY] != "0"
-
-
-def _is_open(connection: sql.Connection | None) -> bool:
-    """Whether a connection that was opened earlier still answers."""
-    if connection is None:
-        return False
-    try:
-        sql.answer(connection, b"SELECT 1", _PATIENCE_S)
-    except (psycopg.Error, ClusterError):
-        connection.close()
-        return False
-    return True
+    return sql.known_settings(session, [DELAY])[DELAY] != "0"

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from labkit.errors import ClusterError
-from labkit.lab.cluster import sql
+from labkit.lab.cluster import logins, sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import DATABASE, Node
 from labkit.lab.providers.embedded import creation
@@ -53,6 +53,7 @@ def make_replicas(cluster: Cluster) -> None:
         server_of(node).put("postgresql.auto.conf", conf_files.text(node.following(primary)), append=True)
 
 
+@logins.shared()
 def start(cluster: Cluster, deadline_s: float) -> None:
     """Start every node, and wait until the replicas have all that the first has. Raises ClusterError, WaitTimeout."""
     primary, *replicas = cluster.nodes

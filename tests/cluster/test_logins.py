@@ -1,0 +1,49 @@
+"""Sessions that share a login: fewer of them, and no answer that a new login would not give."""
+
+import psycopg
+import pytest
+from fix_cluster import restart
+
+from labkit.errors import ClusterError
+from labkit.lab.cluster import logins, sql
+
+
+def used(node) -> psycopg.Connection:
+    with node.session() as connection:
+        connection.execute("SELECT")
+        return connection
+
+
+def test_a_login_serves_the_next_session_and_ends_with_the_last(cluster) -> None:
+    one, other = cluster.nodes[:2]
+    assert used(one).closed
+    with logins.shared():
+        first = used(one)
+        with logins.shared():
+            assert used(one) is first
+        assert used(other) is not first
+        with one.session() as outer:
+            inner = used(one)
+        assert outer is first
+        assert inner is not first
+        with pytest.raises(ClusterError, match="division by zero"), one.session() as failed:
+            failed.execute("SELECT 1 / 0")
+        last = used(one)
+        assert last is not failed
+    assert all(connection.closed for connection in (first, inner, failed, last))
+
+
+def test_a_new_login_is_made_after_a_reload_or_a_restart_and_none_hides_a_death(own_cluster) -> None:
+    node = own_cluster.replicas()[0]
+    with logins.shared():
+        before = used(node)
+        with node.session() as outer:
+            node.configure({"work_mem": "7MB"})
+        assert outer is before
+        with node.session() as after:
+            assert after is not before
+            assert sql.known_settings(after, ["work_mem"]) == sql.settings(after, ["work_mem"]) == {"work_mem": "7MB"}
+        restart(node)
+        assert used(node) is not after
+        node.kill()
+        assert own_cluster.roles()[node.name] is None
