@@ -26,7 +26,7 @@ class ReplicaLag:
     """How far a replica's replay is behind the primary; None where it is unknown.
 
     lag_s is the primary's replay_lag; it is 0 for a replica that has replayed everything. A replica that is not
-    connected to the primary has state `disconnected`; `unknown` is that of an attached one that does not tell.
+    connected to the primary has state `disconnected`; an attached one that does not tell has `unknown`.
     """
 
     name: str
@@ -37,7 +37,14 @@ class ReplicaLag:
 
 
 class Cluster(renamed.Members):
-    """Nodes in order, pg1 first. `binaries` and `version` say what they run."""
+    """A primary and its replicas, from `labkit.up()`. The servers are asked for their roles each time.
+
+    Attributes:
+        name: what `labkit.up` and `labkit.down` know it by.
+        provider: where its servers come from.
+        nodes: all servers in order, pg1 first, whichever role they have now.
+        version: that of their PostgreSQL; `binaries` says where that comes from.
+    """
 
     def __init__(self, name: str, provider: ProviderName, nodes: list[Node], *, binaries: str, version: str) -> None:
         self.name, self.provider, self.nodes = name, provider, nodes
@@ -51,7 +58,7 @@ class Cluster(renamed.Members):
         return ClusterError("stopped", remedy=self.remedy("up", "starts it"))
 
     def remedy(self, verb: Verb, effect: str = "", **arguments: Argument) -> Remedy:
-        """Something that labkit can do with this cluster."""
+        """A remedy for an error: one of labkit's commands, for this cluster."""
         return Remedy(verb, effect, **arguments, name=self.name, provider=self.provider)
 
     def check_owned(self, verb: str) -> None:
@@ -142,10 +149,10 @@ class Cluster(renamed.Members):
     ) -> dict[str, str]:
         """Have commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
 
-        Applied by reload, on every node that runs; a rejoin of another does not bring back what that one had. Returns
-        once earlier commits are on k replicas too: replica -> sync_state as the primary shows it. Raises BadInput (k
-        greater than the replicas that run), ClusterError, WaitTimeout if that takes too long; the previous settings are
-        then restored.
+        Applied by reload, on every node that runs; a node that was down does not bring its old setting back when it
+        rejoins. Returns once earlier commits are on k replicas too: replica -> sync_state as the primary shows it.
+        Raises BadInput (k greater than the replicas that run), ClusterError, WaitTimeout if that takes too long; the
+        previous settings are then restored.
 
         Without `wait` it returns nothing and at once, and stays in force if too few replicas are there: commits hang.
         """
@@ -195,7 +202,7 @@ class Cluster(renamed.Members):
 
     @logins.shared()
     def detached_replicas(self) -> dict[str, ClusterError]:
-        """Nodes that do not follow the primary, or would not if `up` started them, as a failover leaves an old one.
+        """Nodes that do not follow the primary, or would not if `up` started them, such as an old primary.
 
         Node -> what is wrong and what helps, an error that is not raised. Empty without one primary to be followed.
         """
@@ -241,4 +248,4 @@ class Cluster(renamed.Members):
         return self.replicas()
 
     def _check_catches_up(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:
-        """Raises ClusterError if it is of no use to wait. Here it is: labkit, or a manager, may be about to mend it."""
+        """Subclasses raise ClusterError if waiting is of no use. Here labkit or a manager may yet mend the node."""

@@ -1,4 +1,4 @@
-"""One more power of a node. It takes a connection, and those of powers.py must do without psycopg."""
+"""One more power of a node. It is not in powers.py, which must do without psycopg: it takes a connection."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from labkit.lab.cluster.sql import Connection
 from labkit.lsn import lsn_text
 
 _STANDS_STILL_S = 1.0
-"""A replica that replays no more than this long has used up its own WAL, and asks for more five times a second."""
+"""A replica that replays nothing for this long has used up its own WAL, and asks for more five times a second."""
 
 
 class Following:

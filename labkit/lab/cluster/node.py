@@ -33,7 +33,13 @@ _OWN_OPTIONS = ("application_name", "connect_timeout")
 
 
 class Node:
-    """One server. `control` starts and stops it; ask it for more powers with isinstance (powers.py)."""
+    """One server of a cluster, such as `cluster.primary()` or `cluster.node("pg2")`.
+
+    Attributes:
+        name: pg1, pg2 and so on; it stays when the role changes.
+        host: with `port`, where clients reach it; `url` has the login too.
+        control: its provider's handle on the process or container, which `kill`, `stop` and the like use.
+    """
 
     _heeds_service = False
 
@@ -236,7 +242,7 @@ class Node:
         """Tell this replica, over an administrator's connection to it, to stream from `to` through its slot there.
 
         Slots do not follow a promotion: over `source`, a connection to `to`, the slot is made first. Without `source`
-        it is there.
+        the slot must exist.
         """
         if source is not None:
             sql.create_slot(source, self.name)

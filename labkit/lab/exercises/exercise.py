@@ -84,7 +84,7 @@ _UNFINISHED = "that was cut off while it was set up"
 
 
 def begin(exercise: str, cluster: str = "", *, discard: bool = False) -> Remedy:
-    """To set an exercise, which `begun_on` may have named, on the cluster of that name or the usual one."""
+    """The remedy that sets an exercise, which `begun_on` may have named, on that cluster or the usual one."""
     named = "EXERCISE" if exercise == _UNFINISHED else exercise
     how: dict[str, str | bool] = {"name": cluster, "discard": discard}
     effect = "deletes its servers and sets the task" if discard else "sets its task again"

@@ -1,4 +1,4 @@
-"""Losing a primary and going on: the steps of a failover, and the trials that are made of it."""
+"""Losing a primary and going on: the faults, the steps of a failover, and the way back for the old primary."""
 
 from typing import TYPE_CHECKING
 

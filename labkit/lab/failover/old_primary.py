@@ -51,7 +51,7 @@ class OldPrimary:
 
         One of the other nodes that are silent may have been primary later, or the wrong one was named: what counts is
         the WAL of the one that has the newest timeline, and the most on it.
-        labkit gives all nodes the same, but one that was down at that time has kept what it had before.
+        labkit gives all nodes the same setting, but one that was down at that time has kept its earlier one.
         While one is silent, or still out since an earlier failover, it may have promised less than all say.
         Until a rejoin that raises the promise has ended, earlier commits may be on no replica.
         """
@@ -97,11 +97,11 @@ class OldPrimary:
         return self.node.control.log_tail(1) != self._last_words
 
     def newest_timeline(self, survivors: Sequence[SurveyedReplica]) -> int:
-        """The timelines of it and of all other nodes."""
+        """The highest of its timeline and those of all other nodes."""
         return max(self._timeline or 1, *(survivor.timeline or 1 for survivor in survivors))
 
     def judge(self, survivors: Sequence[SurveyedReplica], max_lag_bytes: int, to: str | None = None) -> Decision:
-        """Which of them may take its place."""
+        """Which survivor may take its place."""
         assert self.promised is not None
         return candidates.decide(survivors, self.promised, self.lsn, max_lag_bytes, self._evidence, to)
 

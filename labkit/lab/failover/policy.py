@@ -18,7 +18,7 @@ class Policy:
         priorities: node -> priority, as the managers have it: higher is preferred among equals, 0 never.
         hold_writes: the new primary acknowledges nothing until a replica follows it, if the old one waited for one.
             Without it writes go on sooner, and for that moment are on one server only.
-        deadline_s: of each step.
+        deadline_s: how long each step may take.
         old_returns: the old primary is brought back at once, as in a switchover: commits wait for it if they need it.
         fences: without it the old primary is left as it is, and is a second primary as soon as it answers again.
         to: the replica to promote, in place of the one that has the most.

@@ -54,9 +54,11 @@ _SPARE_S = 60.0  # beyond the deadline of a step's waits: only a server that han
 
 
 class FailoverSteps:
-    """One failover from `old`, the primary that failed: if it is not named, that of a failover that was cut off, else
-    the one node that does not answer. `primary_lsn`, `replication` and `timeline` are what was last known of it,
-    `sessions` open connections to survivors (Watch has all four); they are closed here.
+    """One failover: each method is a step, and `run` takes them all in order. `close` it afterwards.
+
+    `old` is the primary that failed; by default that of a failover that was cut off, else the one node that does not
+    answer. `primary_lsn`, `replication` and `timeline` are what was last known of it. `sessions` are open connections
+    to survivors, which are closed here. A Watch has all four.
 
     Raises ClusterError if another failover of this cluster is under way, or it is not known which node has failed.
     """
@@ -249,7 +251,7 @@ class FailoverSteps:
         self._held.close()
 
     def serves_again(self) -> bool:
-        """Whether a failover from it was cut off, and it is the only primary again: `give_up` then."""
+        """Whether a failover from `old` was cut off, and `old` is the only primary again: call `give_up` then."""
         return self._begun and failed_primary.serves_again(self.cluster, self.old)
 
     def give_up(self) -> None:

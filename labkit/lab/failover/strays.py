@@ -20,7 +20,8 @@ from labkit.lab.failover.rules import SurveyedReplica
 def find(cluster: Cluster, primary: Node, sessions: Mapping[str, sql.Connection], *, last: bool = False) -> set[str]:
     """The names of the strays. For nodes without a session, the files are read.
 
-    A primary that has none, and is not known to be the `last`, may have had a successor: that is then the measure.
+    A primary without a session that is not known to be the `last` may have had a successor: the others are then
+    compared with that.
     """
     known = {
         node.name: history.of_server(sessions[node.name]) if node.name in sessions else offline_state.history(node)

@@ -56,7 +56,7 @@ def stop_receivers(old: Node, nodes: Sequence[Node], sessions: Mapping[str, sql.
 def follow_again(old: Node, cluster: Cluster, sessions: Mapping[str, sql.Connection]) -> None:
     """Replicas that were told to receive nothing, by this failover or one cut off before it, receive from `old`.
 
-    Not one that follows nobody since a failover before: that has not the timeline of `old`, which has no slot for it.
+    Not one that an earlier failover left behind: it lacks the timeline of `old`, which has no slot for it.
     """
     written = offline_state.timeline(old) or 0
     apart = strays.find(cluster, old, {})

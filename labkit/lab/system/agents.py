@@ -1,8 +1,8 @@
 """Programs that work beside embedded servers: a manager's agents, its store, relays.
 
 Each leaves a note in the folder that it works in, so that another process finds and ends it, also after the lab was
-killed. A server that an agent has started is not the agent's: it is ended by its own postmaster.pid. Of an agent that
-is a server itself, as some store is, the backends are.
+killed. A server that an agent has started is not the agent's: it is ended by its own postmaster.pid. Where an agent is
+a server itself, as a monitor is, its backends are the agent's.
 
 A lab that is killed may have started a program and not noted its process, and a program that is killed leaves children:
 each has in its environment whose it is, and is found by that.
@@ -35,9 +35,7 @@ _WHOSE = "LABKIT_AGENT"
 
 @dataclass(frozen=True)
 class Agent:
-    """One program. `folder` is where it works, `name` distinguishes it from others there; both together are all it
-    needs.
-    """
+    """One program, known by the `folder` that it works in and its `name` there."""
 
     name: str
     folder: Path

@@ -26,7 +26,7 @@ from labkit.remedies import Remedy, advice, setting
 
 PROGRAMS = ("postgres", "initdb", "pg_basebackup", "pg_ctl", "pg_rewind")
 SERVER = ("postgres", "initdb", "pg_ctl")
-"""All that some builds have. That is enough in LABKIT_PG_BIN, since the version that has pg_backup_start()."""
+"""All that some builds have. In LABKIT_PG_BIN that is enough from version 15 on, which has pg_backup_start()."""
 _COPIES_SINCE = 15
 _UNREAD = "a dead primary's WAL cannot be read, so failing over to an asynchronous replica takes --accept-data-loss"
 WITHOUT = {
