@@ -34,7 +34,7 @@ _LONG = {steps.WRITE: "starting the writers", steps.REJOIN: "reading the old pri
 
 
 def _with_verbs(drill: type[FailoverDrill]) -> type[FailoverDrill]:
-    """A method for each step of a trial that has none yet, and all of them in the class's text."""
+    """A method for each step of a trial that has none yet, and a list of them in the class's docstring."""
 
     def made(step: Step) -> Callable[[FailoverDrill], StepSummary]:
         def verb(self: FailoverDrill) -> StepSummary:
@@ -64,11 +64,10 @@ class FailoverDrill:
     A verb takes its step, unless it has been taken, and returns what the step did, to be shown. With `by_hand` false
     all steps are taken at once when the drill is made; with `run_id` none are, and the recorded ones are shown.
 
-    `run` is the run directory, `cluster` its servers (None for a recorded run). Out of order, a verb raises
-    ClusterError and does nothing. After a step of the failover that failed or was refused, nothing is torn down: look
-    at it, repair it, and go on with `survey`, or with another `decide`. A drill that is left before
-    `close`, by the end of Python (SIGTERM is one too) or by another drill of the same cluster, closes as failed.
-    Raises LabkitError.
+    `run` is its Run, `cluster` its servers (None for a recorded run). Out of order, a verb raises ClusterError and does
+    nothing. After a step of the failover that failed or was refused, nothing is torn down: look at it, repair it, and
+    go on with `survey`, or with another `decide`. If Python ends before `close` (also by SIGTERM), or another drill
+    begins on the same cluster, the drill is closed as failed. Raises LabkitError.
     """
 
     @interrupts.sigterm()
@@ -117,7 +116,8 @@ class FailoverDrill:
     def decide(self, *, to: str | None = None, accept_data_loss: bool = False) -> StepSummary:
         """Choose the replica `to`, or else the one that has the most. Until `fence`, another one can be named.
 
-        Raises BadInput, and Refused unless `accept_data_loss`. The next try asks the survivors again.
+        Raises BadInput. Raises Refused if rows could be lost, unless `accept_data_loss`; the next try asks the
+        survivors again.
         """
         if to is not None:
             self._make_way_for(to)
@@ -155,9 +155,9 @@ class FailoverDrill:
                 bar.update(number)
 
     def leave(self, why: str = "") -> None:
-        """Close a drill before its end: the run is marked failed and says how far it came, and `why`, if no step did.
+        """Close a drill before its end: the run is marked failed and says how far it came.
 
-        Nothing if it is closed.
+        `why` is given as the reason, unless a step has failed. It does nothing if the drill is closed.
         """
         if self._steps is None:
             return

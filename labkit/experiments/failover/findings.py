@@ -59,7 +59,7 @@ def passed_over(trial: TrialBlock) -> str | None:
 
 
 def _too_early(run: Run, step: Step) -> RunUnreadable:
-    """Not raised: what was asked for is there once `step` is taken."""
+    """The error, not raised, for something that is there only once `step` is taken."""
     if run.state == "running":
         return RunUnreadable(f"{run.id} has not got that far yet: {step}() comes first")
     return RunUnreadable(f"{run.id} ended before its failover did: {evidence.why_no_end(run)}")
@@ -85,7 +85,7 @@ def steps(run: Run) -> pd.DataFrame:
 def _noted(
     moment: type[happened.StepEvent], noted: Sequence[Event], trial: TrialBlock | None
 ) -> happened.StepEvent | None:
-    """The last event of a moment, or one at the time that the facts have of it; None if it has not come."""
+    """The last event of a moment, or one made from its time in the trial's block; None if it has not come."""
     if moment.fact:
         at = None if trial is None else getattr(trial, moment.fact)
         return None if at is None else moment(kind=moment.named(), t_ns=at)
@@ -182,7 +182,7 @@ def audits(run: Run) -> dict[View, audit.Audit]:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Rows of every class, one column per view: the proof, and the counterfactual beside it."""
+    """Rows of every class, one column for each server that was read back: the new primary, and the others."""
     found = audits(run)
     table = {VIEW_WORDS[view]: {CLASS_WORDS[c]: whole(n) for c, n in a.counts.items()} for view, a in found.items()}
     frame = pd.DataFrame(table)

@@ -39,7 +39,7 @@ _DEADLINE_S = 60.0
 
 @dataclasses.dataclass(frozen=True)
 class Trial:
-    """What is done in one trial: what the parameters say of all, and what is this one's own."""
+    """What is done in one trial: the parameters that all trials share, and this one's own settings."""
 
     p: LosesPrimary
     replication: Replication
@@ -183,7 +183,7 @@ class TrialSteps:
             self.facts = self.facts.changed(other_lost=len(audit.judge(here, noted.views["other"][1]).lost))
 
     def rejoin(self) -> None:
-        """Ghost forensics, then the old primary as a replica; nothing if the trial does not ask for it."""
+        """Read the rows that only the old primary has, then make it a replica; only if the trial asks for that."""
         if self.trial.rejoin:
             self._bring_back()
         self._positions.close()  # the last step: the trial is noted next, with the digests of its parts
