@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Literal
@@ -29,6 +30,7 @@ USERS: Mapping[User, str] = {"app": "labkit_app", "admin": "labkit_admin", "repl
 DATABASE = "labkit"
 SCRAM = "scram-sha-256"
 _CONNECT_S = 5
+_FOLLOWS_S = 0.1  # most replicas follow within this; asking meanwhile why they do not would take CPU from them
 _OWN_OPTIONS = ("application_name", "connect_timeout")
 
 
@@ -277,11 +279,12 @@ class Node:
                 self.wait_following(to, connection, deadline_s, own)
             return
         seen = Following(self.name, connection, source, to.addresses)
+        overdue = time.monotonic() + _FOLLOWS_S
 
         def follows() -> bool:
             if seen.lasts():
                 return True
-            if problem := seen.never(to.name):
+            if time.monotonic() > overdue and (problem := seen.never(to.name)):
                 raise ClusterError(problem, node=self.name, log_tail=self.control.log_tail())
             return False
 

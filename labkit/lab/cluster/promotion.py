@@ -14,10 +14,11 @@ from labkit.lab.cluster.waiting import Waited, wait_until
 # At the end of recovery the server deletes standby.signal, and dies if it cannot. Renaming a new file over the old one
 # needs exactly the right to delete the old one, and at no moment is there none: a crash in between makes no primary.
 # A folder that cannot be written to is no problem then: pg_promote says so itself, and the replica stays one.
+# All but mv is built into the shell: each program that starts adds a millisecond to the outage.
 _CAN_DELETE = """
-cat > /dev/null
+read -r _
 test -e standby.signal || exit 41
-touch standby.signal.new || exit 42
+true > standby.signal.new || exit 42
 mv -f standby.signal.new standby.signal 2> /dev/null && exit 0
 rm -f standby.signal.new
 exit 43
@@ -68,7 +69,7 @@ def pass_over_timelines(connection: sql.Connection, newest: int) -> None:
 def promote(node: Waited, connection: sql.Connection, deadline_s: float = 30.0) -> None:
     """Promote and wait until the node has left recovery; no error if an earlier request has just been granted.
 
-    pg_promote itself looks every 100 ms; this looks every 2 ms. Raises ClusterError with the log's last lines,
+    pg_promote itself looks every 100 ms; this looks every millisecond. Raises ClusterError with the log's last lines,
     WaitTimeout: the promotion may still end then.
     """
     try:
@@ -81,7 +82,7 @@ def promote(node: Waited, connection: sql.Connection, deadline_s: float = 30.0) 
                 raise ClusterError(standstill.why(lacks), node=node.name, remedy=helps)
             sql.begin_promotion(connection)
         what = "the end of recovery, which may still come"
-        wait_until(lambda: sql.role(connection) == "primary", deadline_s, what, node, interval_s=0.002)
+        wait_until(lambda: sql.role(connection) == "primary", deadline_s, what, node, interval_s=0.001)
     except psycopg.OperationalError as error:
         raise ClusterError(
             f"the promotion failed: {str(error).strip().splitlines()[0]}; the reason is in the log",

@@ -241,7 +241,7 @@ def timeline(connection: Connection) -> int:
 def oldest_wal(connection: Connection) -> int:
     """Where the oldest WAL that this server still has begins."""
     query = """
-        SELECT min(right(name, 16)), (SELECT setting::bigint FROM pg_settings WHERE name = 'wal_segment_size')
+        SELECT min(right(name, 16)), pg_size_bytes(current_setting('wal_segment_size'))
         FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'
     """
     segment, segment_bytes = _row(connection, query)

@@ -209,11 +209,13 @@ def end_within(folder: Path, deadline_s: float = 10.0) -> bool:
 
 def wait_gone(processes: Sequence[psutil.Process], deadline_s: float, what: str) -> None:
     """Until none of them is alive. Raises WaitTimeout."""
-    give_up = time.monotonic() + deadline_s
-    while left := [process.pid for process in processes if not _gone(process)]:
-        if time.monotonic() > give_up:
-            raise WaitTimeout(f"timed out after {deadline_s:g} s waiting for {what} to end; still there: {left}")
-        time.sleep(0.005)
+    began = time.monotonic()
+    for awaited in processes:
+        while not _gone(awaited):
+            if (waited_s := time.monotonic() - began) > deadline_s:
+                left = [process.pid for process in processes if not _gone(process)]
+                raise WaitTimeout(f"timed out after {deadline_s:g} s waiting for {what} to end; still there: {left}")
+            time.sleep(0.001 if waited_s < 0.05 else 0.005)  # the end of a killed server is part of an outage
 
 
 def _gone(process: psutil.Process) -> bool:
