@@ -76,6 +76,7 @@ def test_ids_and_names_are_those_of_the_rows():
         assert uuid.UUID(row[0]).bytes == ids[16 * number : 16 * number + 16]
         assert (row[1], row[2]) == names.of(number)
     assert ids[16:32] == hashlib.md5(b"7:1").digest()
+    assert SPEC.ids_of(range(SPEC.users)) == [ids[at : at + 16] for at in range(0, len(ids), 16)]
     assert len(names.first) == len(names.second) == SPEC.users
 
 

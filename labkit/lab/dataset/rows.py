@@ -15,7 +15,7 @@ import functools
 import hashlib
 import importlib.metadata
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -65,6 +65,11 @@ class DatasetSpec:
     def ids(self) -> bytes:
         """The ids of all users in order, 16 bytes each."""
         return ids(self)
+
+    def ids_of(self, numbers: Sequence[int] | np.ndarray[Any, Any]) -> list[bytes]:
+        """The ids of these users. One by one each would wait for memory, half a microsecond among a million."""
+        found: list[bytes] = np.frombuffer(self.ids, "V16")[np.asarray(numbers, np.intp)].tolist()
+        return found
 
     @property
     def names(self) -> Names:

@@ -1,8 +1,8 @@
 """The turn that nearly every request of a closed load of short reads takes: answered plainly, recorded, the next sent.
 
-It does what the engine's loop does, in one piece. Between two requests the servers push the interpreter out of the
-processor's caches, so each call of a Python function costs about a twentieth of a request. Whatever is not that turn is
-left to the engine.
+It does what the engine's loop does, in one piece. A request that is sent wakes a server, which pushes the interpreter
+out of the processor's caches. So all answers that have come are read first, then their connections' next requests are
+sent, and no Python function is called in between. Whatever is not that turn is left to the engine.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Straight:
         read, write, clock, epoch, answer = os.read, os.write, time.monotonic_ns, self.epoch_ns, PlainAnswer()
 
         def turns(timeout_s: float, exact: bool) -> Events:
-            left = []
+            left, due = [], []
             for fd, mask in wait(timeout_s, exact):
                 slot = find(fd)
                 if slot is None or not slot.direct:
@@ -74,23 +74,27 @@ class Straight:
                 if pool.waiting:
                     start, request = pool.waiting.popleft(), next(requests)
                     _, _, slot.script, statement, message, _ = request
-                    sent = 0
-                    if message and not statement.pause and now <= slot.until_ns:
-                        try:  # noqa: SIM105 (it would cost three calls)
-                            sent = write(fd, message)
-                        except OSError:
-                            pass
                     slot.start_ns, slot.sent_ns, slot.parameters = start, now, request
-                    if not sent:
-                        slot.direct = False
-                        self.send(slot, start, now, request)
-                    elif sent < len(message):
-                        cut_short(fd)
+                    if message and not statement.pause and now <= slot.until_ns:
+                        due.append((fd, message, slot))
+                    else:
+                        self._by_engine(slot)
                 else:
                     slot.state, slot.direct = IDLE, False
                     pool.idle.append(slot)
                 if target.idle and target.waiting:
                     self.dispatch(target, now)
+            for fd, message, slot in due:
+                try:
+                    if write(fd, message) < len(message):
+                        cut_short(fd)
+                except OSError:
+                    self._by_engine(slot)
             return left
 
         return turns
+
+    def _by_engine(self, slot: Slot) -> None:
+        """Have the engine send the slot's request, or say why it cannot."""
+        slot.direct = False
+        self.send(slot, slot.start_ns, slot.sent_ns, slot.parameters)

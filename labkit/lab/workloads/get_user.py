@@ -23,10 +23,8 @@ class GetUser(base.Read):
     k6_script = "get_user.js"  # it asks for every user, where a list of paths would stay in the servers' buffers
 
     def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
-        ids = self.data.ids
         while True:
-            for i in rng.integers(0, self.data.users, base.CHUNK).tolist():
-                yield [ids[16 * i : 16 * i + 16]]
+            yield from [[user] for user in self.data.ids_of(rng.integers(0, self.data.users, base.CHUNK))]
 
     def checker(self) -> base.Check:
         def right(result: base.Result, parameters: base.Parameters) -> bool:
@@ -89,8 +87,7 @@ class GetUserByNumber(base.Read):
 
     def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
         while True:
-            for i in rng.integers(0, self.data.users, base.CHUNK).tolist():
-                yield [b"%d" % i]
+            yield from [[b"%d" % i] for i in rng.integers(0, self.data.users, base.CHUNK).tolist()]
 
     def checker(self) -> base.Check:
         ids = self.data.ids
@@ -102,8 +99,7 @@ class GetUserByNumber(base.Read):
         return right
 
     def keys(self, requests: list[base.Parameters]) -> list[bytes]:
-        ids = self.data.ids
-        return [ids[(at := 16 * int(number)) : at + 16] for (number,) in requests]
+        return self.data.ids_of([int(number) for (number,) in requests])
 
 
 OFFERED = GetUser
