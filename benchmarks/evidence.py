@@ -117,7 +117,7 @@ STEPS = (
     Step("routing", 120, "routing", "routing"),
     Step(
         "envoy",
-        30,
+        25,
         "routing",
         "routing",
         {"routes": "round-robin,haproxy-leastconn,envoy-leastconn", "conditions": "alike", "rounds": "1"},

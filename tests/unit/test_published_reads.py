@@ -57,6 +57,19 @@ def test_what_is_said_of_balancers_is_what_their_table_and_trials_hold() -> None
     assert f"{errors['round-robin']:.0f} with `round-robin`" in RESULTS
 
 
+def test_envoy_stands_beside_haproxy_as_their_trials_say() -> None:
+    trials = pd.read_csv(paths.reference() / "envoy_trials.csv")
+    assert not trials["disturbed"].any()
+    assert set(trials.groupby(["trouble", "route"]).size()) == {30}
+    bad_s = trials.groupby(["trouble", "route"])["bad_s"].mean()
+    for troubles in (["killed"], ["paused"], *([each, f"{each}-writes"] for each in ("failover", "patroni-failover"))):
+        cells = [
+            ", ".join(f"{bad_s[trouble, f'{balancer}-leastconn']:.2f} s" for trouble in troubles)
+            for balancer in ("haproxy", "envoy")
+        ]
+        assert f"| {' | '.join(cells)} |" in RESULTS
+
+
 def test_the_results_say_of_the_service_what_was_measured() -> None:
     loads = [blocks for step in ("service-processes", "service-hits") for _, blocks in rounds(step).groupby("workload")]
     _, misses, hits = (100 * (ratio(blocks, several(PRIMARY_ONLY), PRIMARY_ONLY)[0] - 1) for blocks in loads)
