@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from importlib.metadata import Distribution
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 WHOLE = "postgres-labkit"
 SLIM = "postgres-labkit-slim"
 """The same code, with the packages that analysing needs."""
