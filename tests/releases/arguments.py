@@ -26,7 +26,8 @@ def written(thing: Any) -> str:
         stars = {each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, "")
         names = "|".join([each.name, *(old for old, new in others.items() if new == each.name)])
         words.append(f"{stars}{names}{'' if each.default is each.empty else '='}")
-    return ", ".join(word for word in words if word != "self")
+    # A record takes the fields of later versions too; that must not hide the loss of one of its own.
+    return ", ".join(word for word in words if word not in ("self", "**extra_data"))
 
 
 def _has_other_names(function: Any) -> bool:

@@ -14,13 +14,16 @@ from releases.shown import SAMPLES
 
 from labkit.run.store import Run, open_run
 
+_METHODS = [f"labkit.Run.{name}" for name in ("table", "requests", "per_second", "trials")]
+
 
 def names() -> Iterator[str]:
-    """Function and experiment: its own, or one whose sample has rows for it."""
+    """Function and experiment: its own, or one whose sample has rows for it; of Run's own methods, each of these."""
     for name in python.names():
         if _makes_a_table(name):
             runs = sorted(_samples(), key=lambda run: (run.replace("-", "_") not in name, run != "read-scaling"))
-            yield from itertools.islice((f"{name} {run}" for run in runs if look(f"{name} {run}")), 1)
+            most = None if name in _METHODS else 1
+            yield from itertools.islice((f"{name} {run}" for run in runs if look(f"{name} {run}")), most)
 
 
 def look(name: str) -> str | None:
@@ -43,7 +46,8 @@ def _makes_a_table(name: str) -> bool:
         signature = inspect.signature(python.found(name))
         first, *others = signature.parameters.values()
         wants_more = any(each.default is each.empty for each in others)
-        return first.name == "run" and not wants_more and "DataFrame" in str(signature.return_annotation)
+        of_a_run = first.name == "run" or name in _METHODS
+        return of_a_run and not wants_more and "DataFrame" in str(signature.return_annotation)
     return False
 
 

@@ -61,7 +61,9 @@ def _of_service(service: Mapping[str, Any]) -> Iterator[str]:
 
 
 def installation() -> Mapping[str, str]:
-    """The extras of a checkout or its wheel, and what pip puts on the path. No index has labkit by a name."""
+    """The extras of a checkout or its wheel, what pip puts on the path, and what pytest gets from its plugin."""
     project = tomllib.loads((HOME / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     extras = [f"labkit[{extra}]" for extra in project["optional-dependencies"]]
-    return dict.fromkeys([*extras, *project["scripts"]], "")
+    plugin = "".join(file.read_text(encoding="utf-8") for file in HOME.glob("pytest_labkit/*.py"))
+    given = re.findall(r'(?:@pytest.fixture.*\ndef |addini\(\s*")([a-z]\w+)', plugin)
+    return dict.fromkeys([*extras, *project["scripts"], *(f"pytest {name}" for name in given)], "")

@@ -22,7 +22,8 @@ from labkit.replication import Replication
 from labkit.run.schema import AuditedBlock, TrialBlock
 from labkit.run.store import Run, open_run, read_run
 
-RELEASED = sorted((Path(__file__).parents[1] / "releases").glob("*/runs/failover/2*"))
+RELEASED = sorted((Path(__file__).parents[1] / "releases").glob("*/runs/failover/2*"), key=lambda run: run.name)
+WITHOUT_POSITIONS = [run for run in RELEASED if not (run / "positions").exists()]
 SAMPLES = sorted((paths.sample_runs() / "failover").iterdir())
 COPIES = ("pg2", "pg3")
 ROW_BYTES = 160
@@ -96,7 +97,7 @@ def test_a_copy_that_does_not_answer_may_be_the_one_that_commits_waited_for() ->
     assert frames[-1].servers[1].caption == "does not answer"
 
 
-@pytest.mark.parametrize("folder", [*SAMPLES, *RELEASED], ids=lambda folder: folder.name[-6:])
+@pytest.mark.parametrize("folder", [*SAMPLES, *WITHOUT_POSITIONS], ids=lambda folder: folder.name[-6:])
 def test_a_run_without_positions_gives_lower_bounds_and_ends_with_the_audit(folder: Path) -> None:
     run = read_run(folder)
     (shown,), (trial,) = replay(run).reels, run.blocks_of(TrialBlock)
@@ -137,7 +138,7 @@ def test_a_failover_without_an_audit_claims_no_price_and_other_runs_say_that_the
 
 
 def test_nothing_is_replayed_from_a_part_that_was_changed(tmp_path: Path) -> None:
-    run: Run = open_run(shutil.copytree(RELEASED[1], tmp_path / "failover" / RELEASED[1].name))
+    run: Run = open_run(shutil.copytree(RELEASED[-1], tmp_path / "failover" / RELEASED[-1].name))
     next((run.path / "writes").iterdir()).write_bytes(b"other")
     with pytest.raises(RunDamaged):
         replay(run)
