@@ -1,5 +1,9 @@
 """Sessions that share a login: fewer of them, and no answer that a new login would not give."""
 
+import contextlib
+import os
+import resource
+
 import psycopg
 import pytest
 from fix_cluster import restart
@@ -47,3 +51,13 @@ def test_a_new_login_is_made_after_a_reload_or_a_restart_and_none_hides_a_death(
         assert used(node) is not after
         node.kill()
         assert own_cluster.roles()[node.name] is None
+
+
+def test_a_process_with_many_open_files_can_share_logins(cluster) -> None:
+    with contextlib.ExitStack() as undone:
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        undone.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 2048), limits[1]))
+        for _ in range(1024):
+            undone.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+        assert [lag.state for lag in cluster.lag()] == ["streaming", "streaming"]

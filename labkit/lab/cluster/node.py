@@ -279,12 +279,12 @@ class Node:
                 self.wait_following(to, connection, deadline_s, own)
             return
         seen = Following(self.name, connection, source, to.addresses)
-        overdue = time.monotonic() + _FOLLOWS_S
+        overdue = time.monotonic() + min(_FOLLOWS_S, deadline_s / 2)
 
         def follows() -> bool:
             if seen.lasts():
                 return True
-            if time.monotonic() > overdue and (problem := seen.never(to.name)):
+            if time.monotonic() >= overdue and (problem := seen.never(to.name)):
                 raise ClusterError(problem, node=self.name, log_tail=self.control.log_tail())
             return False
 
@@ -341,7 +341,7 @@ def why_never(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:
 
 
 def role_or_none(node: Node) -> Role | None:
-    """The role that the server reports; None if it does not answer within two seconds."""
+    """The role that the server reports; None if it lets nobody log in within two seconds."""
     try:
         with node.session(connect_timeout=2) as connection:  # one that hangs would take its whole deadline
             return sql.role(connection)

@@ -321,12 +321,11 @@ def answer(connection: Connection, question: bytes, patience_s: float) -> str:
 
 def is_open(connection: Connection, patience_s: float = 2.0) -> bool:
     """Whether a connection that was opened earlier still answers; if not, it is closed."""
-    try:
+    with contextlib.suppress(psycopg.Error, ClusterError), contextlib.ExitStack() as failed:
+        failed.callback(connection.close)
         answer(connection, b"SELECT 1", patience_s)
-    except (psycopg.Error, ClusterError):
-        connection.close()
-        return False
-    return True
+        failed.pop_all()
+    return not connection.closed
 
 
 def connect_within(conninfo: str, patience_s: float, *, hide_service: bool = False) -> Connection:
@@ -356,7 +355,9 @@ def answered(connection: Connection, patience_s: float) -> bool:
     pgconn, give_up = connection.pgconn, time.monotonic() + patience_s
     while pgconn.is_busy():
         left_s = give_up - time.monotonic()
-        if left_s <= 0 or not select.select([pgconn.socket], [], [], left_s)[0]:
+        waiting = select.poll()  # select() fails in a process with over 1,024 open files
+        waiting.register(pgconn.socket, select.POLLIN)
+        if left_s <= 0 or not waiting.poll(left_s * 1000):
             return False
         pgconn.consume_input()
     return True
