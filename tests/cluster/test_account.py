@@ -19,7 +19,7 @@ from labkit.lab.providers.embedded import state
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.system import account, binaries, processes
+from labkit.lab.system import account, binaries, processes, procfs
 
 root = pytest.mark.skipif(os.geteuid() != 0, reason="only where the lab is root do servers run as another user")
 
@@ -132,6 +132,26 @@ def test_servers_run_as_the_user_that_was_asked_for(private_checkout: Path, monk
     made = EmbeddedProvider().up(ClusterSpec("lab", 1))
     pids = [node.control.describe()["pid"] for node in made.nodes]
     assert {psutil.Process(pid).username() for pid in pids if isinstance(pid, int)} == {"nobody"}
+
+
+@root
+@pytest.mark.skipif(not procfs.HERE, reason="only Linux has setpriv")
+def test_a_program_has_the_same_rights_with_setpriv_and_without(monkeypatch: pytest.MonkeyPatch) -> None:
+    def rights() -> list[str]:
+        said = processes.run(["/bin/cat", "/proc/self/status"], account.choose(), Path("/")).stdout.splitlines()
+        return [line for line in said if line.startswith(("Uid", "Gid", "Groups", "Cap", "NoNewPrivs", "SigIgn"))]
+
+    found = rights()
+    monkeypatch.setattr(account, "_setpriv", lambda *_: ())
+    assert found == rights() != []
+
+
+@root
+def test_a_program_that_the_user_cannot_start_is_an_error_and_no_exit_status(private_checkout: Path) -> None:
+    hidden = shutil.copy("/bin/sh", private_checkout)
+    for program, error in ((hidden, PermissionError), ("/no/such/program", FileNotFoundError)):
+        with pytest.raises(error):
+            processes.run([program], account.choose(), Path("/"))
 
 
 def test_a_place_aside_that_others_can_write_to_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ are never opened up.
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import os
 import pwd
@@ -16,7 +17,7 @@ import shutil
 import stat
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from labkit.remedies import Remedy, advice, setting
 
 ASIDE = Path("/var/tmp")
 _LIBRARIES = ("usr/lib", "usr/lib64", "usr/lib/*-linux-*")
+_SETPRIV = "/usr/bin/setpriv"
 
 
 @dataclass(frozen=True)
@@ -42,6 +44,16 @@ class Account:
     def process_options(self) -> dict[str, Any]:
         """What subprocess needs to start a program as this user."""
         return {"user": self.uid, "group": self.gid, "extra_groups": []} if self.switch else {}
+
+    def starting(self, argv: Sequence[str]) -> dict[str, Any]:
+        """The same with `args`, by util-linux's setpriv where that gives the same process.
+
+        To change the user itself, Python has to fork, and the lab's memory makes that dearer than the program. Where
+        the program may not start, it does so all the same: then that is an OSError, and not an exit status.
+        """
+        if self.switch and _starts_for_everybody(argv[0]) and (become := _setpriv(self.uid, self.gid)):
+            return {"args": [*become, *argv]}
+        return {"args": argv, **self.process_options}
 
     @contextlib.contextmanager
     def named(self) -> Iterator[dict[str, str]]:
@@ -71,12 +83,32 @@ class Account:
 
     def reaches(self, path: Path) -> bool:
         """Whether this user can enter a folder or run a program, asked of the system as that user."""
-        return (
-            subprocess.run(
-                ["/bin/sh", "-c", 'test -x "$1"', "sh", str(path)], cwd="/", check=False, **self.process_options
-            ).returncode
-            == 0
-        )
+        asked = self.starting(["/bin/sh", "-c", 'test -x "$1"', "sh", str(path)])
+        return subprocess.run(**asked, cwd="/", check=False).returncode == 0
+
+
+@functools.cache
+def _setpriv(uid: int, gid: int) -> tuple[str, ...]:
+    """The words before a command that run it as this user; none if they fail here, as with BusyBox or on macOS."""
+    words = (_SETPRIV, f"--reuid={uid}", f"--regid={gid}", "--clear-groups", "--")
+    try:
+        subprocess.run([*words, "/bin/sh", "-c", ":"], cwd="/", capture_output=True, check=True)
+    except (OSError, subprocess.SubprocessError):
+        return ()
+    return words
+
+
+def _starts_for_everybody(program: str) -> bool:
+    """Whether this is the whole path of a compiled program that every user may run."""
+    path = Path(program)
+    try:
+        way = {path, *path.parents, *path.resolve().parents}
+        if not (path.is_absolute() and path.is_file() and all(each.stat().st_mode & stat.S_IXOTH for each in way)):
+            return False
+        with path.open("rb") as file:
+            return file.read(4) == b"\x7fELF"
+    except (OSError, RuntimeError):  # the latter: a loop of links
+        return False
 
 
 def choose() -> Account:

@@ -19,6 +19,7 @@ import psutil
 
 from labkit.errors import WaitTimeout
 from labkit.lab.cluster.powers import Signalled
+from labkit.lab.system import procfs
 from labkit.lab.system.account import Account
 from labkit.lab.system.one_moment import signal_together
 from labkit.lab.system.programs import FIXED
@@ -51,14 +52,13 @@ def launch(
     """
     with log.open("ab") as output:
         process = subprocess.Popen(
-            argv,
+            **account.starting(argv),
             cwd=folder,
             env=environment(extra),
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
             start_new_session=True,
-            **account.process_options,
         )
     _LAUNCHED[process.pid] = process
     return process.pid
@@ -73,7 +73,7 @@ def run(
 ) -> subprocess.CompletedProcess[str]:
     """As `launch`, but wait for its end, whatever its exit status is. Raises OSError, TimeoutExpired."""
     return subprocess.run(
-        argv,
+        **account.starting(argv),
         cwd=folder,
         env=environment(extra),
         stdin=subprocess.DEVNULL,
@@ -81,7 +81,6 @@ def run(
         text=True,
         check=False,
         timeout=deadline_s,
-        **account.process_options,
     )
 
 
@@ -176,8 +175,11 @@ def within(folder: Path) -> list[psutil.Process]:
     """PostgreSQL's programs that work inside `folder`: servers, backends left by a dead postmaster, and whatever a
     killed lab had started there."""
     found = []
-    for process in psutil.process_iter():
+    for pid in psutil.pids():
         with contextlib.suppress(psutil.Error, OSError):
+            if procfs.HERE and not procfs.cwd(pid).startswith(str(folder)):  # most, at a tenth of psutil's cost
+                continue
+            process = psutil.Process(pid)
             if not _is_ours(process) or process.status() == psutil.STATUS_ZOMBIE:
                 continue
             if Path(process.cwd().removesuffix(" (deleted)")).is_relative_to(folder):

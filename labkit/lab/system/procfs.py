@@ -29,6 +29,11 @@ def stat(pid: int) -> tuple[str, list[bytes]]:
     return before.partition(b"(")[2].decode(errors="replace"), after.split()
 
 
+def cwd(pid: int) -> str:
+    """Where a process works, with ` (deleted)` after a folder that is gone. Raises OSError."""
+    return os.readlink(f"/proc/{pid}/cwd")  # noqa: PTH115  (a Path would cost more than the reading)
+
+
 def own_ticks(fields: list[bytes]) -> int:
     """Clock ticks of CPU that a process has used itself, user and system, from the fields of its `stat`."""
     return int(fields[11]) + int(fields[12])
