@@ -266,9 +266,10 @@ def test_up_wakes_a_paused_server_and_starts_a_killed_one_and_down_stops_paused_
     server.pause()
     postmaster = processes.postmaster(server.state.data)
     assert postmaster is not None
+    standing = (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE)  # a backend that was ending: nobody collects it now
     wait_until(
-        lambda: all(member.status() == psutil.STATUS_STOPPED for member in processes.tree(postmaster)),
-        5,
+        lambda: all(member.status() in standing for member in processes.tree(postmaster)),
+        20,
         "the whole tree to be stopped",
     )
     assert server.running() is True

@@ -10,6 +10,7 @@ import pytest
 
 from labkit import ReadConsistency
 from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load.sessions import registers
 from labkit.lab.load.sessions.driving import sessions
 from labkit.lab.load.sessions.spec import SessionWork
@@ -26,10 +27,13 @@ def run(tmp_path: Path) -> Run:
 
 
 def drive(cluster: Cluster, run: Run, generators: Generators, policy: ReadPolicy, block: int = 0) -> pd.DataFrame:
-    """What sessions do in half a second, in the order in which they began."""
+    """What sessions do in half a second, or longer on a busy machine, in the order in which they began."""
     registers.prepare(cluster, ASKED.registers + ASKED.sessions)
     with sessions(cluster, run, generators, policy, ASKED, block, [node.name for node in cluster.nodes]) as load:
         time.sleep(0.5)
+        with cluster.primary().session() as connection:
+            enough = f"SELECT FROM {registers.TABLE} HAVING sum(version) >= 30"
+            wait_until(lambda: connection.execute(enough).rowcount, 30, "thirty writes")
     assert load.result is not None
     assert load.result.sqlstates == {}
     return run.table("sessions", block=block).sort_values("start_ns")
