@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import hmac
 import os
 import shutil
 import socket
 import tempfile
+from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from typing import LiteralString
 
 import pytest
+from psycopg import Connection
+from psycopg.sql import SQL, Identifier
 
 from labkit import paths
 from labkit.lab.cluster import sql
@@ -27,7 +33,7 @@ from labkit.lab.system import local_ports
 from labkit.lab.system.local_ports import HOST
 
 MakeCluster = Callable[..., Cluster]
-_CREATE = EmbeddedProvider._create
+_CREATE, _PUT_LOGIN = EmbeddedProvider._create, sql.put_login
 MEMORY_BYTES = 8 * 2**30
 REPLICAS = 2
 
@@ -104,17 +110,27 @@ def cluster(lab_data: Path) -> Iterator[Cluster]:
         yield made
 
 
+def _put_cheap_login(connection: Connection, name: str, password: str, attributes: LiteralString = "") -> None:
+    """The password gets one iteration, not the 4,096 that a client works out at every login: a quarter of the CPU of a
+    manager's tests. PostgreSQL 15 has no setting for that, so the verifier is made here (RFC 5803)."""
+    _PUT_LOGIN(connection, name, password, attributes)
+    salt = os.urandom(16)
+    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, 1)
+    client_key, server_key = (hmac.digest(salted, whose, "sha256") for whose in (b"Client Key", b"Server Key"))
+    parts = (b64encode(part).decode() for part in (salt, hashlib.sha256(client_key).digest(), server_key))
+    verifier = "SCRAM-SHA-256$1:{}${}:{}".format(*parts)
+    connection.execute(SQL("ALTER ROLE {} PASSWORD {}").format(Identifier(name), verifier))
+
+
 def prepare(name: str, replicas: int, settings: Mapping[str, str] | None = None) -> Prepared:
     """A cluster whose copies cost little.
 
-    Its passwords have one iteration, not the 4,096 that a client works out at every login. It lacks the WAL from before
-    its last checkpoint, which is half of its bytes.
+    It lacks the WAL from before its last checkpoint, which is half of its bytes. Its logins are cheap.
     """
     made = EmbeddedProvider().up(ClusterSpec(name, replicas, settings=settings or {}))
     with made.primary().session() as connection:
-        connection.execute("SELECT set_config(name, '1', false) FROM pg_settings WHERE name = 'scram_iterations'")
         for role, password in state.read_passwords(paths.clusters(), name).items():
-            sql.put_login(connection, role, password)
+            _put_cheap_login(connection, role, password)
         (needed,) = connection.execute("SELECT pg_walfile_name(pg_current_wal_lsn())").fetchone() or ("",)
     for node in made.nodes:
         with node.session() as connection:
@@ -131,7 +147,10 @@ def prepare(name: str, replicas: int, settings: Mapping[str, str] | None = None)
 
 @pytest.fixture(scope="session")
 def prepared() -> Iterator[Prepared]:
-    """A cluster that is copied where this process is asked for a new one like it, which takes a third of the time."""
+    """A cluster that is copied where this process is asked for a new one like it, which takes a third of the time.
+
+    Those that it makes all the same get cheap logins.
+    """
     with folder_for_servers(in_memory()) as folder, pytest.MonkeyPatch.context() as patch:
         with data_in(folder):
             made = prepare("prepared", REPLICAS)
@@ -146,6 +165,7 @@ def prepared() -> Iterator[Prepared]:
             return provider._resume(recorded, spec)
 
         patch.setattr(EmbeddedProvider, "_create", copied)
+        patch.setattr(sql, "put_login", _put_cheap_login)
         yield made
 
 
@@ -154,6 +174,7 @@ def from_scratch() -> Iterator[None]:
     """New clusters are made as `labkit up` makes them, by initdb and base backups."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(EmbeddedProvider, "_create", _CREATE)
+        patch.setattr(sql, "put_login", _PUT_LOGIN)
         yield
 
 
