@@ -13,7 +13,7 @@ from fix_programs import needs
 from benchmarks.visitor import Visitor, verb
 from labkit.lab.cluster.waiting import wait_until
 
-pytestmark = [needs("chromium"), pytest.mark.long]
+pytestmark = [needs("chromium"), pytest.mark.long, pytest.mark.usefixtures("lab_data")]
 
 
 def number(words: str) -> int:

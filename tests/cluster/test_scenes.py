@@ -15,7 +15,7 @@ from labkit.experiments.read_scaling.scene import ExplainOnBoth
 from labkit.experiments.routing.scene import IN_TURN, WATCHED, StopAReplica
 from labkit.lab.cluster.waiting import wait_until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("lab_data")]
 EXPLAIN = "EXPLAIN (ANALYZE, BUFFERS) on both"
 
 

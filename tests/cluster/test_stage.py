@@ -16,7 +16,7 @@ from labkit.lab.playground.stage import LiveStage
 from labkit.picture import Frame, spoken
 from labkit.run import ledger
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("lab_data")]
 
 
 @pytest.fixture(scope="module")

@@ -46,6 +46,7 @@ def folders() -> set[str]:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("lab_data")
 def test_it_ends_with_the_next_one_with_a_measurement_and_with_the_kernel():
     others = folders()
     with run_kernel() as kernel:
