@@ -186,11 +186,14 @@ TABLES = (searches, processes, own_writes, policies, orders, *_WAITS)
 
 
 def _keep() -> None:
-    """Raises ClickException if a step is not recorded; then nothing is replaced."""
+    """Replace each file whose steps are all recorded. Raises ClickException if there is none."""
     files = {step: paths.data() / "evidence" / f"{step}-blocks.csv" for steps in KEPT.values() for step in steps}
-    if missing := [step for step, file in files.items() if not file.exists()]:
-        raise click.ClickException(f"record them first: python -m benchmarks.evidence {' '.join(missing)}")
-    for name, steps in KEPT.items():
+    recorded = {name: steps for name, steps in KEPT.items() if all(files[step].exists() for step in steps)}
+    if not recorded:
+        missing = " ".join(step for step, file in files.items() if not file.exists())
+        raise click.ClickException(f"record them first: python -m benchmarks.evidence {missing}")
+    for name, steps in recorded.items():
+        click.echo(f"{name} is replaced", err=True)
         every = pd.concat(pd.read_csv(files[step]).assign(step=step) for step in steps)
         every.to_csv(paths.reference() / name, index=False)
 
