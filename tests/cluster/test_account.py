@@ -147,6 +147,13 @@ def test_a_program_has_the_same_rights_with_setpriv_and_without(monkeypatch: pyt
 
 
 @root
+def test_nothing_runs_as_root_with_libraries_of_the_users_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LD_LIBRARY_PATH", "/opt/lib:")
+    user = account.choose()
+    assert user.starting(["/bin/sh"]) == {"args": ["/bin/sh"], **user.process_options}
+
+
+@root
 def test_a_program_that_the_user_cannot_start_is_an_error_and_no_exit_status(private_checkout: Path) -> None:
     hidden = shutil.copy("/bin/sh", private_checkout)
     for program, error in ((hidden, PermissionError), ("/no/such/program", FileNotFoundError)):

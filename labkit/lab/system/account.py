@@ -51,7 +51,9 @@ class Account:
         To change the user itself, Python has to fork, and the lab's memory makes that dearer than the program. Where
         the program may not start, it does so all the same: then that is an OSError, and not an exit status.
         """
-        if self.switch and _starts_for_everybody(argv[0]) and (become := _setpriv(self.uid, self.gid)):
+        # setpriv begins as root, in the user's folder: an empty or relative entry would load that user's libraries.
+        may = self.switch and "LD_LIBRARY_PATH" not in os.environ
+        if may and _starts_for_everybody(argv[0]) and (become := _setpriv(self.uid, self.gid)):
             return {"args": [*become, *argv]}
         return {"args": argv, **self.process_options}
 
