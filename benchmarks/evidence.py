@@ -61,7 +61,7 @@ def _kills(mode: str, fault: str, kills: int) -> dict[str, str]:
 
 _ONE_VERSION = {"LABKIT_PG_BIN": str(DEBIAN_15)} if DEBIAN_15.exists() else {}
 _SHORT = {"duration_s": "60", "rounds": "40", "warmup_s": "0.5"}  # rounds, for a host of changing speed
-_SOON = {"before_s": "0.3", "after_s": "0.2"}  # three seconds per trial
+_SOON = {"before_s": "0.3", "after_s": "0.2"}  # two seconds per trial
 _BRIEF = {"duration_s": "10", "rounds": "10", "warmup_s": "0.5"}
 _SEARCHES = {"workloads": "search-users"}
 _HITS = _SEARCHES | {"hit_ratio": "1"}
@@ -94,7 +94,7 @@ STEPS = (
     Step("service", 30, "service", "original_service", _SHORT | {"service_processes": "1"}),
     Step("service-processes", 5, "service", "original_service", _PROCESSES),
     Step("service-hits", 3, "service", "original_service", _PROCESSES | _HITS),
-    Step("kills", 60, "durability-matrix", changes=_kills("ANY 1", "kill", 1000) | _SOON),
+    Step("kills", 35, "durability-matrix", changes=_kills("ANY 1", "kill", 1000) | _SOON),
     Step("kills-async", 7, "durability-matrix", changes=_kills("async,ANY 1", "kill", 100) | _SOON),
     Step("kill-order", 11, module="benchmarks.kill_order", options="--kills 120"),
     Step("matrix", 10, "durability-matrix", "sample/durability-matrix"),
@@ -131,7 +131,7 @@ STEPS = (
         | {"faults": "host-silent,primary-cut-off"},
         _ONE_VERSION,
     ),
-    Step("load-generators", 5, module="benchmarks.load", options="--rounds 5 --seconds 1"),
+    Step("load-generators", 2, module="benchmarks.load", options="--rounds 5 --seconds 1"),
     Step("http-load-generators", 8, module="benchmarks.http_load", options="--rounds 5 --seconds 3"),
     Step("scripts-beside-pgbench", 3, module="benchmarks.scripts", options="--rounds 5 --seconds 1.5 --scale 10"),
     Step("playground", 2, module="benchmarks.playground", options="--screenshot docs/playground.png"),

@@ -11,7 +11,7 @@ from labkit import paths
 from labkit.experiments.failover import findings as recovery
 from labkit.run.store import Run, RunStore
 
-KILLS = ("20261225T023731Z-bd19b8", "20261225T190339Z-d4942e", "20261221T114825Z-ca98a3")
+KILLS = ("20261226T123304Z-bfb4b9", "20261225T190339Z-d4942e", "20261221T114825Z-ca98a3")
 """The runs of many kills: too large to be kept, every trial is in the reference."""
 
 

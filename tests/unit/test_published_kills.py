@@ -11,7 +11,7 @@ from labkit.analysis.statistics.intervals import share
 
 README = (paths.home() / "README.md").read_text(encoding="utf-8")
 KILLS = {
-    "20261225T023731Z-bd19b8": "",
+    "20261226T123304Z-bfb4b9": "",
     "20261225T190339Z-d4942e": ", in both orders",
     "20261221T114825Z-ca98a3": ", earlier run",
 }

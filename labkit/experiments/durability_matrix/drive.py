@@ -18,7 +18,7 @@ from labkit.replication import Replication
 from labkit.run.store import Run
 from labkit.units import count
 
-_BESIDES_S = 4.0
+_BESIDES_S = 2.0
 """What a trial takes besides its writing."""
 
 
