@@ -37,7 +37,9 @@ def test_what_is_said_of_many_kills_is_what_the_reference_holds() -> None:
                 assert f"{losing} of {len(kills)} kills lost rows, {lost.max()} at most; {late} of these" in results
                 for order, half in (("the WAL senders first", lost[::2]), ("them last", lost[1::2])):
                     assert re.search(f"{(half > 0).sum()} of {len(half)} (kills lost rows )?with {order}", results)
-        elif KILLS[run]:
+        elif not KILLS[run]:
+            assert f"[{times.median():.0f} ms](docs/failover.md" in README
+        else:
             assert f"{acknowledged:,} acknowledged rows, none lost" in results
             assert not losing
             assert all(f"Nothing in {len(kills):,} kills" in page for page in (README, results))

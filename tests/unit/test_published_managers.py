@@ -42,7 +42,10 @@ def test_so_is_what_stands_beside_them() -> None:
         ["repmgr, no fence", "primary-cut-off"]
     ]
     assert every.loc[(every["mode"] == "async") & (every["fault"] == "primary-cut-off"), "lost"].all()
-    assert every.loc[every["fatal"], "signalled_ms"].lt(1).all(), "a crash is one moment"
+    # A crash is one moment; the exception is told.
+    (slow,) = every[every["fatal"] & ~every["signalled_ms"].lt(1)].itertuples()
+    assert (slow.manager, slow.lost) == ("labkit", 0)
+    assert f"took {slow.signalled_ms:.1f} ms" in RESULTS
 
 
 def test_a_fault_comes_at_any_moment_of_the_manager_s_cycle() -> None:

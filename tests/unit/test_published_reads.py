@@ -11,6 +11,7 @@ import pytest
 from benchmarks.read_tables import TABLES, ratio, rounds
 from labkit import paths
 from labkit.analysis.words import rate
+from labkit.experiments.read_consistency import waiting
 from labkit.names import PRIMARY_ONLY, REPLICAS, direct, several
 
 README, RESULTS = (
@@ -55,6 +56,16 @@ def test_what_is_said_of_balancers_is_what_their_table_and_trials_hold() -> None
     pooled = errors.filter(regex="libpq|haproxy|pgbouncer")
     assert f"{pooled.min():.0f} or {pooled.max():.0f} reads failed" in RESULTS
     assert f"{errors['round-robin']:.0f} with `round-robin`" in RESULTS
+
+
+def test_a_write_and_its_read_are_quoted_as_their_rounds_have_them() -> None:
+    waited, direct_ms = (
+        waiting.figure(waiting.rounds(waiting.FEW, 0), policy, "write_read_p50_ms")[0]
+        for policy in ("wait-for-lsn", PRIMARY_ONLY)
+    )
+    assert f"**{waited:.1f} ms** for a write and its read" in README
+    assert f"A write and its read took {waited:.1f} ms" in RESULTS
+    assert all(f"{direct_ms:.2f} ms on the primary" in page for page in (README, RESULTS))
 
 
 def test_envoy_stands_beside_haproxy_as_their_trials_say() -> None:
