@@ -26,7 +26,7 @@ def written(thing: Any) -> str:
         stars = {each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, "")
         names = "|".join([each.name, *(old for old, new in others.items() if new == each.name)])
         words.append(f"{stars}{names}{'' if each.default is each.empty else '='}")
-    # A record takes the fields of later versions too; that must not hide the loss of one of its own.
+    # That a record takes the fields of later versions too is no promise to callers.
     return ", ".join(word for word in words if word not in ("self", "**extra_data"))
 
 
@@ -39,7 +39,9 @@ def lost(before: str, now: str) -> Iterator[str]:
     """What callers could write and cannot any more."""
     then, today = _read(before), _read(now)
     known = {name for each in today for name in each.names}
-    gone = [name for each in then for name in each.names if name not in known and "**" not in now]
+    # A `**` that is new may have taken their place; one that was there beside them is for other names.
+    takes_any = "**" in now and "**" not in before
+    gone = [name for each in then for name in each.names if name not in known and not takes_any]
     yield from (f"takes no {name}" for name in gone)
     for each in today:
         if not each.optional and all(other.optional for other in then if each.names & other.names):
