@@ -11,7 +11,6 @@ import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 
 from labkit.checkers.host_cpu import GENERATOR, disturbed
-from labkit.lab.cluster import logins
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.sampling.probe import Probe
 from labkit.lab.sampling.sampler import Sampler
@@ -85,7 +84,6 @@ def note_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None:
     run.update(blocks=[block.changed(disturbed=found.get(block.block)) for block in blocks])
 
 
-@logins.shared()
 def _followers(cluster: Cluster) -> list[Follower]:
     return [Follower(**row) for row in cluster.replication()]
 

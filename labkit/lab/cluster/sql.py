@@ -338,9 +338,8 @@ def connect_within(conninfo: str, patience_s: float, *, hide_service: bool = Fal
         while state != pq.PollingStatus.OK:
             if pgconn.status == pq.ConnStatus.BAD:
                 raise psycopg.OperationalError(f"connection failed: {pgconn.get_error_message()}")
-            waiting = select.poll()
-            waiting.register(pgconn.socket, select.POLLIN if state == pq.PollingStatus.READING else select.POLLOUT)
-            if not waiting.poll(max(0.0, give_up - time.monotonic()) * 1000):
+            event = select.POLLIN if state == pq.PollingStatus.READING else select.POLLOUT
+            if not _is_ready(pgconn.socket, event, max(0.0, give_up - time.monotonic())):
                 raise psycopg.errors.ConnectionTimeout("connection timeout expired")
             state = pgconn.connect_poll()
         failed.pop_all()
@@ -355,9 +354,13 @@ def answered(connection: Connection, patience_s: float) -> bool:
     pgconn, give_up = connection.pgconn, time.monotonic() + patience_s
     while pgconn.is_busy():
         left_s = give_up - time.monotonic()
-        waiting = select.poll()  # select() fails in a process with over 1,024 open files
-        waiting.register(pgconn.socket, select.POLLIN)
-        if left_s <= 0 or not waiting.poll(left_s * 1000):
+        if left_s <= 0 or not _is_ready(pgconn.socket, select.POLLIN, left_s):
             return False
         pgconn.consume_input()
     return True
+
+
+def _is_ready(socket: int, event: int, patience_s: float) -> bool:
+    waiting = select.poll()  # select() fails in a process with over 1,024 open files
+    waiting.register(socket, event)
+    return bool(waiting.poll(patience_s * 1000))

@@ -37,12 +37,12 @@ class GetUser(base.Read):
 
     def http_requests(self, rng: base.Rng) -> Iterator[base.HttpRequest]:
         """Endless requests, each with the user's number."""
-        ids, width = self.data.ids, len(_PATH + _UUID)
+        width = len(_PATH + _UUID)
         paths = bytearray((_PATH + _UUID) * base.CHUNK)
         places = [len(_PATH) + at for at, character in enumerate(_UUID) if character == ord(".")]
         while True:
             chosen = rng.integers(0, self.data.users, base.CHUNK).tolist()
-            digits = b"".join([ids[16 * i : 16 * i + 16] for i in chosen]).hex().encode()
+            digits = b"".join(self.data.ids_of(chosen)).hex().encode()
             for digit, place in enumerate(places):  # of all paths at once
                 paths[place::width] = digits[digit :: len(places)]
             text = bytes(paths)
