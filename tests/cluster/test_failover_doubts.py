@@ -9,12 +9,13 @@ import pytest
 from fix_cli import invoke, on_own
 from fix_cluster import MakeCluster, paused, write_wal
 
-from labkit.errors import ClusterError
+from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster import sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Repairable
 from labkit.lab.failover import FailoverSteps, faults, note
+from labkit.lab.failover.answering import within
 from labkit.lab.failover.watching import Watch
 from labkit.units import MIB
 
@@ -159,3 +160,28 @@ def test_up_starts_as_many_as_there_are(make_cluster: MakeCluster) -> None:
     done = on_own("up")
     assert done.exit_code == 0, done.output
     assert len(cluster.replicas()) == 1
+
+
+def test_a_step_that_is_slow_for_another_reason_keeps_its_connections(
+    own_cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As a fence is on a busy Docker engine."""
+    faults.inject(own_cluster.node("pg1"), "kill")
+    with contextlib.closing(FailoverSteps(own_cluster, "pg1")) as steps:
+        steps.survey()
+        steps.decide()
+        steps.preflight()
+        with monkeypatch.context() as patch:
+            patch.setattr("labkit.lab.failover.steps._SPARE_S", 0.2 - steps.policy.deadline_s)
+            patch.setattr("labkit.lab.failover.fencing.end", lambda _: time.sleep(0.6))
+            steps.fence()
+        assert steps.promote().role() == "primary"
+
+
+def test_only_the_connection_that_waits_in_vain_is_cut(own_cluster: Cluster) -> None:
+    _, pg2, pg3 = own_cluster.nodes
+    with pg2.session() as idle, pg3.session() as waiting:
+        guard = within(1, {"pg2": idle, "pg3": waiting})
+        with paused(pg3), pytest.raises(WaitTimeout, match="pg3: timed out after 1 s"), guard:
+            waiting.execute("SELECT 1")
+        assert sql.role(idle) == "replica"

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator, Mapping
 
 import psycopg
+from psycopg import pq
 
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster.node import Node
@@ -19,6 +20,7 @@ from labkit.lab.cluster.sql import Connection
 # (ProcessStartupPacket in backend_startup.c).
 _QUESTION = struct.pack("!ii", 8, 80877103)
 _PATIENCE_S = 0.25
+_LOOKS = 20  # at a connection, in the time that a statement may take
 STATEMENTS_S = 5.0
 """How long to wait for a few short statements."""
 
@@ -35,29 +37,41 @@ def answers(node: Node, patience_s: float = _PATIENCE_S) -> bool:
 
 @contextlib.contextmanager
 def within(patience_s: float, sessions: Mapping[str, Connection]) -> Iterator[None]:
-    """Statements on these connections, by node, end in time: a server that hangs knows no statement_timeout.
+    """Each statement on these connections, by node, ends in time: a server that hangs knows no statement_timeout.
 
-    Afterwards the connections are broken. Raises WaitTimeout then, and ClusterError for what else a statement raises.
+    A connection that has waited so long for an answer is cut; one that is idle is not, however long the block takes.
+    Raises WaitTimeout then, and ClusterError for what else a statement raises.
     """
-    late = threading.Event()
+    ended = threading.Event()
+    late: list[str] = []
 
-    def hang_up() -> None:
-        late.set()
-        for session in list(sessions.values()):
-            with contextlib.suppress(psycopg.Error, OSError), socket.socket(fileno=os.dup(session.fileno())) as line:
-                line.shutdown(socket.SHUT_RDWR)
+    def look_on() -> None:
+        waits: dict[str, int] = {}
+        while not ended.wait(patience_s / _LOOKS):
+            busy = {name: each for name, each in list(sessions.items()) if _is_waiting(each)}
+            waits = {name: waits.get(name, 0) + 1 for name in busy}
+            for name in (name for name, looks in waits.items() if looks > _LOOKS):
+                late.append(name)
+                _hang_up(busy[name])
 
-    timer = threading.Timer(patience_s, hang_up)
-    timer.daemon = True
-    timer.start()
+    threading.Thread(target=look_on, daemon=True).start()
     try:
         yield
     except (psycopg.Error, ClusterError) as error:
         node = next((name for name, session in sessions.items() if session.broken), None)
-        if late.is_set() and node:
+        if node in late:
             raise WaitTimeout(f"timed out after {patience_s:.0f} s waiting for an answer", node=node) from error
         if isinstance(error, ClusterError):
             raise
         raise ClusterError(str(error).strip().partition("\n")[0], node=node) from error
     finally:
-        timer.cancel()
+        ended.set()
+
+
+def _is_waiting(session: Connection) -> bool:
+    return session.pgconn.transaction_status == pq.TransactionStatus.ACTIVE
+
+
+def _hang_up(session: Connection) -> None:
+    with contextlib.suppress(psycopg.Error, OSError), socket.socket(fileno=os.dup(session.fileno())) as line:
+        line.shutdown(socket.SHUT_RDWR)
