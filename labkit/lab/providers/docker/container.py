@@ -202,25 +202,26 @@ class ContainerServer:
 
     def remove(self, name: str) -> None:
         """Delete a file of the data directory, if it is there. Raises ClusterError."""
-        engine.execute_beside(self.container(), self.network, ["rm", "-f", f"{DATA}/{name}"], {})
+        engine.execute_beside(self.container(), ["rm", "-f", f"{DATA}/{name}"])
 
     def names(self, folder: str) -> list[str]:
         """The entries of a folder in the data directory. Raises ClusterError."""
-        return engine.execute_beside(self.container(), self.network, ["ls", f"{DATA}/{folder}"], {}).split()
+        return engine.execute_beside(self.container(), ["ls", f"{DATA}/{folder}"]).split()
 
     def read(self, name: str, offset: int, length: int) -> bytes:
         """Bytes of a file of the data directory; none if there is no such file. Raises ClusterError."""
         script = 'test ! -s "$0" || od -An -v -tx1 -j "$1" -N "$2" "$0"'
         command = ["sh", "-c", script, f"{DATA}/{name}", str(offset), str(length)]
-        return bytes.fromhex(engine.execute_beside(self.container(), self.network, command, {}))
+        return bytes.fromhex(engine.execute_beside(self.container(), command))
 
     def program(self, name: str, *arguments: str, password: str = "") -> str:
         """Run one of PostgreSQL's programs as the server's user, while the server is down; returns its output.
 
-        Raises ClusterError with its message if it fails.
+        Only with a `password` can it reach other nodes. Raises ClusterError with its message if it fails.
         """
-        environment = {"PGPASSWORD": password} if password else {}
-        return engine.execute_beside(self.container(), self.network, [name, *arguments], environment)
+        if not password:
+            return engine.execute_beside(self.container(), [name, *arguments])
+        return engine.execute_beside(self.container(), [name, *arguments], self.network, PGPASSWORD=password)
 
     def setting(self, name: str) -> str:
         """A setting's value by the files that the server runs with. Raises ClusterError, also if its data is gone."""
@@ -237,7 +238,7 @@ class ContainerServer:
         """Delete the data directory. Raises ClusterError if the server runs."""
         if self.running():
             raise ClusterError("the server runs", node=self.name, remedy=advice("stop it before its data is deleted"))
-        engine.execute_beside(self.container(), self.network, ["rm", "-rf", DATA], {})
+        engine.execute_beside(self.container(), ["rm", "-rf", DATA])
 
     # --- Damageable -----------------------------------------------------------------------------------------------
 

@@ -44,6 +44,7 @@ SERVICE_LABEL = "com.docker.compose.service"
 LEAST_API = (1, 41)
 LEAST_ENGINE = "20.10"
 TIMEOUT_S = 60
+_NO_NETWORK: Mapping[str, object] = {"network_mode": "none", "network_disabled": True}  # not even loopback is set up
 
 
 class Engine:
@@ -194,12 +195,13 @@ def execute(container: Container, command: list[str]) -> str:
     return text
 
 
-def execute_beside(container: Container, network: str, command: list[str], environment: Mapping[str, str]) -> str:
+def execute_beside(container: Container, command: list[str], network: str = "", **environment: str) -> str:
     """Run a command as user postgres in a container of its own, on the files of one that is stopped; its output.
 
-    Raises ClusterError if it fails.
+    Without a `network` it takes less than half the time. Raises ClusterError if it fails.
     """
-    return _beside(container, command, user="postgres", network=network, environment={**FIXED, **environment})
+    reach = {"network": network} if network else _NO_NETWORK
+    return _beside(container, command, user="postgres", environment={**FIXED, **environment}, **reach)
 
 
 def execute_as_root(container: Container, folder: str, script: str) -> None:
@@ -209,7 +211,7 @@ def execute_as_root(container: Container, folder: str, script: str) -> None:
     engine may not grant as much.
     """
     command = ["sh", "-ec", f"cd {folder}\n{script}"]
-    how: dict[str, Any] = {"cap_add": ["SYS_ADMIN", "SYS_PTRACE", "LINUX_IMMUTABLE"], "network_mode": "none"}
+    how: dict[str, Any] = {"cap_add": ["SYS_ADMIN", "SYS_PTRACE", "LINUX_IMMUTABLE"], **_NO_NETWORK}
     how["security_opt"] = ["apparmor=unconfined"]
     if container.status == "running":
         # Not an exec inside: the engine filters its system calls, mount among them, whatever it is granted.
