@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 from fix_cli import invoke, on_own
@@ -14,8 +16,7 @@ from labkit.lab.cluster import sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Repairable
-from labkit.lab.failover import FailoverSteps, faults, note
-from labkit.lab.failover.answering import within
+from labkit.lab.failover import FailoverSteps, Policy, faults, note
 from labkit.lab.failover.watching import Watch
 from labkit.units import MIB
 
@@ -162,26 +163,42 @@ def test_up_starts_as_many_as_there_are(make_cluster: MakeCluster) -> None:
     assert len(cluster.replicas()) == 1
 
 
-def test_a_step_that_is_slow_for_another_reason_keeps_its_connections(
-    own_cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As a fence is on a busy Docker engine."""
+@pytest.fixture
+def to_pg3(own_cluster: Cluster) -> Iterator[FailoverSteps]:
+    """A failover whose next step is the fence."""
     faults.inject(own_cluster.node("pg1"), "kill")
-    with contextlib.closing(FailoverSteps(own_cluster, "pg1")) as steps:
+    with contextlib.closing(FailoverSteps(own_cluster, "pg1", Policy(to="pg3", accept_data_loss=True))) as steps:
         steps.survey()
         steps.decide()
         steps.preflight()
-        with monkeypatch.context() as patch:
-            patch.setattr("labkit.lab.failover.steps._SPARE_S", 0.2 - steps.policy.deadline_s)
-            patch.setattr("labkit.lab.failover.fencing.end", lambda _: time.sleep(0.6))
-            steps.fence()
-        assert steps.promote().role() == "primary"
+        yield steps
 
 
-def test_only_the_connection_that_waits_in_vain_is_cut(own_cluster: Cluster) -> None:
-    _, pg2, pg3 = own_cluster.nodes
-    with pg2.session() as idle, pg3.session() as waiting:
-        guard = within(1, {"pg2": idle, "pg3": waiting})
-        with paused(pg3), pytest.raises(WaitTimeout, match="pg3: timed out after 1 s"), guard:
-            waiting.execute("SELECT 1")
-        assert sql.role(idle) == "replica"
+@contextlib.contextmanager
+def impatient(seconds: float) -> Iterator[None]:
+    """Steps give up on a connection after so long."""
+    with mock.patch("labkit.lab.failover.steps._SPARE_S", seconds - Policy.deadline_s):
+        yield
+
+
+def test_a_step_that_is_slow_for_another_reason_keeps_its_connections(to_pg3: FailoverSteps) -> None:
+    """As a fence is on a busy Docker engine."""
+    with impatient(0.5), mock.patch("labkit.lab.failover.fencing.end", side_effect=lambda _: time.sleep(1)):
+        to_pg3.fence()
+    assert to_pg3.promote().role() == "primary"
+
+
+def test_a_new_primary_that_hangs_is_named_though_a_replica_died_before(to_pg3: FailoverSteps) -> None:
+    to_pg3.fence()
+    faults.inject(to_pg3.cluster.node("pg2"), "kill")
+    with paused(to_pg3.promote()), impatient(1), pytest.raises(WaitTimeout, match="pg3: timed out after 1 s"):
+        to_pg3.repair()
+
+
+def test_no_replica_is_blamed_for_a_new_primary_that_hangs(to_pg3: FailoverSteps) -> None:
+    to_pg3.fence()
+    new = to_pg3.promote()
+    to_pg3.repair()
+    with paused(new), impatient(4), pytest.raises(WaitTimeout, match="pg3: timed out after 4 s"):
+        to_pg3.repoint()
+    assert to_pg3.left_behind == {}

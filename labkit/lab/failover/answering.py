@@ -20,7 +20,7 @@ from labkit.lab.cluster.sql import Connection
 # (ProcessStartupPacket in backend_startup.c).
 _QUESTION = struct.pack("!ii", 8, 80877103)
 _PATIENCE_S = 0.25
-_LOOKS = 20  # at a connection, in the time that a statement may take
+_LOOKS = 20  # at a connection, in the time that it may be busy
 STATEMENTS_S = 5.0
 """How long to wait for a few short statements."""
 
@@ -37,13 +37,14 @@ def answers(node: Node, patience_s: float = _PATIENCE_S) -> bool:
 
 @contextlib.contextmanager
 def within(patience_s: float, sessions: Mapping[str, Connection]) -> Iterator[None]:
-    """Each statement on these connections, by node, ends in time: a server that hangs knows no statement_timeout.
+    """Statements on these connections, by node, end in time: a server that hangs knows no statement_timeout.
 
-    A connection that has waited so long for an answer is cut; one that is idle is not, however long the block takes.
+    A connection that is busy for so long without a pause is cut; one that is idle is not, however long the block takes.
     Raises WaitTimeout then, and ClusterError for what else a statement raises.
     """
     ended = threading.Event()
     late: list[str] = []
+    broken_before = {name for name, session in sessions.items() if session.broken}
 
     def look_on() -> None:
         waits: dict[str, int] = {}
@@ -58,11 +59,11 @@ def within(patience_s: float, sessions: Mapping[str, Connection]) -> Iterator[No
     try:
         yield
     except (psycopg.Error, ClusterError) as error:
-        node = next((name for name, session in sessions.items() if session.broken), None)
-        if node in late:
-            raise WaitTimeout(f"timed out after {patience_s:.0f} s waiting for an answer", node=node) from error
+        if late:
+            raise WaitTimeout(f"timed out after {patience_s:.0f} s waiting for an answer", node=late[-1]) from error
         if isinstance(error, ClusterError):
             raise
+        node = next((name for name, session in sessions.items() if session.broken and name not in broken_before), None)
         raise ClusterError(str(error).strip().partition("\n")[0], node=node) from error
     finally:
         ended.set()

@@ -46,7 +46,7 @@ class Followers:
         self.left_behind.clear()
         self._unable.clear()
         for survivor in there:
-            with self._asking(survivor.name) as (node, session):
+            with self._asking(survivor.name, new) as (node, session):
                 if why := never(self._cluster, survivor, session, new, source):
                     self._unable.add(survivor.name)
                     raise why
@@ -59,21 +59,25 @@ class Followers:
         # One with other WAL would report how far its own goes, and so confirm commits that it never gets.
         apart = {*strays.noted(self._cluster), *self._unable}
         for name in [*self.counted, *(name for name in self.left_behind if name not in apart)]:
-            with self._asking(name) as (node, session):
+            with self._asking(name, new) as (node, session):
                 node.follow(new, session, source)
         give_up = time.monotonic() + deadline_s
         for name in self.counted:
             left_s = max(1.0, give_up - time.monotonic())  # also if another has used up the time
-            with self._asking(name, left_s) as (node, session):
+            with self._asking(name, new, left_s) as (node, session):
                 node.wait_following(new, session, left_s, source)
 
     @contextlib.contextmanager
-    def _asking(self, name: str, wait_s: float = 0.0) -> Iterator[tuple[Node, sql.Connection]]:
+    def _asking(self, name: str, new: Node, wait_s: float = 0.0) -> Iterator[tuple[Node, sql.Connection]]:
+        """What goes wrong leaves this replica behind, unless it is `new` that has failed."""
         session = self._sessions[name]
         try:
             with within(wait_s + STATEMENTS_S, {name: session}):
                 yield self._cluster.node(name), session
         except ClusterError as error:
+            if self._sessions[new.name].broken:
+                error.node = new.name
+                raise
             error.node = name
             error.remedies = error.remedies or (self._cluster.remedy("rejoin", "brings it back", node=name),)
             self.left_behind.setdefault(name, error)

@@ -50,7 +50,7 @@ from labkit.run.steps import Step
 
 Log = Callable[..., None]
 T = TypeVar("T")
-_SPARE_S = 60.0  # for one statement, beyond the deadline of a step's waits: only a server that hangs takes it
+_SPARE_S = 60.0  # beyond the deadline of a step's waits: only a server that hangs takes it
 
 
 class FailoverSteps:

@@ -44,7 +44,7 @@ SERVICE_LABEL = "com.docker.compose.service"
 LEAST_API = (1, 41)
 LEAST_ENGINE = "20.10"
 TIMEOUT_S = 60
-_NO_NETWORK: Mapping[str, object] = {"network_mode": "none", "network_disabled": True}  # not even loopback is set up
+_NO_NETWORK: Mapping[str, object] = {"network_mode": "none", "network_disabled": True}  # the latter saves time
 
 
 class Engine:
