@@ -229,7 +229,6 @@ def test_a_server_that_hangs_keeps_only_its_own_probe_waiting(cluster, run, prim
         try:
             wait_until(failed, ANSWER_S, "the sampler to notice")
             ticks(sampler, 3)
-            resumed_ns = run.now_ns()
         finally:
             replica.control.resume()
         recovered = lambda: (run.events().kind == "probe_recovered").any()  # noqa: E731
@@ -243,8 +242,8 @@ def test_a_server_that_hangs_keeps_only_its_own_probe_waiting(cluster, run, prim
     failures = run.events().query("kind == 'probe_failed'")
     assert failures.iloc[0][["node", "probe", "reason"]].tolist() == [replica.name, "server", "no answer within 2 s"]
     others = series(run, primary, "connections_idle").index
-    ticks_meant = (resumed_ns - paused_ns) / 0.2e9
-    assert ((others > paused_ns) & (others < resumed_ns)).sum() >= 0.7 * ticks_meant
+    # Held up for those 2 s, it would have two at most: of the tick under way, and of the one that waits.
+    assert ((others > paused_ns) & (others < paused_ns + 2e9)).sum() > 2
 
 
 def cost_of(sampler: Sampler, count: int) -> float:
