@@ -68,8 +68,13 @@ def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) 
         lost = taking.old
         if taking.serves_again():
             taking.give_up()
-            said = f"{lost.name} answers as primary again: the failover is given up, its replicas follow it"
-            tell(as_json, {"primary": lost.name, "given_up": True}, said, indent=None)
+            silent = [name for name, role in cluster.roles().items() if role is None]
+            who = "the replicas that answer" if silent else "its replicas"
+            said = [f"{lost.name} answers as primary again: the failover is given up, {who} follow it"]
+            said += [
+                f"{name} does not answer, and commits that need it wait; {_back(cluster, name)}" for name in silent
+            ]
+            tell(as_json, {"primary": lost.name, "given_up": True}, *said, indent=None)
             return
         new = taking.run()
     decision = taking.decision
@@ -89,8 +94,7 @@ def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) 
         return
     for survivor in decision.survivors:
         if not survivor.answers:
-            again = cluster.remedy("rejoin", "brings it back", node=survivor.name)
-            click.echo(f"{survivor.name} does not answer; {wording.suggest([again])}")
+            click.echo(f"{survivor.name} does not answer; {_back(cluster, survivor.name)}")
     for node, reason in left_behind.items():
         click.echo(f"{node} does not follow {new.name}: {reason}")
     if decision.loss:
@@ -104,6 +108,10 @@ def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) 
         click.echo(taking.weakened)
     back = cluster.remedy("rejoin", f"makes {lost.name} its replica", node=lost.name)
     click.echo(f"{new.name} is the primary; {wording.suggest([back])}")
+
+
+def _back(cluster: Cluster, node: str) -> str:
+    return wording.suggest([cluster.remedy("rejoin", "brings it back", node=node)])
 
 
 @click.command()

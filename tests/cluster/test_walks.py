@@ -28,6 +28,10 @@ KNOWN = {
     "the old primary needs WAL that is gone": (
         "2 nodes; commits wait for ANY 1, on; kill the primary; labkit failover; WAL is recycled; labkit rejoin pg1"
     ),
+    "a failover is given up beside a dead replica": (
+        "3 nodes; commits wait for ANY 2, on; stop pg1; labkit failover, ended before its side effect 4; labkit up; "
+        "kill pg2"
+    ),
 }
 """States in which a rule was broken -> the shortest walk that leads there, as `make walks` prints it."""
 

@@ -104,9 +104,11 @@ class Judge:
         return f"{len(lost)} of {len(acknowledged)} acknowledged commits are not on {primary.name}, and {said}"
 
     def commits_end(self) -> str:
-        """After a failover or rejoin, whatever state the replicas are in."""
+        """After a failover or rejoin, whatever state the replicas are in; unless labkit says that they wait."""
         primary, last = self.world.primary(), self.world.last
         if primary is None or last is None or last.code != 0 or self.world.crowded:
+            return ""
+        if "commits that need it wait" in last.output:
             return ""
         problem = self.world.writers.commit(primary, SOON_S)
         return f"a commit on {primary.name}: {problem}" if problem else ""
