@@ -72,9 +72,9 @@ test: install-dev
 test-more: install-dev
 	$(call run-tests,long or needs)
 
-# Each walk is drawn from the seed and its number.
+# Each walk is drawn from the seed and its number. It mostly waits: four of them keep a core busy.
 walks: install-dev
-	PYTHONPATH=tests $(BIN)/python -m walks $(or $(WALKS),100) --seed $(or $(SEED),1)
+	PYTHONPATH=tests $(BIN)/python -m walks $(or $(WALKS),100) --seed $(or $(SEED),1) --workers $$((4 * $$(getconf _NPROCESSORS_ONLN)))
 
 check: install-dev
 	$(BIN)/ruff check .
