@@ -10,11 +10,11 @@ import threading
 from collections.abc import Iterator, Mapping
 
 import psycopg
-from psycopg import pq
 
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.sql import Connection
+from labkit.lab.load.given_up import is_under_way
 
 # "Do you speak TLS?" is answered with one letter before the server looks at who asks, and at how many are there already
 # (ProcessStartupPacket in backend_startup.c).
@@ -49,7 +49,7 @@ def within(patience_s: float, sessions: Mapping[str, Connection]) -> Iterator[No
     def look_on() -> None:
         waits: dict[str, int] = {}
         while not ended.wait(patience_s / _LOOKS):
-            busy = {name: each for name, each in list(sessions.items()) if _is_waiting(each)}
+            busy = {name: each for name, each in list(sessions.items()) if is_under_way(each.pgconn)}
             waits = {name: waits.get(name, 0) + 1 for name in busy}
             for name in (name for name, looks in waits.items() if looks > _LOOKS):
                 late.append(name)
@@ -67,10 +67,6 @@ def within(patience_s: float, sessions: Mapping[str, Connection]) -> Iterator[No
         raise ClusterError(str(error).strip().partition("\n")[0], node=node) from error
     finally:
         ended.set()
-
-
-def _is_waiting(session: Connection) -> bool:
-    return session.pgconn.transaction_status == pq.TransactionStatus.ACTIVE
 
 
 def _hang_up(session: Connection) -> None:
