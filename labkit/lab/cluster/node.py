@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import numbers
 import os
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -12,10 +13,10 @@ from typing import Any, Literal
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit.errors import ClusterError
+from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster import environment, logins, promotion, sql, standstill
 from labkit.lab.cluster.following import Following
-from labkit.lab.cluster.powers import NodeControl, Repairable
+from labkit.lab.cluster.powers import Limitable, NodeControl, Repairable
 from labkit.lab.cluster.sql import Connection, Role, WalPosition
 from labkit.lab.cluster.url import Url
 from labkit.lab.cluster.waiting import wait_until
@@ -115,6 +116,20 @@ class Node:
     def resume(self) -> None:
         """Let a frozen server go on. Raises ClusterError if it does not run."""
         self.control.resume()
+
+    def limit_cpu(self, cpus: float | None) -> None:
+        """Limit the server to a number of CPUs, as `docker update --cpus` does; None lifts the limit.
+
+            node.limit_cpu(0.25)
+
+        The limit of an embedded server needs Linux, and ends with this Python process. Raises BadInput if `cpus` is not
+        a number, and ClusterError for an attached server, or unless `cpus` is between 0.01 and the number of cores.
+        """
+        if cpus is not None and (isinstance(cpus, bool) or not isinstance(cpus, numbers.Real)):
+            raise BadInput(f"cpus: {cpus!r} is not a number of CPUs, such as 0.25; None lifts the limit")
+        if not isinstance(self.control, Limitable):
+            raise ClusterError("labkit does not limit the CPU of an attached server", node=self.name)
+        self.control.limit(cpus)
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
         """`conninfo` for labkit's own connections: whoever has taken the port of a dead server gets no password,

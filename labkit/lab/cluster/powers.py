@@ -103,14 +103,21 @@ class Limitable(Protocol):
         """Let the node use at most so many CPUs from now on; None: as many as the machine has."""
         ...
 
+    def cpu_limit(self) -> float | None:
+        """Return the CPUs to which the node is limited; None if it may use all of the machine's."""
+        ...
+
 
 @runtime_checkable
 class Measurable(Protocol):
     not_measured: Mapping[str, str]
     """Metric name -> why this provider cannot measure it."""
 
-    def usage(self) -> Usage:
-        """What the node has used so far. Raises ClusterError if the node is not running."""
+    def usage(self, *, fresh: bool = False) -> Usage:
+        """Return what the node has used so far. Raises ClusterError if the node is not running.
+
+        A provider may return a reading that is up to a second old. With `fresh` it takes a new one if it can.
+        """
         ...
 
     def disk_usage(self) -> Mapping[str, int]:

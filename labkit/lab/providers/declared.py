@@ -52,12 +52,10 @@ class DeclaredProvider:
 EMBEDDED = DeclaredProvider(
     "embedded",
     root=paths.clusters,
-    powers=frozenset({Owned, Killable, Measurable, Repairable, Damageable, ReplicaKeeper}),
-    without="its servers have neither a network nor a CPU limit of their own",
+    powers=frozenset({Owned, Killable, Limitable, Measurable, Repairable, Damageable, ReplicaKeeper}),
+    without="its servers have no network of their own",
 )
-DOCKER = DeclaredProvider(
-    "docker", root=lambda: paths.data() / "docker", powers=EMBEDDED.powers | {Isolatable, Limitable}
-)
+DOCKER = DeclaredProvider("docker", root=lambda: paths.data() / "docker", powers=EMBEDDED.powers | {Isolatable})
 ATTACH = DeclaredProvider(
     "attach",
     root=lambda: paths.data() / "attach",

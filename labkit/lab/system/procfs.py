@@ -29,6 +29,11 @@ def stat(pid: int) -> tuple[str, list[bytes]]:
     return before.partition(b"(")[2].decode(errors="replace"), after.split()
 
 
+def runnable_tasks() -> int:
+    """Return how many tasks are running or waiting for a CPU at this moment, apart from the caller."""
+    return max(int(read("/proc/loadavg").split()[3].partition(b"/")[0]) - 1, 0)
+
+
 def cwd(pid: int) -> str:
     """Where a process works, with ` (deleted)` after a folder that is gone. Raises OSError."""
     return os.readlink(f"/proc/{pid}/cwd")  # noqa: PTH115  (a Path would cost more than the reading)
@@ -54,6 +59,11 @@ def exact_cpu_s(pid: int) -> float:
 def children_ticks(fields: list[bytes]) -> int:
     """Clock ticks of CPU of the children that it has collected."""
     return int(fields[13]) + int(fields[14])
+
+
+def lists_children() -> bool:
+    """Return whether /proc lists the children of a process, as Linux does with CONFIG_PROC_CHILDREN."""
+    return HERE and os.access(f"/proc/self/task/{os.getpid()}/children", os.R_OK)
 
 
 def children(pid: int) -> list[int]:

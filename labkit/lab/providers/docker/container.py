@@ -157,6 +157,10 @@ class ContainerServer:
         self._engine.limit_cpus(self.container(), float(available) if cpus is None else cpus)
         self._limit_of = ""
 
+    def cpu_limit(self) -> float | None:
+        cpus = int(self.container().attrs["HostConfig"].get("NanoCpus") or 0) / 1e9
+        return cpus if 0 < cpus < self._engine.capacity().cpus else None
+
     # --- Measurable -----------------------------------------------------------------------------------------------
 
     @property
@@ -165,16 +169,16 @@ class ContainerServer:
             return {"read_bytes": stats.NO_BLOCK_IO, "written_bytes": stats.NO_BLOCK_IO}
         return {}
 
-    def usage(self) -> Usage:
+    def usage(self, *, fresh: bool = False) -> Usage:
         """What the container has used since it started. Raises ClusterError if it is not running."""
         try:
-            reading, read_at_ns = self._stats.newest_at()
+            on_demand = fresh and self._engine.has_stats_on_demand
+            reading, read_at_ns = self._stats.read_now() if on_demand else self._stats.newest_at()
         except ClusterError as error:
             error.node = error.node or self.name
             raise
         if self._limit_of != reading.get("id"):
-            nano = int(self.container().attrs["HostConfig"].get("NanoCpus") or 0)
-            self._cpu_limit = nano / 1e9 if nano else float(self._engine.capacity().cpus)
+            self._cpu_limit = self.cpu_limit() or float(self._engine.capacity().cpus)
             self._limit_of = str(reading.get("id"))
         return stats.usage(reading, self._cpu_limit, read_at_ns)
 

@@ -43,6 +43,7 @@ PROGRAM_LABEL = "labkit.program"
 SERVICE_LABEL = "com.docker.compose.service"
 LEAST_API = (1, 41)
 LEAST_ENGINE = "20.10"
+_STATS_ON_DEMAND_API = (1, 44)  # Docker 25; older engines respond only with their next reading, once a second
 TIMEOUT_S = 60
 _NO_NETWORK: Mapping[str, object] = {"network_mode": "none", "network_disabled": True}  # the latter saves time
 
@@ -56,7 +57,9 @@ class Engine:
         version = str(spoken["ApiVersion"])
         endpoint = _endpoint()
         self.described = f"engine {spoken['Version']} at {endpoint.host} ({endpoint.named_by})"
-        if tuple(int(part) for part in version.split(".")) < LEAST_API:
+        api = tuple(int(part) for part in version.split("."))
+        self.has_stats_on_demand = api >= _STATS_ON_DEMAND_API
+        if api < LEAST_API:
             raise ProviderUnavailable(
                 f"the Docker engine speaks API {version}, labkit needs {'.'.join(map(str, LEAST_API))} "
                 f"(Docker {LEAST_ENGINE}) or later",

@@ -81,15 +81,20 @@ class StatsStream:
             self._asked_at = now
             if self._reading is not None and now - self._read_at_ns / 1e9 < STALE_S:
                 return self._reading, self._read_at_ns
-        reading = self._ask()
-        if not _lives(reading):
-            raise ClusterError("the engine has no statistics of the container: it does not run")
+        reading, _ = self.read_now()
         with self._lock:
             self._keep(reading)
             if self._thread is None or not self._thread.is_alive():
                 self._thread = threading.Thread(target=self._follow, name="labkit-docker-stats", daemon=True)
                 self._thread.start()
             return reading, self._read_at_ns
+
+    def read_now(self) -> tuple[Reading, int]:
+        """Request one reading, and return it with its time. Raises ClusterError if the container does not run."""
+        reading = self._ask()
+        if not _lives(reading):
+            raise ClusterError("the engine has no statistics of the container: it does not run")
+        return reading, time.monotonic_ns()
 
     def _follow(self) -> None:
         # A stream that breaks is opened again by the next one who asks and finds the reading old.

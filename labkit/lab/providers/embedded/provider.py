@@ -20,7 +20,7 @@ from labkit.lab.cluster.node import USERS, Node
 from labkit.lab.cluster.powers import StopMode
 from labkit.lab.providers import checks
 from labkit.lab.providers.declared import EMBEDDED
-from labkit.lab.providers.embedded import copying, creation, first_start, state
+from labkit.lab.providers.embedded import copying, cpu_quota, creation, first_start, state
 from labkit.lab.providers.embedded.server import EmbeddedServer, server_of
 from labkit.lab.providers.embedded.state import ClusterState, NodeState
 from labkit.lab.providers.provisioning import ClusterSpec
@@ -82,6 +82,8 @@ class EmbeddedProvider:
                 if not purge:
                     raise
                 recorded = None
+            for node in recorded.nodes if recorded else ():
+                cpu_quota.lift(node.data)
             if recorded is None:
                 if purge:
                     self._remove_unrecorded(name)

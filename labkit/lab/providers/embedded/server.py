@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import re
 import shutil
 import signal
@@ -17,7 +18,7 @@ from labkit.errors import ClusterError
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import KillScope, Signalled, StopMode, Usage
-from labkit.lab.providers.embedded import copying, usage
+from labkit.lab.providers.embedded import copying, cpu_quota, usage
 from labkit.lab.providers.embedded.state import NodeState
 from labkit.lab.system import conf_files, processes, shared_memory
 from labkit.lab.system.account import Account
@@ -35,7 +36,7 @@ _SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.
 
 
 class EmbeddedServer:
-    """NodeControl, Killable, Measurable, Repairable and Damageable for one server on this machine."""
+    """NodeControl, Killable, Limitable, Measurable, Repairable and Damageable for one server on this machine."""
 
     not_measured: Mapping[str, str] = usage.NOT_MEASURED
     can_move = True
@@ -103,6 +104,8 @@ class EmbeddedServer:
             if not psutil.pid_exists(pid) or time.monotonic() > give_up:
                 raise ClusterError("the server did not start", node=self.state.name, log_tail=self.log_tail())
             time.sleep(0.002)
+        if quota := cpu_quota.find(self.state.data):
+            quota.enforce(pid)
 
     def write_settings(self) -> None:
         """Put configs/postgresql/ and the experiment's settings where the server reads them, and have them checked.
@@ -199,16 +202,34 @@ class EmbeddedServer:
         """The last lines that the server wrote; empty if it has written none."""
         return files.tail(self.state.log, lines)
 
-    def usage(self) -> Usage:
+    def usage(self, *, fresh: bool = False) -> Usage:  # noqa: ARG002  every reading is fresh
         """What the process tree has used so far. Raises ClusterError if the server is not running."""
         # Reading the pid file and checking the process each time would double the cost.
         if self._meter is None or not self._meter.process.is_running():
             self._meter = usage.UsageMeter(self._process())
         try:
-            return self._meter.read()
+            used = self._meter.read()
         except psutil.NoSuchProcess:
             self._meter = None
             raise self._not_running() from None
+        if (quota := cpu_quota.find(self.state.data)) and quota.is_enforced:
+            return dataclasses.replace(used, cpu_limit=quota.cpus, throttled_s=quota.throttled_s)
+        return used
+
+    def limit(self, cpus: float | None) -> None:
+        """Set a CPU quota that lasts as long as this Python process; None lifts it. Raises ClusterError."""
+        cores = psutil.cpu_count() or 1
+        if cpus is None:
+            cpu_quota.lift(self.state.data)
+        elif cpu_quota.MIN_CPUS <= cpus <= cores:
+            cpu_quota.apply(self.state.data, self.pid(), cpus)
+        else:
+            reason = f"it cannot be limited to {cpus:g} CPUs: use {cpu_quota.MIN_CPUS} to {cores}"
+            raise ClusterError(reason, node=self.state.name)
+
+    def cpu_limit(self) -> float | None:
+        quota = cpu_quota.find(self.state.data)
+        return quota.cpus if quota and quota.cpus < (psutil.cpu_count() or 1) else None
 
     def disk_usage(self) -> Mapping[str, int]:
         return usage.disk_usage(self.state.data)

@@ -1,0 +1,166 @@
+"""Hold a postmaster's children to a CPU quota, without privileges: `cpu_throttle.py PID CPUS FD`. Linux only.
+
+This imitates the kernel's CFS bandwidth control, which Docker uses. In each period the processes may use a budget of
+CPU time. When the budget is used up they get SIGSTOP, and SIGCONT when the next period begins. An overrun is deducted
+from the next budget. The file FD is kept up to date with the seconds for which the processes were stopped.
+
+The program ends on any input, or when its input is closed, so it does not outlive the process that started it. It
+imports only the standard library, and starts within milliseconds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import resource
+import select
+import signal
+import sys
+import time
+
+PERIOD_S = 0.1
+"""The same as Docker's."""
+_MIN_SLEEP_S = 0.002
+_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+
+
+class _ResumeOnExit:
+    """Has the kernel send SIGCONT to a process when this program ends, even by SIGKILL.
+
+    When one end of a pipe is closed, the kernel signals the owner of the other end: see O_ASYNC, F_SETOWN and F_SETSIG
+    in fcntl(2). Both ends are armed, because the order in which the files of a dying process are closed is unspecified.
+    """
+
+    def __init__(self, pid: int) -> None:
+        self._ends = os.pipe()
+        with contextlib.suppress(ProcessLookupError):
+            for end in self._ends:
+                fcntl.fcntl(end, fcntl.F_SETOWN, pid)
+                fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGCONT)
+                fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+
+    def disarm(self) -> None:
+        for end in self._ends:
+            fcntl.fcntl(end, fcntl.F_SETFL, 0)
+
+    def close(self) -> None:
+        """Close the pipe, which resumes the process now if it still exists."""
+        for end in self._ends:
+            os.close(end)
+
+
+class _ProcessTree:
+    """A postmaster and its children. The methods raise OSError once the postmaster has ended.
+
+    The postmaster itself is never stopped here. If it is stopped, the server was frozen on purpose and stays frozen.
+    """
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        # These descriptors keep referring to this process, even if its pid is reused.
+        self._stat = os.open(f"/proc/{pid}/stat", os.O_RDONLY)
+        self._child_list = os.open(f"/proc/{pid}/task/{pid}/children", os.O_RDONLY)
+        self._children: dict[int, _ResumeOnExit] = {}
+
+    def cpu_s(self) -> float:
+        """Return the CPU time of all the server's processes, including those that have ended."""
+        fields = self._stat_fields()
+        if fields[0] == b"Z":
+            raise ProcessLookupError(self._pid)
+        used_s = (int(fields[13]) + int(fields[14])) / _TICKS_PER_S  # cutime and cstime of proc(5)
+        for pid in (self._pid, *self._update_children()):
+            with contextlib.suppress(OSError):  # a backend that has just ended is in cutime at the next reading
+                used_s += time.clock_gettime(~pid << 3 | 2)  # the id that clock_getcpuclockid(3) returns
+        return used_s
+
+    def stop(self) -> None:
+        self._signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        if self._is_frozen():
+            return
+        self._update_children()
+        self._signal(signal.SIGCONT)
+        if self._is_frozen():  # it was frozen between the check and the signals
+            self.stop()
+
+    def release(self) -> None:
+        """Prepare for the exit, at which the armed guards resume their processes. A frozen server stays frozen."""
+        with contextlib.suppress(OSError):
+            if self._is_frozen():
+                for guard in self._children.values():
+                    guard.disarm()
+
+    def _signal(self, number: signal.Signals) -> None:
+        for pid in self._children:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    def _update_children(self) -> set[int]:
+        pids = _read_pids(self._child_list)
+        for pid in self._children.keys() - pids:
+            self._children.pop(pid).close()
+        for pid in pids - self._children.keys():
+            self._children[pid] = _ResumeOnExit(pid)
+        return pids
+
+    def _is_frozen(self) -> bool:
+        return self._stat_fields()[0] == b"T"
+
+    def _stat_fields(self) -> list[bytes]:
+        return os.pread(self._stat, 4096, 0).rpartition(b")")[2].split()
+
+
+def _read_pids(descriptor: int) -> set[int]:
+    """Read a whole list of children; the kernel returns at most a page at a time."""
+    text = b""
+    while chunk := os.pread(descriptor, 4096, len(text)):
+        text += chunk
+    return set(map(int, text.split()))
+
+
+def _is_dismissed_within(seconds: float) -> bool:
+    """Sleep, and return early with True if standard input is written to or closed."""
+    return bool(select.select([sys.stdin], [], [], max(seconds, 0.0))[0])
+
+
+def _throttle(server: _ProcessTree, cpus: float, counter: int) -> None:
+    budget_s, cores = cpus * PERIOD_S, os.cpu_count() or 1
+    allowed_s = server.cpu_s()  # the reading of `cpu_s` at which the budget is used up
+    print("ready", flush=True)
+    stopped, throttled_s = False, 0.0
+    while True:
+        # The periods of all servers begin together, so that round-robin never waits for one while another may run.
+        period_end = (time.monotonic() // PERIOD_S + 1) * PERIOD_S
+        used_s = server.cpu_s()
+        allowed_s = min(allowed_s, used_s) + budget_s  # an unused budget expires
+        if stopped and allowed_s > used_s:
+            server.resume()
+            stopped = False
+        while (until_end_s := period_end - time.monotonic()) > 0:
+            if used_s >= allowed_s:
+                server.stop()
+                stopped, throttled_s = True, throttled_s + until_end_s
+                os.pwrite(counter, b"%20.6f" % throttled_s, 0)
+            # The budget cannot be used up sooner than by all cores together.
+            sleep_s = until_end_s if stopped else max((allowed_s - used_s) / cores, _MIN_SLEEP_S)
+            if _is_dismissed_within(min(sleep_s, until_end_s)):
+                return
+            if sleep_s < until_end_s:
+                used_s = server.cpu_s()
+
+
+def main(pid: int, cpus: float, counter: int) -> None:
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # a pipe for each backend
+    server = _ProcessTree(pid)
+    try:
+        with contextlib.suppress(ProcessLookupError):  # the server has ended
+            _throttle(server, cpus, counter)
+    finally:
+        server.release()
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), float(sys.argv[2]), int(sys.argv[3]))

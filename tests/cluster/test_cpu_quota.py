@@ -1,0 +1,162 @@
+"""The CPU quota of embedded servers: what it allows, and that no server stays stopped or limited."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+
+import psutil
+import pytest
+from fix_programs import needs
+
+import labkit
+from labkit.errors import BadInput, ClusterError
+from labkit.lab.cluster.waiting import wait_until
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the quota needs /proc")
+
+
+@contextlib.contextmanager
+def kept_busy(node):
+    """Yield the backend of a query that uses all the CPU it can get."""
+
+    def query():
+        with contextlib.suppress(Exception):
+            connection.execute("DO $$ BEGIN FOR i IN 1..2000000000 LOOP END LOOP; END $$")
+
+    with node.connect() as connection:
+        thread = threading.Thread(target=query)
+        thread.start()
+        try:
+            yield connection.info.backend_pid
+        finally:
+            connection.cancel()
+            thread.join()
+
+
+def cores_used(node, seconds=3.0):
+    def reading():
+        usage = node.control.usage()
+        return usage.cpu_s, (usage.read_at_ns or time.monotonic_ns()) / 1e9
+
+    stale = reading()
+    wait_until(lambda: reading()[1] > stale[1], 10, "a new reading")
+    cpu_s, began = reading()
+    wait_until(lambda: reading()[1] > began + seconds, seconds + 10, "the last reading")
+    later_cpu_s, ended = reading()
+    return (later_cpu_s - cpu_s) / (ended - began)
+
+
+def is_stopped(pid):
+    return psutil.Process(pid).status() == psutil.STATUS_STOPPED
+
+
+def throttles(parent=None):
+    children = psutil.Process(parent).children()
+    return [child for child in children if any(word.endswith("cpu_throttle.py") for word in child.cmdline())]
+
+
+def runs_freely(pid):
+    """Return whether a busy backend is not stopped once in three periods of a quota."""
+    until = time.monotonic() + 0.3
+    while time.monotonic() < until:
+        if is_stopped(pid):
+            return False
+        time.sleep(0.005)
+    return True
+
+
+@pytest.fixture
+def node(make_cluster):
+    return make_cluster(replicas=0).primary()
+
+
+def test_a_busy_server_stays_within_its_quota_until_the_quota_is_lifted(node):
+    with kept_busy(node) as backend:
+        node.limit_cpu(0.1)
+        assert 0 < cores_used(node, 2.0) <= 0.115
+        usage = node.control.usage()
+        assert (usage.cpu_limit, usage.throttled_s > 0) == (0.1, True)
+        node.limit_cpu(None)
+        assert runs_freely(backend)
+    assert node.control.usage().cpu_limit is None
+    assert not throttles()
+
+
+@pytest.mark.alone
+@needs("docker")
+@pytest.mark.usefixtures("docker_engine")
+def test_the_quota_agrees_with_dockers_within_15_percent(node):
+    name = f"quota-{os.getpid()}"
+    try:
+        used = []
+        for each in (node, labkit.up(name, replicas=0, provider="docker").primary()):
+            with kept_busy(each):
+                each.limit_cpu(0.25)
+                used.append(cores_used(each))
+    finally:
+        labkit.down(name, provider="docker", purge=True)
+    assert used[0] == pytest.approx(used[1], rel=0.15)
+
+
+@pytest.mark.parametrize("victims", ["labkit", "throttle", "labkit and throttle"])
+def test_no_server_stays_stopped_after_sigkill(node, victims):
+    program = "import labkit; labkit.up('own', replicas=0).primary().limit_cpu(0.01); print(flush=True); input()"
+    command = [sys.executable, "-c", program]
+    with kept_busy(node) as backend, subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as lab:
+        try:
+            assert lab.stdout.readline()
+            (throttle,) = throttles(lab.pid)
+            wait_until(lambda: is_stopped(backend), 30, "the backend to be throttled")
+            if "throttle" in victims:
+                throttle.send_signal(signal.SIGSTOP)  # it gets no chance to clean up
+            if "labkit" in victims:
+                lab.kill()
+            if "throttle" in victims:
+                throttle.kill()
+            wait_until(lambda: runs_freely(backend), 30, "the backend to run freely")
+            server = psutil.Process(node.control.pid())
+            assert not any(is_stopped(child.pid) for child in server.children())
+        finally:
+            lab.kill()
+
+
+def test_a_frozen_server_stays_frozen_under_a_quota_and_when_it_is_lifted(node):
+    with kept_busy(node) as backend:
+        node.limit_cpu(0.25)
+        node.freeze()
+        try:
+            wait_until(lambda: is_stopped(backend), 10, "the backend to stop")
+            before = psutil.Process(backend).cpu_times()
+            time.sleep(0.3)  # three periods, in each of which the throttle could resume it
+            node.limit_cpu(None)
+            assert is_stopped(backend)
+            assert sum(psutil.Process(backend).cpu_times()) - sum(before) < 0.02
+        finally:
+            node.resume()
+
+
+def test_the_quota_outlasts_a_restart_and_ends_with_the_cluster(node):
+    node.limit_cpu(0.2)
+    node.kill()
+    node.start()
+    with kept_busy(node) as backend:
+        wait_until(lambda: is_stopped(backend), 30, "the backend to be throttled")
+    labkit.down("own")
+    assert not throttles()
+    assert labkit.up("own", replicas=0).primary().control.cpu_limit() is None
+
+
+def test_a_quota_that_cannot_be_set_is_refused(cluster):
+    node = cluster.primary()
+    for cpus in (0, -1, 10_000, float("nan")):
+        with pytest.raises(ClusterError, match="CPUs"):
+            node.limit_cpu(cpus)
+    with pytest.raises(BadInput, match="cpus"):
+        node.limit_cpu("0.25")
+    assert node.control.cpu_limit() is None
