@@ -44,6 +44,9 @@ class ReadLoad(Blocks):
     own: Workload | None = None
     """The scripts, if such are asked for."""
 
+    def on_measuring(self, from_ns: int, to_ns: int) -> None:
+        self.sampler.align(from_ns, to_ns)
+
 
 @contextlib.contextmanager
 def reading(
@@ -77,7 +80,8 @@ def reading(
             with waiting(f"filling a table with {p.users:,} rows", about_s=2 + p.users / _ROWS_PER_S):
                 run.update(dataset=dataset.seed(cluster, data))
                 cluster.wait_for_catchup(CATCHUP_S)
-                dataset.read_once({node.name: node for who in serving.values() for node in who.nodes}.values())
+                nodes = {node.name: node for who in serving.values() for node in who.nodes}
+                dataset.read_once(nodes.values(), is_own=DECLARED[p.provider].owns)
         run.update(configured=configuration.configured(cluster))
         pids = list(generators.pids)
         with (

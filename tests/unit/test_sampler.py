@@ -198,4 +198,4 @@ def test_the_host_and_the_generator_are_what_psutil_says(run):
         "received_bytes_total", "sent_bytes_total",
         "cpu_busy_seconds_total", "cpu_idle_seconds_total", "cpu_stolen_seconds_total",
         "speed_pieces_total", "speed_pieces_cpu_seconds_total",
-    } | ({"cached_bytes"} - set(made.not_measured.get("host", ())))  # fmt: skip
+    } | ({"cached_bytes", "runnable"} - set(made.not_measured.get("host", ())))  # fmt: skip

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.frames.per_run_cache import once_a_run
-from labkit.analysis.frames.recorded import counted, timeline, widths
+from labkit.analysis.frames.recorded import Flags, counted, timeline, widths
 from labkit.run.schema import LoadBlock
 from labkit.run.store import Run
 
@@ -29,8 +29,13 @@ _RATES = {
     "queries_total": ("queries_per_s", 1.0),
     "query_seconds_total": ("query_s_per_s", 1.0),
 }
+_WITH_A_LIMIT_ONLY = ("cpu_limit_cores", "throttled_percent")
 _SAMPLED = ("t_ns", "node", "metric", "value")
 _LEAST = 20  # samples of a block that are kept, if it has as many
+_MAX_LATE = 0.25  # of a block's length
+_DOCKER_STATS_INTERVAL_S = 1.0
+_INTERVALS_FOR_A_RATE = 2.2  # a block of this many sampling intervals holds two samples, wherever they fall
+_DISK_SPACE = ["data_directory_bytes", "pg_wal_bytes"]
 _AT_ONCE = 32  # pieces
 _COLUMNS = ["workload", "arm", "round", "second", "node", "metric", "value"]
 
@@ -58,14 +63,29 @@ def resources(run: Run) -> pd.DataFrame:
     )
     times = samples["t_ns"].to_numpy()
     place = np.searchsorted(from_ns, times, side="right") - 1
+    samples = samples.assign(place=place)
     inside = (place >= 0) & (times < to_ns[place])
-    every = _as_rates(samples[inside].assign(place=place[inside])).sort_values("place", kind="stable")
+    # On a busy machine the sample at the end of a block may come just too late. Without it a short block has no rate.
+    late = (place >= 0) & ~inside & (times < (to_ns + (to_ns - warm_ns) * _MAX_LATE)[place])
+    inside |= _completes_a_rate(samples, inside & (times >= warm_ns[place]), late)
+    every = _as_rates(samples[inside]).sort_values("place", kind="stable")
     every = every[every["t_ns"] >= warm_ns[every["place"]]]
     place = every["place"].to_numpy()
     facts = pd.DataFrame([{"workload": b.workload, "arm": b.arm, "round": b.round} for b in blocks])
     second = np.array(timeline(blocks))[place] + (every["t_ns"].to_numpy() - warm_ns[place]) / 1e9
     joined = pd.concat([facts.iloc[place].reset_index(drop=True), every.reset_index(drop=True)], axis=1)
     return joined.assign(second=second)[_COLUMNS]
+
+
+def _completes_a_rate(samples: pd.DataFrame, measured: Flags, late: Flags) -> Flags:
+    """Select the first late sample of each counter that has exactly one sample in the block's measured part."""
+    keys = ["place", "node", "metric"]
+    series = samples.groupby(keys, observed=True, sort=False).ngroup().to_numpy()
+    has_one = np.bincount(series, weights=measured)[series] == 1
+    chosen = np.flatnonzero(late & has_one & samples["metric"].isin(list(_RATES)).to_numpy())
+    selected = np.zeros(len(samples), np.bool_)
+    selected[chosen[np.unique(series[chosen], return_index=True)[1]]] = True
+    return selected
 
 
 def _thinned(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
@@ -132,8 +152,7 @@ def disk_space(run: Run) -> pd.DataFrame:
     columns = ["node", "metric", "first", "last"]
     if not run.has("samples"):
         return pd.DataFrame(columns=columns)
-    rare = ["data_directory_bytes", "pg_wal_bytes"]
-    pieces = (batch[batch["metric"].isin(rare)] for batch in run.batches("samples", _SAMPLED))
+    pieces = (batch[batch["metric"].isin(_DISK_SPACE)] for batch in run.batches("samples", _SAMPLED))
     chosen = pd.concat([piece.astype({"node": str, "metric": str}) for piece in pieces]).sort_values("t_ns")
     return chosen.groupby(["node", "metric"])["value"].agg(["first", "last"]).reset_index()[columns]
 
@@ -145,4 +164,32 @@ def not_measured(run: Run) -> pd.DataFrame:
         for node, reasons in run.record.not_measured.items()
         for metric, reason in reasons.items()
     ]
-    return pd.DataFrame(rows, columns=["node", "metric", "reason"])
+    return pd.DataFrame([*rows, *_lost_in_short_blocks(run)], columns=["node", "metric", "reason"])
+
+
+def _lost_in_short_blocks(run: Run) -> list[dict[str, str]]:
+    """List the metrics that were sampled, but of which an arm has no value because its blocks were too short."""
+    if run.record.sampler is None or not run.has("samples") or not any(isinstance(b, LoadBlock) for b in run.blocks):
+        return []
+    in_docker = run.record.provider == "docker"
+    interval_s = max(run.record.sampler.interval_s, _DOCKER_STATS_INTERVAL_S * in_docker)
+    enough_s = _INTERVALS_FOR_A_RATE * interval_s
+    short = {(b.workload, b.arm): b.measured_s for b in counted(run) if b.measured_s < enough_s}
+    if not short:
+        return []
+    source = "samples were taken every"
+    if in_docker and interval_s == _DOCKER_STATS_INTERVAL_S:
+        source = "docker stats of this engine has new values only every"
+    reason = f"{source} {interval_s:g} s, but blocks lasted {max(short.values()):.2g} s; it takes {enough_s:.2g} s"
+    sampled = dict.fromkeys(
+        (node, _RATES.get(metric, (metric, 1.0))[0])
+        for batch in run.batches("samples", ["node", "metric"])
+        for node, metric in batch.drop_duplicates().itertuples(index=False)
+        if metric not in _DISK_SPACE
+    )
+    shown = set(resources(run)[["workload", "arm", "node", "metric"]].drop_duplicates().itertuples(index=False))
+    return [
+        {"node": node, "metric": metric, "reason": reason}
+        for node, metric in sampled
+        if metric not in _WITH_A_LIMIT_ONLY and any((*cell, node, metric) not in shown for cell in short)
+    ]

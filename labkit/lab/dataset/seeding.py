@@ -140,18 +140,25 @@ def _seeded(
     )
 
 
-def read_once(nodes: Iterable[Node]) -> None:
+def read_once(nodes: Iterable[Node], *, is_own: bool = False) -> None:
     """Read the users table and its indexes whole on each node, so that no load is the first to fetch them from storage.
 
     Otherwise the first round would compare caches: an arm's nodes are cold in it, and warm where another arm was there
-    before. Raises ClusterError.
+    before. On labkit's own servers (`is_own`) it also fills shared_buffers, and finishes the restartpoint that seeding
+    began on a replica, whose writes would otherwise fall into the load. Raises ClusterError.
     """
     for node in nodes:
         with node.session() as connection:
             connection.execute(
                 "SET enable_indexscan = off; SET enable_indexonlyscan = off; SET enable_bitmapscan = off"
             )
-            connection.execute("SELECT count(biography) FROM users")
+            if is_own:
+                connection.execute("CHECKPOINT")
+                # A sequential scan of a large table recycles a small ring of buffers. A TID range scan does not.
+                connection.execute("SET enable_seqscan = off")
+                connection.execute("SELECT count(biography) FROM users WHERE ctid >= '(0,0)'")
+            else:
+                connection.execute("SELECT count(biography) FROM users")
             connection.execute("RESET enable_indexscan; RESET enable_indexonlyscan; SET enable_seqscan = off")
             connection.execute("SELECT count(id) FROM users")
             connection.execute("SELECT count(first_name) FROM users")

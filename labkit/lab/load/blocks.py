@@ -99,6 +99,9 @@ class Blocks:
     widened_by: float = field(default=1.0, kw_only=True)
     """The factor that widens ranges over rounds that may end early. Each block records it: a run may be cut off."""
 
+    def on_measuring(self, from_ns: int, to_ns: int) -> None:
+        """React to the start of a block. The arguments are the boundaries of its measured part, in monotonic time."""
+
     def drive(self, planned: Planned[Serves]) -> LoadBlock:
         """Run one block and note it, also when it was interrupted.
 
@@ -132,8 +135,11 @@ class Blocks:
             if live:
                 live.update()
 
+        def on_start(start_ns: int) -> None:
+            self.on_measuring(start_ns + int(spec.warmup_s * 1e9), start_ns + int(length_s * 1e9))
+
         try:
-            shards = self.generators.load(spec, show)
+            shards = self.generators.load(spec, show, on_start)
         except LoadInterrupted as interrupt:
             if interrupt.results:
                 run.note_block(told(run, spec, cell, interrupt.results, **more))

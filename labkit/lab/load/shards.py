@@ -102,7 +102,8 @@ class Generators:
         self._begun: list[tuple[Future[Any], Stoppable]] = []
         self._prepared: list[tuple[Workload, bool]] = []
         self._together = CONTEXT.Barrier(processes, _agree)
-        self._executor = executor or Workers(processes, _begin, self._together, CONTEXT.Value("q"))
+        self._start = CONTEXT.Value("q")
+        self._executor = executor or Workers(processes, _begin, self._together, self._start)
         if self.own:
             with _interrupts_waiting():
                 self._starting = [self._executor.submit(_warm_up) for _ in range(processes)]
@@ -115,14 +116,19 @@ class Generators:
         """Until the workers of this machine have started, and their `pids` are known."""
         self.pids = sorted({future.result() for future in self._starting})
 
-    def load(self, spec: LoadSpec, while_waiting: Callable[[], None] = lambda: None) -> list[LoadFigures]:
+    def load(
+        self,
+        spec: LoadSpec,
+        while_waiting: Callable[[], None] = lambda: None,
+        on_start: Callable[[int], None] | None = None,
+    ) -> list[LoadFigures]:
         """Run one load, divided among all workers, who begin together. Raises as `run` does."""
         if self.shards > 1 or not self.own:
             self._prepare(spec)
         if not self.own:  # workers here meet when all of them have their connections
             lead_ns = _LEAD_NS + _CONNECT_NS * spec.connections
             spec = replace(spec, start_ns=max(spec.start_ns, time.monotonic_ns() + lead_ns))
-        return self.run(spec.split(self.shards), while_waiting)
+        return self.run(spec.split(self.shards), while_waiting, on_start)
 
     def _prepare(self, spec: LoadSpec) -> None:
         """Let every worker make what a workload makes on first use, a second's work for a million users."""
@@ -134,27 +140,39 @@ class Generators:
         for future in asked:
             future.result()
 
-    def run(self, specs: Sequence[LoadSpec], while_waiting: Callable[[], None] = lambda: None) -> list[LoadFigures]:
+    def run(
+        self,
+        specs: Sequence[LoadSpec],
+        while_waiting: Callable[[], None] = lambda: None,
+        on_start: Callable[[int], None] | None = None,
+    ) -> list[LoadFigures]:
         """Run all specs at the same time; `while_waiting` is called about four times a second.
+
+        `on_start` gets the monotonic time at which the load starts, as soon as that is known. It is not called if
+        another program generates the load.
 
         Raises LoadError if a node cannot be reached or a generator dies, LoadInterrupted on Ctrl-C or
         SIGTERM, after the generators have finished early and written what they have.
         """
         futures: list[Future[Any]]
+        meets = self.own and not self.alone and len(specs) == self.shards and (self.shards > 1 or on_start is not None)
         if self.own:
-            together = _run_together if len(specs) == self.shards > 1 else self._run_load
-            futures = [self._executor.submit(together, spec) for spec in specs]
+            self._start.value = 0
+            futures = [self._executor.submit(_run_together if meets else self._run_load, spec) for spec in specs]
         else:
             futures = [self._executor.submit(run_elsewhere, _portable(spec), self.clocks) for spec in specs]
         try:
+            if on_start and (meets or not self.own):
+                while meets and not self._start.value and concurrent.futures.wait(futures, timeout=0.005).not_done:
+                    pass  # the generators are opening their connections
+                if start_ns := max(self._start.value, specs[0].start_ns):
+                    on_start(start_ns)
             while concurrent.futures.wait(futures, timeout=0.25).not_done:
                 while_waiting()
             _raise_the_reason(futures)
             return [_kept(future.result(), spec) for future, spec in zip(futures, specs, strict=True)]
         except (BrokenExecutor, concurrent.futures.CancelledError) as error:
-            self.kill()
-            reason = "a load generator process died; its last requests are lost"
-            raise LoadError(reason, remedy=advice("check that there is enough memory")) from error
+            raise self._died() from error
         except KeyboardInterrupt as interrupt:
             for stop_file in {spec.stop_file for spec in specs}:
                 if stop_file is not None:
@@ -179,6 +197,28 @@ class Generators:
         future = self._executor.submit(run, spec)
         self._begun.append((future, spec))
         return future
+
+    def run_other(self, run: Callable[[S], T], spec: S, while_waiting: Callable[[], None]) -> T:
+        """Run a load of any kind on one worker, and return its result. Raises LoadError, KeyboardInterrupt."""
+        future = self.begin_other(run, spec)
+        try:
+            while concurrent.futures.wait([future], timeout=0.25).not_done:
+                while_waiting()
+            return future.result()
+        except BrokenExecutor as error:
+            raise self._died() from error
+        except KeyboardInterrupt:
+            if spec.stop_file is not None:
+                spec.stop_file.touch()
+                if concurrent.futures.wait([future], timeout=_STOPPING_S).done:
+                    spec.stop_file.unlink()
+            raise
+
+    def _died(self) -> LoadError:
+        """End the remaining workers after one has died, and return the error to raise."""
+        self.kill()
+        reason = "a load generator process died; its last requests are lost"
+        return LoadError(reason, remedy=advice("check that there is enough memory"))
 
     def kill(self) -> None:
         """End the workers of this object in the middle of what they do; their loads then raise LoadError."""
@@ -212,7 +252,7 @@ class _NotTogether(LoadError):
 
 
 def _run_together(spec: LoadSpec) -> LoadFigures:
-    """Run one of several shards on this machine, which begin when the last of them has its connections."""
+    """Run one shard on this machine. All shards begin when the last of them has its connections."""
     assert _together is not None
     try:
         return run_load(spec, _meet)

@@ -35,9 +35,15 @@ class HostProbe(Probe):
         self.not_measured: dict[str, str] = {}
         if not hasattr(psutil.virtual_memory(), "cached"):
             self.not_measured["cached_bytes"] = "this operating system does not report its page cache"
+        if not procfs.HERE:
+            self.not_measured["runnable"] = "this operating system does not report its runnable tasks"
         if not self.accounts:
             self.not_measured |= dict.fromkeys((BUSY, IDLE, STOLEN), NO_ACCOUNT)
         self._cpu_before: tuple[float, float] | None = None
+
+    def restart_cpu_percent(self) -> None:
+        """Leave `cpu_percent` out of the next reading: it would describe the time before a block."""
+        self._cpu_before = None
 
     async def read(self) -> list[Reading]:
         load = psutil.getloadavg()
@@ -52,6 +58,8 @@ class HostProbe(Probe):
             "received_bytes_total": network.bytes_recv,
             "sent_bytes_total": network.bytes_sent,
         }
+        if procfs.HERE:
+            values["runnable"] = procfs.runnable_tasks()
         values |= self._cpu(psutil.cpu_times())
         if "cached_bytes" not in self.not_measured:
             values["cached_bytes"] = memory.cached

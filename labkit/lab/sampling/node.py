@@ -28,12 +28,12 @@ class UsageProbe(Probe):
 
     name = "usage"
 
-    def __init__(self, node: str, control: Measurable) -> None:
-        self.node, self._control = node, control
+    def __init__(self, node: str, control: Measurable, *, fresh: bool = False) -> None:
+        self.node, self._control, self._fresh = node, control, fresh
         self.not_measured = {USAGE_METRICS.get(name, name): reason for name, reason in control.not_measured.items()}
 
     async def read(self) -> list[Reading]:
-        usage = self._control.usage()
+        usage = self._control.usage(fresh=self._fresh)
         values = ((metric, getattr(usage, name)) for name, metric in USAGE_METRICS.items())
         readings: list[Reading] = [(self.node, metric, float(value)) for metric, value in values if value is not None]
         return readings if usage.read_at_ns is None else Dated(readings, usage.read_at_ns)

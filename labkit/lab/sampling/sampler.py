@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import threading
 import time
 from array import array
@@ -34,6 +33,7 @@ from labkit.lab.sampling.host import (
 )
 from labkit.lab.sampling.node import DiskProbe, UsageProbe, not_measurable
 from labkit.lab.sampling.probe import Dated, Probe, Reading
+from labkit.lab.sampling.schedule import TickSchedule
 from labkit.lab.sampling.server import ServerProbe
 from labkit.run.schema import Event, Sampling
 from labkit.run.schema.events import ProbeFailed, ProbeRecovered, SamplerFailed
@@ -55,6 +55,7 @@ class Sampler:
     list may grow meanwhile. What else this process and its children use appears as the node `lab`.
     `probes` are read at every tick too, a ServiceProbe for one.
     Samples are due every `interval_s` from the start; one that could not be taken in time is left out and counted.
+    `align` moves them to the boundaries of a block, so that even a short block has a rate of every counter.
     A probe that cannot read leaves its values absent, logs one event `probe_failed` (node, probe, reason), is
     tried again at every tick, and logs `probe_recovered` when it reads again.
 
@@ -75,10 +76,13 @@ class Sampler:
         cpu_only: bool = False,
     ) -> None:
         self.interval_s, self._run, self._cpu_only = interval_s, run, cpu_only
-        self.ticks = self.missed = self.rows = 0
+        self.ticks = self.rows = 0
+        self._schedule = TickSchedule(interval_s, time.monotonic())
+        self._block: tuple[float, float] | None = None
         self.not_measured: dict[str, dict[str, str]] = {}
         """Node -> metric -> why it is absent from the samples of this run."""
-        host, groups = HostProbe(), dict(pids or {})
+        self._host = host = HostProbe()
+        groups = dict(pids or {})
         self._every_tick: list[Probe] = [host, SpeedProbe()]
         self._every_tick += [ProcessProbe(name, members) for name, members in groups.items()]
         if host.accounts:
@@ -93,7 +97,7 @@ class Sampler:
             if not cpu_only:
                 self._every_tick.append(ServerProbe(node, [other for other in nodes if other is not node]))
             if isinstance(node.control, Measurable):
-                self._every_tick.append(UsageProbe(node.name, node.control))
+                self._every_tick.append(UsageProbe(node.name, node.control, fresh=not cpu_only))
                 self._disk += [] if cpu_only else [DiskProbe(node.name, node.control)]
             else:
                 self.not_measured[node.name] = not_measurable(node)
@@ -140,6 +144,11 @@ class Sampler:
         if self._thread.is_alive():
             taken.wait(2 * PATIENCE_S)
 
+    def align(self, from_ns: int, to_ns: int) -> None:
+        """Sample at both boundaries of a block's measured part, and evenly in between. Times are monotonic."""
+        self._block = from_ns / 1e9, to_ns / 1e9
+        self._wake()
+
     def sample_between(self) -> None:
         """Take one more sample between two loads, unless one was taken just now: the end of one and the beginning of
         the next are then not mixed."""
@@ -152,6 +161,10 @@ class Sampler:
             counters = {key: (list(times), list(values)) for key, (times, values) in self._counters.items()}
             late = set(self._late)
         return CpuCounters(counters, psutil.cpu_count() or 1, blind=self._blind, late=late)
+
+    @property
+    def missed(self) -> int:
+        return self._schedule.missed
 
     @property
     def cost_fraction(self) -> float:
@@ -188,17 +201,16 @@ class Sampler:
     async def _sample(self) -> None:
         self._loop, self._awake = asyncio.get_running_loop(), asyncio.Event()
         start, start_cpu = time.monotonic(), time.thread_time()
-        due = next_disk = 0
-        early = False
+        self._schedule, disk_due = TickSchedule(self.interval_s, start), start
         try:
             while True:
-                self._awake.clear()
-                ending, asked = self._ending, len(self._asked)
-                at_edge = ending or due == 0
-                with_disk = at_edge or due >= next_disk
-                if with_disk:
-                    next_disk = due + max(1, round(DISK_INTERVAL_S / self.interval_s))
-                await self._tick(with_disk, PATIENCE_S if at_edge else min(PATIENCE_S, 0.8 * self.interval_s))
+                began, ending, asked = time.monotonic(), self._ending, len(self._asked)
+                first_or_last = ending or not self.ticks
+                if with_disk := first_or_last or began >= disk_due:
+                    disk_due = began + DISK_INTERVAL_S - self.interval_s / 2
+                if self._schedule.is_at_block_start:
+                    self._host.restart_cpu_percent()
+                await self._tick(with_disk, waits_for_all=first_or_last)
                 now = time.monotonic()
                 self._cpu_s, self._duration_s = time.thread_time() - start_cpu, now - start
                 if ending:
@@ -207,13 +219,8 @@ class Sampler:
                 for taken in self._asked[:asked]:
                     taken.set()
                 del self._asked[:asked]
-                following = math.floor((now - start) / self.interval_s) + 1
-                self.missed += following - due - (0 if early else 1)
-                due, early = following, True
-                try:
-                    await asyncio.wait_for(self._awake.wait(), start + due * self.interval_s - time.monotonic())
-                except TimeoutError:
-                    early = False
+                self._schedule.advance(began, now)
+                await self._sleep_until_due(self._awake)
         finally:
             # Connections first: cancelling a read makes psycopg wait for the server, which may never answer.
             for probe in (*self._every_tick, *self._disk):
@@ -221,13 +228,27 @@ class Sampler:
             self._flush()
             self._cpu_s, self._duration_s = time.thread_time() - start_cpu, time.monotonic() - start
 
-    async def _tick(self, with_disk: bool, wait_s: float) -> None:
+    async def _sleep_until_due(self, awake: asyncio.Event) -> None:
+        """Return when a tick is due, a sample is requested, or sampling ends."""
+        while True:
+            awake.clear()
+            if (block := self._block) is not None:
+                self._block = None
+                self._schedule.align(*block)
+            if self._ending or self._asked or (left_s := self._schedule.next_due - time.monotonic()) <= 0:
+                return
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(awake.wait(), left_s)
+
+    async def _tick(self, with_disk: bool, *, waits_for_all: bool) -> None:
         self.ticks += 1
         self._ticked_at = now = time.monotonic()
         for probe in (*self._every_tick, *(self._disk if with_disk else ())):
             if probe not in self._reading:
                 self._reading[probe] = (now, asyncio.create_task(self._answer(probe)))
-        await asyncio.wait([task for _, task in self._reading.values()], timeout=wait_s)
+        # Disk space is slow to count in a container. Waiting for it could delay the sample at a block's boundary.
+        awaited = [task for probe, (_, task) in self._reading.items() if waits_for_all or probe not in self._disk]
+        await asyncio.wait(awaited, timeout=PATIENCE_S if waits_for_all else min(PATIENCE_S, 0.8 * self.interval_s))
         for probe, (asked_at, task) in list(self._reading.items()):
             if task.done():
                 del self._reading[probe]
@@ -259,6 +280,8 @@ class Sampler:
             self._note(ProbeRecovered(node=probe.node, probe=probe.name))
         if not self._cpu_only:
             self._buffer += [(t_ns, reading) for reading in answer]
+            for node, metric, _ in answer:  # a CPU limit, for one, may be set while the run is in progress
+                self.not_measured.get(node, {}).pop(metric, None)
         with self._counting:
             for node, metric, value in answer:
                 if metric in COUNTERS:
