@@ -15,13 +15,11 @@ PARTS ?= together alone
 # Every process reads labkit and its tests as bytecode, which is written once, also where the environment says not to.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Parameters of `make report`, by the names that the course used; empty leaves the default of notebooks/01_read_scaling.ipynb.
+# Parameters of `make report`, by the names that the course used; empty leaves the value of configs/experiments/report.yaml.
 USERS    ?=
 VUS      ?=
 DURATION ?=
-PARAMS   := $(if $(USERS),-p users=$(USERS)) $(if $(VUS),-p vus=$(VUS)) $(if $(DURATION),-p duration_s=$(DURATION))
-# Who gives no duration gets rounds that end as soon as the change is known.
-ENOUGH   := $(if $(DURATION),,-f configs/experiments/report.yaml)
+PARAMS    = $(if $(USERS),-p users=$(USERS)) $(if $(VUS),-p vus=$(VUS)) $(if $(DURATION),-p duration_s=$(DURATION))
 
 .PHONY: help report docker-report lab site unit test test-more walks check generated bench sample evidence release clean install install-dev
 
@@ -43,10 +41,12 @@ help:
 	@echo "make clean    stop the clusters, delete them, .venv and caches; runs in data/runs stay"
 
 report: install
-	$(BIN)/labkit run read-scaling $(ENOUGH) $(PARAMS)
+	$(BIN)/labkit run read-scaling -f configs/experiments/report.yaml $(PARAMS)
 
+# Older engines report a little less often than once a second: it takes longer to get eight points of every metric.
+docker-report: DURATION := $(or $(DURATION),12)
 docker-report: install
-	$(BIN)/labkit run read-scaling -p provider=docker $(PARAMS)
+	$(BIN)/labkit run read-scaling -f configs/experiments/report.yaml -p provider=docker $(PARAMS)
 
 lab: install
 	$(BIN)/labkit lab

@@ -1,8 +1,7 @@
 # Where replicas help: both read loads on one, two and three nodes, with the machine's CPU shared by all of them and with
-# a quarter of a CPU for each. About nine minutes.
+# a quarter of a CPU for each. About twelve minutes.
 #   labkit run cpu-budget -f configs/experiments/cpu_budget.yaml
 #   papermill notebooks/02_where_replicas_help.ipynb out.ipynb -f configs/experiments/cpu_budget.yaml
-provider: docker
 replicas: 2
 users: 100000
 workloads: get-user,search-users
@@ -12,5 +11,5 @@ node_cpus: 0.25
 vus: 1000
 connections: 30
 duration_s: 24
-rounds: 8
-warmup_s: 1
+rounds: 24
+warmup_s: 0.5

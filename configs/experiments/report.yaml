@@ -1,9 +1,12 @@
-# What `make report` measures: short rounds, until the change is known to ± 5 %. On 2 cores the page is there within two minutes.
+# What `make report` measures. On 2 cores the page is there within two minutes.
 #   labkit run read-scaling -f configs/experiments/report.yaml
-within_percent: 5
-time_limit_s: 108
-rounds: 20
-duration_s: 12
-warmup_s: 0.3
+arms: primary-only,replicas-round-robin
+# Continuous load on each arm, for the charts and the absolute figures.
+rounds: 1
+duration_s: 9
+# Short interleaved turns, for the change of throughput: on shared cores, and with a CPU quota on each node.
+comparison: turns
+turns_s: 7
+quota_cpus: 0.25
 repeat_disturbed: 0
-interventions_s: 18
+interventions_s: 0

@@ -17,6 +17,8 @@ from labkit.units import count as count
 from labkit.units import number as number
 
 NOT_VALID = "Not valid: "
+OMITTED = "omitted"
+_MAX_CELL = 100  # characters
 SMALL_PT, SMALL_PX = 9.5, 9
 """The smallest text of a figure, and what a report leaves of it on a narrow screen."""
 
@@ -35,8 +37,29 @@ class Table(pd.DataFrame):
 class Words(Table):
     """A table of words rather than numbers: a report sets it flush left."""
 
+    _classes = "words"
+
     def _repr_html_(self) -> str:
-        return str(self.to_html(classes="words"))
+        """Render the table. A column that holds paragraphs becomes a list below it."""
+        long = [name for name, cells in self.items() if any(len(str(cell)) > _MAX_CELL for cell in cells)]
+        if not long or not self.columns.is_unique or len(long) == len(self.columns):
+            return str(self.to_html(classes=self._classes))
+        items = (
+            f"<li><b>{html.escape(_row_name(row))}</b>: {html.escape(str(cell))}</li>"
+            for name in long
+            for row, cell in self[name].items()
+        )
+        return f"{self.drop(columns=long).to_html(classes=self._classes)}<ul>{''.join(items)}</ul>"
+
+
+class Omitted(Words):
+    """A table with nothing to show. A notebook displays it; a report leaves it out, with the text before it."""
+
+    _classes = f"words {OMITTED}"
+
+
+def _row_name(row: object) -> str:
+    return ", ".join(map(str, row)) if isinstance(row, tuple) else str(row)
 
 
 def instead(what: str, why: str) -> Words:

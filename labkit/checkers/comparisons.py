@@ -82,8 +82,9 @@ def _sides(blocks: Sequence[LoadBlock]) -> Sides:
 
 
 def _facts(block: LoadBlock) -> Facts:
+    total = sum((block.pools or block.connections).values())
     return _who_answers(block) | {
-        CONNECTIONS: sum((block.pools or block.connections).values()),
+        CONNECTIONS: f"{block.node_connections} to each node" if block.node_connections else total,
         "load": (block.vus, block.think_s, block.offered_per_s, block.arrival),
         "load generators": max(1, len(block.shards)),
         "processes of the service": len(block.connections) if block.pools else 1,

@@ -14,12 +14,11 @@ from labkit.checkers.host_cpu import pooled
 from labkit.errors import LoadError
 from labkit.experiments.load_parameters import InRounds
 from labkit.experiments.paired import in_round
+from labkit.experiments.quota import current_limit
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.room import most_connections
 from labkit.experiments.rounds import drive
 from labkit.experiments.run_sampling import note_host_cpu
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Limitable, Measurable
 from labkit.lab.load.arrivals import Arrivals, Closed
 from labkit.lab.load.blocks import Planned
 from labkit.lab.load.shards import Generators
@@ -115,7 +114,7 @@ def _changes(
     if more is not None and _can_be_shared(planned, more.shards):
         found["one load generator more"] = planned
     planned.before()
-    if any(_limit(node) for node in planned.serving.nodes):
+    if any(current_limit(node) for node in planned.serving.nodes):
         found["CPU limit doubled"] = planned
     return found
 
@@ -137,15 +136,6 @@ def _one_more(reads: ReadLoad) -> Iterator[Generators | None]:
         yield more
 
 
-def _limit(node: Node) -> float | None:
-    """The CPUs that a node is limited to; None if it may use all of this machine's, or cannot be limited."""
-    control = node.control
-    if not isinstance(control, Limitable) or not isinstance(control, Measurable):
-        return None
-    cpus = control.usage().cpu_limit
-    return cpus if cpus is not None and cpus < (psutil.cpu_count() or 1) else None
-
-
 @contextlib.contextmanager
 def _limits_doubled(planned: Planned[Serving]) -> Iterator[Planned[Serving]]:
     """The same block with twice the CPU limit of each node that serves; afterwards the limits are as before."""
@@ -153,17 +143,12 @@ def _limits_doubled(planned: Planned[Serving]) -> Iterator[Planned[Serving]]:
     def double() -> None:
         planned.before()
         for node, cpus in limits.items():
-            _set(node, min(2 * cpus, float(psutil.cpu_count() or 1)))
+            node.limit_cpu(min(2 * cpus, float(psutil.cpu_count() or 1)))
 
     planned.before()
-    limits = {node: cpus for node in planned.serving.nodes if (cpus := _limit(node))}
+    limits = {node: cpus for node in planned.serving.nodes if (cpus := current_limit(node))}
     try:
         yield dataclasses.replace(planned, before=double)
     finally:
         for node, cpus in limits.items():
-            _set(node, cpus)
-
-
-def _set(node: Node, cpus: float) -> None:
-    assert isinstance(node.control, Limitable)
-    node.control.limit(cpus)
+            node.limit_cpu(cpus)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
 
 from labkit.experiments.load_parameters import Repeated
-from labkit.experiments.parameters import Fit
+from labkit.experiments.parameters import Fit, param
 from labkit.units import count
 
 LEAST_S = 0.5  # of a round
@@ -55,4 +55,50 @@ class Paired(Repeated):
                 f"rounds: {count(self.rounds, 'round')} of {self.block_s:.2g} s: too short to measure; at least "
                 f"{LEAST_S:g} s per round, so raise duration_s to {self.rounds * LEAST_S:g} or lower rounds"
             )
+        return found
+
+
+class Interleaving(Paired):
+    """Rounds of continuous load for the absolute figures, then short interleaved turns for the change of throughput."""
+
+    longest_default_turns_s: ClassVar[float] = 5.0
+
+    comparison: Literal["auto", "turns", "rounds"] = param(
+        "auto", "what the change of throughput is taken from; auto: short interleaved turns, unless you give rounds"
+    )
+    turns_s: float = param(
+        0.0, "seconds of interleaved turns of each workload on each arm; 0: a few, at most duration_s", low=0, high=3600
+    )
+
+    @property
+    def interleaves(self) -> bool:
+        """Whether the arms are to take turns."""
+        if self.comparison == "rounds" or len(self.measured) < 2:
+            return False
+        return self.comparison == "turns" or (
+            self.rounds == type(self).model_fields["rounds"].default and self.suits_turns
+        )
+
+    @property
+    def suits_turns(self) -> bool:
+        """Whether the other parameters describe a load that can be paused."""
+        return self.generators == 1
+
+    @property
+    def seconds_in_turns(self) -> float:
+        return self.turns_s or min(self.duration_s, self.longest_default_turns_s)
+
+    def fitting(self) -> Iterator[Fit]:
+        """Record the choice of `auto` where the value of `rounds` alone would not repeat it."""
+        interleaves = self.interleaves and (
+            "rounds" not in self.model_fields_set or "comparison" in self.model_fields_set
+        )
+        yield from super().fitting()
+        if interleaves != self.interleaves:
+            yield "comparison", "turns" if interleaves else "rounds", ""
+
+    def conflicts(self) -> list[str]:
+        found = super().conflicts()
+        if 0 < self.turns_s < 1:
+            found.append(f"turns_s: {self.turns_s:g} s give too few turns; use at least 1")
         return found

@@ -40,7 +40,7 @@ _NAMES_A_RUN = ("run_id", "resume")
 _NO_CONDITION = ("cluster", "keep_cluster", "by_hand")
 """They change no figure: a batch may give them to every job."""
 Fit = tuple[str, object, str]
-"""A parameter, a value for it, and why: `as …`."""
+"""A parameter, a value for it, and why: `as …`. Without a reason the change is not announced."""
 
 _CHECKED: ContextVar[Parameters | None] = ContextVar("checked", default=None)
 
@@ -137,6 +137,7 @@ class Parameters(BaseModel):
         return [
             f"{name}: {_written(getattr(self, name))} in place of {_written(default)}, {why}"
             for name, (default, why) in self._gave_way.items()
+            if why
         ]
 
     def fitting(self) -> Iterator[Fit]:

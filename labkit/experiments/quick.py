@@ -40,6 +40,8 @@ def shortened(
     if not asked or given.get("run_id") or given.get("resume"):
         return given
     filled = dict(preset(kind) if short is None else short)
+    if given.get("rounds") is not None:  # a user who gives rounds compares in rounds
+        filled.pop("comparison", None)
     with contextlib.suppress(BadInput):  # the caller's check says it
         for name in kind.build(given).gave_way:  # where a default gives way, so does a short value
             filled.pop(name, None)

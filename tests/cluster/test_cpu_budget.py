@@ -37,7 +37,7 @@ def test_replicas_add_throughput_when_they_add_cpu(docker_engine: str, lab_data:
     }
     name = f"budget-{os.getpid()}"
     try:
-        run = cpu_budget(CpuBudget.build(small | {"cluster": name, "budgets": "limited"}))
+        run = cpu_budget(CpuBudget.build(small | {"provider": "docker", "cluster": name, "budgets": "limited"}))
     finally:
         provider("docker").down(name, purge=True)
     found = speedup.speedup(run)
@@ -52,7 +52,7 @@ def test_replicas_add_throughput_when_they_add_cpu(docker_engine: str, lab_data:
     assert set(found["node_cpus"]) == {0.1}
     # Three times the CPU. How close to three the throughput comes depends on who else uses the machine.
     assert found["ratio"].iloc[3] > 1.2
-    assert run.blocks[0].connections == {"pg1": 6}
+    assert run.blocks[0].connections == {"pg1": 2}
     usage = frames.resources(run)
     assert (usage[usage["metric"] == "throttled_percent"]["value"] > 5).any()
     assert ("3 nodes answered" in run.answer.says) == (found["low"].iloc[3] > 1)
@@ -62,8 +62,8 @@ def test_replicas_add_throughput_when_they_add_cpu(docker_engine: str, lab_data:
     assert figures.figure(run).svg().startswith("<?xml")
 
 
-def test_a_budget_without_docker_is_refused_with_all_that_is_wrong() -> None:
-    wrong = {"provider": "embedded", "replicas": 1, "arms": "primary-only,replicas-round-robin-2", "connections": 1}
+def test_a_budget_on_attached_servers_is_refused_with_all_that_is_wrong() -> None:
+    wrong = {"provider": "attach", "replicas": 1, "arms": "primary-only,replicas-round-robin-2", "connections": 1}
     with pytest.raises(BadInput) as refused:
         CpuBudget.build(wrong)
     assert [problem.split(":")[0] for problem in refused.value.problems] == ["budgets", "arms", "connections"]

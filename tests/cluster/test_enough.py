@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 import labkit
-from labkit import paths
 from labkit.analysis import frames
 from labkit.analysis.answers import changes
 from labkit.analysis.statistics import compare, intervals, stopping
@@ -21,11 +20,11 @@ from labkit.run.store import Run, open_run
 
 SHORT: dict[str, Any] = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 2, "connections": 2}
 SHORT |= {"workloads": "get-user", "arms": f"{PRIMARY_ONLY},{REPLICAS}", "think_s": 0.002, "rounds": 20}
-SHORT |= {"duration_s": 10, "warmup_s": 0.1, "interventions_s": 0}
+SHORT |= {"duration_s": 10, "warmup_s": 0.1, "interventions_s": 0, "repeat_disturbed": 0}
 
 
 def recorded(**more: Any) -> Run:
-    p = labkit.ReadScaling.load(paths.configs() / "experiments" / "report.yaml", SHORT | more)
+    p = labkit.ReadScaling.build(SHORT | more)
     return open_run(labkit.read_scaling(p).path)
 
 
@@ -44,8 +43,8 @@ def test_rounds_end_once_the_change_is_known_and_the_run_shows_the_wider_range(
     assert [table["relative_low"], table["relative_high"]] == valid
     assert "ended after 6 rounds" in answer(run).notes[0]
     said = capfd.readouterr().err
-    assert said.count("First answer") == 1
-    assert changes.listed([row]) in said
+    assert "±" in said
+    assert "get-user" not in said, "progress shows the width of the interval, and no result"
 
 
 def test_rounds_end_when_time_is_up_but_give_a_range(cluster: Cluster) -> None:

@@ -12,13 +12,13 @@ from labkit.experiments.server_parameters import OnServers
 @pytest.mark.parametrize(
     ("kind", "given", "adapted"),
     [
-        (ReadScaling, {"users": 20_000, "vus": 200, "duration_s": 4}, {"rounds": 8}),
-        (ReadScaling, {"duration_s": 1}, {"rounds": 2}),
+        (ReadScaling, {"users": 20_000, "vus": 200, "duration_s": 4}, {"rounds": 8, "comparison": "turns"}),
+        (ReadScaling, {"duration_s": 1}, {"rounds": 2, "comparison": "turns"}),
         (ReadScaling, {"rounds": 48}, {"duration_s": 24}),
         (ReadScaling, {"vus": 1, "stages": "1000:5", "duration_s": 24}, {"rounds": 5}),
         (ReadScaling, {"vus": 1, "stages": "1000:30.5"}, {"duration_s": 90, "rounds": 3}),
         (ReadScaling, {"rate": 5}, {"vus": 0}),
-        (ThroughAService, {"duration_s": 2}, {"rounds": 4}),
+        (ThroughAService, {"duration_s": 2}, {"rounds": 4, "comparison": "turns"}),
         (MeasuringHonestly, {"stall_s": 40}, {"block_s": 80, "timeout_s": 80}),
         (MeasuringHonestly, {"timeout_s": 0.4}, {"stall_s": 0.2}),
         (MaxThroughput, {"rate_high": 400}, {"rate_low": 100}),
@@ -31,7 +31,7 @@ def test_what_was_not_given_adapts_to_what_was(
 ) -> None:
     defaults, p = kind().as_dict(), kind.build(given)
     assert p.as_dict() == defaults | given | adapted
-    assert {line.partition(":")[0] for line in p.adapted()} == adapted.keys()
+    assert {line.partition(":")[0] for line in p.adapted()} == adapted.keys() - {"comparison"}
     assert kind().adapted() == []
     assert kind.from_notebook(defaults | given) == p, "a notebook spells out the defaults"
     assert kind.build(p.as_dict()) == p, "what a run records can be run again"

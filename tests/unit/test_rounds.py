@@ -19,7 +19,6 @@ from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.rounds import measure
-from labkit.lab.cluster.powers import Usage
 from labkit.lab.load.arrivals import Arrivals, Closed, Open
 from labkit.lab.load.blocks import Planned
 from labkit.lab.routing import Serving
@@ -77,13 +76,15 @@ class Node:
         self.name, self._allows = name, allows
         self.control: Any = object() if cpus is None else Limited(cpus)
 
+    def limit_cpu(self, cpus: float | None) -> None:
+        self.control.limit(cpus)
+
     def settings(self, names: list[str]) -> dict[str, str]:
         return dict.fromkeys(names, str(self._allows))
 
 
 class Limited:
     def __init__(self, cpus: float) -> None:
-        self.not_measured: dict[str, str] = {}
         self.cpus, self.was = cpus, [cpus]
 
     def limit(self, cpus: float | None) -> None:
@@ -91,8 +92,8 @@ class Limited:
         self.cpus = cpus
         self.was.append(cpus)
 
-    def usage(self) -> Usage:
-        return Usage(cpu_limit=self.cpus)
+    def cpu_limit(self) -> float | None:
+        return self.cpus if self.cpus < 2 else None
 
     def disk_usage(self) -> dict[str, int]:
         return {}

@@ -13,7 +13,7 @@ import pandas as pd
 
 from labkit.analysis import frames
 from labkit.analysis.answers import digits
-from labkit.analysis.frames import searches
+from labkit.analysis.frames import interleaved_turns, searches
 from labkit.analysis.frames.recorded import counted
 from labkit.analysis.statistics import intervals
 from labkit.run.schema.answer import MOST_SHORT, Better, Row
@@ -67,14 +67,28 @@ def widening(run: Run) -> float:
 
 
 def of_arms(run: Run, arm: str, against: str, metric: str) -> list[Row]:
-    """A row for each workload that both arms of a run measured in the same rounds. `metric`: one of `MEASURES`."""
+    """A row for each workload that both arms of a run measured in the same rounds. `metric`: one of `MEASURES`.
+
+    If the arms also took turns, the change of throughput is that of the turns, and the values are those of the rounds.
+    """
     rounds, rows = frames.rounds(run), []
     widened_by = widening(run)
     for workload, blocks in rounds.groupby("workload", sort=False):
         before, after = pairs(blocks, arm, against, metric)
-        if len(before):
-            rows.append(paired(searches.label(run, str(workload)), *MEASURES[metric], before, after, widened_by))
+        if not len(before):
+            continue
+        label = searches.label(run, str(workload))
+        if metric == "requests_per_s" and (rates := interleaved_turns.paired_rates(run, str(workload), arm, against)):
+            row = paired(label, *MEASURES[metric], *rates)
+            rows.append(row.changed(before=typical(before), value=typical(after), interleaved=True))
+        else:
+            rows.append(paired(label, *MEASURES[metric], before, after, widened_by))
     return rows
+
+
+def worth_drawing(rows: Sequence[Row]) -> Sequence[Row]:
+    """Leave out the rows without a confidence interval where interleaved turns gave others one."""
+    return [row for row in rows if row.low is not None] if any(row.interleaved for row in rows) else rows
 
 
 def pairs(blocks: pd.DataFrame, arm: str, against: str, metric: str) -> tuple[pd.Series[float], pd.Series[float]]:

@@ -12,6 +12,8 @@ from labkit.analysis.charts.markup import tag
 from labkit.analysis.words import not_valid
 from labkit.run.schema.answer import Answer, Next
 
+_LONG = 160  # characters of a heading that needs smaller type
+
 
 def html(answer: Answer, picture: Chart | None, anchor: Callable[[str], str], heading: str = "h1") -> Markup:
     """Question, answer, doubt, the picture and the next questions.
@@ -22,7 +24,12 @@ def html(answer: Answer, picture: Chart | None, anchor: Callable[[str], str], he
         "div.lk.lk-answer",
         tag(f"{heading}.question", answer.question),
         [tag("p.invalid", with_code(problem)) for problem in not_valid(answer.problems)],
-        tag("p.says", tag("strong", unbroken(answer.says)), " ", unbroken(answer.adds)),
+        tag(
+            f"p.says.{'long' * (len(answer.heading) > _LONG)}",
+            tag("strong", unbroken(answer.says)),
+            " ",
+            unbroken(answer.adds),
+        ),
         tag("p.doubt", with_code(f"{answer.doubt}.")) if answer.doubt else "",
         picture.html() if picture else "",
         tag("div.cards", [_card(each, anchor) for each in answer.next]) if answer.next else "",

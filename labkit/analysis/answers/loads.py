@@ -69,6 +69,8 @@ def how_sure(rows: Sequence[Row], section: str) -> Next:
     widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
     shows = f"The change is known to about ± {digits.points(max(widths))} %." if widths else ""
     said = f"{count(n, 'round')} of each side, in turn. {shows or f'A range takes {FEWEST} that differ.'}"
+    if any(row.interleaved for row in rows):
+        said = f"The arms alternated in short turns, so the machine's drift cancels out. {shows}".strip()
     return Next(question="How sure is this?", answer=said if n else changes.no_range(n), section=section)
 
 
@@ -86,6 +88,13 @@ def ended(run: Run) -> list[str]:
     if (factor := changes.widening(run)) > 1:
         said.append(f"Ranges of changes are {factor:g} times as wide, as rounds that agree by chance end a run sooner.")
     return [" ".join(said)] if said else []
+
+
+def turns_skipped(run: Run) -> list[str]:
+    """Explain why workloads were compared in rounds although turns were asked for."""
+    workloads = {block.workload for block in counted(run)}
+    skipped = (result for result in run.record.interleaved if result.skipped and result.workload in workloads)
+    return [f"{result.workload} was compared in rounds, not in turns: {result.skipped}." for result in skipped]
 
 
 def limit(run: Run, arm: str, question: str, section: str = "What was the bottleneck?") -> Next:

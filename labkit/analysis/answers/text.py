@@ -99,7 +99,7 @@ def table(rows: Sequence[Row], sides: tuple[str, str], width: int = WIDTH, *, wh
     """
     label, measure, remark = (["", *(getattr(row, name) for row in rows)] for name in ("label", "measure", "remark"))
     # It must not take room from the figures.
-    if rows and all(row.rounds for row in rows) and _widest(label) >= len(_TYPICAL):
+    if rows and all(row.rounds and not row.interleaved for row in rows) and _widest(label) >= len(_TYPICAL):
         label[0] = _TYPICAL
     before = [sides[0], *("" if row.before is None else digits.figure(row.before) for row in rows)]
     value = [sides[1], *(digits.figure(row.value) for row in rows)]

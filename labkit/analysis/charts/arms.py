@@ -6,7 +6,7 @@ import pandas as pd
 
 from labkit.analysis import frames
 from labkit.analysis.answers import digits
-from labkit.analysis.answers.changes import MEASURES, of_arms
+from labkit.analysis.answers.changes import MEASURES, of_arms, worth_drawing
 from labkit.analysis.charts.bars import Bar, Bars
 from labkit.analysis.charts.changes import Changes
 from labkit.analysis.charts.markup import Below, Beside, Chart, arm_tones
@@ -42,5 +42,5 @@ def changes_chart(run: Run) -> Chart:
     found = []
     for pair in compare.comparisons(run):
         if rows := [row for metric in MEASURES for row in of_arms(run, pair.arm, pair.against, metric)]:
-            found.append(Changes(rows, (arm_words(pair.against), arm_words(pair.arm))))
+            found.append(Changes(worth_drawing(rows), (arm_words(pair.against), arm_words(pair.arm))))
     return Below(found)

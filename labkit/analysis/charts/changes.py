@@ -19,6 +19,10 @@ _TITLES = {
     "p50, ms": "Median latency, ms",
     "p99, ms": "Latency of the slowest 1 % (p99), ms",
 }
+RATES_AND_TURNS = (
+    "The rates are from continuous load, and include the machine's drift. The change is from interleaved turns, in "
+    "which the drift cancels out."
+)
 _CHANGE = Markup("change,<br>95 % range")
 _BETTER = {"more": "more is better →", "less": "← less is better", None: ""}
 _TONES = {"better": "blue", "worse": "red", "nothing": "grey"}
@@ -32,8 +36,17 @@ class Changes(Chart):
     sides: tuple[str, str]
     unit: str = "round"
 
+    @property
+    def note(self) -> str:
+        """Why the change of a row may differ from the ratio of its values."""
+        differs = (
+            row.interleaved and row.before and row.value and abs(row.value / row.before - 1 - (row.change or 0)) > 0.005
+            for row in self.rows
+        )
+        return RATES_AND_TURNS if any(differs) else ""
+
     def html(self) -> Markup:
-        scale = self._scale()
+        scale, in_turns = self._scale(), any(row.interleaved for row in self.rows)
         # A label at the very edge would run into the name beside it.
         inner = [tick for tick in scale.ticks(5) if 0.04 < scale.share(tick) < 0.96]
         ticks = [tag("span", _tick(tick), style=at(left=scale.share(tick))) for tick in inner]
@@ -41,7 +54,7 @@ class Changes(Chart):
         parts = [
             tag(
                 "div.head",
-                tag("span", f"in a typical {self.unit}"),
+                tag("span", "" if in_turns else f"in a typical {self.unit}"),
                 names,
                 tag("span.track", ticks),
                 tag("span.n", _CHANGE),
@@ -51,8 +64,9 @@ class Changes(Chart):
             parts.append(tag("div.measure", _TITLES.get(measure, measure), " ", tag("small", _BETTER[better])))
             parts += [_row(row, scale) for row in rows]
         keys = [("95 % range: grey if it includes “same”", "range")] * any(row.low is not None for row in self.rows)
-        keys += [(f"one {self.unit}", "round")] * any(row.rounds for row in self.rows)
-        return tag("figure.changes", parts, legend(keys))
+        units = dict.fromkeys("batch of turns" if row.interleaved else self.unit for row in self.rows if row.rounds)
+        keys += [(f"one {' or '.join(units)}", "round")] * bool(units)
+        return tag("figure.changes", parts, legend(keys), tag("small", self.note) if self.note else "")
 
     def _scale(self) -> Scale:
         """All ranges, and the rounds that lie near them."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, replace
+from typing import Any, Literal
 
 from labkit.units import MIB
 
@@ -113,10 +113,10 @@ METRICS = (
         "load average",
         "Load average of the host",
         "tasks",
-        ("load1", "load5", "load15"),
-        "Above the number of cores, processes queue for a CPU or, on Linux, for the disk.",
+        ("load1", "load5", "load15", "runnable"),
+        "Load average trails by a minute, and carries over from the previous arm. Runnable tasks do not.",
         nodes="host",
-        lines=("1 min", "5 min", "15 min"),
+        lines=("1 min", "5 min", "15 min", "runnable now"),
     ),
     _bytes("memory", "Memory", "memory_bytes", f"{_GROWTH} Each server keeps its own copy of a page."),
     _bytes("host memory", "Memory in use on the host", "memory_used_bytes", _GROWTH),
@@ -136,3 +136,30 @@ METRICS = (
     Metric("lag", "Replication lag", "KiB of WAL", ("lag_bytes",), _LAG, per=1024),
     Metric("lag in time", "Replication lag in time", "s", ("lag_s",), _LAG),
 )
+
+_BY_NAME = {metric.name: metric for metric in METRICS}
+
+
+def _brief(name: str, title: str, hint: str = "", **changes: Any) -> Metric:
+    return replace(_BY_NAME[name], title=title, hint=hint, of_servers="", **changes)
+
+
+OVERVIEW = (
+    _brief("throughput", "Throughput"),
+    _brief("latency", "Latency", "Includes the wait for a connection."),
+    _brief("CPU", "CPU"),
+    _brief("memory", "Memory", "Private and shared, without the page cache."),
+    _brief("cached", "Page cache", optional=True),
+    _brief("data read", "Disk reads", "Zero while the data is cached."),
+    _brief("data written", "Disk writes"),
+    _brief("received", "Network received", optional=True),
+    _brief("sent", "Network sent", optional=True),
+    _brief(
+        "load average",
+        "Load average",
+        "The host's. It trails by a minute and carries over from the previous arm; runnable tasks do not.",
+        columns=("load1", "runnable"),
+        lines=("1 min", "runnable now"),
+    ),
+)
+"""The metrics that a report shows without a click. The optional ones are measured only in containers."""

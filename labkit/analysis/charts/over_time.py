@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
@@ -12,12 +13,12 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit.analysis import frames
-from labkit.analysis.charts.markup import TONES, Tone, arm_tones
-from labkit.analysis.charts.metrics import METRICS, Metric
-from labkit.analysis.charts.panels import Panels, Views
+from labkit.analysis.charts.markup import TONES, Chart, Tone, arm_tones
+from labkit.analysis.charts.metrics import METRICS, OVERVIEW, Metric
+from labkit.analysis.charts.panels import Overview, Panels, Views
 from labkit.analysis.charts.plot import Plot, Series, Shape
 from labkit.analysis.charts.scales import Axis
-from labkit.analysis.frames import recorded, service
+from labkit.analysis.frames import recorded, searches, service
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_words
@@ -34,6 +35,7 @@ MOST_POINTS = 300
 _MOST_DIVIDERS = 30
 _GAP = 3.5  # usual steps without a value, from which on a line is broken
 _TIME, _LATENCY = Axis("measured time, the rounds end to end", "s"), Axis("latency (logarithmic)", "ms", log=True)
+_CONTINUOUS_TIME = Axis("time under load", "s")
 _SHAPES: tuple[Shape, ...] = ("line", "dashed", "dotted")
 _NO_SERVERS: dict[str, tuple[Tone, Shape]] = {
     "host": ("blue", "line"),
@@ -81,6 +83,31 @@ def over_time(
             nothing.setdefault(f"not measured ({reasons})", []).append(metric.title)
     below = [f"{' · '.join(titles)}: {said}." for said, titles in nothing.items()]
     return Views("Over time", views, below, choose=not metrics)
+
+
+def overview(run: Run) -> Chart:
+    """Draw the main metrics of a load: a figure per workload, with a row per metric and a column per arm.
+
+    Resources are drawn per server, also where they are zero throughout. A missing metric is named, with the reason.
+    """
+    load = _Load([run], [], ())
+    roles = {node.name: f"{node.name} ({node.role})" if node.role else node.name for node in run.record.nodes}
+    rows: dict[str, list[Panels]] = {workload: [] for workload in load.rows}
+    missing: dict[str, list[str]] = {}
+    for metric in OVERVIEW:
+        lines, lacking = load.lines(metric), load.lacking(metric)
+        if metric.frame == "resources" and metric.nodes == "servers":
+            lines = {place: {n: line for n, line in plot.items() if n in roles} for place, plot in lines.items()}
+            lacking = {why: [n for n in nodes if n in roles] for why, nodes in lacking.items() if roles.keys() & nodes}
+        if any(lines.values()):
+            panels = _panels(load, metric, lines, _gaps(lacking, lines), roles)
+            for workload, plots in panels.rows.items():
+                rows[workload].append(replace(panels, rows={workload: plots}))
+        elif load.driven and (run.record.provider == "docker" or not metric.optional):
+            missing.setdefault("; ".join(lacking) or "the run holds no values", []).append(metric.title)
+    below = [f"{' · '.join(titles)}: not measured ({why})." for why, titles in missing.items()]
+    figures = {workload: Overview(searches.label(run, workload), panels) for workload, panels in rows.items() if panels}
+    return Views("Over time", figures, below, choose=False)
 
 
 def has_time(run: Run) -> bool:
@@ -189,7 +216,7 @@ def _gaps(lacking: dict[str, list[str]], lines: Lines) -> str:
     return "; ".join(f"{', '.join(nodes)} not measured ({why})" for why, nodes in absent.items() if nodes)
 
 
-def _panels(load: _Load, metric: Metric, lines: Lines, note: str) -> Panels:
+def _panels(load: _Load, metric: Metric, lines: Lines, note: str, labels: Mapping[str, str] | None = None) -> Panels:
     named = {name for plot in lines.values() for name in plot}
     order = list(metric.lines) or sorted(named, key=lambda name: (name in _NO_SERVERS, len(name), name))
     tones = arm_tones(load.columns)
@@ -202,14 +229,17 @@ def _panels(load: _Load, metric: Metric, lines: Lines, note: str) -> Panels:
             _SHAPES[place % 3],
         )
         x, y = thinned(*_broken(x, y)) if timed else (x, y)
-        return Series(name, x.tolist(), y.tolist(), tone, "dots" if np.isfinite(y).sum() == 1 else shape)
+        return Series(
+            (labels or {}).get(name, name), x.tolist(), y.tolist(), tone, "dots" if np.isfinite(y).sum() == 1 else shape
+        )
 
     def plot(row: str, column: str) -> Plot:
         mine, ends = lines.get((row, column), {}), load.dividers[row, column][:-1]
+        has_rounds = any(len(each) > 1 for each in load.dividers.values())
         return Plot(
             arm_words(column),
             [series(name, column, *mine[name]) for name in order if name in mine],
-            _TIME if timed else _LATENCY,
+            (_TIME if has_rounds else _CONTINUOUS_TIME) if timed else _LATENCY,
             Axis(unit=metric.unit),
             height=6,
             dividers=ends if timed and len(ends) <= _MOST_DIVIDERS else (),

@@ -33,9 +33,32 @@ class Panels(Chart):
         return titled("panels", self.title, rows, foot, tag("small", self.note) if self.note else "", hint=self.hint)
 
 
+@dataclass(frozen=True)
+class Overview(Chart):
+    """One workload: a row for each metric and a column for each arm, all on one time axis."""
+
+    title: str
+    metrics: Sequence[Panels]
+
+    def html(self) -> Markup:
+        rows = [(metric, plots) for metric in self.metrics for plots in metric.rows.values()]
+        end = max((x for _, plots in rows for plot in plots for each in plot.series for x in each.x), default=1.0)
+        drawn = []
+        for metric, plots in rows:
+            legend = keys(each for plot in plots for each in plot.series if each.name)
+            note = tag("small", metric.note) if metric.note else ""
+            drawn.append(titled("panels", metric.title, _plots(self.title, plots, end), legend, note, hint=metric.hint))
+        return titled("overview", self.title, drawn, tag("span.axis", rows[0][1][0].x.label))
+
+
 def _row(name: str, plots: Sequence[Plot]) -> Markup:
+    return tag("b.of", name) + _plots(name, plots)
+
+
+def _plots(name: str, plots: Sequence[Plot], end: float | None = None) -> Markup:
+    """Draw plots next to each other on shared axes; x reaches at least to `end`."""
     series = [each for plot in plots for each in plot.series]
-    x = plots[0].x.scale((value for each in series for value in each.x), room=0.03)
+    x = plots[0].x.scale([end, *(value for each in series for value in each.x)], room=0.03)
     y = plots[0].y.scale(value for each in series for value in each.y)
     axes = {"x": replace(plots[0].x, low=x.low, high=x.high), "y": replace(plots[0].y, low=y.low, high=y.high)}
     drawn = [
@@ -49,7 +72,7 @@ def _row(name: str, plots: Sequence[Plot]) -> Markup:
         )
         for plot in plots
     ]
-    return tag("b.of", name) + tag(f"div.{'in-line' if len(plots) <= _MOST_IN_LINE else 'wrapped'}", drawn)
+    return tag(f"div.{'in-line' if len(plots) <= _MOST_IN_LINE else 'wrapped'}", drawn)
 
 
 @dataclass(frozen=True)

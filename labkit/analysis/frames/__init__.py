@@ -7,6 +7,7 @@ answered rightly; the others are counted as errors.
 
     headline(run)      one row per workload and arm: requests, rate, latency percentiles, errors
     rounds(run)        the same for every block: what paired comparisons need
+    interleaved(run)   one row per arm and batch of short turns: what changes of throughput are taken from
     blocks(run)        one row per block, with what was asked for
     scripts(run)       rate, latency and errors of each script of a load of several
     errors(run)        what went wrong, by SQLSTATE
@@ -31,6 +32,7 @@ from labkit import renamed
 from labkit.analysis.frames.by_script import scripts
 from labkit.analysis.frames.diagnosis import littles_law, piled_up, utilisation, validity, validity_problems
 from labkit.analysis.frames.host_cpu import disturbances, disturbed_blocks, host_cpu, unaccounted, uneven_speed
+from labkit.analysis.frames.interleaved_turns import interleaved
 from labkit.analysis.frames.original import reference
 from labkit.analysis.frames.requests import ecdf, errors, headline, is_open, per_second, rounds
 from labkit.analysis.frames.samples import disk_space, not_measured, resources
@@ -45,6 +47,7 @@ __all__ = [
     "errors",
     "headline",
     "host_cpu",
+    "interleaved",
     "is_open",
     "littles_law",
     "not_measured",

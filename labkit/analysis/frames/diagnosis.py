@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit.analysis.frames import interleaved_turns
 from labkit.analysis.frames.host_cpu import account_of, in_cores
 from labkit.analysis.frames.recorded import MeasuredBlock, counted, groups
 from labkit.analysis.frames.requests import errors, headline
@@ -186,7 +187,7 @@ def validity(run: Run) -> list[str]:
             )
         elif (row.workload, row.arm) in failing:
             found.append(failing[row.workload, row.arm])
-    return found
+    return found + interleaved_turns.problems(run)
 
 
 def too_many_errors(run: Run) -> dict[tuple[str, str], str]:

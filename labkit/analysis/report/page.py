@@ -1,4 +1,4 @@
-"""The page of a report: the answer, throughput and latency over time, then the notebook's sections, folded."""
+"""The page of a report: the answer, the main metrics over time, then the notebook's sections, folded."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from labkit import files, paths
 from labkit.analysis.answers import two_runs
 from labkit.analysis.charts import Chart
-from labkit.analysis.charts.over_time import has_time, over_time
+from labkit.analysis.charts.over_time import has_time, over_time, overview
 from labkit.analysis.replay import Replay, replay
 from labkit.analysis.report import downloads, page
 from labkit.analysis.report.executed import Executed as Executed
@@ -65,7 +65,7 @@ def export_run(
         picture=picture,
         facts=[*filter(None, [run.label]), *_facts([run]), *filter(None, [run.record.note])],
         command=command,
-        over_time=over_time(run, metrics=_FIRST) if timed else None,
+        over_time=overview(run) if timed else None,
         every_metric=(lambda: over_time(run)) if timed else None,
         downloads=downloads.of_run(run, summary),
         footer=f"Recorded with labkit as {run.id} ({run.state})",

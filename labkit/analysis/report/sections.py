@@ -14,6 +14,7 @@ from labkit import picture
 from labkit.analysis.charts.markup import tag, unstyled
 from labkit.analysis.report import executed, figures, html_tables, links
 from labkit.analysis.report.executed import Document
+from labkit.analysis.words import OMITTED
 from labkit.run.store import RUN_MIME
 
 INTRODUCTION = "About this experiment"
@@ -25,6 +26,7 @@ IN_PERSON = {"by-hand", "hands-on", "exercises", "more"}
 _LEFT_OUT = {*IN_PERSON, "course", "lesson", "shown", "replay", "injected-parameters"}
 _PHONE_PX, _PAGE_PX = 370, 960
 _COLOURS = re.compile(r"\x1b\[[\d;]*m")
+_EMPTY_TABLE = re.compile(rf'<table[^>]* class="[^"]*\b{OMITTED}\b')
 _markdown = mistune.create_markdown(escape=False, plugins=["table"])
 
 
@@ -40,6 +42,7 @@ def sections(document: Document, without: str) -> tuple[str, list[Section]]:
     """The notebook's first heading, and its sections but the one named. The last explains the terms that they use."""
     title, found = "", [Section(INTRODUCTION)]  # a heading that comes again goes on with its section
     cells = [cell for cell in document["cells"] if not _LEFT_OUT.intersection(executed.tags(cell))]
+    cells = _without_empty_tables(cells)
     texts, glossary = links.inward([executed.text(cell["source"]) for cell in cells if cell["cell_type"] == "markdown"])
     written, embedded = iter(texts), figures.embedding()
 
@@ -67,6 +70,19 @@ def sections(document: Document, without: str) -> tuple[str, list[Section]]:
     add(glossary)
     once = {section.heading: section for section in found}
     return title, [section for section in once.values() if section.parts and section.heading != without]
+
+
+def _without_empty_tables(cells: list[Document]) -> list[Document]:
+    """Drop each cell whose table has nothing to show, and the text before it up to its heading."""
+    kept: list[Document] = []
+    for cell in cells:
+        outputs = [executed.text(each.get("data", {}).get("text/html", "")) for each in cell.get("outputs", ())]
+        if not outputs or not all(_EMPTY_TABLE.search(output) for output in outputs):
+            kept.append(cell)
+        elif kept and kept[-1]["cell_type"] == "markdown":
+            headings = re.findall(r"(?m)^#+ .+$", executed.text(kept[-1]["source"]))
+            kept[-1] = {**kept[-1], "source": "\n".join(headings)}
+    return kept
 
 
 def _code(cell: Document, embedded: Callable[[str, str], str]) -> list[Markup]:

@@ -13,12 +13,14 @@ import pandas as pd
 from labkit.analysis import frames
 from labkit.analysis.answers import changes
 from labkit.analysis.frames.diagnosis import DEVIATION_LIMIT
+from labkit.analysis.frames.interleaved_turns import paired_rates
 from labkit.analysis.frames.rows import each, matching
 from labkit.analysis.statistics import compare
+from labkit.analysis.statistics.bottleneck import UNKNOWN as UNKNOWN_LIMIT
 from labkit.analysis.statistics.bottleneck import WORDS, interventions, more_connections
 from labkit.analysis.statistics.bottleneck import bottleneck as find_bottleneck
 from labkit.analysis.statistics.compare import Side
-from labkit.analysis.words import UNKNOWN, Table, Words, arm_words, cores, instead, interval, number, percent
+from labkit.analysis.words import UNKNOWN, Omitted, Table, Words, arm_words, cores, instead, interval, number, percent
 from labkit.checkers import evidence
 from labkit.run.store import Run
 from labkit.units import MIB, count, gib
@@ -77,7 +79,7 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
         for figure, label in labels.items():
             row = {arm_words(arm): number(value) for arm, value in mine[figure].items()}
             for found in each(matching(compared, workload=workload, metric=figure)):
-                row |= _difference(found, _typical(rounds, found), alone=alone)
+                row |= _difference(found, _typical(run, rounds, found), alone=alone)
             if figure in original:
                 row |= {f"original: {arm_words(arm)}": number(value) for arm, value in original[figure].items()}
             if figure in compare.METRICS and set(compare.ARMS) <= set(original.index):
@@ -110,9 +112,16 @@ def _relative(before: float, after: float) -> float:
     return after / before - 1 if before else float("nan")
 
 
-def _typical(rounds: pd.DataFrame, found: Any) -> str:
-    """`61.9 → 75.4`: both arms in a typical one of the rounds that they share. Errors are counted, not averaged."""
+def _typical(run: Run, rounds: pd.DataFrame, found: Any) -> str:
+    """`61.9 → 75.4`: both arms in a typical one of the rounds that they share. Errors are counted, not averaged.
+
+    If the arms took interleaved turns, the rates are those of the turns, like the difference beside them.
+    """
     if found.metric == "errors":
+        return ""
+    if found.metric == "requests_per_s" and (rates := paired_rates(run, found.workload, found.arm, found.against)):
+        return " → ".join(number(changes.typical(side)) for side in rates)
+    if run.record.interleaved and found.n == 1:  # it would repeat the arms' columns
         return ""
     sides = changes.pairs(rounds[rounds["workload"] == found.workload], found.arm, found.against, found.metric)
     return " → ".join(number(changes.typical(side)) for side in sides)
@@ -174,8 +183,8 @@ def bottleneck(run: Run) -> pd.DataFrame:
     """What each change did to throughput, with its 95 % interval, what limited it, and why; rows: workload and arm."""
     tried, in_arms = interventions(run), more_connections(run)
     columns = list(dict.fromkeys(tried["intervention"]))
-    rows = {}
-    for row in each(find_bottleneck(run)):
+    rows, limits = {}, find_bottleneck(run)
+    for row in each(limits):
         found = dict.fromkeys(columns, "not tried")
         for change in each(matching(tried, workload=row.workload, arm=row.arm)):
             found[change.intervention] = _gain(change)
@@ -184,7 +193,8 @@ def bottleneck(run: Run) -> pd.DataFrame:
             cells = [f"{number(change.before)} → {number(change.after)}: {_gain(change)}" for change in wider]
             found[_IN_ARMS] = "; ".join(cells) or "not measured"
         rows[row.workload, arm_words(row.arm)] = found | {"limit": WORDS[row.limit], "because": row.reason}
-    return Words(pd.DataFrame.from_dict(rows, orient="index"))
+    was_tried = run.parameters.get("interventions_s") != 0 or len(in_arms) or (limits["limit"] != UNKNOWN_LIMIT).any()
+    return (Words if was_tried else Omitted)(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 _IN_ARMS = "more connections, in the measured rounds"
@@ -224,7 +234,7 @@ def littles_law(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     """Users against throughput × mean time of a request; rows: workload and arm, of these arms if some are named."""
     found = _of(frames.littles_law(run), arms)
     if found.empty:
-        return instead("users", "the workload was open: there are no users to account for")
+        return Omitted(instead("users", "the workload was open: there are no users to account for"))
     columns = {
         "users": found["vus"].map(number),
         "answers/s": found["answers_per_s"].map(number),
@@ -240,7 +250,7 @@ def errors(run: Run) -> pd.DataFrame:
     """What went wrong, by SQLSTATE; says so if nothing did."""
     found = frames.errors(run)
     if found.empty:
-        return instead("errors", "none")
+        return Omitted(instead("errors", "none"))
     return Words(by_arm(found, {name: found[name] for name in ("sqlstate", "requests", "message")}))
 
 

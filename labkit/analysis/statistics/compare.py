@@ -19,6 +19,7 @@ import pandas as pd
 
 from labkit import renamed
 from labkit.analysis import frames
+from labkit.analysis.frames import interleaved_turns
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.recorded import MeasuredBlock, groups
 from labkit.analysis.frames.requests import distribution, figures
@@ -105,6 +106,8 @@ def arms(run: Run, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     geometric mean of the rounds' ratios less one, with its 95 % interval; NaN for fewer than three rounds, or where a
     round's figure is not above zero. difference: float, `other` less `baseline`; low, high: float, the limits above
     times the baseline. n: int, pairs. A round that an arm did not finish makes no pair and is left out.
+
+    If the arms also took interleaved turns, the relative change of requests_per_s is theirs, and n counts batches.
     """
     every = _all_arms(run)
     wanted = every[every["metric"].isin(list(metrics))]
@@ -120,8 +123,18 @@ def _all_arms(run: Run) -> pd.DataFrame:
         before, after = _pairs(*(found.get((workload, arm), []) for arm in (pair.against, pair.arm)))
         if before:
             names = {"workload": workload, "arm": pair.arm, "against": pair.against}
-            rows += [names | row for row in paired(before, after)]
+            rates = interleaved_turns.paired_rates(run, workload, pair.arm, pair.against)
+            rows += [names | (_with_turns(row, *rates) if rates else row) for row in paired(before, after)]
     return pd.DataFrame(rows, columns=["workload", "arm", "against", "metric", *FIELDS])
+
+
+def _with_turns(row: dict[str, Any], before: list[float], after: list[float]) -> dict[str, Any]:
+    """Replace the change of throughput in a row of `paired` with that of interleaved turns."""
+    if row["metric"] != "requests_per_s" or len(before) < FEWEST:
+        return row
+    relative, low, high = (float(limit) - 1 for limit in intervals.ratio_of_pairs(before, after))
+    absolute = {"low": row["baseline"] * low, "high": row["baseline"] * high}
+    return row | absolute | {"relative": relative, "relative_low": low, "relative_high": high, "n": len(before)}
 
 
 def _pairs(
@@ -233,7 +246,13 @@ def disturbances(a: Side, b: Side) -> list[str]:
 
 
 _NO_CONDITION = ("run_id", "cluster", "keep_cluster")
-_BEFORE_THEY_WERE = {"within_percent": 0.0, "time_limit_s": 0.0}
+_BEFORE_THEY_WERE = {
+    "within_percent": 0.0,
+    "time_limit_s": 0.0,
+    "comparison": "auto",
+    "turns_s": 0.0,
+    "quota_cpus": 0.0,
+}
 """The values that parameters had in effect in runs from before they existed."""
 
 

@@ -123,7 +123,7 @@ def _of_loads(threshold: Threshold, runs: Side, against: Side) -> Iterator[Figur
         elif against:
             yield title, Ranged(math.nan, -1.0, math.inf, "the other side has not measured it"), ""
         elif subject in others:
-            found = measures.between_arms(threshold, mine[others[subject]][0], blocks[0])
+            found = measures.between_arms(threshold, mine[others[subject]][0], blocks[0], runs[0])
             yield title, found, f"against {arm_words(others[subject].names[1])}"
 
 

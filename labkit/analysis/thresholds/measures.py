@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from labkit.analysis.frames import any_blocks, recorded
+from labkit.analysis.frames import any_blocks, interleaved_turns, recorded
 from labkit.analysis.frames.recorded import MeasuredBlock
 from labkit.analysis.frames.rows import grouped
 from labkit.analysis.statistics import intervals
@@ -119,8 +119,12 @@ def _percentiles(blocks: Blocks, percents: Sequence[float]) -> list[float]:
     return recorded.percentiles(blocks, {"latency": percents})["latency"]
 
 
-def between_arms(threshold: Threshold, before: Blocks, after: Blocks) -> Ranged:
-    """The change in the rounds that both have."""
+def between_arms(threshold: Threshold, before: Blocks, after: Blocks, run: Run | None = None) -> Ranged:
+    """The change in the rounds that both have; of throughput, that of the run's interleaved turns if it has them."""
+    if run is not None and threshold.metric == "requests/s":
+        baseline, candidate = before[0].facts, after[0].facts
+        if rates := interleaved_turns.paired_rates(run, candidate.workload, candidate.arm, baseline.arm):
+            return ranges.change_in_pairs(*rates)
     sides = rounds(before), rounds(after)
     both = [number for number in sides[0] if number in sides[1]]
     found = ranges.change_in_pairs(*([figure(threshold, side[number]) for number in both] for side in sides))

@@ -76,6 +76,7 @@ def answer(run: Run) -> Answer:
         sides=(arm_words(PRIMARY_ONLY), "this arm"),
         doubts=(*doubts.confounded(run), *doubts.of_the_load(run)),
         next=(_how_sure(told), _limits(run, told), *_original(run, cases)),
+        notes=tuple(loads.turns_skipped(run)),
     )
 
 
@@ -161,7 +162,9 @@ def _panel(cases: list[_Case], most: float, *, named: bool) -> Bars:
 def _how_sure(cases: list[_Case]) -> Next:
     n = min(len(case.row.rounds) for case in cases)
     ranges = [f"{digits.range_of(case.row)} % with {case.budget}" for case in cases if case.row.low is not None]
-    said = f"{count(n, 'round')} of each, in turn. 95 % range: {'; '.join(ranges)}." if ranges else changes.no_range(n)
+    in_turns = all(case.row.interleaved for case in cases)
+    method = "The arms alternated in short turns" if in_turns else f"{count(n, 'round')} of each, in turn"
+    said = f"{method}. 95 % range: {'; '.join(ranges)}." if ranges else changes.no_range(n)
     return Next(question="How sure is this?", answer=said, section="How much more did more nodes answer?")
 
 

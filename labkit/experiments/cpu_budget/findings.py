@@ -25,7 +25,7 @@ def speedup(run: Run) -> pd.DataFrame:
 
     workload, arm: str. node_cpus: float, CPUs a node may use, NaN if shared. nodes: int, that serve reads.
     requests_per_s: float, all rounds pooled. ratio, low, high: float, requests/s as a multiple of the primary alone in
-    the same round, the mean of the rounds with its 95 % interval (see `compare.arms`); NaN for fewer than three
+    the same round or batch of turns, their mean with its 95 % interval (see `compare.arms`); NaN for fewer than three
     rounds, and 1 without an interval for the primary itself. rounds: int.
     """
     facts = {(block.workload, block.arm): block for block in counted(run)}

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import sys
+from collections.abc import Iterator, Mapping
 from typing import Annotated, ClassVar, Literal
 
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import ReadWorkload
-from labkit.experiments.parameters import like, param
+from labkit.experiments.parameters import Fit, like, param
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.values import Several, joined, one_of
 from labkit.lab.cluster.powers import Limitable
-from labkit.lab.providers.declared import ProviderName
+from labkit.lab.providers.declared import EMBEDDED
 from labkit.lab.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, Arm, some_replicas
 from labkit.names import GET_USER
 
@@ -25,7 +26,8 @@ class CpuBudget(ReadScaling):
 
     experiment = "cpu-budget"
 
-    provider: ProviderName = param("docker", "where the servers come from; CPU limits need docker")
+    longest_default_turns_s: ClassVar[float] = 8.0
+
     users: int = like(ReadScaling, "users", 100_000)
     workloads: Several[ReadWorkload] = like(ReadScaling, "workloads", GET_USER)
     arms: Several[BudgetArm] = param(
@@ -38,11 +40,21 @@ class CpuBudget(ReadScaling):
     # No parameters here: all rounds are measured.
     within_percent: ClassVar[float] = 0.0  # type: ignore[misc]
     time_limit_s: ClassVar[float] = 0.0  # type: ignore[misc]
+    quota_cpus: ClassVar[float] = 0.0  # type: ignore[misc]
+
+    def fitting(self) -> Iterator[Fit]:
+        yield from super().fitting()
+        if self.provider == EMBEDDED.name and "limited" in self.budgets and sys.platform != "linux":
+            yield "provider", "docker", "as embedded servers can be throttled only on Linux"
 
     @property
     def measured(self) -> tuple[Arm, ...]:
         """The arms, and the primary alone, with which they are compared."""
         return self.arms if PRIMARY_ONLY in self.arms else (PRIMARY_ONLY, *self.arms)
+
+    @property
+    def workload_s(self) -> float:
+        return len(self.budgets) * super().workload_s
 
     def adapted(self) -> list[str]:
         found = super().adapted()

@@ -1,4 +1,4 @@
-# A sample of cpu-budget for data/sample: few connections, so that it is small. Needs Docker.
+# A sample of cpu-budget for data/sample: few connections, so that it is small.
 users: 20000
 vus: 20
 connections: 3

@@ -32,7 +32,7 @@ def _times(run: Run) -> Told:
         return Told(None, changes.no_range(len(row.rounds)))
     between = f"between {digits.figure(1 + row.low, 3, math.floor)} and {digits.figure(1 + row.high, 3, math.ceil)}"
     if changes.gain([row]).shown == "nothing":
-        return Told(None, f"The rounds disagree: the replicas answered anything {between} times as much.")
+        return Told(None, f"The measurements disagree: the replicas answered anything {between} times as much.")
     rates = f"The primary alone answered {digits.figure(row.before)} reads a second, the replicas"
     return Told(1 + row.change, f"{rates} {digits.figure(row.value)}. The true factor is probably {between}.")
 
@@ -92,15 +92,16 @@ LESSON = Lesson(
         Question("What will a read spend most of its time on?", _waiting, choices=(_WAITING, _WORKING)),
         Question("While the primary answers alone, how much of this machine's CPU will be idle?", _idle, unit="%"),
     ),
-    quick_s=30,
+    quick_s=35,
     quick={
         "users": 20_000,
         "workloads": "get-user",
         "arms": f"{PRIMARY_ONLY},{REPLICAS}",
         "vus": 200,
         "connections": 16,
-        "duration_s": 6,
-        "rounds": 12,
+        "duration_s": 8,
+        "rounds": 1,
+        "comparison": "turns",
         "warmup_s": 0.2,
         "repeat_disturbed": 0,
         "interventions_s": 0,

@@ -35,7 +35,7 @@ def _times(row: Row, gain: str, none: str) -> Told:
         return Told(None, changes.no_range(len(row.rounds)))
     between = f"between {digits.figure(1 + row.low, 2, math.floor)} and {digits.figure(1 + row.high, 2, math.ceil)}"
     if changes.gain([row]).shown == "nothing":
-        return Told(None, f"The rounds disagree: the replicas answered anything {between} times as much.")
+        return Told(None, f"The measurements disagree: the replicas answered anything {between} times as much.")
     rates = f"From {digits.figure(row.before)} to {digits.figure(row.value)} reads a second"
     why = gain if row.shows == "better" else none
     return Told(1 + row.change, f"{rates}; the true factor is probably {between}. {why}")
@@ -84,14 +84,16 @@ LESSON = Lesson(
         Question("And how many times as many when all servers share the machine's CPU?", _shared, unit="times"),
         Question("When will more of the machine's CPU be idle?", _left, choices=(_SHARED, _LIMITED)),
     ),
-    quick_s=40,
+    quick_s=45,
     quick={
         "users": 20_000,
         "arms": f"{PRIMARY_ONLY},{REPLICAS}",
         "vus": 200,
         "connections": 16,
-        "duration_s": 3.6,
-        "rounds": 4,
+        "duration_s": 3,
+        "rounds": 1,
+        "comparison": "turns",
+        "turns_s": 5,
         "warmup_s": 0.2,
         "repeat_disturbed": 0,
         "interventions_s": 0,

@@ -75,7 +75,6 @@ LESSON = Lesson(
         "vus": 50,
         "connections": 16,
         "duration_s": 6.0,
-        "rounds": 12,
         "interventions_s": 10.0,
     },
     quick={

@@ -10,8 +10,8 @@ from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_in_prose, arm_words
 from labkit.checkers.comparisons import NODES
-from labkit.experiments.read_scaling import reasons
-from labkit.names import PRIMARY_ONLY_MORE
+from labkit.experiments.read_scaling import heading, reasons
+from labkit.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS
 from labkit.run.schema import Comparison
 from labkit.run.schema.answer import Answer, Next, Row
 from labkit.run.schema.events import NotExplained
@@ -50,7 +50,7 @@ def _answer(run: Run) -> Answer:
     explains = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limited = "Why no gain?" if explains else f"What limited {against}?"
     asked = [loads.how_sure(first, "Did the replicas answer more?"), loads.limit(run, pair.against, limited)]
-    return Answer(
+    found = Answer(
         question=f"{does} {arm_in_prose(pair.arm).replace('the replicas', 'replicas')} {what} than {against}?",
         says=gain.says,
         adds=gain.adds,
@@ -62,6 +62,7 @@ def _answer(run: Run) -> Answer:
         next=_with_why(run, pair, [*first, *(row for rows in others for row in rows)], asked),
         notes=(
             *loads.ended(run),
+            *loads.turns_skipped(run),
             *_connections(run, pair, metrics[0]),
             *_scripts(run),
             *(f"EXPLAIN of {each.measured.statement}: {each}" for each in reasons.explanations(run)),
@@ -69,12 +70,29 @@ def _answer(run: Run) -> Answer:
             *_original(run, pair),
         ),
     )
+    if run.record.interleaved and (pair.against, pair.arm) == (PRIMARY_ONLY, REPLICAS) and not frames.is_open(run):
+        found = _with_three_results(run, found, first)
+    if left_out := heading.quota_left_out(run):
+        asked = [*(each for each in found.next if each != _HELP), _HELP.changed(answer=left_out, command="")]
+        found = found.model_copy(update={"next": tuple(asked)})
+    return found
+
+
+def _with_three_results(run: Run, found: Answer, throughput: list[Row]) -> Answer:
+    """Lead with the primary's CPU, which is certain; then throughput on shared cores, and with a CPU quota."""
+    says, *adds = filter(None, (heading.primary_cpu(run), heading.throughput(run, throughput), heading.quota(run)))
+    quota_rows = list(filter(None, [heading.quota_row(run)]))
+    rows = [*throughput, *quota_rows, *found.rows[len(throughput) :]]
+    notes = [*filter(None, [Changes(rows, found.sides).note]), *found.notes]
+    return found.model_copy(update={"says": says, "adds": " ".join(adds), "rows": tuple(rows), "notes": tuple(notes)})
 
 
 def picture(run: Run) -> Chart | None:
     """Each change with its range and its rounds."""
     found = answer(run)
-    return Changes(found.rows, found.sides) if found.sides[0] else loads.rates(found.rows)
+    if not found.sides[0]:
+        return loads.rates(found.rows)
+    return Changes(changes.worth_drawing(found.rows), found.sides)
 
 
 def _with_why(run: Run, pair: Comparison, rows: list[Row], asked: list[Next]) -> tuple[Next, ...]:

@@ -6,7 +6,8 @@ import dataclasses
 import math
 from concurrent.futures import Executor
 
-from labkit.experiments import explaining
+from labkit.errors import ClusterError
+from labkit.experiments import explaining, quota
 from labkit.experiments.interventions import intervene
 from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import ReadLoad, reading
@@ -14,20 +15,22 @@ from labkit.experiments.read_scaling import enough
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.rounds import measure, measure_in_parts
 from labkit.experiments.run_setup import on_cluster, recorded
+from labkit.experiments.turns import compare_arms, take_turns
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.arrivals import Arrivals, Closed, Open
 from labkit.lab.load.blocks import Planned
 from labkit.lab.providers.declared import DECLARED
+from labkit.lab.routing.arms import PRIMARY_ONLY, REPLICAS
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.progress import waiting
-from labkit.run.schema import Cell
+from labkit.run.schema import Cell, Interleaved
 from labkit.run.schema.events import NotExplained
 from labkit.run.store import Run
 from labkit.units import count
 
 
 def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> Run:
-    """Measure read loads against the primary only and against the replicas, in interleaved rounds.
+    """Measure read loads against the primary only and against the replicas, in rounds and in interleaved turns.
 
     Brings the cluster up, seeds it, runs every block and leaves the cluster as it found it (`keep_cluster` keeps it
     running). With `run_id` nothing is driven: the recorded run is returned. The load comes from `processes` on this
@@ -37,10 +40,9 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
     p = parameters
     if p.run_id:
         return recorded(p)
-    seconds = len(p.asked) * p.rounds * len(p.measured) * (p.warmup_s + p.block_s) + p.interventions_s
     may_end_early = bool(p.within_percent or p.time_limit_s)
-    seconds = min(seconds, p.time_limit_s or seconds)
-    doing = f"measuring {'at most ' * may_end_early}{count(p.rounds, 'round')}"
+    seconds = min(p.load_s, p.time_limit_s or math.inf)
+    doing = f"measuring {'at most ' * may_end_early}{count(p.rounds, 'round')}" if p.rounds > 1 else "measuring"
     with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor, doing=doing) as reads:
         plan = [
             Planned(Cell(workload=name, arm=str(arm), round=r), load, reads.serving[arm], arrivals_of(p), p.block_s)
@@ -56,9 +58,40 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
         else:
             measure(reads, plan, p.repeat_disturbed)
         pages = before, explaining.pages_so_far(watched)
+        compare_arms(reads, plan, p)
+        if p.quota_cpus:
+            _compare_under_quota(reads, cluster, p)
         intervene(reads, plan, p)
         _explain(reads, cluster, p, pages)
     return run
+
+
+def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> None:
+    """Let the primary and the replicas take turns with a CPU quota on each node, or record why they cannot."""
+    (name, load), *_ = reads.loads.items()
+    workload, cpus = quota.labelled(name, p.quota_cpus), p.quota_cpus
+    serving = {arm: reads.serving[arm] for arm in (PRIMARY_ONLY, REPLICAS) if arm in reads.serving}
+    reason = f"it needs the arms {PRIMARY_ONLY} and {REPLICAS}"
+    if len(serving) < 2 or (reason := quota.why_unavailable(p.provider, len(serving[REPLICAS].nodes), cpus)):
+        _record_skipped(reads.run, workload, cpus, reason)
+        return
+    per_node = quota.connections_per_node(serving, cpus, p.generators)
+    when = arrivals_of(p)
+    arms = [
+        Planned(Cell(workload=workload, arm=str(arm), round=0), load, quota.with_connections(nodes, per_node), when, 0)
+        for arm, nodes in serving.items()
+    ]
+    with quota.adjustable_limits(cluster) as limit:
+        try:
+            limit(cpus)
+        except ClusterError as error:  # such as an engine whose kernel has no CFS quota
+            _record_skipped(reads.run, workload, cpus, error.reason)
+            return
+        take_turns(reads, arms, p)
+
+
+def _record_skipped(run: Run, workload: str, cpus: float, reason: str) -> None:
+    run.update(interleaved=[*run.record.interleaved, Interleaved(workload=workload, node_cpus=cpus, skipped=reason)])
 
 
 def _explain(

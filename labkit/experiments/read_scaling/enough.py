@@ -1,4 +1,4 @@
-"""Rounds that end when the change is known well enough, or when time is up; a first answer on the way."""
+"""Rounds that end when the change is known well enough, or when time is up."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 
 from labkit.analysis.answers import changes, digits
 from labkit.analysis.statistics import intervals, stopping
-from labkit.analysis.words import arm_in_prose, arm_words
 from labkit.checkers import offered
 from labkit.checkers.comparisons import NODES, comparisons
 from labkit.experiments.read_load import ReadLoad
@@ -18,8 +17,6 @@ from labkit.run.schema.events import RoundsEnded, WhyEnded
 from labkit.run.store import Run
 from labkit.units import count
 
-FIRST_ANSWER_S = 55.0
-"""The first answer comes by then on the run's clock: within a minute of the command's start."""
 Rates = tuple[list[float], list[float]]
 """Requests per second in each round: of the arm that is compared with, and of the other."""
 
@@ -29,12 +26,11 @@ def until_enough(
 ) -> Iterator[Sequence[Planned[Serves]]]:
     """The plan round by round, as far as it is needed; each is driven before the next is asked for.
 
-    Only one answer is shown on the way, and otherwise only the width of the range: a user who saw every range could
-    stop at one that pleases.
+    Progress shows only the width of the confidence interval. An early verdict could be overturned, and a user who saw
+    every interval could stop at one that pleases.
     """
     run, began_s = reads.run, _now_s(reads.run)
     rates: dict[str, Rates] = {name: ([], []) for name in reads.loads}
-    answered = False
     for done in range(1, p.rounds + 1):
         yield [planned for planned in plan if planned.cell.round == done - 1]
         pair = _look(run, done - 1, rates)
@@ -45,9 +41,6 @@ def until_enough(
         said = f"{count(done, 'round')} after {_now_s(run):.0f} s"
         if pair is None or len(widths) < len(rows) or p.rate:
             aside(f"{said}.")
-        elif not answered and (why or next_ends_s > FIRST_ANSWER_S):
-            answered, sides = True, f"{arm_words(pair.arm)} against {arm_in_prose(pair.against)}"
-            aside(f"{said}. First answer, {sides}: {changes.gain(rows).says}\n  Requests/s: {changes.listed(rows)}")
         else:
             aside(f"{said}: the change is known to about ± {digits.points(max(widths))} %.")
         if why:

@@ -9,7 +9,7 @@ from labkit.analysis import frames
 from labkit.analysis.answers.explained import scans
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
-from labkit.analysis.words import Words, instead
+from labkit.analysis.words import Omitted, Words, instead
 from labkit.experiments.read_scaling import reasons
 from labkit.experiments.read_scaling.reasons import explanations as explanations
 from labkit.run.schema.events import NotExplained
@@ -35,7 +35,7 @@ def explained(run: Run) -> pd.DataFrame:
         rows.append((each.statement or "statements", cause, reasons.not_explained(each)))
     rows += [("servers", each.cause, each.says) for each in (*reasons.conflicts(run), *reasons.of_servers(run))]
     if not rows:
-        return instead("EXPLAIN", "not recorded: it is run for your own queries")
+        return Omitted(instead("EXPLAIN", "not recorded: it is run for your own queries"))
     return Words([row[1:] for row in rows], index=[row[0] for row in rows], columns=["cause", "evidence"])
 
 

@@ -16,17 +16,18 @@ from labkit.experiments.load_parameters import (
     max_connections,
     too_many_processes,
 )
-from labkit.experiments.paired import Paired
+from labkit.experiments.paired import Interleaving
 from labkit.experiments.parameters import Fit, param
 from labkit.experiments.values import Parsed, Several, TextForm, Values, joined
 from labkit.lab.load.arrivals import ArrivalKind, Stage, parse_stages
 from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
 
+MIN_QUOTA_CPUS = 0.01
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
 
 
-class ReadScaling(InProcesses, SeveralWorkloads, InRounds, Paired):
+class ReadScaling(InProcesses, SeveralWorkloads, InRounds, Interleaving):
     """Read load against the primary only and against the replicas, in interleaved rounds."""
 
     experiment = "read-scaling"
@@ -56,6 +57,14 @@ class ReadScaling(InProcesses, SeveralWorkloads, InRounds, Paired):
     time_limit_s: float = param(
         0.0, "end the rounds, after 3 or more, so that the run takes so many seconds; 0: never", low=0, high=86_400
     )
+    quota_cpus: float = param(
+        0.0, "also compare the first workload with this CPU quota on each node; 0: do not", low=0, high=64
+    )
+
+    @property
+    def suits_turns(self) -> bool:
+        ends_early = self.within_percent or self.time_limit_s
+        return super().suits_turns and not (self.rate or self.think_s or self.stages or ends_early)
 
     def fitting(self) -> Iterator[Fit]:
         yield from super().fitting()
@@ -77,6 +86,8 @@ class ReadScaling(InProcesses, SeveralWorkloads, InRounds, Paired):
             found.append("within_percent: at a rate all arms answer as many requests as were asked for; set it to 0")
         if self.within_percent and len(self.measured) < 2:
             found.append("within_percent: one arm shows no change; name two in arms, or set it to 0")
+        if 0 < self.quota_cpus < MIN_QUOTA_CPUS:
+            found.append(f"quota_cpus: {self.quota_cpus:g} is too little; use at least {MIN_QUOTA_CPUS}, or 0 for none")
         among = {"max_in_flight": self.max_in_flight} if self.rate else {"vus": self.vus}
         found += too_many_processes(self.processes, **among)
         if self._staged_s > self.block_s:
@@ -86,6 +97,24 @@ class ReadScaling(InProcesses, SeveralWorkloads, InRounds, Paired):
                 f"raise duration_s to {math.ceil(self._staged_s * self.rounds):g}"
             )
         return found
+
+    def outlook(self) -> str:
+        if self.comparison != "turns" or self.within_percent or self.time_limit_s or not DECLARED[self.provider].owns:
+            return ""
+        return f"Next: set up the servers, measure for about {self.load_s:.0f} s, write the report."
+
+    @property
+    def load_s(self) -> float:
+        """The seconds of load that are planned, warm-ups included."""
+        return (
+            len(self.asked) * self.workload_s + 2 * self.seconds_in_turns * bool(self.quota_cpus) + self.interventions_s
+        )
+
+    @property
+    def workload_s(self) -> float:
+        """The seconds of load that one workload puts on all arms together."""
+        in_turns_s = (self.warmup_s + self.seconds_in_turns) * self.interleaves
+        return len(self.measured) * (self.rounds * (self.warmup_s + self.block_s) + in_turns_s)
 
     def adapted(self) -> list[str]:
         found = super().adapted()

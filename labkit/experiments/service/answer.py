@@ -52,7 +52,7 @@ def answer(run: Run) -> Answer:
         sides=_SIDES,
         doubts=(*_not_added_up(run), *doubts.of_the_load(run)),
         next=(_limit(run), *_waits(run), connections(run)),
-        notes=(*_original(run), *mutex.note(run)),
+        notes=(*loads.turns_skipped(run), *_original(run), *mutex.note(run)),
     )
 
 

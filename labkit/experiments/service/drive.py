@@ -17,6 +17,7 @@ from labkit.experiments.rounds import measure
 from labkit.experiments.run_sampling import AlsoSampled
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.experiments.service.parameters import ARMS, ThroughAService
+from labkit.experiments.turns import compare_arms
 from labkit.lab.load import k6
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.blocks import Planned
@@ -63,8 +64,9 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
                     wider = services.over(reads.serving[arm], p.policies[0], p.service_processes)
                     served[several(str(arm))] = ends.enter_context(wider)
                 asked = served | {direct(str(arm)): reads.serving[arm] for arm in ARMS if p.goes_past}
-                plans = [services.plan(load, asked, p.rounds, p.block_s) for load in reads.loads.values()]
+                plans = [[*services.plan(load, asked, p.rounds, p.block_s)] for load in reads.loads.values()]
                 measure(reads, list(itertools.chain(*plans)), p.repeat_disturbed)
+                compare_arms(reads, [planned for plan in plans for planned in plan if planned.cell.arm in ARMS], p)
             short = dataclasses.replace(reads, warmup_s=min(p.warmup_s, _STEP_WARMUP_S))
             for phase, arms in _steps(p, reads.serving[REPLICAS]).items() if p.step_s else ():
                 with contextlib.ExitStack() as ends:
@@ -99,7 +101,8 @@ def _seconds(p: ThroughAService) -> float:
     """What all blocks take, warm-ups included."""
     arms = len(p.workloads) * (1 + p.goes_past + p.tries_several) * len(ARMS) * (p.warmup_s * p.rounds + p.duration_s)
     steps = (len(p.pool_sizes) + len(p.policies)) * p.step_rounds * (min(p.warmup_s, _STEP_WARMUP_S) + p.step_s)
-    return arms + (steps if p.step_s else 0)
+    turns = len(p.workloads) * len(ARMS) * p.seconds_in_turns * p.interleaves
+    return arms + turns + (steps if p.step_s else 0)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -19,7 +19,7 @@ from labkit.experiments.load_parameters import (
     max_connections,
     too_many_processes,
 )
-from labkit.experiments.paired import Paired
+from labkit.experiments.paired import Interleaving, Paired
 from labkit.experiments.parameters import like, param
 from labkit.experiments.values import Several, joined
 from labkit.lab.load import k6_program
@@ -31,7 +31,7 @@ ARMS = (PRIMARY_ONLY, REPLICAS)
 PoolSize = Annotated[int, Field(ge=1)]
 
 
-class ThroughAService(InProcesses, Searching, Paired):
+class ThroughAService(InProcesses, Searching, Interleaving):
     """Read load through an HTTP service: with and without replicas, with several pool sizes and policies."""
 
     experiment = "service"
@@ -83,6 +83,10 @@ class ThroughAService(InProcesses, Searching, Paired):
     @property
     def measured(self) -> tuple[Arm, ...]:
         return ARMS
+
+    @property
+    def suits_turns(self) -> bool:
+        return super().suits_turns and self.generator != "k6"
 
     @property
     def goes_past(self) -> bool:

@@ -14,6 +14,7 @@ from labkit.run.schema.consistency import *
 from labkit.run.schema.events import Event as Event
 from labkit.run.schema.host_cpu import *
 from labkit.run.schema.imported import *
+from labkit.run.schema.interleaved import *
 from labkit.run.schema.managed import *
 from labkit.run.schema.record import *
 from labkit.run.schema.reported import *

@@ -23,6 +23,7 @@ class Row(Record):
     high: float | None = None
     better: Better | None = None
     rounds: tuple[float, ...] = ()  # the change in each round
+    interleaved: bool = False  # the change and `rounds` are of batches of short turns; the values are not
     remark: str = ""  # a few words: `0 of 5 trials`
 
     @property

@@ -65,8 +65,8 @@ class Cell(Record):
     round: int  # counts from 0; blocks of one round are compared with each other
     budget: str = ""  # of cpu-budget: shared or limited
     node_cpus: float | None = None  # of cpu-budget: CPUs that each node may use; None: no limit
-    # of max-throughput: doubling, bisection or confirmation; of service: pool size or policy; of routing: how the
-    # replicas were; of a short round: intervention
+    node_connections: int | None = None  # of cpu-budget: to each node, where the arms have that in common, not a total
+    # max-throughput: doubling, bisection, confirmation; service: pool size, policy; routing: a condition; intervention
     phase: str = ""
     intervention: Intervention | None = None  # of a short round: what was changed in it
     pools: dict[str, int] = {}  # of a load on a service: its connections to each node; empty: the nodes were asked

@@ -16,6 +16,7 @@ from labkit.run.schema.blocks import AttemptBlock, Block, CostBlock, LessonBlock
 from labkit.run.schema.configured import Configured
 from labkit.run.schema.consistency import ConsistencyBlock
 from labkit.run.schema.imported import IMPORTED, ImportedBlock
+from labkit.run.schema.interleaved import Interleaved
 from labkit.run.schema.managed import FaultKind, LeftOut, ManagedBlock, Watched
 from labkit.run.schema.routing import RouteBlock
 
@@ -217,6 +218,7 @@ class RunRecord(Record, Generic[B]):
     configured: dict[str, Configured] = {}  # of a read load: node -> how it was set up
     dataset: Seeding | None = None
     comparisons: list[Comparison] = []  # which arms are compared; a run without derives them from its blocks
+    interleaved: list[Interleaved] = []  # comparisons in short turns, from which changes of throughput are taken
     replication: list[Follower] = []  # before the load
     replication_after: list[Follower] = []
     not_measured: dict[str, dict[str, str]] = {}  # node -> metric -> why there are no samples of it
@@ -262,6 +264,7 @@ class Facts(TypedDict, total=False):
     configured: Mapping[str, Configured]
     dataset: Seeding
     comparisons: Sequence[Comparison]
+    interleaved: Sequence[Interleaved]
     replication: Sequence[Follower]
     replication_after: Sequence[Follower]
     not_measured: Mapping[str, Mapping[str, str]]

@@ -1,0 +1,51 @@
+"""Read the comparisons that were measured in short, interleaved turns."""
+
+from __future__ import annotations
+
+import pandas as pd
+
+from labkit.checkers.offered import ERROR_LIMIT
+from labkit.run.schema import WRONG_ANSWER, ArmTurns
+from labkit.run.store import Run
+
+_COLUMNS = ["workload", "node_cpus", "arm", "batch", "turn_s", "measured_s", "requests_per_s"]
+
+
+def interleaved(run: Run) -> pd.DataFrame:
+    """Return one row per workload, arm and batch of interleaved turns; empty if the arms took no turns.
+
+    workload, arm: str. node_cpus: float, the CPU quota of each node; NaN on shared cores. batch: int, counted from 0;
+    the arms' batches of one number cover the same time. turn_s, measured_s: float. requests_per_s: float; switching
+    between arms lowers it, so use it for ratios only.
+    """
+    rows = [
+        (result.workload, result.node_cpus, arm, batch, result.turn_s, seconds, rate)
+        for result in run.record.interleaved
+        for arm, turns in result.arms.items()
+        for batch, (seconds, rate) in enumerate(zip(turns.seconds, turns.rates, strict=True))
+    ]
+    return pd.DataFrame(rows, columns=_COLUMNS).astype({"node_cpus": float})
+
+
+def paired_rates(run: Run, workload: str, arm: str, against: str) -> tuple[list[float], list[float]] | None:
+    """Return the batches' requests/s of `against` and of `arm`; None unless both took turns without failing."""
+    for result in run.record.interleaved:
+        if result.workload == workload and {arm, against} <= result.arms.keys():
+            baseline, candidate = result.arms[against], result.arms[arm]
+            return None if _has_failed(baseline) or _has_failed(candidate) else (baseline.rates, candidate.rates)
+    return None
+
+
+def problems(run: Run) -> list[str]:
+    """List the arms whose turns had a wrong response, or more than 1 % of errors."""
+    return [
+        f"{result.workload}, {arm}: {turns.errors:,} of {turns.errors + sum(turns.responses):,} requests failed in the "
+        "interleaved turns" + "".join(f"; on {' '.join(text.split())}" for text in list(turns.problems.values())[:1])
+        for result in run.record.interleaved
+        for arm, turns in result.arms.items()
+        if _has_failed(turns)
+    ]
+
+
+def _has_failed(turns: ArmTurns) -> bool:
+    return WRONG_ANSWER in turns.sqlstates or turns.errors > ERROR_LIMIT * (turns.errors + sum(turns.responses))

@@ -1,0 +1,82 @@
+"""Give every node of an experiment a CPU quota, as if each had a small machine of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+from collections.abc import Callable, Iterator, Mapping
+
+import psutil
+
+from labkit import interrupts
+from labkit.errors import ClusterError
+from labkit.lab import allowance
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import Node
+from labkit.lab.cluster.powers import Limitable
+from labkit.lab.providers.declared import DECLARED, EMBEDDED, ProviderName
+from labkit.lab.routing import Serving
+from labkit.lab.routing.arms import Arm
+from labkit.lab.system import procfs
+
+_CONNECTIONS_PER_CPU = 16
+"""Enough to keep a server at its quota, and few enough to keep it efficient."""
+
+
+def current_limit(node: Node) -> float | None:
+    """Return the CPUs to which a node is limited; None if it may use all cores, or cannot be limited."""
+    return node.control.cpu_limit() if isinstance(node.control, Limitable) else None
+
+
+@contextlib.contextmanager
+def adjustable_limits(cluster: Cluster) -> Iterator[Callable[[float | None], None]]:
+    """Yield a function that sets the CPU limit of every node. The earlier limits are restored afterwards."""
+    before = {node: current_limit(node) for node in cluster.nodes if isinstance(node.control, Limitable)}
+
+    def apply(limits: Mapping[Node, float | None]) -> None:
+        for node, cpus in limits.items():
+            if cpus != current_limit(node):
+                node.limit_cpu(cpus)
+
+    try:
+        yield lambda cpus: apply(dict.fromkeys(before, cpus))
+    finally:
+        with interrupts.shielded():
+            for node, cpus in before.items():
+                with contextlib.suppress(ClusterError):  # a node that has died must not keep the others limited
+                    apply({node: cpus})
+
+
+def connections_per_node(serving: Mapping[Arm, Serving], cpus: float, generators: int) -> int | None:
+    """Choose how many connections each node gets under a quota; None if the arms keep theirs.
+
+    A throttled server spends more CPU per request the more connections it has. If one total were shared out, the
+    primary alone would have twice as many as each of two replicas, and the replicas would seem more than twice as fast.
+    From one CPU on, the quota may not be the bottleneck, and more connections in all would be a second difference.
+    """
+    if cpus >= 1:
+        return None
+    most = min(each.connections // len(each.nodes) for each in serving.values())
+    return min(max(2, generators, math.ceil(_CONNECTIONS_PER_CPU * cpus)), most)
+
+
+def with_connections(serving: Serving, per_node: int | None) -> Serving:
+    return serving if per_node is None else dataclasses.replace(serving, connections=per_node * len(serving.nodes))
+
+
+def why_unavailable(provider: ProviderName, nodes: int, cpus: float) -> str:
+    """Explain why this machine cannot show what `nodes` nodes with a quota each serve; empty if it can."""
+    if Limitable not in DECLARED[provider].powers:
+        return "labkit does not limit the CPU of attached servers"
+    if provider == EMBEDDED.name and not procfs.lists_children():
+        return "embedded servers can be throttled only on Linux; use Docker"
+    cores = allowance.given().cores or psutil.cpu_count() or 1
+    if (needed := nodes * cpus + 1) > cores:
+        return f"the servers and the load generator would need {needed:g} cores, and this machine has {cores:g}"
+    return ""
+
+
+def labelled(workload: str, cpus: float | None) -> str:
+    """Name a workload together with its CPU budget, as frames and figures show it."""
+    return f"{workload}, CPU shared" if cpus is None else f"{workload}, {cpus:g} CPU each"

@@ -1,0 +1,97 @@
+"""Compare the arms of a read load in short, interleaved turns, or fall back to rounds where turns cannot work."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections import Counter
+from collections.abc import Sequence
+
+from labkit.analysis.statistics.intervals import FEWEST
+from labkit.experiments.paired import Interleaving, in_round
+from labkit.experiments.quota import current_limit
+from labkit.experiments.read_load import ReadLoad
+from labkit.experiments.room import most_connections
+from labkit.experiments.rounds import measure
+from labkit.lab.load.arrivals import Closed
+from labkit.lab.load.blocks import Planned, Sends, Serves, block_spec
+from labkit.lab.load.interleaving import InterleavedSpec, run_interleaved
+from labkit.lab.load.spec import LoadSpec
+from labkit.lab.routing import Serving
+from labkit.run import layout
+from labkit.run.schema import Interleaved
+
+_FALLBACK_ROUNDS = 6
+
+
+def compare_arms(reads: ReadLoad, plan: Sequence[Planned[Serves]], p: Interleaving) -> None:
+    """Measure each workload of a plan in interleaved turns, if the parameters ask for that. Raises LoadError.
+
+    Where turns cannot work, the plan's own rounds give the comparison. If they are too few, more are measured.
+    """
+    if not p.interleaves:
+        return
+    first_round: dict[str, list[Planned[Serves]]] = {}
+    for planned in plan:
+        if planned.cell.round == 0:
+            first_round.setdefault(planned.cell.workload, []).append(planned)
+    for arms in first_round.values():
+        if take_turns(reads, arms, p).skipped and p.rounds < FEWEST:
+            _add_rounds(reads, arms, p)
+
+
+def take_turns(reads: ReadLoad, arms: Sequence[Planned[Serves]], p: Interleaving) -> Interleaved:
+    """Let the arms of one workload take turns, and record the result or the reason why they cannot."""
+    first, run = arms[0], reads.run
+    first.before()
+    limits = {current_limit(node) for arm in arms if isinstance(arm.serving, Serving) for node in arm.serving.nodes}
+    node_cpus = min(filter(None, limits), default=None)
+    length_s, began, done_s = len(arms) * (reads.warmup_s + p.seconds_in_turns), time.monotonic(), reads.bar.done
+    if reason := _obstacle(reads, arms, p):
+        result = Interleaved(workload=first.cell.workload, node_cpus=node_cpus, skipped=reason)
+    else:
+        loads = {arm.cell.arm: _load(reads, arm) for arm in arms}
+        spec = InterleavedSpec(first.cell.workload, loads, p.seconds_in_turns, p.seed, layout.stop(run.path), node_cpus)
+        result = reads.generators.run_other(
+            run_interleaved, spec, lambda: reads.bar.update(done_s + min(time.monotonic() - began, length_s))
+        )
+    reads.bar.update(done_s + length_s)
+    run.update(interleaved=[*run.record.interleaved, result])
+    return result
+
+
+def _load(reads: ReadLoad, arm: Planned[Serves]) -> LoadSpec:
+    run, targets = reads.run, arm.serving.targets
+    load = block_spec(run, len(run.blocks), arm.load, targets, arm.when, arm.duration_s, reads.timeout_s, reads.seed)
+    load = dataclasses.replace(load, warmup_s=reads.warmup_s, checked_share=arm.checked_share)
+    return arm.serving.sends(load) if isinstance(arm.serving, Sends) else load
+
+
+def _obstacle(reads: ReadLoad, arms: Sequence[Planned[Serves]], p: Interleaving) -> str:
+    """Explain why these arms cannot take turns; empty if they can."""
+    when, generators = arms[0].when, reads.generators
+    if not isinstance(when, Closed) or when.think_s or when.stages:
+        return "a rate, a think time or stages need a load without pauses"
+    if generators.shards > 1 or generators.alone or not generators.own:
+        return "turns need a single load generator of labkit's own on this machine"
+    if arms[0].load.writes:
+        return "the replicas would replay one arm's writes during the other arm's turns"
+    servings = [arm.serving for arm in arms if isinstance(arm.serving, Serving)]
+    needed = sum((Counter(dict(serving.by_node)) for serving in servings), Counter())
+    for node, connections in needed.items() if len(servings) > 1 else ():
+        if connections > (room := most_connections(node, p.provider)):
+            return f"all arms together need {connections} connections to {node.name}, which has room for {room}"
+    return ""
+
+
+def _add_rounds(reads: ReadLoad, arms: Sequence[Planned[Serves]], p: Interleaving) -> None:
+    """Spend the time that the turns would have taken on more rounds."""
+    block_s = max(p.least_s, p.seconds_in_turns / _FALLBACK_ROUNDS)
+    first = 1 + max(block.round for block in reads.run.record.blocks)
+    plan = [
+        dataclasses.replace(arm, cell=arm.cell.changed(round=number), duration_s=block_s)
+        for number in range(first, first + _FALLBACK_ROUNDS)
+        for arm in in_round(number, arms)
+    ]
+    reads.bar.more(len(plan) * (reads.warmup_s + block_s))
+    measure(reads, plan, repeats=0)

@@ -1,0 +1,83 @@
+"""Comparisons in short interleaved turns, the fallback to rounds, and the metrics of short blocks."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+import labkit
+from labkit.analysis.statistics import compare
+from labkit.names import PRIMARY_ONLY, REPLICAS
+
+SMALL = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 8, "connections": 4, "warmup_s": 0.1}
+SMALL |= {"arms": f"{PRIMARY_ONLY},{REPLICAS}", "workloads": "get-user", "repeat_disturbed": 0, "interventions_s": 0}
+ONE_ROUND = {"rounds": 1, "duration_s": 1, "comparison": "turns", "turns_s": 2}
+
+pytestmark = pytest.mark.usefixtures("cluster")
+
+
+def scripted(tmp_path, statement, **more):
+    (script := tmp_path / "mine.sql").write_text(statement)
+    return labkit.run("read-scaling", **SMALL | ONE_ROUND | {"workload": script} | more)
+
+
+def test_turns_find_a_known_difference_and_every_figure_uses_them(tmp_path):
+    slower_on_replicas = "SELECT pg_sleep(CASE WHEN pg_is_in_recovery() THEN 0.008 ELSE 0.001 END);"
+    run = labkit.open_run(scripted(tmp_path, slower_on_replicas, turns_s=3).path)
+    (result,) = run.record.interleaved
+    row, table = run.answer.rows[0], compare.arms(run, ["requests_per_s"]).iloc[0]
+    assert result.turn_s >= 8 * 0.008, "the slower arm sets the length of a turn"
+    assert (row.interleaved, row.shows) == (True, "worse")
+    assert [table["relative_low"], table["relative_high"]] == pytest.approx([row.low, row.high])
+    assert [row.before, row.value] == pytest.approx(run.table()["requests_per_s"].tolist())
+    assert labkit.frames.interleaved(run).groupby("arm")["batch"].nunique().tolist() == [10, 10]
+    assert [decision.verdict for decision in labkit.expect(run, "requests/s > -10 %").worst_first] == ["broken"]
+
+
+def test_turns_are_the_default_and_short_blocks_keep_every_metric():
+    run = labkit.run("read-scaling", **SMALL, duration_s=1.5)
+    assert run.answer.rows[0].interleaved
+    assert (run.parameters["rounds"], run.parameters["comparison"]) == (3, "turns")
+    found = labkit.resources(run).groupby(["node", "metric"])[["arm", "round"]]
+    rates = ["cpu_percent", *["read_bytes_per_s", "written_bytes_per_s", "memory_bytes"] * (sys.platform == "linux")]
+    for node in ("pg1", "pg2", "pg3"):
+        for metric in rates:
+            assert set(found.get_group((node, metric))["arm"]) == {PRIMARY_ONLY, REPLICAS}
+
+
+@pytest.mark.parametrize(
+    ("statement", "more", "reason"),
+    [("SELECT pg_sleep(0.1);", {"vus": 4}, "too long"), ("SELECT 1;", {"think_s": 0.01}, "think time")],
+)
+def test_rounds_replace_turns_that_cannot_work(tmp_path, statement, more, reason):
+    run = scripted(tmp_path, statement, **more)
+    assert reason in run.record.interleaved[0].skipped
+    assert any(reason in note for note in run.answer.notes)
+    row = run.answer.rows[0]
+    assert (row.interleaved, len(row.rounds)) == (False, 7)
+    assert run.passed, run.problem
+
+
+def test_a_quota_that_the_machine_cannot_give_is_left_out_with_the_reason():
+    run = labkit.run("read-scaling", **SMALL | ONE_ROUND, quota_cpus=64)
+    assert run.record.interleaved[-1].skipped in run.answer.next[-1].answer
+    assert "quota" not in run.answer.heading
+    assert run.passed, run.problem
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the quota needs /proc")
+def test_cpu_budget_runs_on_embedded_servers_and_restores_their_limits(cluster):
+    cluster.node("pg3").limit_cpu(0.5)
+    try:
+        run = labkit.run("cpu-budget", **SMALL | ONE_ROUND | {"connections": 8, "node_cpus": 0.1})
+        assert [node.control.cpu_limit() for node in cluster.nodes] == [None, None, 0.5]
+    finally:
+        cluster.node("pg3").limit_cpu(None)
+    opened = {(block.budget, block.arm): list(block.connections.values()) for block in run.blocks}
+    assert [opened["shared", PRIMARY_ONLY], opened["shared", REPLICAS]] == [[8], [4, 4]]
+    assert [opened["limited", PRIMARY_ONLY], opened["limited", REPLICAS]] == [[2], [2, 2]]
+    assert [len(pair.differs) for pair in run.record.comparisons] == [1]
+    assert [result.node_cpus for result in run.record.interleaved] == [None, 0.1]
+    cpu = labkit.resources(run).query("workload.str.contains('0.1') and node == 'pg1' and metric == 'cpu_percent'")
+    assert 0 < cpu[cpu["arm"] == PRIMARY_ONLY]["value"].mean() < 15

@@ -1,0 +1,109 @@
+"""`make report` with its own configuration, on embedded servers and in Docker."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+from fix_cli import LABKIT
+from fix_programs import needs
+
+import labkit
+from labkit import paths
+from labkit.analysis.report import html_tables
+from labkit.experiments import quota
+from labkit.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS
+
+pytestmark = pytest.mark.usefixtures("lab_data")
+ON_LINUX = sys.platform == "linux"
+PER_NODE = ["cpu_percent", *["memory_bytes", "read_bytes_per_s", "written_bytes_per_s"] * ON_LINUX]
+IN_DOCKER = ["cached_bytes", "received_bytes_per_s", "sent_bytes_per_s"]
+
+
+def arguments_of(target, *variables):
+    """Return the arguments that the Makefile passes to labkit."""
+    command = ["make", "--dry-run", "--old-file=install", "-C", str(paths.home()), target, *variables]
+    lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
+    (line,) = (line for line in lines if "labkit run" in line)
+    return shlex.split(line)[1:]
+
+
+@pytest.fixture(scope="module", params=["report", pytest.param("docker-report", marks=needs("docker"))])
+def made(request):
+    """The run and the command's output. Only the table is smaller than by default: seeding takes long."""
+    name, provider = f"report-{os.getpid()}", "docker" if "docker" in request.param else "embedded"
+    command = [LABKIT, *arguments_of(request.param, "USERS=20000"), "-p", f"cluster={name}", "--label", name + provider]
+    try:
+        done = subprocess.run(command, cwd=paths.home(), capture_output=True, text=True, timeout=280, check=False)
+    finally:
+        labkit.down(name, provider=provider, purge=True)
+    assert done.returncode == 0, done.stderr
+    return labkit.open_run(name + provider), done
+
+
+@pytest.mark.parametrize("workload", [GET_USER, SEARCH_USERS])
+def test_the_primary_is_busy_in_its_arm_and_nearly_idle_in_the_other(made, workload):
+    usage = labkit.resources(made[0]).query(f"workload == '{workload}' and metric == 'cpu_percent'")
+    cpu = usage.groupby(["arm", "node"])["value"].median()
+    assert cpu[PRIMARY_ONLY, "pg1"] > 10
+    assert cpu[REPLICAS, "pg1"] < cpu[PRIMARY_ONLY, "pg1"] / 5
+    for replica in ("pg2", "pg3"):
+        assert cpu[REPLICAS, replica] > 5
+        assert cpu[PRIMARY_ONLY, replica] < cpu[REPLICAS, replica] / 2
+
+
+def test_every_metric_has_eight_points_per_node_and_arm(made):
+    run, _ = made
+    points = labkit.resources(run).drop_duplicates().groupby(["node", "metric", "workload", "arm"]).size()
+    uncounted = labkit.frames.not_measured(run).query("reason.str.contains('block I/O')")["metric"].tolist()
+    metrics = [name for name in PER_NODE + IN_DOCKER * (run.record.provider == "docker") if name not in uncounted]
+    for series in [("host", "load1"), *((node, name) for node in ("pg1", "pg2", "pg3") for name in metrics)]:
+        assert len(points[series]) == 4, series
+        assert points[series].min() >= 8, series
+    assert run.per_second().groupby(["workload", "arm"]).size().min() >= 8
+
+
+def test_the_heading_has_three_results_and_progress_has_none(made):
+    run, done = made
+    shared, *_ = rows = [row for row in run.answer.rows if row.measure == "requests/s"]
+    assert "CPU fell" in run.answer.says
+    assert "CI" in run.answer.adds
+    assert shared.low < shared.change < shared.high
+    assert shared.interleaved or "too long" in run.record.interleaved[0].skipped, "on a very busy machine"
+    assert "reads" not in done.stderr
+    if quota.why_unavailable(run.record.provider, 2, 0.25):
+        assert "left out" in run.answer.next[-1].answer
+    else:
+        assert (len(rows), len(rows[-1].rounds)) == (3, 10)
+        assert f"{1 + rows[-1].change:.1f} times" in run.answer.adds or rows[-1].shows == "nothing"
+        assert [arm.connections for arm in run.record.interleaved[-1].arms.values()] == [4, 8]
+
+
+def test_the_page_shows_every_metric_without_a_click(made):
+    run, _ = made
+    page = run.page.read_text(encoding="utf-8")
+    visible = page[page.index("<main") : page.index("<details")]
+    titles = ["Throughput", "Latency", "CPU", "Load average", *["Memory", "Disk reads", "Disk writes"] * ON_LINUX]
+    titles += ["Page cache", "Network received", "Network sent"] * (run.record.provider == "docker")
+    for title in titles:
+        if "block I/O" in visible and title.startswith("Disk"):
+            continue
+        figures = re.findall(rf'<figure class="panels"><figcaption>{title}\b.*?</figure>', visible)
+        assert len(figures) == 2, title
+        for figure in figures:
+            assert re.findall(r'class="plot" data-name="([^"]+)"', figure) == ["primary alone", "replicas"]
+            assert figure.count("<svg") == 2
+    assert "pg1 (primary)" in visible
+    assert "Why do your queries differ?" not in page
+    assert max(len(html_tables._text(cell)) for cell in re.findall(r"(?s)<td[^>]*>(.*?)</td>", page)) <= 150
+
+
+def test_a_duration_is_one_continuous_block_per_arm():
+    words = arguments_of("report", "DURATION=300")
+    given = dict(word.split("=") for word in words if "=" in word)
+    p = labkit.ReadScaling.load(paths.home() / words[words.index("-f") + 1], given)
+    assert (p.rounds, p.block_s) == (1, 300)

@@ -1,0 +1,91 @@
+"""Which parameters choose interleaved turns, and how their results and failures are reported."""
+
+from __future__ import annotations
+
+import pytest
+from fix_runs import sample_of
+
+import labkit
+from labkit.analysis import frames
+from labkit.analysis.answers import changes
+from labkit.analysis.charts.over_time import overview
+from labkit.analysis.words import Words
+from labkit.experiments import quick
+from labkit.lab.sampling.schedule import TickSchedule
+from labkit.names import PRIMARY_ONLY, REPLICAS
+from labkit.run.schema import WRONG_ANSWER, ArmTurns, Interleaved
+
+
+@pytest.mark.parametrize(
+    ("given", "interleaves"),
+    [
+        ({}, True),
+        ({"duration_s": 2}, True),
+        ({"quick": True}, True),
+        ({"rounds": 3, "comparison": "turns"}, True),
+        ({"rounds": 3}, False),
+        ({"rounds": 12}, False),
+        ({"quick": True, "rounds": 4}, False),
+        ({"comparison": "rounds"}, False),
+        ({"rate": 100}, False),
+        ({"processes": 2}, False),
+        ({"within_percent": 5}, False),
+        ({"arms": PRIMARY_ONLY}, False),
+    ],
+)
+def test_turns_are_used_unless_rounds_are_given_and_the_record_repeats_the_choice(given, interleaves):
+    p = labkit.ReadScaling.build(quick.shortened(labkit.ReadScaling, given))
+    assert p.interleaves == interleaves
+    assert labkit.ReadScaling.build(p.as_dict()).interleaves == interleaves
+    assert not any("comparison" in line for line in p.adapted())
+
+
+def with_turns(run, factor, **failures):
+    def turns(responses, **more):
+        return ArmTurns(nodes=["pg1"], connections=4, responses=responses, seconds=[1.0] * 4, **more)
+
+    arms = {
+        PRIMARY_ONLY: turns([1000, 1010, 990, 1000]),
+        REPLICAS: turns([round(1000 * factor) + step for step in (0, -10, 10, 5)], **failures),
+    }
+    run.update(interleaved=[Interleaved(workload="get-user", turn_s=0.02, arms=arms)])
+    return labkit.open_run(run.path)
+
+
+@pytest.mark.parametrize(("factor", "verb"), [(1.0, "did not change"), (1.3, "rose"), (0.7, "fell")])
+def test_the_heading_follows_the_turns_whatever_the_rounds_show(make_run, factor, verb):
+    run = with_turns(make_run(rounds=4, workloads=("get-user",), rates={("get-user", REPLICAS): 2000.0}), factor)
+    assert f"throughput {verb}" in run.answer.heading
+    assert run.answer.rows[0].change == pytest.approx(factor - 1, abs=0.01)
+
+
+@pytest.mark.parametrize("sqlstates", [{"57P01": 100}, {WRONG_ANSWER: 1}])
+def test_failures_in_the_turns_invalidate_the_run_and_give_no_ratio(make_run, sqlstates):
+    run = with_turns(make_run(rounds=4, workloads=("get-user",)), 1.5, sqlstates=sqlstates)
+    assert "turns" in run.problem
+    assert not changes.of_arms(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0].interleaved
+
+
+def test_a_stored_run_whose_blocks_were_too_short_for_a_metric_says_so():
+    run = sample_of("cpu-budget")  # blocks of 0.5 s in Docker
+    reasons = frames.not_measured(run).query("metric == 'cpu_percent' and node == 'pg1'")["reason"].tolist()
+    assert ["docker stats" in reason for reason in reasons] == [True]
+    assert "holds no values" not in overview(run).html()
+
+
+@pytest.mark.parametrize(("length_s", "spans"), [(0.3, 1), (1.4, 1), (9.0, 9)])
+def test_a_block_is_sampled_at_both_boundaries_however_short_it_is(length_s, spans):
+    schedule, times = TickSchedule(1.0, start=100.0), []
+    schedule.align(100.25, 100.25 + length_s)
+    while (due := schedule.next_due) < 100.25 + length_s:
+        times.append(due - 100.25)
+        schedule.advance(due, due + 0.01)
+    assert (len(times), times[0], schedule.missed) == (spans + 1, 0, 0)
+    assert length_s - 0.101 < times[-1] < length_s
+
+
+def test_a_paragraph_is_shown_below_its_table_as_text():
+    paragraph = "<b>word</b> " * 20
+    table, _, below = Words({"limit": ["CPU"], "because": [paragraph]})._repr_html_().partition("</table>")
+    assert ("CPU" in table, "word&lt;" in table) == (True, False)
+    assert below.count("&lt;b&gt;word") == 20
