@@ -39,19 +39,21 @@ class Job:
     """The folder of another version of labkit, to be measured in the place of this one."""
     rate: float = 0.0
     """For a script: requests a second; 0: as many as are answered."""
+    start_s: float = 0.0
+    """When the measured seconds begin, on the monotonic clock; 0: after the warm-up."""
 
 
 class Meter:
     """Counts answers inside the measured seconds, and the CPU used meanwhile."""
 
-    def __init__(self, seconds: float) -> None:
-        now = time.perf_counter()
-        self._from, self.until = now + WARMUP_S, now + WARMUP_S + seconds
+    def __init__(self, seconds: float, start_s: float = 0.0) -> None:
+        self._from = start_s or time.monotonic() + WARMUP_S
+        self.until = self._from + seconds
         self.requests, self._cpu, self._began = 0, 0.0, 0.0
 
     def answered(self) -> bool:
         """Count one answer; False when the time is over."""
-        now = time.perf_counter()
+        now = time.monotonic()
         if now < self._from:
             return True
         if not self._began:
@@ -66,6 +68,8 @@ class Meter:
             "requests": self.requests,
             "seconds": self.until - self._began,
             "cpu_s": time.process_time() - self._cpu,
+            "from_s": self._began,
+            "to_s": self.until,
         }
 
 
@@ -88,6 +92,7 @@ def labkit(job: Job) -> dict[str, float]:
                 timeout_s=30,
                 seed=random.randrange(2**31),
                 part=Path(folder) / "ops.parquet",
+                start_ns=int((job.start_s - WARMUP_S) * 1e9),
             )
         )
         if result.sqlstates:
@@ -99,6 +104,8 @@ def labkit(job: Job) -> dict[str, float]:
         "seconds": seconds,
         "cpu_s": result.generator_cpu_percent / 100 * seconds,
         "bytes_per_request": size / result.requests,
+        "from_s": result.warm_until_ns / 1e9,
+        "to_s": result.to_ns / 1e9,
     }
 
 
@@ -185,7 +192,7 @@ def asyncpg_pool(job: Job) -> dict[str, float]:
                 if not meter.answered():
                     return
 
-        meter = Meter(job.seconds)
+        meter = Meter(job.seconds, job.start_s)
         await _asynchronous(job, user, meter)
         await pool.close()
         return meter.result()
@@ -220,7 +227,7 @@ def psycopg_pool(job: Job) -> dict[str, float]:
                     if not meter.answered():
                         return
 
-            meter = Meter(job.seconds)
+            meter = Meter(job.seconds, job.start_s)
             await _asynchronous(job, user, meter)
             return meter.result()
 
@@ -235,7 +242,7 @@ def let_users_ask(kind: type[Any], users: int, meter: Meter) -> dict[str, float]
     environment = Environment(user_classes=[kind])
     runner = environment.create_local_runner()
     runner.start(users, spawn_rate=users)
-    gevent.sleep(meter.until - time.perf_counter() + 0.05)
+    gevent.sleep(meter.until - time.monotonic() + 0.05)
     result = meter.result()
     runner.quit()
     if environment.stats.total.num_failures:
@@ -256,7 +263,7 @@ def locust_users(job: Job) -> dict[str, float]:
     free: Queue[psycopg.Connection[Any]] = Queue()
     for _ in range(job.connections):
         free.put(psycopg.connect(job.conninfo, autocommit=True, prepare_threshold=0))
-    meter = Meter(job.seconds)
+    meter = Meter(job.seconds, job.start_s)
     numbers = random.Random(job.seed)
 
     class Reader(User):

@@ -1,15 +1,19 @@
 """`make bench`: labkit's load generator beside pgbench, asyncpg, psycopg's pool and Locust.
 
-In every round all contenders run in turn on one server, with the same query and the same number of connections; each
-in a process of its own. Prints a table of medians and ranges; writes JSON and a figure.
+All contenders use one server, the same query and the same number of connections; each has a process of its own. Their
+absolute figures come from rounds of continuous load. Their ratios come from short interleaved turns, or from the rounds
+if `--rounds` is given. Prints a table; writes JSON and a figure.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
+import math
 import re
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -17,10 +21,11 @@ from pathlib import Path
 import click
 import psycopg
 
-from benchmarks import rounds
+from benchmarks import rounds, turns
 from benchmarks.contenders import WARMUP_S, Job
 from benchmarks.rounds import Found, Panel, Round, shown
 from labkit import paths
+from labkit.analysis.statistics import intervals
 from labkit.lab import dataset, providers
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.providers.provisioning import ClusterSpec
@@ -35,6 +40,9 @@ LABELS = {
     "locust_users": "Locust, psycopg users",
 }
 _OTHERS = list(LABELS)[2:]
+_ROUNDS, _BATCHES = 3, 10
+_BATCH_S = 1.0  # of each contender
+_STARTUP_S = 1.5  # for each contender: imports and logins
 
 BEFORE = click.option(
     "--before",
@@ -54,7 +62,9 @@ def _checkout(folder: str | None) -> str:
     return folder or ""
 
 
-def run_pgbench(job: Job, binaries: str, script: str, *options: object) -> tuple[str, float]:
+def run_pgbench(
+    job: Job, binaries: str, script: str, *options: object, on_start: Callable[[int], None] = lambda _: None
+) -> tuple[str, float]:
     """What pgbench says of a script, and its CPU without that of starting and logging in, as for the others."""
     known = psycopg.conninfo.conninfo_to_dict(job.conninfo)
     # Every user can read a command line.
@@ -65,20 +75,24 @@ def run_pgbench(job: Job, binaries: str, script: str, *options: object) -> tuple
         words = [Path(binaries) / "pgbench", "-n", "-M", "prepared", "-j", 1, "-c", job.connections, "-f", file]
         words += ["-D", f"scale={job.rows}"]
         _, starting_s = rounds.program([*words, "-t", 1], server)
-        said, cpu_s = rounds.program([*words, *options], server)
+        time.sleep(max(0.0, job.start_s - time.monotonic()))
+        said, cpu_s = rounds.program([*words, *options], server, on_start)
     return said, cpu_s - starting_s
 
 
-def pgbench(job: Job, cluster: Cluster) -> Found:
+def pgbench(job: Job, cluster: Cluster, on_start: Callable[[int], None] = lambda _: None) -> Found:
     """pgbench on the same statement; its users are its connections."""
     script = f"\\set number random(0, {job.rows - 1})\n{job.statement.replace('$1', ':number')};\n"
-    said, cpu_s = run_pgbench(job, cluster.binaries, script, "-T", round(job.seconds + WARMUP_S))
+    duration = math.ceil(job.seconds) if job.start_s else round(job.seconds + WARMUP_S)
+    said, cpu_s = run_pgbench(job, cluster.binaries, script, "-T", duration, on_start=on_start)
+    ended = time.monotonic()
     rate = re.search(r"tps = ([\d.]+)", said)
     count = re.search(r"number of transactions actually processed: (\d+)", said)
     if not rate or not count:
         raise click.ClickException(f"pgbench failed: {said}")
     requests = int(count.group(1))
-    return {"requests": requests, "seconds": requests / float(rate.group(1)), "cpu_s": cpu_s}
+    seconds = requests / float(rate.group(1))
+    return {"requests": requests, "seconds": seconds, "cpu_s": cpu_s, "from_s": ended - seconds, "to_s": ended}
 
 
 @contextlib.contextmanager
@@ -99,20 +113,45 @@ def contender(name: str, job: Job, cluster: Cluster) -> Found:
     return rounds.in_a_process("benchmarks.contenders", name, asdict(job), job.seconds)
 
 
-def table(measured: Sequence[Round]) -> str:
+def batch_of_turns(names: Sequence[str], job: Job, cluster: Cluster, before: str) -> Round:
+    """Let all contenders take short turns, for about a second each."""
+    job = replace(job, seconds=_BATCH_S * len(names), start_s=time.monotonic() + _STARTUP_S * len(names))
+
+    def run(name: str, on_start: Callable[[int], None]) -> Found:
+        if name == "pgbench":
+            return pgbench(job, cluster, on_start)
+        program, checkout = ("labkit", before) if name == "before" else (name, "")
+        with rounds.kept_process("benchmarks.contenders", program, on_start) as client:
+            return client(asdict(replace(job, checkout=checkout)))
+
+    return turns.measure({name: functools.partial(run, name) for name in names}, job.start_s)
+
+
+def _ratio(batches: Sequence[Round], name: str, of: Callable[[Found], float]) -> str:
+    """Return labkit's figure as a multiple of a contender's, with its 95 % confidence interval."""
+    middle, low, high = intervals.ratio_of_pairs(*([of(batch[side]) for batch in batches] for side in (name, "labkit")))
+    return "" if name == "labkit" else f"{middle:.2f} × (CI {low:.2f} – {high:.2f})"
+
+
+def table(measured: Sequence[Round], batches: Sequence[Round] = ()) -> str:
     """Throughput and CPU of every contender, and how many times its throughput labkit's is."""
     rate, cost = (rounds.figures(measured, of) for of in (rounds.per_second, rounds.cpu_us))
     faster, dearer = (rounds.labkit_is_times(measured, of) for of in (rounds.per_second, rounds.cpu_us))
     lines = ["| client | requests/s | client CPU per request | labkit's throughput is | labkit's CPU is |"]
     lines += ["|---|---:|---:|---:|---:|"]
     for name in rate:
-        cells = shown(rate[name]), shown(cost[name], 1, " µs"), *(shown(r[name], 2, " ×") for r in (faster, dearer))
+        ratios = [shown(each[name], 2, " ×") for each in (faster, dearer)]
+        if batches:
+            ratios = [_ratio(batches, name, of) for of in (rounds.per_second, rounds.cpu_us)]
+        cells = shown(rate[name]), shown(cost[name], 1, " µs"), *ratios
         lines.append(f"| {LABELS[name]} | {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
 @click.command()
-@click.option("--rounds", "count", default=5, show_default=True)
+@click.option(
+    "--rounds", "count", type=click.IntRange(1), help="take the ratios from this many rounds, not from short turns"
+)
 @click.option("--seconds", default=5.0, show_default=True, help="measured seconds of each contender in each round")
 @click.option("--users", default=1000, show_default=True, help="virtual users of all but pgbench")
 @click.option("--connections", default=32, show_default=True)
@@ -121,7 +160,14 @@ def table(measured: Sequence[Round]) -> str:
 @click.option("--out", type=click.Path(path_type=Path), help="folder for bench.json and bench.svg")
 @BEFORE
 def main(
-    count: int, seconds: float, users: int, connections: int, rows: int, only: tuple[str, ...], out: Path, before: str
+    count: int | None,
+    seconds: float,
+    users: int,
+    connections: int,
+    rows: int,
+    only: tuple[str, ...],
+    out: Path,
+    before: str,
 ) -> None:
     """Benchmark the load generators against one embedded server."""
     if psycopg.pq.__impl__ == "python":
@@ -138,20 +184,22 @@ def main(
         job = Job(cluster.primary().conninfo("app"), statement, rows, spec.seed, users, connections, seconds)
         with versions("labkit", before) as own:
             measured = rounds.interleaved(
-                names, count, lambda name: own[name](job) if name in own else contender(name, job, cluster)
+                names, count or _ROUNDS, lambda name: own[name](job) if name in own else contender(name, job, cluster)
             )
+        batches = [batch_of_turns(names, job, cluster, before) for _ in range(0 if count else _BATCHES)]
     finally:
         provider.down("bench")
     facts = rounds.facts() | {"postgresql": cluster.version, "users": users, "connections": connections}
-    content = {"facts": facts, "rows": rows, "seconds": seconds, "rounds": measured}
+    content = {"facts": facts, "rows": rows, "seconds": seconds, "rounds": measured, "turns": batches}
     (out / "bench.json").write_text(json.dumps(content, indent=1), encoding="utf-8")
     panels = [
         Panel("requests/s (more is better)", rounds.figures(measured, rounds.per_second)),
         Panel("client CPU, µs/request (less is better)", rounds.figures(measured, rounds.cpu_us)),
     ]
     rounds.bars(panels, LABELS, out / "bench.svg")
-    print(f"{count} rounds of {seconds:g} s, {connections} connections, {users} users, {rows:,} rows; median (range)\n")
-    print(table(measured))
+    print(f"{len(measured)} rounds of {seconds:g} s, {connections} connections, {users} users, {rows:,} rows")
+    print(f"median (range){f'; ratios from {len(batches)} batches of short turns' * bool(batches)}\n")
+    print(table(measured, batches))
     print(f"\n{out / 'bench.json'}\n{out / 'bench.svg'}")
 
 

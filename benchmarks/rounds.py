@@ -62,10 +62,13 @@ def in_a_process(module: str, name: str, job: Mapping[str, Any], seconds: float)
 
 
 @contextlib.contextmanager
-def kept_process(module: str, name: str) -> Iterator[Callable[[Mapping[str, Any]], Found]]:
+def kept_process(
+    module: str, name: str, on_start: Callable[[int], None] = lambda _: None
+) -> Iterator[Callable[[Mapping[str, Any]], Found]]:
     """As `in_a_process`, for a contender that takes one job after the other: short rounds are not spent on imports."""
     words = [sys.executable, "-m", module, name]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        on_start(process.pid)
 
         def run(job: Mapping[str, Any]) -> Found:
             assert process.stdout is not None
@@ -78,11 +81,16 @@ def kept_process(module: str, name: str) -> Iterator[Callable[[Mapping[str, Any]
         yield run
 
 
-def program(words: Sequence[object], variables: Mapping[str, str] | None = None) -> tuple[str, float]:
+def program(
+    words: Sequence[object],
+    variables: Mapping[str, str] | None = None,
+    on_start: Callable[[int], None] = lambda _: None,
+) -> tuple[str, float]:
     """What a contender of another make says, and the CPU that it used. Raises ClickException if it fails."""
     environment = os.environ | dict(variables or {})
     process = subprocess.Popen([str(word) for word in words], env=environment, stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
+    on_start(process.pid)
     said = process.stdout.read()
     _, status, usage = os.wait4(process.pid, 0)
     process.returncode = os.waitstatus_to_exitcode(status)

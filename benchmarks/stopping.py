@@ -48,12 +48,10 @@ def held(noise: Noise, scatter: float, runs: int, most: int = MOST) -> dict[str,
         _, plain_low, plain_high = intervals.ratio_of_pairs(before[:, :done], after[:, :done])
         ends = ~plain[0] & (((plain_high - plain_low) / 2 <= WITHIN) | (done == most))
         plain[0][ends], plain[1][ends] = True, ((plain_low <= 1) & (plain_high >= 1))[ends]
-    first = stopping.change(before[:, :4], after[:, :4])[1]
     return {
         "holds": 100 * float(((low <= 1) & (high >= 1)).mean()),
         "plain t from 3 rounds holds": 100 * float(plain[1].mean()),
         "false gain": 100 * float((low > 1).mean()),
-        "also in the first answer": 100 * float(((low > 1) | (first > 1)).mean()),
         "median rounds": float(np.median(rounds)),
     }
 

@@ -1,0 +1,129 @@
+"""`python -m benchmarks.interleaving`: check comparisons in short turns, and the CPU quota of embedded servers.
+
+control   the primary against itself: how many confidence intervals contain zero
+known     32 against 128 connections, in short turns and in long rounds
+quota     what two replicas gain with a CPU quota per node, on embedded servers and in Docker
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import statistics
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import click
+
+import labkit
+from labkit.analysis.statistics import intervals
+from labkit.experiments.paired import in_round
+from labkit.lab import dataset
+from labkit.lab.load.arrivals import Closed
+from labkit.lab.load.engine import run_load
+from labkit.lab.load.interleaving import InterleavedSpec, run_interleaved
+from labkit.lab.load.spec import LoadSpec
+from labkit.lab.providers.declared import ProviderName
+from labkit.lab.routing import Serving
+from labkit.lab.workloads import workload
+
+DATA = dataset.DatasetSpec(100_000)
+_CLUSTER = "bench-interleaving"
+Rates = Sequence[Sequence[float]]
+"""Requests per second of the baseline and of the candidate, in pairs."""
+
+
+@contextlib.contextmanager
+def seeded(provider: ProviderName) -> Iterator[labkit.Cluster]:
+    cluster = labkit.up(_CLUSTER, replicas=2, provider=provider)
+    try:
+        dataset.seed(cluster, DATA)
+        dataset.read_once(cluster.nodes, is_own=True)
+        yield cluster
+    finally:
+        labkit.down(_CLUSTER, provider=provider, purge=True)
+
+
+def _load(serving: Serving) -> LoadSpec:
+    return LoadSpec(workload("get-user", DATA), serving.targets, Closed(1000), 1.5, 0.5, 30, 1, Path("unused"))
+
+
+def in_turns(arms: Mapping[str, Serving], seconds: float, cpus: float | None = None) -> Rates:
+    loads = {name: _load(serving) for name, serving in arms.items()}
+    result = run_interleaved(InterleavedSpec("get-user", loads, seconds, time.monotonic_ns(), None, cpus))
+    if result.skipped or any(arm.errors for arm in result.arms.values()):
+        raise click.ClickException(result.skipped or "requests failed")
+    return [result.arms[name].rates for name in arms]
+
+
+def in_rounds(arms: Mapping[str, Serving], rounds: int) -> Rates:
+    rates: dict[str, list[float]] = {name: [] for name in arms}
+    for name in itertools.chain.from_iterable(in_round(number, arms) for number in range(rounds)):
+        with tempfile.TemporaryDirectory() as folder:
+            figures = run_load(replace(_load(arms[name]), part=Path(folder) / "ops.parquet"))
+        rates[name].append(figures.measured / figures.measured_s)
+    return list(rates.values())
+
+
+def _ratio(rates: Rates) -> str:
+    middle, low, high = intervals.ratio_of_pairs(*rates)
+    baseline, candidate = map(statistics.fmean, rates)
+    return f"{middle:.3f} (95 % CI {low:.3f} … {high:.3f}); {baseline:,.0f} and {candidate:,.0f} requests/s"
+
+
+@click.group(help=__doc__)
+def main() -> None:
+    pass
+
+
+@main.command()
+@click.option("--times", default=20, show_default=True)
+@click.option("--seconds", default=7.0, show_default=True, help="of each arm")
+def control(times: int, seconds: float) -> None:
+    """Compare the primary with itself."""
+    with seeded("embedded") as cluster:
+        primary, found = Serving([cluster.primary()], 32), []
+        for _ in range(times):
+            rates = in_turns({"A": primary, "A again": primary}, seconds)
+            found.append(intervals.ratio_of_pairs(*rates))
+            print(_ratio(rates), flush=True)
+    covered = sum(bool(low <= 1 <= high) for _, low, high in found)
+    half_width = statistics.median(50 * float(high - low) for _, low, high in found)
+    print(f"{covered} of {times} intervals contain zero change; median half-width {half_width:.1f} %")
+
+
+@main.command()
+@click.option("--rounds", default=24, show_default=True, help="of 1.5 s")
+def known(rounds: int) -> None:
+    """Measure one difference by both methods. Half of the rounds come before the turns, and half after them."""
+    with seeded("embedded") as cluster:
+        arms = {str(connections): Serving([cluster.primary()], connections) for connections in (32, 128)}
+        first, turns, last = in_rounds(arms, rounds // 2), in_turns(arms, 14), in_rounds(arms, rounds // 2)
+    print("short turns:", _ratio(turns))
+    print("long rounds:", _ratio([[*before, *after] for before, after in zip(first, last, strict=True)]))
+
+
+@main.command()
+@click.option("--cpus", default=0.25, show_default=True)
+@click.option("--seconds", default=20.0, show_default=True, help="of each arm")
+def quota(cpus: float, seconds: float) -> None:
+    """Let the primary and the replicas of an embedded cluster and of one in Docker take turns together."""
+    with seeded("embedded") as embedded, seeded("docker") as docker:
+        arms = {}
+        for cluster in (embedded, docker):
+            for node in cluster.nodes:
+                node.limit_cpu(cpus)
+            arms[f"{cluster.provider} primary"] = Serving([cluster.primary()], 4)
+            arms[f"{cluster.provider} replicas"] = Serving(cluster.replicas(), 8)
+        own_primary, own_replicas, docker_primary, docker_replicas = in_turns(arms, seconds, cpus)
+    print("replicas ÷ primary, embedded:", _ratio([own_primary, own_replicas]))
+    print("replicas ÷ primary, Docker:  ", _ratio([docker_primary, docker_replicas]))
+    print("embedded ÷ Docker, primary:  ", _ratio([docker_primary, own_primary]))
+    print("embedded ÷ Docker, replicas: ", _ratio([docker_replicas, own_replicas]))
+
+
+if __name__ == "__main__":
+    main()
