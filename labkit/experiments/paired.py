@@ -75,9 +75,8 @@ class Interleaving(Paired):
         """Whether the arms are to take turns."""
         if self.comparison == "rounds" or len(self.measured) < 2:
             return False
-        return self.comparison == "turns" or (
-            self.rounds == type(self).model_fields["rounds"].default and self.suits_turns
-        )
+        has_default_rounds = self.rounds == type(self).model_fields["rounds"].default
+        return self.comparison == "turns" or bool(self.turns_s) or (has_default_rounds and self.suits_turns)
 
     @property
     def suits_turns(self) -> bool:
@@ -88,14 +87,21 @@ class Interleaving(Paired):
     def seconds_in_turns(self) -> float:
         return self.turns_s or min(self.duration_s, self.longest_default_turns_s)
 
+    def model_post_init(self, context: object, /) -> None:
+        if (
+            self.model_fields_set & {"rounds", "comparison", "turns_s"} == {"rounds"}
+            and self.interleaves
+            and not self.run_id
+        ):
+            vars(self)["comparison"] = "rounds"  # the user gave rounds, which happen to equal the default
+        super().model_post_init(context)
+
     def fitting(self) -> Iterator[Fit]:
-        """Record the choice of `auto` where the value of `rounds` alone would not repeat it."""
-        interleaves = self.interleaves and (
-            "rounds" not in self.model_fields_set or "comparison" in self.model_fields_set
-        )
+        """Keep the choice of turns when the default of `rounds` is overridden to fit a short duration."""
+        interleaves = self.interleaves
         yield from super().fitting()
-        if interleaves != self.interleaves:
-            yield "comparison", "turns" if interleaves else "rounds", ""
+        if interleaves and not self.interleaves:
+            yield "comparison", "turns", ""
 
     def conflicts(self) -> list[str]:
         found = super().conflicts()

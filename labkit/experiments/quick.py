@@ -41,7 +41,7 @@ def shortened(
         return given
     filled = dict(preset(kind) if short is None else short)
     if given.get("rounds") is not None:  # a user who gives rounds compares in rounds
-        filled.pop("comparison", None)
+        filled = {name: value for name, value in filled.items() if name not in ("comparison", "turns_s")}
     with contextlib.suppress(BadInput):  # the caller's check says it
         for name in kind.build(given).gave_way:  # where a default gives way, so does a short value
             filled.pop(name, None)

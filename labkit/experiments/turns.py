@@ -73,7 +73,7 @@ def _obstacle(reads: ReadLoad, arms: Sequence[Planned[Serves]], p: Interleaving)
     if not isinstance(when, Closed) or when.think_s or when.stages:
         return "a rate, a think time or stages need a load without pauses"
     if generators.shards > 1 or generators.alone or not generators.own:
-        return "turns need a single load generator of labkit's own on this machine"
+        return "turns need one local process of labkit's load generator"
     if arms[0].load.writes:
         return "the replicas would replay one arm's writes during the other arm's turns"
     servings = [arm.serving for arm in arms if isinstance(arm.serving, Serving)]

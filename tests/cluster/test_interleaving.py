@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import labkit
 from labkit.analysis.statistics import compare
+from labkit.lab.cluster.waiting import wait_until
 from labkit.names import PRIMARY_ONLY, REPLICAS
 
 SMALL = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 8, "connections": 4, "warmup_s": 0.1}
@@ -57,6 +59,31 @@ def test_rounds_replace_turns_that_cannot_work(tmp_path, statement, more, reason
     row = run.answer.rows[0]
     assert (row.interleaved, len(row.rounds)) == (False, 7)
     assert run.passed, run.problem
+
+
+def test_failed_requests_in_turns_are_counted(tmp_path):
+    run = scripted(tmp_path, "\\set n random(0, 9)\nSELECT 1 / (:n + (pg_backend_pid() < 0)::int);")
+    for arm in run.record.interleaved[0].arms.values():
+        assert arm.sqlstates["22012"] / sum(arm.responses) == pytest.approx(0.12, abs=0.1)
+    assert "interleaved turns" in run.problem
+
+
+def test_a_replica_that_dies_during_the_turns_invalidates_the_run(own_cluster):
+    def kill_during_turns():
+        def both_arms_are_connected():
+            query = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'labkit_app' AND query LIKE '%%users%%'"
+            return [connection.execute(query).fetchone()[0] for connection in (primary, replica)] == [4, 2]
+
+        with own_cluster.primary().connect() as primary, own_cluster.node("pg3").connect() as replica:
+            wait_until(both_arms_are_connected, 120, "the turns to begin")
+        own_cluster.node("pg3").kill()
+
+    with ThreadPoolExecutor(1) as thread:
+        killed = thread.submit(kill_during_turns)
+        run = labkit.run("read-scaling", **SMALL | ONE_ROUND | {"cluster": "own", "turns_s": 3, "timeout_s": 2})
+        killed.result()
+    assert run.record.interleaved[0].arms[REPLICAS].errors > 0
+    assert not run.passed
 
 
 def test_a_quota_that_the_machine_cannot_give_is_left_out_with_the_reason():

@@ -23,6 +23,7 @@ from labkit.run.schema import WRONG_ANSWER, ArmTurns, Interleaved
         ({"duration_s": 2}, True),
         ({"quick": True}, True),
         ({"rounds": 3, "comparison": "turns"}, True),
+        ({"rounds": 3, "turns_s": 2}, True),
         ({"rounds": 3}, False),
         ({"rounds": 12}, False),
         ({"quick": True, "rounds": 4}, False),
@@ -37,6 +38,7 @@ def test_turns_are_used_unless_rounds_are_given_and_the_record_repeats_the_choic
     p = labkit.ReadScaling.build(quick.shortened(labkit.ReadScaling, given))
     assert p.interleaves == interleaves
     assert labkit.ReadScaling.build(p.as_dict()).interleaves == interleaves
+    assert p.replace(seed=1).interleaves == interleaves
     assert not any("comparison" in line for line in p.adapted())
 
 

@@ -180,7 +180,8 @@ def _lost_in_short_blocks(run: Run) -> list[dict[str, str]]:
     source = "samples were taken every"
     if in_docker and interval_s == _DOCKER_STATS_INTERVAL_S:
         source = "docker stats of this engine has new values only every"
-    reason = f"{source} {interval_s:g} s, but blocks lasted {max(short.values()):.2g} s; it takes {enough_s:.2g} s"
+    reason = f"{source} {interval_s:g} s, but blocks lasted {max(short.values()):.2g} s"
+    reason += f"; a rate needs blocks of at least {enough_s:.2g} s"
     sampled = dict.fromkeys(
         (node, _RATES.get(metric, (metric, 1.0))[0])
         for batch in run.batches("samples", ["node", "metric"])

@@ -58,7 +58,7 @@ def _answer(run: Run) -> Answer:
         setup=loads.setup(run),
         rows=(*first, *(row for rows in others for row in rows)),
         sides=(arm_words(pair.against), arm),
-        doubts=(*doubts.confounded(run), *doubts.of_the_load(run)),
+        doubts=(*doubts.confounded(run), *heading.throttled_with_many_connections(run), *doubts.of_the_load(run)),
         next=_with_why(run, pair, [*first, *(row for rows in others for row in rows)], asked),
         notes=(
             *loads.ended(run),
@@ -79,8 +79,14 @@ def _answer(run: Run) -> Answer:
 
 
 def _with_three_results(run: Run, found: Answer, throughput: list[Row]) -> Answer:
-    """Lead with the primary's CPU, which is certain; then throughput on shared cores, and with a CPU quota."""
-    says, *adds = filter(None, (heading.primary_cpu(run), heading.throughput(run, throughput), heading.quota(run)))
+    """Lead with the primary's CPU, which is certain; then throughput on shared cores, and with a CPU quota.
+
+    A large change of throughput matters more than the primary's CPU, and comes first.
+    """
+    results = [heading.primary_cpu(run), heading.throughput(run, throughput)]
+    if any(map(heading.is_large, throughput)):
+        results.reverse()
+    says, *adds = filter(None, (*results, heading.quota(run)))
     quota_rows = list(filter(None, [heading.quota_row(run)]))
     rows = [*throughput, *quota_rows, *found.rows[len(throughput) :]]
     notes = [*filter(None, [Changes(rows, found.sides).note]), *found.notes]

@@ -10,12 +10,13 @@ from labkit.analysis.frames import interleaved_turns, searches
 from labkit.analysis.frames.recorded import counted
 from labkit.names import PRIMARY_ONLY, REPLICAS
 from labkit.run.schema import Interleaved
-from labkit.run.schema.answer import Row
+from labkit.run.schema.answer import Doubt, Row
 from labkit.run.store import Run
 from labkit.units import count
 
 _MAX_UNCHANGED = 0.15
 """An interval around zero that reaches further than this is inconclusive."""
+_UNCHANGED = "did not change significantly"
 _MIN_BUSY_PERCENT = 5.0
 
 
@@ -36,11 +37,11 @@ def primary_cpu(run: Run) -> str:
 
 def throughput(run: Run, rows: Sequence[Row]) -> str:
     """Describe the change of throughput of each workload, with its confidence interval."""
-    if not rows or any(row.low is None for row in rows):
+    if all(row.low is None for row in rows):
         return changes.gain(rows).adds
-    parts = []
+    parts, is_named, rows = [], len(rows) > 1, [row for row in rows if row.low is not None]
     for number, row in enumerate(rows):
-        name = row.label.partition(",")[0] if len(rows) > 1 else ""
+        name = row.label.partition(",")[0] if is_named else ""
         verb = "" if number and _verb(row) == _verb(rows[number - 1]) else _verb(row)
         size = f"({digits.change(row.change)}, {'95 % CI' if not number else 'CI'} {digits.range_of(row)})"
         parts.append(" ".join(filter(None, (verb, name and f"for {name}", size))))
@@ -64,10 +65,23 @@ def quota(run: Run) -> str:
     if result is None or row is None or row.change is None:
         return ""
     replicas = count(len(result.arms[REPLICAS].nodes), "replica")
-    start = f"With a quota of {result.node_cpus:g} CPU per node, {replicas} served"
-    if row.shows == "nothing":
-        return f"{start} no significantly different number of reads."
-    return f"{start} {1 + row.change:.1f} times as many reads."
+    is_named = len({block.workload for block in counted(run)}) > 1
+    start, name = f"With a quota of {result.node_cpus:g} CPU per node,", f"{row.label.partition(',')[0]} " * is_named
+    if row.shows == "nothing" or not is_large(row):
+        return f"{start} {name}throughput {_verb(row)} ({digits.change(row.change)})."
+    return f"{start} {replicas} served {1 + row.change:.1f} times as many {name}reads."
+
+
+def is_large(row: Row) -> bool:
+    """Return whether the whole confidence interval of a change lies beyond what counts as unchanged."""
+    return (row.low or 0.0) > _MAX_UNCHANGED or (row.high or 0.0) < -_MAX_UNCHANGED
+
+
+def throttled_with_many_connections(run: Run) -> list[Doubt]:
+    """Warn if the main comparison ran on nodes that already had a small CPU limit."""
+    cpus = _own_limit(run)
+    phrase = "The nodes had a CPU limit, and the primary more connections than each replica: that overstates a gain"
+    return [Doubt(phrase=f"{phrase}; use cpu-budget", tag="CPU limit")] if cpus and cpus < 1 else []
 
 
 def quota_left_out(run: Run) -> str:
@@ -81,17 +95,20 @@ def quota_left_out(run: Run) -> str:
 def _under_quota(run: Run) -> Interleaved | None:
     """The extra comparison that `quota_cpus` asks for has no blocks of continuous load."""
     workloads = {block.workload for block in counted(run)}
-    return next((result for result in run.record.interleaved if result.workload not in workloads), None)
+    return next((each for each in run.record.interleaved if each.node_cpus and each.workload not in workloads), None)
+
+
+def _own_limit(run: Run) -> float | None:
+    """Return the CPU limit that the nodes had in the main comparison."""
+    workloads = {block.workload for block in counted(run)}
+    return next((each.node_cpus for each in run.record.interleaved if each.workload in workloads), None)
 
 
 def _conditions(run: Run) -> str:
     if run.record.provider == "attach":
         return "On these servers"
-    cpus = run.record.interleaved[0].node_cpus
+    cpus = _own_limit(run)
     return f"With {cpus:g} CPU per node" if cpus else "On shared cores"
-
-
-_UNCHANGED = "did not change significantly"
 
 
 def _verb(row: Row) -> str:

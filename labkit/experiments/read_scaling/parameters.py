@@ -19,11 +19,11 @@ from labkit.experiments.load_parameters import (
 from labkit.experiments.paired import Interleaving
 from labkit.experiments.parameters import Fit, param
 from labkit.experiments.values import Parsed, Several, TextForm, Values, joined
+from labkit.lab.cluster.powers import MIN_CPUS
 from labkit.lab.load.arrivals import ArrivalKind, Stage, parse_stages
 from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
 
-MIN_QUOTA_CPUS = 0.01
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
 
 
@@ -86,8 +86,8 @@ class ReadScaling(InProcesses, SeveralWorkloads, InRounds, Interleaving):
             found.append("within_percent: at a rate all arms answer as many requests as were asked for; set it to 0")
         if self.within_percent and len(self.measured) < 2:
             found.append("within_percent: one arm shows no change; name two in arms, or set it to 0")
-        if 0 < self.quota_cpus < MIN_QUOTA_CPUS:
-            found.append(f"quota_cpus: {self.quota_cpus:g} is too little; use at least {MIN_QUOTA_CPUS}, or 0 for none")
+        if 0 < self.quota_cpus < MIN_CPUS:
+            found.append(f"quota_cpus: {self.quota_cpus:g} is too little; use at least {MIN_CPUS}, or 0 for none")
         among = {"max_in_flight": self.max_in_flight} if self.rate else {"vus": self.vus}
         found += too_many_processes(self.processes, **among)
         if self._staged_s > self.block_s:

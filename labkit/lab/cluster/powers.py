@@ -13,6 +13,8 @@ from typing import Literal, Protocol, runtime_checkable
 
 StopMode = Literal["fast", "smart", "immediate"]
 KillScope = Literal["tree", "postmaster"]
+MIN_CPUS = 0.01
+"""The smallest CPU limit of a node."""
 
 
 @dataclass(frozen=True)
@@ -113,15 +115,21 @@ class Measurable(Protocol):
     not_measured: Mapping[str, str]
     """Metric name -> why this provider cannot measure it."""
 
-    def usage(self, *, fresh: bool = False) -> Usage:
-        """Return what the node has used so far. Raises ClusterError if the node is not running.
-
-        A provider may return a reading that is up to a second old. With `fresh` it takes a new one if it can.
-        """
+    def usage(self) -> Usage:
+        """What the node has used so far. Raises ClusterError if the node is not running."""
         ...
 
     def disk_usage(self) -> Mapping[str, int]:
         """`data_directory_bytes` and `pg_wal_bytes`, allocated on disk; pg_wal is counted in both."""
+        ...
+
+
+@runtime_checkable
+class ReadOnDemand(Protocol):
+    """A node whose `usage` may be a second old."""
+
+    def usage_now(self) -> Usage:
+        """Take a new reading if the provider allows it, which is slower than `usage`. Raises ClusterError."""
         ...
 
 

@@ -58,6 +58,7 @@ class _PausableEngine(LoadEngine):
         assert isinstance(spec.arrivals, Closed)
         self._is_to_stop, self._vus = is_to_stop, spec.arrivals.users
         self._queued = [0] * len(self._pools)
+        self._t0 = self._to = time.monotonic_ns()
 
     @property
     def is_stopped(self) -> bool:

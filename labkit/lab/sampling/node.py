@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Measurable
+from labkit.lab.cluster.powers import Measurable, ReadOnDemand
 from labkit.lab.sampling.probe import Dated, Probe, Reading
 
 USAGE_METRICS = {
@@ -29,11 +29,15 @@ class UsageProbe(Probe):
     name = "usage"
 
     def __init__(self, node: str, control: Measurable, *, fresh: bool = False) -> None:
-        self.node, self._control, self._fresh = node, control, fresh
+        self.node, self._control = node, control
+        self._on_demand = control if fresh and isinstance(control, ReadOnDemand) else None
         self.not_measured = {USAGE_METRICS.get(name, name): reason for name, reason in control.not_measured.items()}
 
     async def read(self) -> list[Reading]:
-        usage = self._control.usage(fresh=self._fresh)
+        if self._on_demand is not None:
+            usage = await asyncio.to_thread(self._on_demand.usage_now)  # other probes must not wait for an engine
+        else:
+            usage = self._control.usage()
         values = ((metric, getattr(usage, name)) for name, metric in USAGE_METRICS.items())
         readings: list[Reading] = [(self.node, metric, float(value)) for metric, value in values if value is not None]
         return readings if usage.read_at_ns is None else Dated(readings, usage.read_at_ns)

@@ -30,8 +30,10 @@ class TickSchedule:
     def align(self, start: float, end: float) -> None:
         """Put ticks at both boundaries of a block, and cut it into equal spans as near to the interval as possible."""
         spans = max(1, round((end - start) / self._interval_s))
+        warmup_ticks = math.floor((start - self.next_due) / self._interval_s + 0.5)  # none right before the start
+        warmup = (self.next_due + tick * self._interval_s for tick in range(warmup_ticks))
         inner = (start + (end - start) * span / spans for span in range(spans))
-        self._in_block = deque([*inner, end - min(_BEFORE_END_S, (end - start) / spans / 5)])
+        self._in_block = deque([*warmup, *inner, end - min(_BEFORE_END_S, (end - start) / spans / 5)])
         self._block_start, self._regular = start, end + self._interval_s
 
     def advance(self, began: float, ended: float) -> None:

@@ -62,6 +62,7 @@ class _ProcessTree:
         self._stat = os.open(f"/proc/{pid}/stat", os.O_RDONLY)
         self._child_list = os.open(f"/proc/{pid}/task/{pid}/children", os.O_RDONLY)
         self._children: dict[int, _ResumeOnExit] = {}
+        self._cpu_s = 0.0
 
     def cpu_s(self) -> float:
         """Return the CPU time of all the server's processes, including those that have ended."""
@@ -72,7 +73,9 @@ class _ProcessTree:
         for pid in (self._pid, *self._update_children()):
             with contextlib.suppress(OSError):  # a backend that has just ended is in cutime at the next reading
                 used_s += time.clock_gettime(~pid << 3 | 2)  # the id that clock_getcpuclockid(3) returns
-        return used_s
+        # While a backend is being reaped, it is in neither count. The recovery from that dip must not look like use.
+        self._cpu_s = max(self._cpu_s, used_s)
+        return self._cpu_s
 
     def stop(self) -> None:
         self._signal(signal.SIGSTOP)

@@ -65,7 +65,7 @@ class Cell(Record):
     round: int  # counts from 0; blocks of one round are compared with each other
     budget: str = ""  # of cpu-budget: shared or limited
     node_cpus: float | None = None  # of cpu-budget: CPUs that each node may use; None: no limit
-    node_connections: int | None = None  # of cpu-budget: to each node, where the arms have that in common, not a total
+    node_connections: int | None = None  # connections per node under a quota; None: all arms have the same total
     # max-throughput: doubling, bisection, confirmation; service: pool size, policy; routing: a condition; intervention
     phase: str = ""
     intervention: Intervention | None = None  # of a short round: what was changed in it

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Self
+from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
 from labkit.run.schema.base import Record
+
+_Count = Annotated[int, Field(ge=0, lt=2**63)]
+_Positive = Annotated[float, Field(ge=1e-9, allow_inf_nan=False)]
 
 
 class ArmTurns(Record):
@@ -14,15 +17,15 @@ class ArmTurns(Record):
 
     nodes: list[str]  # that served
     connections: int  # to all of them together
-    responses: list[int]  # correct ones, in each batch
-    seconds: list[float]  # the measured time of the arm's turns, in each batch
-    sqlstates: dict[str, int] = {}  # requests that failed, by SQLSTATE
+    responses: list[_Count] = Field(min_length=1)  # correct ones, in each batch
+    seconds: list[_Positive]  # the measured time of the arm's turns, in each batch
+    sqlstates: dict[str, _Count] = {}  # requests that failed, by SQLSTATE
     problems: dict[str, str] = {}  # the first message that came with each of these
 
     @model_validator(mode="after")
     def _has_a_time_for_each_count(self) -> Self:
-        if len(self.responses) != len(self.seconds) or any(seconds <= 0 for seconds in self.seconds):
-            raise ValueError("every batch needs a number of responses and a positive time")
+        if len(self.responses) != len(self.seconds):
+            raise ValueError("every batch needs a number of responses and a time")
         return self
 
     @property
@@ -39,7 +42,7 @@ class Interleaved(Record):
     """One workload on several arms that took turns. It gives ratios of throughput; single requests are not kept."""
 
     workload: str
-    node_cpus: float | None = None  # the CPU quota of each node; None: the nodes shared the machine's cores
+    node_cpus: _Positive | None = None  # the CPU quota of each node; None: the nodes shared the machine's cores
     turn_s: float = Field(default=0.0, ge=0)  # the length of a turn
     arms: dict[str, ArmTurns] = {}  # empty if it was skipped
     skipped: str = ""  # why the arms could not take turns

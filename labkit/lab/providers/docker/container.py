@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import datetime as dt
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from labkit import files
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.lab.cluster.powers import KillScope, Signalled, StopMode, Usage
+from labkit.lab.cluster.powers import MIN_CPUS, KillScope, Signalled, StopMode, Usage
 from labkit.lab.providers.docker import engine, stats
 from labkit.lab.providers.docker.engine import Container, Engine
 from labkit.remedies import advice
@@ -152,7 +152,7 @@ class ContainerServer:
     def limit(self, cpus: float | None) -> None:
         """Let the node use at most so many CPUs from now on; None: as many as the engine has. Raises ClusterError."""
         available = self._engine.capacity().cpus
-        if cpus is not None and not 0.01 <= cpus <= available:
+        if cpus is not None and not MIN_CPUS <= cpus <= available:
             raise ClusterError(f"it cannot be limited to {cpus:g} CPUs: the engine has {available}", node=self.name)
         self._engine.limit_cpus(self.container(), float(available) if cpus is None else cpus)
         self._limit_of = ""
@@ -169,11 +169,16 @@ class ContainerServer:
             return {"read_bytes": stats.NO_BLOCK_IO, "written_bytes": stats.NO_BLOCK_IO}
         return {}
 
-    def usage(self, *, fresh: bool = False) -> Usage:
+    def usage(self) -> Usage:
         """What the container has used since it started. Raises ClusterError if it is not running."""
+        return self._usage(self._stats.newest_at)
+
+    def usage_now(self) -> Usage:
+        return self._usage(self._stats.read_now if self._engine.has_stats_on_demand else self._stats.newest_at)
+
+    def _usage(self, read: Callable[[], tuple[stats.Reading, int]]) -> Usage:
         try:
-            on_demand = fresh and self._engine.has_stats_on_demand
-            reading, read_at_ns = self._stats.read_now() if on_demand else self._stats.newest_at()
+            reading, read_at_ns = read()
         except ClusterError as error:
             error.node = error.node or self.name
             raise

@@ -14,7 +14,6 @@ from labkit.errors import ClusterError
 from labkit.lab.system import procfs
 from labkit.remedies import advice
 
-MIN_CPUS = 0.01
 _PROGRAM = Path(procfs.__file__).with_name("cpu_throttle.py")
 
 
@@ -49,10 +48,13 @@ class Quota:
             start_new_session=True,  # Ctrl-Z must not suspend the throttle while the server is stopped
         )
         assert throttle.stdout is not None
-        if (first := throttle.stdout.readline()) != b"ready\n":
-            output = (first + throttle.stdout.read()).decode(errors="replace")
+        try:
+            if (first := throttle.stdout.readline()) != b"ready\n":
+                output = (first + throttle.stdout.read()).decode(errors="replace")
+                raise ClusterError("the CPU quota could not be set", log_tail=output)
+        except BaseException:  # also Ctrl-C: nothing else could end this throttle
             self.release()
-            raise ClusterError("the CPU quota could not be set", log_tail=output)
+            raise
 
     def release(self) -> None:
         """End the throttle, and return once the server runs freely."""

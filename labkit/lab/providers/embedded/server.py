@@ -17,7 +17,7 @@ from labkit import files, paths
 from labkit.errors import ClusterError
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import KillScope, Signalled, StopMode, Usage
+from labkit.lab.cluster.powers import MIN_CPUS, KillScope, Signalled, StopMode, Usage
 from labkit.lab.providers.embedded import copying, cpu_quota, usage
 from labkit.lab.providers.embedded.state import NodeState
 from labkit.lab.system import conf_files, processes, shared_memory
@@ -202,7 +202,7 @@ class EmbeddedServer:
         """The last lines that the server wrote; empty if it has written none."""
         return files.tail(self.state.log, lines)
 
-    def usage(self, *, fresh: bool = False) -> Usage:  # noqa: ARG002  every reading is fresh
+    def usage(self) -> Usage:
         """What the process tree has used so far. Raises ClusterError if the server is not running."""
         # Reading the pid file and checking the process each time would double the cost.
         if self._meter is None or not self._meter.process.is_running():
@@ -221,10 +221,10 @@ class EmbeddedServer:
         cores = psutil.cpu_count() or 1
         if cpus is None:
             cpu_quota.lift(self.state.data)
-        elif cpu_quota.MIN_CPUS <= cpus <= cores:
+        elif MIN_CPUS <= cpus <= cores:
             cpu_quota.apply(self.state.data, self.pid(), cpus)
         else:
-            reason = f"it cannot be limited to {cpus:g} CPUs: use {cpu_quota.MIN_CPUS} to {cores}"
+            reason = f"it cannot be limited to {cpus:g} CPUs: use {MIN_CPUS} to {cores}"
             raise ClusterError(reason, node=self.state.name)
 
     def cpu_limit(self) -> float | None:
