@@ -90,7 +90,7 @@ STEPS = (
     Step("read-scaling", 17, "read-scaling", "original", _SHORT),
     Step("searches", 1, "read-scaling", "original", _TWO_ARMS | _SEARCHES),
     Step("searches-hits", 1, "read-scaling", "original", _TWO_ARMS | _HITS),
-    Step("cpu-budget", 12, "cpu-budget", "cpu_budget"),
+    Step("cpu-budget", 7, "cpu-budget", "cpu_budget"),
     Step("service", 30, "service", "original_service", _SHORT | {"service_processes": "1"}),
     Step("service-processes", 5, "service", "original_service", _PROCESSES),
     Step("service-hits", 3, "service", "original_service", _PROCESSES | _HITS),

@@ -22,6 +22,7 @@ import labkit
 from labkit.analysis.statistics import intervals
 from labkit.experiments.paired import in_round
 from labkit.lab import dataset
+from labkit.lab.cluster.powers import Measurable
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.engine import run_load
 from labkit.lab.load.interleaving import InterleavedSpec, run_interleaved
@@ -66,6 +67,15 @@ def in_rounds(arms: Mapping[str, Serving], rounds: int) -> Rates:
             figures = run_load(replace(_load(arms[name]), part=Path(folder) / "ops.parquet"))
         rates[name].append(figures.measured / figures.measured_s)
     return list(rates.values())
+
+
+def _cpu_us(node: labkit.Node) -> float:
+    assert isinstance(node.control, Measurable)
+    before = node.control.usage().cpu_s or 0.0
+    with tempfile.TemporaryDirectory() as folder:
+        figures = run_load(replace(_load(Serving([node], 4)), duration_s=10, part=Path(folder) / "ops.parquet"))
+    time.sleep(1.5)  # until docker stats has a newer reading
+    return 1e6 * ((node.control.usage().cpu_s or 0.0) - before) / figures.requests
 
 
 def _ratio(rates: Rates) -> str:
@@ -114,6 +124,7 @@ def quota(cpus: float, seconds: float) -> None:
     with seeded("embedded") as embedded, seeded("docker") as docker:
         arms = {}
         for cluster in (embedded, docker):
+            print(f"server CPU per request without a quota, {cluster.provider}: {_cpu_us(cluster.primary()):.0f} µs")
             for node in cluster.nodes:
                 node.limit_cpu(cpus)
             arms[f"{cluster.provider} primary"] = Serving([cluster.primary()], 4)

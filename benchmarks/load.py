@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import json
 import math
 import re
+import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -41,7 +43,7 @@ LABELS = {
 }
 _OTHERS = list(LABELS)[2:]
 _ROUNDS, _BATCHES = 3, 10
-_BATCH_S = 1.0  # of each contender
+_BATCH_S = 1.5  # of each contender
 _STARTUP_S = 1.5  # for each contender: imports and logins
 
 BEFORE = click.option(
@@ -75,24 +77,36 @@ def run_pgbench(
         words = [Path(binaries) / "pgbench", "-n", "-M", "prepared", "-j", 1, "-c", job.connections, "-f", file]
         words += ["-D", f"scale={job.rows}"]
         _, starting_s = rounds.program([*words, "-t", 1], server)
-        time.sleep(max(0.0, job.start_s - time.monotonic()))
-        said, cpu_s = rounds.program([*words, *options], server, on_start)
+        said, cpu_s = rounds.program([*words, *options], server, on_start, stderr=subprocess.STDOUT)
     return said, cpu_s - starting_s
 
 
-def pgbench(job: Job, cluster: Cluster, on_start: Callable[[int], None] = lambda _: None) -> Found:
+def _script(job: Job) -> str:
+    return f"\\set number random(0, {job.rows - 1})\n{job.statement.replace('$1', ':number')};\n"
+
+
+def pgbench(job: Job, cluster: Cluster) -> Found:
     """pgbench on the same statement; its users are its connections."""
-    script = f"\\set number random(0, {job.rows - 1})\n{job.statement.replace('$1', ':number')};\n"
-    duration = math.ceil(job.seconds) if job.start_s else round(job.seconds + WARMUP_S)
-    said, cpu_s = run_pgbench(job, cluster.binaries, script, "-T", duration, on_start=on_start)
-    ended = time.monotonic()
+    said, cpu_s = run_pgbench(job, cluster.binaries, _script(job), "-T", round(job.seconds + WARMUP_S))
     rate = re.search(r"tps = ([\d.]+)", said)
     count = re.search(r"number of transactions actually processed: (\d+)", said)
     if not rate or not count:
         raise click.ClickException(f"pgbench failed: {said}")
     requests = int(count.group(1))
-    seconds = requests / float(rate.group(1))
-    return {"requests": requests, "seconds": seconds, "cpu_s": cpu_s, "from_s": ended - seconds, "to_s": ended}
+    return {"requests": requests, "seconds": requests / float(rate.group(1)), "cpu_s": cpu_s}
+
+
+def pgbench_after_warmup(job: Job, cluster: Cluster, on_start: Callable[[int], None]) -> Found:
+    """Count pgbench's requests from `job.start_s` on, by its progress lines. It has no warm-up of its own."""
+    options = "-T", math.ceil(job.start_s + job.seconds - time.monotonic()), "-P", 1, "--progress-timestamp"
+    output, _ = run_pgbench(job, cluster.binaries, _script(job), *options, on_start=on_start)
+    offset_s = time.time() - time.monotonic()
+    lines = [(float(at) - offset_s, float(tps)) for at, tps in re.findall(r"progress: (\S+) s, (\S+) tps", output)]
+    lines = [(at, tps) for at, tps in lines if at >= job.start_s]
+    if len(lines) < 2:
+        raise click.ClickException(f"pgbench failed: {output}")
+    requests = sum((at - before) * tps for (before, _), (at, tps) in itertools.pairwise(lines))
+    return {"requests": requests, "from_s": lines[0][0], "to_s": lines[-1][0]}
 
 
 @contextlib.contextmanager
@@ -114,12 +128,12 @@ def contender(name: str, job: Job, cluster: Cluster) -> Found:
 
 
 def batch_of_turns(names: Sequence[str], job: Job, cluster: Cluster, before: str) -> Round:
-    """Let all contenders take short turns, for about a second each."""
+    """Let all contenders take short turns, for `_BATCH_S` each."""
     job = replace(job, seconds=_BATCH_S * len(names), start_s=time.monotonic() + _STARTUP_S * len(names))
 
     def run(name: str, on_start: Callable[[int], None]) -> Found:
         if name == "pgbench":
-            return pgbench(job, cluster, on_start)
+            return pgbench_after_warmup(job, cluster, on_start)
         program, checkout = ("labkit", before) if name == "before" else (name, "")
         with rounds.kept_process("benchmarks.contenders", program, on_start) as client:
             return client(asdict(replace(job, checkout=checkout)))

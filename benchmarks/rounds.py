@@ -85,10 +85,13 @@ def program(
     words: Sequence[object],
     variables: Mapping[str, str] | None = None,
     on_start: Callable[[int], None] = lambda _: None,
+    stderr: int | None = None,
 ) -> tuple[str, float]:
     """What a contender of another make says, and the CPU that it used. Raises ClickException if it fails."""
     environment = os.environ | dict(variables or {})
-    process = subprocess.Popen([str(word) for word in words], env=environment, stdout=subprocess.PIPE, text=True)
+    process = subprocess.Popen(
+        [str(word) for word in words], env=environment, stdout=subprocess.PIPE, stderr=stderr, text=True
+    )
     assert process.stdout is not None
     on_start(process.pid)
     said = process.stdout.read()

@@ -7,6 +7,7 @@ SIGSTOP. A client's rate is its requests divided by the time of its turns within
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import random
 import signal
@@ -15,6 +16,9 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from typing import NamedTuple
+
+import psutil
 
 from benchmarks.rounds import Found, Round
 from labkit.lab.system import procfs
@@ -25,10 +29,17 @@ Contender = Callable[[Callable[[int], None]], Found]
 """Runs a client to its end, and passes its pid to the argument. The result has the window `from_s` to `to_s`."""
 
 
+class Turn(NamedTuple):
+    began: float
+    ended: float
+    cpu_s: float
+    """All that the client has used until the end of the turn."""
+
+
 def measure(contenders: Mapping[str, Contender], start_s: float) -> Round:
     """Run all contenders, with turns from `start_s` on the monotonic clock. Until then they connect and warm up."""
     pids: dict[str, int] = {}
-    turns: dict[str, list[tuple[float, float]]] = defaultdict(list)
+    turns: dict[str, list[Turn]] = defaultdict(list)
     with ThreadPoolExecutor(len(contenders)) as threads:
         running = {name: threads.submit(run, partial(pids.__setitem__, name)) for name, run in contenders.items()}
 
@@ -48,12 +59,14 @@ def measure(contenders: Mapping[str, Contender], start_s: float) -> Round:
                     time.sleep(TURN_S)
                     send(name, signal.SIGSTOP)
                     _wait_for_idle_server()
-                    turns[name].append((began, time.monotonic()))
+                    ended = time.monotonic()
+                    with contextlib.suppress(KeyError, psutil.NoSuchProcess):  # it has not started, or has ended
+                        turns[name].append(Turn(began, ended, sum(psutil.Process(pids[name]).cpu_times()[:2])))
         finally:
             for name in contenders:
                 send(name, signal.SIGCONT)
     results = {name: future.result() for name, future in running.items()}
-    return {name: found | {"seconds": _overlap_s(turns[name], found)} for name, found in results.items()}
+    return {name: found | _within_window(turns[name], found) for name, found in results.items()}
 
 
 def _wait_for_idle_server() -> None:
@@ -63,5 +76,11 @@ def _wait_for_idle_server() -> None:
         time.sleep(0.0002)
 
 
-def _overlap_s(turns: list[tuple[float, float]], found: Found) -> float:
-    return sum(max(0.0, min(end, found["to_s"]) - max(begin, found["from_s"])) for begin, end in turns)
+def _within_window(turns: list[Turn], found: Found) -> Found:
+    """Return the seconds and the CPU time of the turns, as far as they lie in a client's measured window."""
+    seconds = cpu_s = 0.0
+    for before, turn in itertools.pairwise(turns[:1] + turns):
+        inside_s = max(0.0, min(turn.ended, found["to_s"]) - max(turn.began, found["from_s"]))
+        seconds += inside_s
+        cpu_s += (turn.cpu_s - before.cpu_s) * inside_s / (turn.ended - turn.began)
+    return {"seconds": seconds, "cpu_s": cpu_s}
