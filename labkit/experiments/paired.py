@@ -108,3 +108,9 @@ class Interleaving(Paired):
         if 0 < self.turns_s < 1:
             found.append(f"turns_s: {self.turns_s:g} s give too few turns; use at least 1")
         return found
+
+    def adapted(self) -> list[str]:
+        found = super().adapted()
+        if self.comparison == "rounds" and self.turns_s and self.rounds < _FEWEST:
+            found.append(f"comparison: rounds, but a confidence interval needs {_FEWEST} of them; raise rounds")
+        return found

@@ -158,7 +158,7 @@ def test_experiments_that_change_servers_are_refused_before_anything_is_touched(
     for experiment in (labkit.Failover, labkit.MeasuringHonestly, labkit.StreamingReplication):
         with pytest.raises(BadInput, match="provider"):
             experiment.build({"provider": "attach"})
-    with pytest.raises(BadInput, match="limited needs provider docker; attach cannot"):
+    with pytest.raises(BadInput, match="limited needs provider embedded or docker; attach cannot"):
         labkit.CpuBudget.build({"provider": "attach", "budgets": "limited"})
 
 

@@ -57,8 +57,9 @@ def is_stopped(pid):
 
 
 def throttles(parent=None):
-    children = psutil.Process(parent).children()
-    return [child for child in children if any(word.endswith("cpu_throttle.py") for word in child.cmdline())]
+    found = psutil.process_iter(["ppid", "cmdline"])
+    children = (each for each in found if each.info["ppid"] == (parent or os.getpid()))
+    return [child for child in children if "cpu_throttle.py" in " ".join(child.info["cmdline"] or ())]
 
 
 def runs_freely(pid):
@@ -154,9 +155,9 @@ def test_the_quota_outlasts_a_restart_and_ends_with_the_cluster(node):
 
 def test_a_quota_that_cannot_be_set_is_refused(cluster):
     node = cluster.primary()
-    for cpus in (0, -1, 10_000, float("nan")):
-        with pytest.raises(ClusterError, match="CPUs"):
+    for cpus in (0, -1, "0.25", float("nan")):
+        with pytest.raises(BadInput, match="cpus"):
             node.limit_cpu(cpus)
-    with pytest.raises(BadInput, match="cpus"):
-        node.limit_cpu("0.25")
+    with pytest.raises(ClusterError, match="CPUs"):
+        node.limit_cpu(10_000)
     assert node.control.cpu_limit() is None

@@ -94,6 +94,17 @@ def test_cpu_under_load_is_what_docker_stats_shows(control: ContainerServer) -> 
     assert measured == pytest.approx(100 * CPUS, abs=CPU_TOLERANCE)
 
 
+def test_an_engine_with_statistics_on_demand_gives_a_reading_taken_after_the_request(
+    control: ContainerServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An older engine responds to the same request, only up to a second later."""
+    monkeypatch.setattr(control._engine, "has_stats_on_demand", True)
+    streamed, requested_ns = control.usage(), time.monotonic_ns()
+    fresh = control.usage_now()
+    assert streamed.read_at_ns < requested_ns < fresh.read_at_ns
+    assert fresh.cpu_s >= streamed.cpu_s
+
+
 def agree(ours: Callable[[], list[int | None]], column: str) -> None:
     """Within 2 %, and 0.1 MB for what is going on meanwhile, at some moment of the next 15 s."""
     seen: list[tuple[list[int | None], list[float]]] = []

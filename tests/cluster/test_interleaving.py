@@ -88,8 +88,7 @@ def test_a_replica_that_dies_during_the_turns_invalidates_the_run(own_cluster):
 
 def test_a_quota_that_the_machine_cannot_give_is_left_out_with_the_reason():
     run = labkit.run("read-scaling", **SMALL | ONE_ROUND, quota_cpus=64)
-    assert run.record.interleaved[-1].skipped in run.answer.next[-1].answer
-    assert "quota" not in run.answer.heading
+    assert run.record.interleaved[-1].skipped in run.answer.heading
     assert run.passed, run.problem
 
 

@@ -70,16 +70,17 @@ def test_every_metric_has_eight_points_per_node_and_arm(made):
 def test_the_heading_has_three_results_and_progress_has_none(made):
     run, done = made
     shared, *_ = rows = [row for row in run.answer.rows if row.measure == "requests/s"]
-    assert "CPU fell" in run.answer.says
-    assert "CI" in run.answer.adds
+    assert "CPU fell" in run.answer.heading
+    assert "CI" in run.answer.heading
     assert shared.low < shared.change < shared.high
     assert shared.interleaved or "too long" in run.record.interleaved[0].skipped, "on a very busy machine"
     assert "reads" not in done.stderr
     if quota.why_unavailable(run.record.provider, 2, 0.25):
-        assert "left out" in run.answer.next[-1].answer
+        assert "left out" in run.answer.heading
     else:
         assert (len(rows), len(rows[-1].rounds)) == (3, 10)
-        assert f"{1 + rows[-1].change:.1f} times" in run.answer.adds or rows[-1].shows == "nothing"
+        assert f"{1 + rows[-1].change:.1f} times" in run.answer.adds or rows[-1].low <= 0.15
+        assert labkit.compare.arms(run).iloc[-1]["relative"] == pytest.approx(rows[-1].change)
         assert [arm.connections for arm in run.record.interleaved[-1].arms.values()] == [4, 8]
 
 

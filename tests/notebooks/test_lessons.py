@@ -66,7 +66,7 @@ def test_in_a_batch_edited_lines_count_and_papermill_wins(jupyter: Jupyter) -> N
 def test_for_a_person_every_line_counts_until_it_is_deleted(jupyter: Jupyter) -> None:
     lesson = taken(jupyter, cell() + "users = 5000")
     assert lesson.live
-    assert (lesson.p.users, lesson.p.vus, lesson.p.duration_s) == (5000, 200, 6)
+    assert (lesson.p.users, lesson.p.vus, lesson.p.duration_s) == (5000, 200, 8)
     assert taken(jupyter, cell()).p.users == 20_000
     p = taken(jupyter, cell().replace("True", "False")).p
     assert (p.users, p.vus, p.duration_s) == (1_000_000, 200, 18)

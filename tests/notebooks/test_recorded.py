@@ -97,7 +97,9 @@ def test_the_page_begins_with_the_answer_then_shows_the_arms_over_time(page: str
     assert found.find(class_="says").text.split() == answer.heading.split()
     assert len(found.select(".lk-answer")) == 1
     at_once = [figure for figure in found.select("figure.panels") if not figure.find_parent("details")]
-    assert [figure.figcaption.text.split(",")[0] for figure in at_once] == ["Throughput", "Latency"]
+    titles = [figure.figcaption.text.split(",")[0] for figure in at_once]
+    assert titles[:3] == ["Throughput", "Latency", "CPU"]
+    assert titles[-1] == "Load average"
     for figure in at_once:
         assert [plot["data-name"] for plot in figure.select(".plot")] == ["primary alone", "replicas"]
     assert len(found.select("form.choice")) == 1

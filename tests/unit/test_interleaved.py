@@ -7,7 +7,7 @@ from fix_runs import sample_of
 
 import labkit
 from labkit.analysis import frames
-from labkit.analysis.answers import changes
+from labkit.analysis.answers import changes, text
 from labkit.analysis.charts.over_time import overview
 from labkit.analysis.words import Words
 from labkit.experiments import quick
@@ -59,6 +59,9 @@ def test_the_heading_follows_the_turns_whatever_the_rounds_show(make_run, factor
     run = with_turns(make_run(rounds=4, workloads=("get-user",), rates={("get-user", REPLICAS): 2000.0}), factor)
     assert f"throughput {verb}" in run.answer.heading
     assert run.answer.rows[0].change == pytest.approx(factor - 1, abs=0.01)
+    table = labkit.compare.arms(run, ["requests_per_s"]).iloc[0]
+    assert table["low"] < table["difference"] < table["high"]
+    assert "drift" in text.text(run.answer)
 
 
 @pytest.mark.parametrize("sqlstates", [{"57P01": 100}, {WRONG_ANSWER: 1}])

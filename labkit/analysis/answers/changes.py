@@ -86,6 +86,11 @@ def of_arms(run: Run, arm: str, against: str, metric: str) -> list[Row]:
     return rows
 
 
+def rate_beside_ratio(row: Row) -> str:
+    """Label a ratio with its rate; not if the ratio is from turns, which the rate of continuous load may contradict."""
+    return "" if row.interleaved else f"{digits.figure(row.value)}/s"
+
+
 def worth_drawing(rows: Sequence[Row]) -> Sequence[Row]:
     """Leave out the rows without a confidence interval where interleaved turns gave others one."""
     return [row for row in rows if row.low is not None] if any(row.interleaved for row in rows) else rows

@@ -48,8 +48,8 @@ def with_code(sentence: str) -> Markup:
 
 
 def unbroken(sentence: str) -> str:
-    """A number stays on one line with its unit."""
-    return re.sub(r"(?<=\d) (?=%|(m?s|cores?)\b)", "\N{NO-BREAK SPACE}", sentence)
+    """A number stays on one line with its unit, and an interval stays whole."""
+    return re.sub(r"(?<=\d) (?=%|…|(m?s|cores?)\b)|(?<=[±…]) (?=[−+\d])", "\N{NO-BREAK SPACE}", sentence)
 
 
 def _card(asked: Next, anchor: Callable[[str], str]) -> Markup:

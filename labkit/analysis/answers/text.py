@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Callable, Iterator, Sequence
 
 from labkit.analysis.answers import digits
+from labkit.analysis.answers.drift import drift_note
 from labkit.analysis.answers.lines import WIDTH, cut, wrapped
 from labkit.analysis.words import Sentences, not_valid
 from labkit.run.schema.answer import Answer, Next, Row
@@ -42,7 +43,9 @@ def text(answer: Answer, width: int = WIDTH, most: int = 15, bold: Style = str) 
     doubt = wrapped(f"! {answer.doubt}.", width, "  ") if answer.doubt else []
     rows = table(answer.rows, answer.sides, width)
     more = [line for each in answer.next[:1] for line in wrapped(f"{each.question} {each.answer}", width)]
-    for parts in ([head, rows, doubt + more], [head, rows, doubt], [head + rows, doubt], [head + rows + doubt]):
+    noted = rows + [line for note in drift_note(answer.rows) for line in wrapped(note, width)]
+    roomy = [head, noted, doubt + more], [head, noted, doubt], [head + noted, doubt], [head + noted + doubt]
+    for parts in (*roomy, [head + rows + doubt]):
         if (whole := _paragraphs(parts)).count("\n") < most:
             return whole
     heads = len(rows) - len(answer.rows)
@@ -59,7 +62,7 @@ def full(answer: Answer, width: int = WIDTH, bold: Style = str) -> str:
     head += map(bold, _heading(answer, width))
     doubts = [line for doubt in answer.doubts for line in wrapped(f"! {doubt.phrase}.", width, "  ")]
     asked = [line for each in answer.next for line in _asked(each, width)]
-    notes = [line for note in answer.notes for line in wrapped(f"- {note}", width, "  ")]
+    notes = [line for note in (*drift_note(answer.rows), *answer.notes) for line in wrapped(f"- {note}", width, "  ")]
     return _paragraphs([head, table(answer.rows, answer.sides, width, whole=True), doubts, asked, notes])
 
 

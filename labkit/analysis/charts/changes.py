@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from markupsafe import Markup
 
 from labkit.analysis.answers import digits
+from labkit.analysis.answers.drift import drift_note
 from labkit.analysis.charts.markup import Chart, at, legend, tag
 from labkit.analysis.charts.scales import Scale
 from labkit.run.schema.answer import Row
@@ -19,10 +20,6 @@ _TITLES = {
     "p50, ms": "Median latency, ms",
     "p99, ms": "Latency of the slowest 1 % (p99), ms",
 }
-RATES_AND_TURNS = (
-    "The rates are from continuous load, and include the machine's drift. The change is from interleaved turns, in "
-    "which the drift cancels out."
-)
 _CHANGE = Markup("change,<br>95 % range")
 _BETTER = {"more": "more is better →", "less": "← less is better", None: ""}
 _TONES = {"better": "blue", "worse": "red", "nothing": "grey"}
@@ -35,15 +32,6 @@ class Changes(Chart):
     rows: Sequence[Row]
     sides: tuple[str, str]
     unit: str = "round"
-
-    @property
-    def note(self) -> str:
-        """Why the change of a row may differ from the ratio of its values."""
-        differs = (
-            row.interleaved and row.before and row.value and abs(row.value / row.before - 1 - (row.change or 0)) > 0.005
-            for row in self.rows
-        )
-        return RATES_AND_TURNS if any(differs) else ""
 
     def html(self) -> Markup:
         scale, in_turns = self._scale(), any(row.interleaved for row in self.rows)
@@ -66,7 +54,7 @@ class Changes(Chart):
         keys = [("95 % range: grey if it includes “same”", "range")] * any(row.low is not None for row in self.rows)
         units = dict.fromkeys("batch of turns" if row.interleaved else self.unit for row in self.rows if row.rounds)
         keys += [(f"one {' or '.join(units)}", "round")] * bool(units)
-        return tag("figure.changes", parts, legend(keys), tag("small", self.note) if self.note else "")
+        return tag("figure.changes", parts, legend(keys), [tag("small", note) for note in drift_note(self.rows)])
 
     def _scale(self) -> Scale:
         """All ranges, and the rounds that lie near them."""

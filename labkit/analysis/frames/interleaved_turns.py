@@ -8,7 +8,8 @@ from labkit.checkers.offered import ERROR_LIMIT
 from labkit.run.schema import WRONG_ANSWER, ArmTurns
 from labkit.run.store import Run
 
-_COLUMNS = ["workload", "node_cpus", "arm", "batch", "turn_s", "measured_s", "requests_per_s"]
+_COLUMNS = {"workload": "str", "node_cpus": "float64", "arm": "str", "batch": "int64"}
+_COLUMNS |= dict.fromkeys(["turn_s", "measured_s", "requests_per_s"], "float64")
 
 
 def interleaved(run: Run) -> pd.DataFrame:
@@ -24,7 +25,7 @@ def interleaved(run: Run) -> pd.DataFrame:
         for arm, turns in result.arms.items()
         for batch, (seconds, rate) in enumerate(zip(turns.seconds, turns.rates, strict=True))
     ]
-    return pd.DataFrame(rows, columns=_COLUMNS).astype({"node_cpus": float})
+    return pd.DataFrame(rows, columns=list(_COLUMNS)).astype(_COLUMNS)
 
 
 def paired_rates(run: Run, workload: str, arm: str, against: str) -> tuple[list[float], list[float]] | None:

@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import pandas as pd
 
-from labkit.analysis import export
+from labkit.analysis import export, frames
 from labkit.analysis.charts.over_time import has_time, per_second
 from labkit.analysis.statistics import compare
 from labkit.run.schema import Summary
@@ -40,6 +40,7 @@ def of_run(run: Run, summary: Summary) -> list[Download]:
         file = io.StringIO()
         export.FORMATS[name][1](run, file)
         found.append(Download(f"{name}.csv", _ROWS[name], file.getvalue()))
+    found += _frame("turns", "one row for each batch of interleaved turns", frames.interleaved(run))
     return found + (_frame("seconds", "throughput and latency over time", per_second(run)) if has_time(run) else [])
 
 

@@ -137,6 +137,23 @@ def _difference(found: Any, typical: str, *, alone: bool) -> dict[str, str]:
     return {which: ": ".join(cell) or size}
 
 
+def turns(run: Run) -> pd.DataFrame:
+    """Describe the interleaved turns of each workload and arm. Their rates are lower than under continuous load."""
+    rows = {
+        (result.workload, arm_words(name)): {
+            "nodes": ", ".join(arm.nodes),
+            "connections": str(arm.connections),
+            "turn, ms": number(1000 * result.turn_s),
+            "measured, s": number(sum(arm.seconds)),
+            "requests/s in turns": number(sum(arm.responses) / sum(arm.seconds)),
+            "errors": number(arm.errors),
+        }
+        for result in run.record.interleaved
+        for name, arm in result.arms.items()
+    }
+    return Table(pd.DataFrame.from_dict(rows, orient="index")) if rows else Omitted(instead("turns", "none were taken"))
+
+
 def comparisons(run: Run) -> pd.DataFrame:
     """What is compared with what, and what differs between them; says so if nothing is compared."""
     found = compare.comparisons(run)

@@ -107,7 +107,8 @@ def arms(run: Run, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     round's figure is not above zero. difference: float, `other` less `baseline`; low, high: float, the limits above
     times the baseline. n: int, pairs. A round that an arm did not finish makes no pair and is left out.
 
-    If the arms also took interleaved turns, the relative change of requests_per_s is theirs, and n counts batches.
+    If the arms also took interleaved turns, the relative change of requests_per_s is theirs, `difference` is that
+    change times the baseline, and n counts batches. A workload that has only turns has only that metric.
     """
     every = _all_arms(run)
     wanted = every[every["metric"].isin(list(metrics))]
@@ -125,6 +126,12 @@ def _all_arms(run: Run) -> pd.DataFrame:
             names = {"workload": workload, "arm": pair.arm, "against": pair.against}
             rates = interleaved_turns.paired_rates(run, workload, pair.arm, pair.against)
             rows += [names | (_with_turns(row, *rates) if rates else row) for row in paired(before, after)]
+    for result, pair in itertools.product(run.record.interleaved, comparisons(run)):
+        rates = interleaved_turns.paired_rates(run, result.workload, pair.arm, pair.against)
+        if rates and result.workload not in workloads:
+            names = {"workload": result.workload, "arm": pair.arm, "against": pair.against}
+            means = {"metric": "requests_per_s", "baseline": np.mean(rates[0]), "other": np.mean(rates[1])}
+            rows.append(names | _with_turns(means, *rates))
     return pd.DataFrame(rows, columns=["workload", "arm", "against", "metric", *FIELDS])
 
 
@@ -133,7 +140,7 @@ def _with_turns(row: dict[str, Any], before: list[float], after: list[float]) ->
     if row["metric"] != "requests_per_s" or len(before) < FEWEST:
         return row
     relative, low, high = (float(limit) - 1 for limit in intervals.ratio_of_pairs(before, after))
-    absolute = {"low": row["baseline"] * low, "high": row["baseline"] * high}
+    absolute = {"difference": row["baseline"] * relative, "low": row["baseline"] * low, "high": row["baseline"] * high}
     return row | absolute | {"relative": relative, "relative_low": low, "relative_high": high, "n": len(before)}
 
 

@@ -154,7 +154,7 @@ def _panel(cases: list[_Case], most: float, *, named: bool) -> Bars:
         ratio, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
         text = "no range" if ratio is None else f"{_times(row)} ×"
         label = f"{arm_words(case.arm)} ({case.nodes})" if case.nodes > 1 else arm_words(case.arm)
-        bars.append(Bar(label, ratio, text, f"{digits.figure(row.value)}/s", low, high, _TONES[row.shows]))
+        bars.append(Bar(label, ratio, text, changes.rate_beside_ratio(row), low, high, _TONES[row.shows]))
     title = f"{first.workload}, {first.budget}" if named else capital(first.budget)
     return Bars(title, bars, hint="reads per second, with 95 % range", most=most)
 

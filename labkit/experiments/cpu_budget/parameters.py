@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping
 from typing import Annotated, ClassVar, Literal
 
@@ -13,7 +14,6 @@ from labkit.experiments.values import Several, joined, one_of
 from labkit.lab.cluster.powers import Limitable
 from labkit.lab.providers.declared import EMBEDDED
 from labkit.lab.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, Arm, some_replicas
-from labkit.lab.system import procfs
 from labkit.names import GET_USER
 
 MOST_REPLICAS = 8
@@ -44,7 +44,7 @@ class CpuBudget(ReadScaling):
 
     def fitting(self) -> Iterator[Fit]:
         yield from super().fitting()
-        if self.provider == EMBEDDED.name and "limited" in self.budgets and not procfs.lists_children():
+        if self.provider == EMBEDDED.name and "limited" in self.budgets and sys.platform != "linux":
             yield "provider", "docker", "as embedded servers can be throttled only on Linux"
 
     @property

@@ -33,8 +33,9 @@ def _times(run: Run) -> Told:
     between = f"between {digits.figure(1 + row.low, 3, math.floor)} and {digits.figure(1 + row.high, 3, math.ceil)}"
     if changes.gain([row]).shown == "nothing":
         return Told(None, f"The measurements disagree: the replicas answered anything {between} times as much.")
-    rates = f"The primary alone answered {digits.figure(row.before)} reads a second, the replicas"
-    return Told(1 + row.change, f"{rates} {digits.figure(row.value)}. The true factor is probably {between}.")
+    rates = f"The primary alone answered {digits.figure(row.before)} reads a second"
+    rates += "" if row.interleaved else f", the replicas {digits.figure(row.value)}"
+    return Told(1 + row.change, f"{rates}. The true factor is probably {between}.")
 
 
 def _waiting(run: Run) -> Told:
@@ -73,7 +74,7 @@ def _bars(row: Row, replicas: int, most: float, promise: bool) -> Bars:
     text = "no range" if times is None else f"{digits.figure(times)} ×"
     bars = [
         Bar("the primary alone", 1.0, "1 ×", f"{digits.figure(row.before)}/s", tone="blue"),
-        Bar(count(replicas, "replica"), times, text, f"{digits.figure(row.value)}/s", low, high, "red"),
+        Bar(count(replicas, "replica"), times, text, changes.rate_beside_ratio(row), low, high, "red"),
     ]
     if promise:
         bars.append(Bar("what was promised", float(replicas), f"{replicas} ×", tone="grey"))

@@ -37,6 +37,8 @@ def _times(row: Row, gain: str, none: str) -> Told:
     if changes.gain([row]).shown == "nothing":
         return Told(None, f"The measurements disagree: the replicas answered anything {between} times as much.")
     rates = f"From {digits.figure(row.before)} to {digits.figure(row.value)} reads a second"
+    if row.interleaved:
+        rates = f"The primary alone served {digits.figure(row.before)} reads a second"
     why = gain if row.shows == "better" else none
     return Told(1 + row.change, f"{rates}; the true factor is probably {between}. {why}")
 

@@ -24,7 +24,8 @@ def _share(run: Run) -> Told:
     row = changes.of_arms(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
     if row.change is None or changes.gain([row]).shown == "nothing":
         return Told(None, "The rounds disagree too much.")
-    rates = f"The primary alone answered {digits.figure(row.before)} a second, the replicas {digits.figure(row.value)}"
+    rates = f"The primary alone answered {digits.figure(row.before)} a second, the replicas"
+    rates += "" if row.interleaved else f" {digits.figure(row.value)}"
     return Told(100 * (1 + row.change), f"{rates}: {digits.change(row.change)} (range: {digits.range_of(row)} %).")
 
 

@@ -72,9 +72,8 @@ def _answer(run: Run) -> Answer:
     )
     if run.record.interleaved and (pair.against, pair.arm) == (PRIMARY_ONLY, REPLICAS) and not frames.is_open(run):
         found = _with_three_results(run, found, first)
-    if left_out := heading.quota_left_out(run):
-        asked = [*(each for each in found.next if each != _HELP), _HELP.changed(answer=left_out, command="")]
-        found = found.model_copy(update={"next": tuple(asked)})
+    if left_out := heading.quota_left_out(run):  # it takes the place of the heading's third result
+        found = found.model_copy(update={"adds": f"{found.adds} {left_out}".strip()})
     return found
 
 
@@ -89,8 +88,15 @@ def _with_three_results(run: Run, found: Answer, throughput: list[Row]) -> Answe
     says, *adds = filter(None, (*results, heading.quota(run)))
     quota_rows = list(filter(None, [heading.quota_row(run)]))
     rows = [*throughput, *quota_rows, *found.rows[len(throughput) :]]
-    notes = [*filter(None, [Changes(rows, found.sides).note]), *found.notes]
-    return found.model_copy(update={"says": says, "adds": " ".join(adds), "rows": tuple(rows), "notes": tuple(notes)})
+    changed = found.model_copy(update={"says": says, "adds": " ".join(adds), "rows": tuple(rows)})
+    if not quota_rows or quota_rows[0].change is None:
+        return changed
+    asked = [
+        each.changed(question=each.question.replace("?", " without a quota?")) if each.section else each
+        for each in found.next
+    ]
+    short = f"{found.short}; {1 + quota_rows[0].change:.1f} × with a quota"
+    return changed.model_copy(update={"next": tuple(asked), "short": short})
 
 
 def picture(run: Run) -> Chart | None:

@@ -68,7 +68,7 @@ def quota(run: Run) -> str:
     is_named = len({block.workload for block in counted(run)}) > 1
     start, name = f"With a quota of {result.node_cpus:g} CPU per node,", f"{row.label.partition(',')[0]} " * is_named
     if row.shows == "nothing" or not is_large(row):
-        return f"{start} {name}throughput {_verb(row)} ({digits.change(row.change)})."
+        return f"{start} {name}throughput {_verb(row)} ({digits.change(row.change)}, CI {digits.range_of(row)})."
     return f"{start} {replicas} served {1 + row.change:.1f} times as many {name}reads."
 
 
@@ -114,7 +114,7 @@ def _conditions(run: Run) -> str:
 def _verb(row: Row) -> str:
     if row.shows != "nothing":
         return "rose" if row.shows == "better" else "fell"
-    return _UNCHANGED if max(-(row.low or 0.0), row.high or 0.0) <= _MAX_UNCHANGED else "was inconclusive"
+    return _UNCHANGED if max(-(row.low or 0.0), row.high or 0.0) <= _MAX_UNCHANGED else "gave an inconclusive result"
 
 
 def _percent(value: float) -> str:

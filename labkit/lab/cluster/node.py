@@ -16,7 +16,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from labkit.errors import BadInput, ClusterError
 from labkit.lab.cluster import environment, logins, promotion, sql, standstill
 from labkit.lab.cluster.following import Following
-from labkit.lab.cluster.powers import Limitable, NodeControl, Repairable
+from labkit.lab.cluster.powers import MIN_CPUS, Limitable, NodeControl, Repairable
 from labkit.lab.cluster.sql import Connection, Role, WalPosition
 from labkit.lab.cluster.url import Url
 from labkit.lab.cluster.waiting import wait_until
@@ -122,11 +122,11 @@ class Node:
 
             node.limit_cpu(0.25)
 
-        The limit of an embedded server needs Linux, and ends with this Python process. Raises BadInput if `cpus` is not
-        a number, and ClusterError for an attached server, or unless `cpus` is between 0.01 and the number of cores.
+        The limit of an embedded server needs Linux, and ends with this Python process. Raises BadInput unless `cpus` is
+        a number of at least 0.01, and ClusterError for an attached server, or for more CPUs than its machine has.
         """
-        if cpus is not None and (isinstance(cpus, bool) or not isinstance(cpus, numbers.Real)):
-            raise BadInput(f"cpus: {cpus!r} is not a number of CPUs, such as 0.25; None lifts the limit")
+        if cpus is not None and (isinstance(cpus, bool) or not isinstance(cpus, numbers.Real) or not cpus >= MIN_CPUS):
+            raise BadInput(f"cpus: {cpus!r} is not a number of CPUs from {MIN_CPUS} on; None lifts the limit")
         if not isinstance(self.control, Limitable):
             raise ClusterError("labkit does not limit the CPU of an attached server", node=self.name)
         self.control.limit(cpus)
