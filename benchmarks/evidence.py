@@ -134,7 +134,7 @@ STEPS = (
     Step("turns-control", 5, module="benchmarks.interleaving", options="control"),
     Step("turns-known", 3, module="benchmarks.interleaving", options="known"),
     Step("cpu-quota", 2, module="benchmarks.interleaving", options="quota"),
-    Step("load-generators", 4, module="benchmarks.load", options="--seconds 2"),
+    Step("load-generators", 2, module="benchmarks.load", options="--rounds 5 --seconds 1"),
     Step("http-load-generators", 8, module="benchmarks.http_load", options="--rounds 5 --seconds 3"),
     Step("scripts-beside-pgbench", 3, module="benchmarks.scripts", options="--rounds 5 --seconds 1.5 --scale 10"),
     Step("playground", 2, module="benchmarks.playground", options="--screenshot docs/playground.png"),

@@ -17,7 +17,6 @@ from labkit.analysis.frames.searches import labelled
 from labkit.analysis.plots.style import Sheet, drawing
 from labkit.analysis.report.pdf import browser
 from labkit.analysis.statistics import compare
-from labkit.experiments.cpu_budget import figures as budgets
 from labkit.experiments.durability_matrix import figures as matrix
 from labkit.experiments.durability_matrix import findings as losses
 from labkit.experiments.managed_failover import figures as managers
@@ -35,7 +34,6 @@ FIGURES: dict[str, dict[str, Callable[[Run], Sheet]]] = {
             labelled(run, compare.arms(run)), labelled(run, labkit.tables.original_differences(run))
         )
     },
-    "cpu-budget": {"where_replicas_help": budgets.figure},
     "service": {"service": service.cpu},
     "durability-matrix": {"durability": lambda run: matrix.durability(losses.cells(run), losses.trials(run))},
     "read-consistency": {

@@ -40,11 +40,10 @@ def test_missed_writes_are_quoted_with_their_way_to_commit(step: str, words: str
 
 
 def test_replicas_are_said_to_help_only_where_they_brought_cpu() -> None:
-    loads = dict(list(pd.read_csv(paths.reference() / "cpu_budget_blocks.csv").groupby("workload")))
-    times, low, _ = ratio(loads["get-user, 0.25 CPU each"], REPLICAS, PRIMARY_ONLY)
-    assert low > 1
-    assert all(f"{times:.1f} times as many" in page for page in (README, RESULTS))
-    assert ratio(loads["get-user, CPU shared"], REPLICAS, PRIMARY_ONLY)[1] < 1
+    runs = pd.read_csv(paths.reference() / "make_report_runs.csv")
+    assert (runs["quota_change"] > runs["quota_half_width"]).all()
+    assert all(f"{1 + runs['quota_change'].median():.1f} times as many" in page for page in (README, RESULTS))
+    assert (runs["get_user_change"] < runs["get_user_half_width"]).all()
 
 
 def test_what_is_said_of_balancers_is_what_their_table_and_trials_hold() -> None:

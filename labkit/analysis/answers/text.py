@@ -15,6 +15,7 @@ from labkit.units import count
 _TRACKS = (21, 16, 11)  # characters of the picture of a range: the longest that fits
 _SCALE = "less │ more"
 _TYPICAL = "in a typical round"
+_FROM_TURNS = "change is from turns"
 _MOST_PROBLEMS = 3
 _SHORTEST = 12  # what is left of a cell that has to be cut
 
@@ -104,6 +105,8 @@ def table(rows: Sequence[Row], sides: tuple[str, str], width: int = WIDTH, *, wh
     # It must not take room from the figures.
     if rows and all(row.rounds and not row.interleaved for row in rows) and _widest(label) >= len(_TYPICAL):
         label[0] = _TYPICAL
+    elif any(row.interleaved for row in rows) and _widest(label) >= len(_FROM_TURNS):
+        label[0] = _FROM_TURNS
     before = [sides[0], *("" if row.before is None else digits.figure(row.before) for row in rows)]
     value = [sides[1], *(digits.figure(row.value) for row in rows)]
     change = ["change", *("" if row.change is None else digits.change(row.change) for row in rows)]
