@@ -235,13 +235,17 @@ function show(area, [from, until]) {
 }
 
 // All plots of a figure zoom together, to the same values; without a span they show everything again.
-function zoom(figure, values) {
+function zoom(inner, values) {
+  const figure = inner.closest(".overview") ?? inner; // the metrics of an overview share their time axis
   for (const area of all(".area", figure)) {
     const shares = values?.map((value) => Math.min(1, Math.max(0, axis(area.dataset.x).share(value))));
     show(area, shares && shares[1] > shares[0] ? shares : [0, 1]);
   }
   figure.querySelector(".back")?.remove();
-  if (values) figure.querySelector(".axis").before(button("back", "show all", () => zoom(figure)));
+  if (!values) return;
+  const back = button("back", "show all", () => zoom(figure));
+  if (inner === figure) figure.querySelector(".axis").before(back);
+  else inner.querySelector("figcaption").append(back);
 }
 
 for (const area of all(".area[data-x]")) {
