@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 import pandas as pd
 
-from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.per_run_cache import once_a_run, read_once
 from labkit.analysis.frames.recorded import Flags, counted, timeline, widths
 from labkit.run.schema import LoadBlock
 from labkit.run.store import Run
@@ -167,6 +167,7 @@ def not_measured(run: Run) -> pd.DataFrame:
     return pd.DataFrame([*rows, *_lost_in_short_blocks(run)], columns=["node", "metric", "reason"])
 
 
+@read_once
 def _lost_in_short_blocks(run: Run) -> list[dict[str, str]]:
     """List the metrics that were sampled, but of which an arm has no value because its blocks were too short."""
     if run.record.sampler is None or not run.has("samples") or not any(isinstance(b, LoadBlock) for b in run.blocks):
