@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import psycopg
+from psycopg.errors import Diagnostic
 from psycopg.sql import SQL, Literal
 
 from labkit.errors import ClusterError
@@ -245,37 +246,37 @@ def _provoke_conflict(run: Run, cluster: Cluster) -> None:
     primary = cluster.primary()
     replica = next(node for node in cluster.nodes if node is not primary)
     exposed = {"hot_standby_feedback": "off", "max_standby_streaming_delay": "200ms"}
-    with _changed(replica, exposed), replica.connect(autocommit=False) as reader, primary.session() as writer:
+    with _changed(replica, exposed), contextlib.closing(replica.connect()) as reader, primary.session() as writer:
         wait_until(lambda: replica.settings(list(exposed)) == exposed, DEADLINE_S, "the settings to hold", replica)
-        reader.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         reader.execute("SELECT count(*) FROM replication_lesson")
+        # Keep a statement in flight. A conflict would terminate an idle transaction's session instead, and the
+        # server's reason can be lost if the client writes to the closed socket before it reads.
+        reader.pgconn.send_query(f"SELECT pg_sleep({DEADLINE_S})".encode())
         writer.execute("DELETE FROM replication_lesson")
         begun = time.monotonic()
 
-        def refused() -> psycopg.Error | None:
-            # The replica tells the primary its oldest snapshot for a moment longer: vacuum until the rows are gone.
+        def has_ended() -> bool:
+            # The replica reports its oldest snapshot for a moment longer: vacuum until the rows are gone.
             writer.execute("VACUUM replication_lesson")
-            try:
-                reader.execute("SELECT count(*) FROM replication_lesson")
-            except psycopg.Error as error:
-                return error
-            return None
+            reader.pgconn.consume_input()
+            return not reader.pgconn.is_busy()
 
-        error = wait_until(refused, DEADLINE_S, "the read to be cancelled", replica, interval_s=0.05)
-        assert error is not None
+        wait_until(has_ended, DEADLINE_S, "the read to be cancelled", replica, interval_s=0.05)
+        error = Diagnostic(reader.pgconn.get_result())
+        if not error.message_primary:
+            raise ClusterError("replay did not cancel the long read", node=replica.name)
         run.note(
             Conflict(
                 node=replica.name,
                 after_s=time.monotonic() - begun,
                 sqlstate=error.sqlstate,
-                message=str(error).strip().splitlines()[0],
-                detail=error.diag.message_detail or "",
+                message=error.message_primary,
+                detail=error.message_detail or "",
                 hot_standby_feedback=exposed["hot_standby_feedback"],
                 max_standby_streaming_delay=exposed["max_standby_streaming_delay"],
             )
         )
-        with contextlib.suppress(psycopg.Error):  # the server has ended this session
-            reader.rollback()
 
 
 def _lose_slot(run: Run, cluster: Cluster, p: StreamingReplication) -> None:
