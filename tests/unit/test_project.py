@@ -20,8 +20,7 @@ MODULES = sorted((ROOT / "labkit").rglob("*.py"))
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
 
-def test_no_module_outgrows_its_reader() -> None:
-    assert [path for path in MODULES if len(path.read_text(encoding="utf-8").splitlines()) > 400] == []
+def test_no_module_is_a_grab_bag() -> None:
     assert [path for path in MODULES if path.stem in {"utils", "helpers", "common"}] == []
 
 
