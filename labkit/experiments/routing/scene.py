@@ -18,7 +18,6 @@ from labkit.lab.routing import Serving
 from labkit.lab.routing.watch import watching
 from labkit.lab.routing.ways import WatchedNodes, by_libpq
 from labkit.lab.temporary.making import cluster
-from labkit.lab.temporary.node import is_frozen
 
 IN_TURN, WATCHED, LIBPQ = "round-robin", names.watched("least-in-flight"), names.LIBPQ
 _HOW = {IN_TURN: "each in turn", WATCHED: "with a health check", LIBPQ: "once a connection"}
@@ -55,7 +54,7 @@ class StopAReplica(Scene):
                     self._readers.ask({name: (way, Open(_RATE, "constant")) for name, way in ways.items()})
                     yield
                 finally:
-                    if is_frozen(self._replica):
+                    if self._replica.is_frozen():
                         self._replica.resume()
                     self._readers.stop()  # they read the watch's file
 

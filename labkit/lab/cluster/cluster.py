@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import numbers
 import time
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from labkit import renamed
-from labkit.errors import ClusterError, WaitTimeout
+from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.lab.cluster import logins, missed, sql, stalls, standstill, synchronize
+from labkit.lab.cluster.announcements import announced
 from labkit.lab.cluster.node import Node, replay_is_paused, role_or_none, why_detached, why_never
+from labkit.lab.cluster.powers import Network
 from labkit.lab.cluster.sql import Connection, Role
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lsn import lsn_text
+from labkit.progress import log
 from labkit.remedies import Argument, Remedy, Verb, advice
 from labkit.replication import Level, Mode, Replication
 
@@ -39,16 +44,30 @@ class ReplicaLag:
 class Cluster(renamed.Members):
     """A primary and its replicas, from `labkit.up()`. The servers are asked for their roles each time.
 
+    Operations take a node or its name. They return when the change is in force, and raise ClusterError if it cannot be
+    made. A load test that is running records them as events.
+
     Attributes:
         name: what `labkit.up` and `labkit.down` know it by.
         provider: where its servers come from.
         nodes: all servers in order, pg1 first, whichever role they have now.
         version: that of their PostgreSQL; `binaries` says where that comes from.
+        lost_commits: how many commits the last `failover` has lost; None if they could not be counted.
     """
 
-    def __init__(self, name: str, provider: ProviderName, nodes: list[Node], *, binaries: str, version: str) -> None:
+    def __init__(
+        self,
+        name: str,
+        provider: ProviderName,
+        nodes: list[Node],
+        *,
+        binaries: str,
+        version: str,
+        network: Network | None = None,
+    ) -> None:
         self.name, self.provider, self.nodes = name, provider, nodes
-        self.binaries, self.version = binaries, version
+        self.binaries, self.version, self.network = binaries, version, network
+        self.lost_commits: int | None = 0
 
     when_stopped = renamed.member("when_stopped")
 
@@ -67,8 +86,12 @@ class Cluster(renamed.Members):
     def __repr__(self) -> str:
         return f"Cluster({self.name!r}, {self.provider!r}, {self.nodes!r})"
 
-    def node(self, name: str) -> Node:
-        """The node of that name. Raises ClusterError naming those that exist."""
+    def node(self, name: str | Node) -> Node:
+        """Return the node of that name. Raises ClusterError if there is none, BadInput for another cluster's node."""
+        if isinstance(name, Node):
+            if (name.name, name.host, name.port) not in {(node.name, node.host, node.port) for node in self.nodes}:
+                raise BadInput(f"node: {name!r} is not a node of cluster {self.name}")
+            name = name.name
         for node in self.nodes:
             if node.name == name:
                 return node
@@ -149,6 +172,8 @@ class Cluster(renamed.Members):
     ) -> dict[str, str]:
         """Have commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
 
+            cluster.synchronous("ANY", 1)
+
         Applied by reload, on every node that runs; a node that was down does not bring its old setting back when it
         rejoins. Returns once earlier commits are on k replicas too: replica -> sync_state as the primary shows it.
         Raises BadInput (k greater than the replicas that run), ClusterError, WaitTimeout if that takes too long; the
@@ -157,17 +182,14 @@ class Cluster(renamed.Members):
         Without `wait` it returns nothing and at once, and stays in force if too few replicas are there: commits hang.
         """
         wanted = Replication(mode, k, level)
-        if not wait:
-            missed.record(self, wanted, told=synchronize.tell_at_once(self.nodes, wanted))
-            return {}
-        primary = self.primary()
-        states = synchronize.apply(self.nodes, primary, wanted, deadline_s, self.cut_from(primary))
-        missed.record(self, wanted, told={primary.name, *states})
-        return states
-
-    def cut_from(self, primary: Node) -> set[str]:  # noqa: ARG002
-        """The nodes that may answer, but are known not to reach `primary`. It lists them as streaming for a while."""
-        return set()
+        with self._operation(f"synchronous {wanted}"):
+            if not wait:
+                missed.record(self, wanted, told=synchronize.tell_at_once(self.nodes, wanted))
+                return {}
+            primary = self.primary()
+            states = synchronize.apply(self.nodes, primary, wanted, deadline_s, self.cut_from(primary))
+            missed.record(self, wanted, told={primary.name, *states})
+            return states
 
     @logins.shared()
     def wait_streaming(self, deadline_s: float = 60.0) -> None:
@@ -223,11 +245,16 @@ class Cluster(renamed.Members):
 
     @logins.shared()
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
-        """Until every replica has replayed all that is committed on the primary now. Raises WaitTimeout."""
-        with self.primary().session() as connection:
+        """Wait until the replicas have replayed all that is committed now; not those that are down or partitioned.
+
+        Raises WaitTimeout; ClusterError if the primary is partitioned.
+        """
+        self.check_connected(primary := self.primary(), "no replica catches up")
+        with primary.session() as connection:
             target = sql.flush_wal(connection)
         give_up = time.monotonic() + deadline_s
-        for node in self._catching_up():
+        partitioned = self.partitioned()
+        for node in [node for node in self.replicas() if node.name not in partitioned]:
             with node.session() as connection:
 
                 def caught_up(connection: Connection = connection) -> bool:
@@ -243,9 +270,149 @@ class Cluster(renamed.Members):
                         error.reason += f": {why}"
                     raise
 
-    def _catching_up(self) -> list[Node]:
-        """The replicas that `wait_for_catchup` waits for."""
-        return self.replicas()
-
     def _check_catches_up(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:
         """Subclasses raise ClusterError if waiting is of no use. Here labkit or a manager may yet mend the node."""
+
+    # --- the network between the nodes ------------------------------------------------------------------------------
+
+    def delay(self, node: Node | str, delay_ms: float) -> None:
+        """Delay the traffic between `node` and the other nodes by `delay_ms` in each direction; 0 ends the delay.
+
+            cluster.delay("pg2", 25)  # a synchronous commit on pg2 now takes 50 ms more
+
+        Clients are not delayed. Needs embedded servers. Raises BadInput unless `delay_ms` is between 0 and an hour.
+        """
+        if isinstance(delay_ms, bool) or not isinstance(delay_ms, numbers.Real) or not 0 <= float(delay_ms) <= 3.6e6:
+            raise BadInput(f"delay_ms: {delay_ms!r} is out of range, it must be a number from 0 to 3,600,000")
+        name = self.node(node).name
+        with self._operation(f"delay {name} {delay_ms:g} ms"):
+            self._network("delayed").slow(name, float(delay_ms))
+
+    def partition(self, node: Node | str) -> None:
+        """Let nothing pass between `node` and the other nodes, until `heal`.
+
+            cluster.partition(cluster.replicas()[0])
+
+        Clients still reach an embedded server. A container leaves its network, so clients lose it too.
+        """
+        name = self.node(node).name
+        with self._operation(f"partition {name}"):
+            self._network("partitioned").cut_off(name)
+
+    def heal(self, node: Node | str | None = None) -> None:
+        """End the partition and the delay of `node`, or of all nodes. What is in flight still arrives late.
+
+        For example, `cluster.heal("pg2")`.
+        """
+        name = self._name(node)
+        with self._operation(f"heal {name}".strip()):
+            self._network("healed").mend(name)
+
+    def cut(self, node: Node | str) -> None:
+        """The same as `partition`."""
+        self.partition(node)
+
+    def mend(self, node: Node | str) -> None:
+        """The same as `heal`."""
+        self.heal(node)
+
+    def partitioned(self) -> set[str]:
+        """Return the names of the nodes that `partition` has separated from the others."""
+        return self.network.are_cut() if self.network else set()
+
+    def cut_from(self, primary: Node) -> set[str]:
+        """Return the nodes that a partition separates from `primary`, which lists them as streaming for a while."""
+        cut = self.partitioned()
+        return {node.name for node in self.nodes if node.name != primary.name and cut & {node.name, primary.name}}
+
+    def check_connected(self, node: Node, consequence: str) -> None:
+        """Raise ClusterError, ending with `consequence`, if `node` is partitioned."""
+        if node.name in self.partitioned():
+            helps = advice(f"`cluster.heal({node.name!r})` ends that")
+            raise ClusterError(f"it is cut off, so {consequence}", node=node.name, remedy=helps)
+
+    def _network(self, verb: str) -> Network:
+        if self.network is None:
+            self.check_owned(verb)
+            raise ClusterError(f"cluster {self.name} cannot be {verb}: it has no relays between its nodes")
+        return self.network
+
+    # --- which node is primary --------------------------------------------------------------------------------------
+    # The steps are imported on use: they need this class.
+
+    def failover(
+        self,
+        to: Node | str | None = None,
+        *,
+        accept_data_loss: bool = False,
+        old: Node | str | None = None,
+        fence: bool = True,
+        on_promoted: Callable[[Node], None] | None = None,
+    ) -> Node:
+        """Replace a primary that is down, frozen or cut off; returns the new one, which the other replicas follow.
+
+            cluster.primary().kill()
+            new = cluster.failover()
+
+        The replica with the most WAL is promoted, or `to`. The old primary is fenced first: it is killed, and would
+        start as a replica. A replica that is down, frozen or cut off is left behind until its `rejoin`. `old` names the
+        old primary where a replica was promoted by hand.
+
+        Commits that waited for no replica may be lost, as in production: `lost_commits` counts them. Raises Refused,
+        with nothing changed, if synchronous commits may be lost, another replica has more than `to`, or more than
+        16 MiB of WAL are missing; `accept_data_loss` promotes all the same.
+
+        Afterwards commits wait for no more replicas than follow, with a warning if that is fewer, until `rejoin`.
+
+        Without `fence` the old primary is left as it is: once it answers there are two primaries, until the `rejoin` of
+        one. `on_promoted` is called with the new primary as soon as it takes writes, before the replicas follow it.
+        """
+        from labkit.lab.failover import Policy, operations, switchover
+
+        self.check_owned("failed over")
+        successor, failed = self._name(to), self._name(old)
+        policy = Policy(accept_data_loss=accept_data_loss, priorities=switchover.only(self, successor), fences=fence)
+        with self._operation("failover"):
+            return operations.fail_over(self, successor, failed, policy, on_promoted)
+
+    def switchover(self, to: Node | str | None = None) -> Node:
+        """Make `to`, or any replica, the primary without losing a commit; returns it. The old primary follows it.
+
+            new = cluster.switchover("pg2")
+
+        Connections to the old primary end. Synchronous commits stay so throughout. Raises ClusterError, with nothing
+        changed, if a node is frozen or cut off, or if fewer replicas stream than commits wait for.
+        """
+        from labkit.lab.failover import operations
+
+        self.check_owned("switched over")
+        with self._operation("switchover"):
+            return operations.switch_over(self, self._name(to))
+
+    def rejoin(self, node: Node | str) -> str:
+        """Make `node` a replica of the primary again, whatever was done to it, and wait until it streams.
+
+            cluster.rejoin(old)
+
+        It is healed, resumed, started or rewound as needed. Commits that only it has are thrown away. Returns what was
+        done, in words, with the number of those commits.
+        """
+        from labkit.lab.failover import operations
+
+        self.check_owned("changed")
+        found = self.node(node)
+        with self._operation(f"rejoin {found.name}"):
+            return operations.rejoin(self, found)
+
+    def _name(self, node: Node | str | None) -> str:
+        return "" if node is None or node == "" else self.node(node).name
+
+    @contextlib.contextmanager
+    def _operation(self, what: str) -> Iterator[None]:
+        log.info("cluster %s: %s", self.name, what)
+        with self._in_use(), announced(self.nodes[0], what):
+            yield
+
+    def _in_use(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which operations run; subclasses set up their environment there."""
+        return contextlib.nullcontext()

@@ -5,22 +5,28 @@ from __future__ import annotations
 import contextlib
 import numbers
 import os
+import re
 import time
-from collections.abc import Iterable, Iterator, Mapping
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit.errors import BadInput, ClusterError
+from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.lab.cluster import environment, logins, promotion, sql, standstill
+from labkit.lab.cluster.announcements import announced
 from labkit.lab.cluster.following import Following
-from labkit.lab.cluster.powers import MIN_CPUS, Limitable, NodeControl, Repairable
+from labkit.lab.cluster.powers import MIN_CPUS, Killable, Limitable, NodeControl, Repairable
 from labkit.lab.cluster.sql import Connection, Role, WalPosition
 from labkit.lab.cluster.url import Url
 from labkit.lab.cluster.waiting import wait_until
 from labkit.remedies import advice
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 User = Literal["app", "admin", "replication"]
 
@@ -32,6 +38,8 @@ DATABASE = "labkit"
 SCRAM = "scram-sha-256"
 _CONNECT_S = 5
 _FOLLOWS_S = 0.1  # most replicas follow within this; asking meanwhile why they do not would take CPU from them
+_AUTO_CONF = "postgresql.auto.conf"
+_RECONNECT_S = 10.0
 _OWN_OPTIONS = ("application_name", "connect_timeout")
 
 
@@ -59,9 +67,10 @@ class Node:
         socket: str | None = None,
     ) -> None:
         self.name, self.host, self.port, self.control = name, host, port, control
-        self.peer = peer or (host, port)
-        """Host and port under which the other nodes reach this one."""
-        self._socket = {self.peer: (socket, port)} if socket else {}
+        self._peer = peer or (host, port)
+        self.relay: Callable[[], tuple[str, int] | None] | None = None
+        """Returns the address of a relay that stands in front of this node for the time being, if there is one."""
+        self._socket = {self._peer: (socket, port)} if socket else {}
         self.passfile = passfile
         """Where this node's server finds the password of the replication user; None if it must be told."""
         self._passwords = passwords
@@ -71,6 +80,15 @@ class Node:
 
     def __repr__(self) -> str:
         return f"Node({self.name!r}, {self.host!r}, {self.port})"
+
+    @property
+    def peer(self) -> tuple[str, int]:
+        """Host and port under which the other nodes reach this one."""
+        return (self.relay() if self.relay else None) or self._peer
+
+    @peer.setter
+    def peer(self, address: tuple[str, int]) -> None:
+        self._peer = address
 
     @property
     def upstream(self) -> tuple[str, int]:
@@ -96,26 +114,49 @@ class Node:
         keywords = conninfo_to_dict(self.conninfo(user))
         return Url.of({name: value for name, value in keywords.items() if name not in (*_OWN_OPTIONS, *self._options)})
 
+    def sql(self, query: str, params: Sequence[Any] | Mapping[str, Any] | None = None) -> pd.DataFrame | Any:
+        """Run SQL as the administrator, in autocommit mode; return its rows as a DataFrame, or None if it has none.
+
+            node.sql("SELECT city, count(*) FROM users WHERE first_name = %s GROUP BY city", ["Anna"])
+
+        `params` fill the placeholders `%s` or `%(name)s`, as in psycopg. Without them, `query` may hold several
+        statements, which run as one transaction. Every call is a new session; `connect()` opens one that lasts.
+        A `numeric` becomes an int or a float. Raises ClusterError with the server's message.
+        """
+        from labkit.lab.cluster.query import to_frame  # loads pandas
+
+        with self.session() as connection:
+            return to_frame(connection, query, params)
+
     def kill(self) -> None:
         """End the server as a crash does: SIGKILL to all its processes. Raises ClusterError if it does not run."""
-        self.control.kill()
+        with announced(self, f"kill {self.name}"):
+            self.control.kill()
 
     def stop(self) -> None:
         """Shut the server down cleanly; its clients are disconnected. Raises WaitTimeout."""
-        self.control.stop("fast")
+        with announced(self, f"stop {self.name}"):
+            self.control.stop("fast")
 
     def start(self, deadline_s: float = 60.0) -> None:
         """Start the server, in the role that its data has, and wait until it answers. Raises ClusterError."""
-        self.control.start()
-        self.wait_ready(deadline_s)
+        with announced(self, f"start {self.name}"):
+            self.control.start()
+            self.wait_ready(deadline_s)
 
     def freeze(self) -> None:
         """Have the server hang: connections stay open, nothing answers. Raises ClusterError if it does not run."""
-        self.control.pause()
+        with announced(self, f"freeze {self.name}"):
+            self.control.pause()
 
     def resume(self) -> None:
         """Let a frozen server go on. Raises ClusterError if it does not run."""
-        self.control.resume()
+        with announced(self, f"resume {self.name}"):
+            self.control.resume()
+
+    def is_frozen(self) -> bool:
+        """Return whether `freeze` is in force."""
+        return isinstance(self.control, Killable) and self.control.is_paused()
 
     def limit_cpu(self, cpus: float | None) -> None:
         """Limit the server to a number of CPUs, as `docker update --cpus` does; None lifts the limit.
@@ -129,7 +170,8 @@ class Node:
             raise BadInput(f"cpus: {cpus!r} is not a number of CPUs from {MIN_CPUS} on; None lifts the limit")
         if not isinstance(self.control, Limitable):
             raise ClusterError("labkit does not limit the CPU of an attached server", node=self.name)
-        self.control.limit(cpus)
+        with announced(self, f"limit {self.name} to {cpus:g} CPU" if cpus else f"lift the CPU limit of {self.name}"):
+            self.control.limit(cpus)
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
         """`conninfo` for labkit's own connections: whoever has taken the port of a dead server gets no password,
@@ -202,10 +244,46 @@ class Node:
         with self.session() as connection:
             return sql.settings(connection, names)
 
-    def configure(self, settings: Mapping[str, str | None]) -> None:
-        """ALTER SYSTEM each setting (None resets it) and reload. Raises ClusterError if one is refused."""
+    def configure(self, settings: Mapping[str, str | float | None], *, restart: bool = False) -> None:
+        """Change `settings` with ALTER SYSTEM, and reload; None resets one.
+
+            node.configure({"work_mem": "64MB"})
+            node.configure({"shared_buffers": "16MB"}, restart=True)
+
+        Without `restart`, a warning names the settings that take effect only after a restart. Raises ClusterError if
+        the server refuses a setting, or does not start with it; it then runs with the earlier settings again.
+        """
+        values = {name: None if value is None else str(value) for name, value in settings.items()}
+        # A longer value, such as a connection string, may hold a password.
+        shown = (f"{name}={value}" if re.fullmatch(r"[\w.]+", value or "") else name for name, value in values.items())
+        with announced(self, f"configure {self.name} {', '.join(shown)}"):
+            if restart:
+                self._restart_with(values)
+                return
+            with self.session() as connection:
+                sql.configure(connection, values)
+                pending = sql.pending_restart(connection, values)
+        if pending:
+            problem = f"{self.name}: a change of {', '.join(pending)} takes effect only after a restart"
+            warnings.warn(f"{problem}; pass restart=True", stacklevel=2)
+
+    def _restart_with(self, settings: Mapping[str, str | None]) -> None:
+        """Restart the server with new settings, or else with the old ones, and wait for its replicas to reconnect."""
+        assert isinstance(self.control, Repairable)
         with self.session() as connection:
+            before, replicas = self.control.read(_AUTO_CONF, 0, 2**20).decode(), sql.followers(connection, 0)
             sql.configure(connection, settings)
+        self.stop()
+        try:
+            self.start()
+        except ClusterError as error:
+            self.control.put(_AUTO_CONF, before)
+            self.start()
+            error.reason += "; it runs with its earlier settings again"
+            raise
+        finally:
+            with contextlib.suppress(ClusterError, WaitTimeout), self.session() as connection:
+                wait_until(lambda: sql.followers(connection, 0) >= replicas, _RECONNECT_S, "replicas to reconnect")
 
     def reload(self) -> None:
         """Have the server read its configuration files again."""
@@ -240,7 +318,8 @@ class Node:
             if lacks := standstill.ahead(self.control, connection):
                 helps = standstill.ends_with(lacks, "lets it be promoted")
                 raise ClusterError(standstill.why(lacks, yet=False), node=self.name, remedy=helps)
-            promotion.promote(self, connection, deadline_s)
+            with announced(self, f"promote {self.name}"):
+                promotion.promote(self, connection, deadline_s)
 
     def repoint(self, to: Node, deadline_s: float = 30.0) -> None:
         """Have this replica stream from `to`, through a slot of its own there, and wait until it does.
@@ -248,7 +327,7 @@ class Node:
         No restart: since version 13 primary_conninfo takes effect on reload. Raises ClusterError if this node is no
         replica, WaitTimeout.
         """
-        with to.session() as source, self.session() as connection:
+        with announced(self, f"repoint {self.name}"), to.session() as source, self.session() as connection:
             if sql.role(connection) == "primary":
                 helps = advice("rewind it or rebuild it as a replica first")
                 raise ClusterError("a primary cannot be repointed", remedy=helps)

@@ -91,12 +91,26 @@ class Killable(NodeControl, Protocol):
         """SIGKILL to backends that have outlived their postmaster; whether there were any."""
         ...
 
+    def is_paused(self) -> bool: ...
+
 
 @runtime_checkable
 class Isolatable(Protocol):
     def isolate(self) -> None: ...
 
     def rejoin_network(self) -> None: ...
+
+
+class Network(Protocol):
+    """The links between the nodes of a cluster, by node name. `mend` without a name heals all of them."""
+
+    def cut_off(self, node: str) -> None: ...
+
+    def slow(self, node: str, delay_ms: float) -> None: ...
+
+    def mend(self, node: str = "") -> None: ...
+
+    def are_cut(self) -> set[str]: ...
 
 
 @runtime_checkable

@@ -143,6 +143,15 @@ def needs_restart(connection: Connection, names: Iterable[str]) -> bool:
     return connection.execute(query, (list(names),)).fetchone() is not None
 
 
+def pending_restart(connection: Connection, names: Iterable[str]) -> list[str]:
+    """Return those of the settings whose value in the configuration files takes effect only after a restart."""
+    if not needs_restart(connection, names := [name.lower() for name in names]):
+        return []
+    connection.execute("SELECT FROM pg_file_settings")  # sets pending_restart now; a reload does so a moment later
+    query = "SELECT name FROM pg_settings WHERE pending_restart AND name = ANY(%s)"
+    return [name for (name,) in connection.execute(query, (names,))]
+
+
 _REPLICATION = """
 SELECT application_name, usename::text AS user, host(client_addr) AS client_addr, client_port, pid, state,
        sync_state, sync_priority,
@@ -222,6 +231,11 @@ def streaming_from(connection: Connection) -> tuple[str, int] | None:
         "SELECT sender_host, sender_port FROM pg_stat_wal_receiver WHERE status = 'streaming'"
     ).fetchone()
     return (str(row[0]), int(row[1])) if row else None
+
+
+def system_identifier(connection: Connection) -> str:
+    """Return the number that initdb gave the cluster, which a primary shares with all of its replicas."""
+    return str(_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
 
 
 def receives(connection: Connection) -> bool:

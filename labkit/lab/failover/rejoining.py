@@ -338,7 +338,8 @@ def _follow(old: Node, new: Node, control: Repairable, deadline_s: float, usable
     with old.session() as connection, new.session() as source:
         lacks = standstill.lower_than(source, connection)
     if lacks:  # where pg_rewind has nothing to take back, it copies no settings either
-        old.configure({name: str(value) for name, value in lacks.items()})
+        with old.session() as connection:
+            sql.configure(connection, {name: str(value) for name, value in lacks.items()})
         old.control.stop("fast")
         old.control.start()
         old.wait_ready(deadline_s)

@@ -31,7 +31,7 @@ class ExternalCluster(ManagedCluster):
         reason = f"cluster {self.name} belongs to others: it cannot be {verb} from here"
         raise ClusterError(reason, remedy=advice("ask its owner"))
 
-    def switchover(self, to: str = "", deadline_s: float = 60.0) -> str:  # noqa: ARG002
+    def _switch_over(self, to: str, deadline_s: float) -> str:  # noqa: ARG002
         self.check_owned("switched over")
 
     def start_agent(self, node: str) -> None:  # noqa: ARG002

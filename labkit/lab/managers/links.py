@@ -98,6 +98,11 @@ class Relays:
         """The nodes that are cut off."""
         return set(self._rules().cut)
 
+    def forget(self) -> None:
+        """Delete the files of relays that have been stopped, so that `find` no longer returns them."""
+        for name in (DOORS, RULES, OBEYED, self.agent.note.name):
+            (self.folder / name).unlink(missing_ok=True)
+
     def _address(self, kind: Kind, owner: str, number: int = 0) -> tuple[str, int]:
         found = [door.listen for door in self._doors if (door.kind, door.owner) == (kind, owner)]
         if number >= len(found):

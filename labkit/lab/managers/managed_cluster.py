@@ -10,14 +10,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 from labkit import names
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Killable, Signalled
+from labkit.lab.cluster.powers import Killable, Network, Signalled
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.managers.declared import DECLARED
 from labkit.lab.managers.fault import ManagedFault
@@ -90,7 +90,12 @@ class ManagedCluster(Cluster):
         self, cluster: Cluster, agents: Mapping[str, Agent], stores: Sequence[Agent], links: Relays | None
     ) -> None:
         super().__init__(
-            cluster.name, cluster.provider, cluster.nodes, binaries=cluster.binaries, version=cluster.version
+            cluster.name,
+            cluster.provider,
+            cluster.nodes,
+            binaries=cluster.binaries,
+            version=cluster.version,
+            network=links,
         )
         self.agents, self.stores, self.links = agents, stores, links
         if links is not None:
@@ -134,12 +139,26 @@ class ManagedCluster(Cluster):
     def _logged(self) -> Iterable[Said]:
         """All that they say about failovers, in order of time."""
 
-    @abstractmethod
-    def switchover(self, to: str = "", deadline_s: float = 60.0) -> str:
-        """Have the manager make another node primary, `to` or one that it chooses; returns which.
+    def failover(self, *_: object, **__: object) -> NoReturn:
+        """Always refused: the manager promotes a replica when the primary fails."""
+        raise self.refusal("failed over")
+
+    def switchover(self, to: Node | str | None = "", deadline_s: float = 60.0) -> str:  # type: ignore[override]
+        """Have the manager make another node primary, `to` or one that it chooses; returns that node's name.
 
         Raises ClusterError with the manager's message if it refuses, WaitTimeout.
         """
+        with self._operation("switchover"):
+            return self._switch_over(self.node(to).name if isinstance(to, Node) else to or "", deadline_s)
+
+    @abstractmethod
+    def _switch_over(self, to: str, deadline_s: float) -> str: ...
+
+    def _network(self, verb: str) -> Network:
+        if self.links is None:
+            reason = f"cluster {self.name} cannot be {verb}: its nodes and {self.title} connect without relays"
+            raise ClusterError(reason, remedy=advice("the experiment managed-failover injects network faults"))
+        return self.links
 
     def wait_whole(self, deadline_s: float = 120.0) -> None:
         """Until one node is primary, all others stream from it, and the manager says the same.
@@ -172,11 +191,17 @@ class ManagedCluster(Cluster):
         """The end of the logs that may say why it is not whole."""
         return ""
 
-    def rejoin(self, node: str, deadline_s: float = 120.0) -> None:
+    def rejoin(self, node: Node | str, deadline_s: float = 120.0) -> None:  # type: ignore[override]
         """Make a node that a failover left behind a replica again. Nothing to do where the manager does it by itself.
 
         Raises ClusterError with the manager's message if it refuses, WaitTimeout.
         """
+        name = self.node(node).name
+        with self._operation(f"rejoin {name}"):
+            self._rejoin(name, deadline_s)
+
+    def _rejoin(self, node: str, deadline_s: float) -> None:
+        """Run the manager's own command for a rejoin, if it needs one."""
 
     @abstractmethod
     def start_agent(self, node: str) -> None:
@@ -230,8 +255,15 @@ class ManagedCluster(Cluster):
             links.lossy(node.name, fault.amount / 100)
         return done
 
-    def heal(self, fault: ManagedFault, node: Node) -> None:
-        """Take the cause away: resume, mend, or start the manager's programs again. Raises ClusterError."""
+    def heal(self, fault: ManagedFault | Node | str | None = None, node: Node | str | None = None) -> None:  # type: ignore[override]
+        """Undo a fault of `inject` on `node`: resume, heal the network, or restart the manager's programs.
+
+        Without a fault this is `Cluster.heal`. Raises ClusterError.
+        """
+        if not isinstance(fault, ManagedFault):
+            super().heal(fault or node)
+            return
+        node = self.node(node or "")
         kind = fault.kind
         agent = self.agents.get(node.name) if kind.agent else None
         if kind.server == "pause":  # a host that comes back has none of its programs

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 from typing import Any
 
-import psutil
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit import frozen_time
@@ -13,8 +11,6 @@ from labkit.errors import ClusterError
 from labkit.lab.cluster.node import Node, User
 from labkit.lab.cluster.sql import Connection
 from labkit.lab.cluster.url import Url
-from labkit.lab.providers.embedded.server import server_of
-from labkit.lab.system import processes
 from labkit.remedies import advice
 
 
@@ -47,13 +43,6 @@ class TemporaryNode(Node):
     def connect(self, user: User = "admin", **kwargs: Any) -> Connection:
         """As `Node.connect`; raises ClusterError at once if the node is frozen."""
         frozen_time.exempt()
-        if is_frozen(self):
+        if self.is_frozen():
             raise ClusterError("it is frozen", node=self.name, remedy=advice("its `resume()` lets it go on"))
         return super().connect(user, **kwargs)
-
-
-def is_frozen(node: Node) -> bool:
-    with contextlib.suppress(psutil.NoSuchProcess):
-        process = processes.postmaster(server_of(node).data_directory)
-        return process is not None and process.status() == psutil.STATUS_STOPPED
-    return False

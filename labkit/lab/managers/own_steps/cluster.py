@@ -89,7 +89,7 @@ class OwnStepsCluster(ManagedCluster):
 
     # --- told -------------------------------------------------------------------------------------------------------
 
-    def switchover(self, to: str = "", deadline_s: float = 60.0) -> str:
+    def _switch_over(self, to: str, deadline_s: float) -> str:
         """Stop the primary cleanly and promote `to`, or the best of the replicas; returns which.
 
         The watcher stands aside meanwhile, and then brings the old primary back. Raises ClusterError if it would lose

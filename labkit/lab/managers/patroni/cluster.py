@@ -89,7 +89,7 @@ class PatroniCluster(ManagedCluster):
 
     # --- told -------------------------------------------------------------------------------------------------------
 
-    def switchover(self, to: str = "", deadline_s: float = 60.0) -> str:
+    def _switch_over(self, to: str, deadline_s: float) -> str:
         """Have Patroni make another node primary, `to` or one that it chooses; returns which.
 
         Raises ClusterError with Patroni's message if it refuses, WaitTimeout.

@@ -61,7 +61,7 @@ class PgAutoFailoverCluster(ManagedCluster):
     def _logged(self) -> list[Said]:
         return log.told(log_lines(self.monitor.agent.log))
 
-    def switchover(self, to: str = "", deadline_s: float = 60.0) -> str:
+    def _switch_over(self, to: str, deadline_s: float) -> str:
         """Have the monitor make another node primary, `to` or one that it chooses; returns which.
 
         Raises ClusterError with the monitor's message if it refuses, WaitTimeout.

@@ -52,7 +52,7 @@ class RepmgrCluster(ManagedCluster):
         servers = {name: log_lines(at.server.state.log) for name, at in self.programs.items()}
         return log.told(watchers, servers)
 
-    def switchover(self, to: str = "", deadline_s: float = 60.0) -> str:
+    def _switch_over(self, to: str, deadline_s: float) -> str:
         """`repmgr standby switchover` at the node that is to be primary. repmgr does not choose it: the one with the
         most WAL is taken if none is named."""
         before = self.primary()
@@ -70,16 +70,16 @@ class RepmgrCluster(ManagedCluster):
             self._rejoin_notes()
         return to
 
-    def rejoin(self, node: str, deadline_s: float = 120.0) -> None:
+    def _rejoin(self, node: str, deadline_s: float) -> None:
         """`repmgr node rejoin`, which takes back what the node alone has, or `repmgr standby clone` where that fails.
 
         Its repmgrd is started if that has ended.
         This also applies to replicas that went on with an old primary's WAL, and so cannot follow the new one.
         """
         give_up = time.monotonic() + deadline_s
-        self._rejoin(node, deadline_s)
+        self._rejoin_one(node, deadline_s)
         for other in self.diverged():
-            self._rejoin(other, max(0.0, give_up - time.monotonic()))
+            self._rejoin_one(other, max(0.0, give_up - time.monotonic()))
 
     def diverged(self) -> list[str]:
         """Replicas that have WAL which the primary never had. Raises ClusterError."""
@@ -96,7 +96,7 @@ class RepmgrCluster(ManagedCluster):
         """Start repmgrd again. It ends at once if the node's server does not run, and starts no server itself."""
         self.programs[node].watch()
 
-    def _rejoin(self, node: str, deadline_s: float) -> None:
+    def _rejoin_one(self, node: str, deadline_s: float) -> None:
         at, source = self.programs[node], self.source_for(node)
         at.server.stop("fast")
         at.server.prepare()

@@ -68,7 +68,7 @@ class AttachedNode(Node):
         """Always refused: raises ClusterError."""
         refuse(self.name, "told to read its configuration again")
 
-    def configure(self, settings: Mapping[str, str | None]) -> None:
+    def configure(self, settings: Mapping[str, str | float | None], *, restart: bool = False) -> None:  # noqa: ARG002
         """Always refused: raises ClusterError."""
         refuse(self.name, f"configured ({', '.join(settings)})")
 

@@ -132,6 +132,9 @@ class ContainerServer:
                 container.pause()
         return Signalled(asked_ns)
 
+    def is_paused(self) -> bool:
+        return self.container().status == "paused"
+
     def resume(self) -> None:
         """Undo `pause`. Raises ClusterError if the node is not running."""
         container = self._running()
@@ -144,6 +147,9 @@ class ContainerServer:
     def isolate(self) -> None:
         """Cut the node off from the other nodes and from clients; the server runs on. Raises ClusterError."""
         self._engine.disconnect(self._running(), self.network)
+
+    def is_isolated(self) -> bool:
+        return self.network not in engine.networks(self.container())
 
     def rejoin_network(self) -> None:
         """Undo `isolate`. Raises ClusterError."""

@@ -161,13 +161,13 @@ class Engine:
     def disconnect(self, container: Container, network: str) -> None:
         """Take a container off a network; no error if it is off."""
         with refusals():
-            if network in _networks(container):
+            if network in networks(container):
                 self._client.networks.get(network).disconnect(container)
 
     def connect(self, container: Container, network: str, aliases: list[str]) -> None:
         """Put a container on a network under these names; no error if it is on."""
         with refusals():
-            if network not in _networks(container):
+            if network not in networks(container):
                 self._client.networks.get(network).connect(container, aliases=aliases)
 
     def stats(self, container: Container) -> dict[str, Any]:
@@ -381,7 +381,7 @@ def _no_engine(why: str, *remedies: Remedy) -> ProviderUnavailable:
     )
 
 
-def _networks(container: Container) -> Mapping[str, Any]:
+def networks(container: Container) -> Mapping[str, Any]:
     container.reload()
     found: Mapping[str, Any] = container.attrs["NetworkSettings"]["Networks"]
     return found

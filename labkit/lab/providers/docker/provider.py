@@ -19,6 +19,7 @@ from labkit.lab.providers.declared import DOCKER
 from labkit.lab.providers.docker import compose_cli, limits, passwords
 from labkit.lab.providers.docker.container import PASSFILE, ContainerServer
 from labkit.lab.providers.docker.engine import Container, Engine
+from labkit.lab.providers.docker.network import ContainerNetwork
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.system import conf_files, local_ports, programs
 from labkit.remedies import Remedy
@@ -124,6 +125,7 @@ class ComposeProvider:
 
     def _start(self, engine: Engine, spec: ClusterSpec) -> Cluster:
         cluster = self._cluster(engine, spec.name)
+        cluster.heal()
         checks.check_one_primary(cluster, [node.name for node in cluster.nodes if _server(node).is_primary_by_data()])
         settings_before = _give_settings(cluster, spec.settings)
         try:
@@ -154,7 +156,8 @@ class ComposeProvider:
             for node, container in containers.items()
         ]
         image = next((str(container.attrs["Config"]["Image"]) for container in containers.values()), "")
-        return Cluster(name, self.name, nodes, binaries=image, version=_version(nodes))
+        network = ContainerNetwork({node.name: _server(node) for node in nodes})
+        return Cluster(name, self.name, nodes, binaries=image, version=_version(nodes), network=network)
 
     def _environment(self, name: str, ports: Mapping[str, int]) -> dict[str, str]:
         return {

@@ -7,6 +7,7 @@ process that started them, and another one finds them again.
 from __future__ import annotations
 
 import contextlib
+import functools
 import shutil
 import sys
 from collections.abc import Sequence
@@ -21,6 +22,7 @@ from labkit.lab.cluster.powers import StopMode
 from labkit.lab.providers import checks
 from labkit.lab.providers.declared import EMBEDDED
 from labkit.lab.providers.embedded import copying, cpu_quota, creation, first_start, state
+from labkit.lab.providers.embedded.network import OnDemandRelays
 from labkit.lab.providers.embedded.server import EmbeddedServer, server_of
 from labkit.lab.providers.embedded.state import ClusterState, NodeState
 from labkit.lab.providers.provisioning import ClusterSpec
@@ -211,8 +213,8 @@ class EmbeddedProvider:
                         replica = cluster.node(node.name)
                         server_of(replica).copy_from(connection, replica.following(primary))
             else:
-                host = primary.upstream[0]
-                creation.base_backup(nodes, primary.port, *login, chosen, user, host, sync=recorded.syncs)
+                host, port = primary.upstream
+                creation.base_backup(nodes, port, *login, chosen, user, host, sync=recorded.syncs)
             for node in nodes:
                 cluster.node(node.name).control.start()
         for node in nodes:
@@ -234,6 +236,7 @@ class EmbeddedProvider:
             owned_files.remove(node.folder)  # cut off while it was being added
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = chosen.folder, chosen.version
+        OnDemandRelays(recorded.servers, self._cluster(recorded, recorded.nodes).nodes).remove()
         # Before the roles are checked: an old primary needs a port to rejoin. A manager has the ports in its store.
         if not (state.folder(clusters, recorded.name) / "manager.json").exists():
             self.leave_taken_ports(recorded, spec)
@@ -339,7 +342,12 @@ class EmbeddedProvider:
             )
             for node in nodes
         ]
-        return Cluster(recorded.name, self.name, made, binaries=str(recorded.binaries), version=recorded.version)
+        network = OnDemandRelays(recorded.servers, made)
+        for each in made:
+            each.relay = functools.partial(network.address, each.name)
+        return Cluster(
+            recorded.name, self.name, made, binaries=str(recorded.binaries), version=recorded.version, network=network
+        )
 
     # --- taking away ----------------------------------------------------------------------------------------------
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import re
 import shutil
@@ -139,8 +140,12 @@ class EmbeddedServer:
         if after != before:
             files.replace(file, after)
             self._own(file)
-            if running := processes.postmaster(self.state.data):
-                processes.signal_all([running], signal.SIGHUP)
+            self.reload()
+
+    def reload(self) -> None:
+        """Send SIGHUP to the server, if it runs."""
+        if running := processes.postmaster(self.state.data):
+            processes.signal_all([running], signal.SIGHUP)
 
     def _command(self) -> list[str]:
         folder = self.state.folder
@@ -189,6 +194,12 @@ class EmbeddedServer:
     def pause(self) -> Signalled:
         """SIGSTOP to all its processes at one moment: connections stay open, nothing answers. Raises ClusterError."""
         return processes.signal_tree(self._process(), signal.SIGSTOP)[1]
+
+    def is_paused(self) -> bool:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process = processes.postmaster(self.state.data)
+            return process is not None and process.status() == psutil.STATUS_STOPPED
+        return False
 
     def resume(self) -> None:
         """SIGCONT to the whole tree. Raises ClusterError if the server is not running."""

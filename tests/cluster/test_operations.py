@@ -1,0 +1,121 @@
+"""SQL, settings and operations on a cluster from `labkit.up()`."""
+
+import time
+import warnings
+
+import pytest
+from fix_cluster import insert, rows
+
+import labkit
+from labkit.errors import BadInput, ClusterError
+from labkit.lab.cluster.waiting import wait_until
+
+
+def test_sql_returns_a_frame_of_plain_values(cluster):
+    node = cluster.primary()
+    found = node.sql("SELECT %s AS name, 0.5 AS rough, (1::int8 << 60)::numeric + 1 AS exact", ["a'b"])
+    assert found.name[0] == "a'b"
+    assert found.exact[0] == 2**60 + 1
+    assert found.rough.dtype == float
+    assert list(node.sql("SELECT 1 AS one WHERE 'a' LIKE 'b%'")) == ["one"]
+    assert node.sql("SET work_mem = '7MB'; SHOW work_mem").work_mem[0] == "7MB"
+    assert node.sql("CHECKPOINT") is None
+    with pytest.raises(ClusterError, match="read-only") as refused:
+        cluster.replicas()[0].sql("CREATE TABLE t ()")
+    assert refused.value.node == "pg2"
+
+
+def test_a_setting_that_needs_a_restart_warns_or_restarts(make_each):
+    cluster = make_each(replicas=1)
+    node = cluster.primary()
+
+    def shown():
+        return node.settings(["shared_buffers"])["shared_buffers"]
+
+    before = shown()
+    with warnings.catch_warnings(action="error"):
+        node.configure({"work_mem": "9MB", "random_page_cost": 1.5, "shared_buffers": before})
+    with pytest.warns(UserWarning, match="shared_buffers.*restart"):
+        node.configure({"shared_buffers": "16MB"})
+    assert shown() == before
+    node.configure({"shared_buffers": "16MB"}, restart=True)
+    assert shown() == "16MB"
+    assert [row["state"] for row in cluster.replication()] == ["streaming"]
+    with pytest.raises(ClusterError, match="earlier settings"):
+        node.configure({"shared_preload_libraries": "no_such_library"}, restart=True)
+    assert shown() == "16MB"
+
+
+def test_partition_failover_rejoin_and_switchover(make_each):
+    cluster = make_each()
+    old, behind, fresh = cluster.nodes
+    insert(old)
+    cluster.wait_for_catchup()
+    cluster.partition(behind)
+    insert(old)
+    cluster.wait_for_catchup()
+    assert cluster.partitioned() == {behind.name}
+    assert rows(fresh) == 2
+    old.kill()
+    assert cluster.failover(old=old, accept_data_loss=True) is fresh
+    for node in (old, behind):
+        cluster.rejoin(node)
+    if cluster.provider == "embedded":  # in Docker each rewind takes ten seconds
+        assert cluster.switchover(old) is old
+    cluster.wait_for_catchup()
+    assert [rows(node) for node in cluster.nodes] == [2, 2, 2]
+
+
+def test_up_heals_a_partition(make_each):
+    cluster = make_each(replicas=1)
+    cluster.cut("pg2")
+    insert(cluster.node("pg1"))
+    again = make_each(replicas=1)
+    again.wait_for_catchup()
+    assert rows(again.node("pg2")) == 1
+    if cluster.provider == "docker":
+        with pytest.raises(ClusterError, match="NET_ADMIN"):
+            cluster.delay("pg2", 5)
+
+
+def test_a_delay_lasts_through_a_restart_but_not_through_down_and_up(own_cluster):
+    primary, stopped, _ = own_cluster.nodes
+    own_cluster.synchronous("ANY", 2)
+    stopped.stop()
+    own_cluster.delay(stopped, 100)
+    stopped.start()
+    own_cluster.wait_streaming()
+    with primary.connect() as connection:
+        connection.execute("CREATE TABLE kept (n int)")
+        began = time.monotonic()
+        connection.execute("INSERT INTO kept VALUES (1)")
+        assert time.monotonic() - began >= 0.2
+    labkit.down("own")
+    again = labkit.up("own")
+    senders = [node.sql("SELECT sender_host, sender_port FROM pg_stat_wal_receiver") for node in again.replicas()]
+    assert [tuple(each.iloc[0]) for each in senders] == [primary.upstream] * 2
+    assert primary.peer == (primary.host, primary.port)
+    own_cluster.partition(stopped)  # the object from before still works
+    wait_until(lambda: again.partitioned() == {stopped.name}, 5, "the partition")
+
+
+@pytest.mark.parametrize("delay_ms", [-1, float("nan"), "5", None, True])
+def test_a_delay_is_a_number(cluster, delay_ms):
+    with pytest.raises(BadInput, match="delay_ms"):
+        cluster.delay("pg2", delay_ms)
+
+
+def test_attached_servers_are_not_operated_on(attached):
+    node = attached.replicas()[0]
+    for operation in (
+        lambda: attached.delay(node, 1),
+        lambda: attached.partition(node),
+        lambda: attached.rejoin(node),
+        lambda: node.configure({"work_mem": "5MB"}, restart=True),
+        attached.failover,
+        attached.switchover,
+        attached.synchronous,
+        node.kill,
+    ):
+        with pytest.raises(ClusterError, match="attached"):
+            operation()
