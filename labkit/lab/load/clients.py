@@ -34,7 +34,7 @@ looks every twentieth of a second, and logging in to replicas leaves the servers
 _WARM_AFTER = 8
 """Runs of a script on a connection: PostgreSQL plans a prepared statement anew in the first six."""
 
-_PASSES = {"read-write": ("read-write",), "prefer-standby": ("standby", "any")}
+_PASSES = {"read-write": ("read-write",), "prefer-standby": ("standby", "any"), "primary": ("primary",)}
 """What is asked of a host in each pass: libpq too looks at all hosts once more where none was a standby."""
 
 
@@ -59,21 +59,23 @@ def pools(spec: LoadSpec, protocol: Protocol, poller: Poller) -> list[NodePool]:
             [make_conninfo(target.conninfo, target_session_attrs=wanted) for target in spec.targets]
             for wanted in _PASSES[spec.clients.session]
         ]
-        hosts = AnyHost(passes, spec.clients.lifetime_s)
+        hosts = AnyHost(passes, spec.clients.lifetime_s, in_order=spec.clients.session == "primary")
     slots = protocol.slots(Target(spec.clients.name, "", spec.clients.connections), hosts)
     return [ClientPool(spec.clients, slots, poller)]
 
 
 class AnyHost(Hosts):
-    """All hosts in random order, until one serves as it should.
+    """All hosts, in random order or `in_order`, until one serves as it should.
 
     `passes`: the connection strings for each pass over the hosts; the second is made if the first finds none.
     """
 
-    def __init__(self, passes: Sequence[Sequence[str]], lifetime_s: float) -> None:
-        self._passes, self._lifetime_ns = passes, int(lifetime_s * 1e9)
+    def __init__(self, passes: Sequence[Sequence[str]], lifetime_s: float, *, in_order: bool = False) -> None:
+        self._passes, self._lifetime_ns, self._in_order = passes, int(lifetime_s * 1e9), in_order
 
     def to_try(self) -> list[tuple[int | None, str]]:
+        if self._in_order:
+            return [host for hosts in self._passes[::-1] for host in reversed([*enumerate(hosts)])]
         return [host for hosts in self._passes[::-1] for host in random.sample([*enumerate(hosts)], len(hosts))]
 
     def until_ns(self) -> int:

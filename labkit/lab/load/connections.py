@@ -160,6 +160,8 @@ class NodePool:
         """How long its answers took lately, where a policy has to know."""
         self.problem = ""
         """Why the last attempt to connect failed."""
+        self.refuses = False
+        """Whether its requests fail at once, because it refuses connections while other nodes serve."""
         self.patience_ns = CONNECT_TIMEOUT_NS
         """How long a host may take to let a connection in."""
         self._poller = poller
@@ -168,8 +170,8 @@ class NodePool:
 
     @property
     def in_flight(self) -> int:
-        """Requests that wait for a connection, or for their answer."""
-        return len(self.waiting) + self.live - len(self.idle)
+        """Requests that wait for a connection, or for their answer. A node that `refuses` is never the least busy."""
+        return sys.maxsize if self.refuses else len(self.waiting) + self.live - len(self.idle)
 
     @property
     def connecting(self) -> Iterator[Slot]:

@@ -65,6 +65,7 @@ class LoadEngine:
         self._parameters, self._check = self._protocol.requests(rng), self._protocol.checker()
         self._timeout_ns = int(spec.timeout_s * 1e9)
         self._timers: list[int] = []  # when users who think will ask again
+        self._refusing: list[NodePool] = []
         self._unanswered = 0
         self._sqlstates: Counter[str] = Counter()
         self._problems: dict[str, str] = {}
@@ -230,6 +231,8 @@ class LoadEngine:
                 self._arrive(now)
             while self._timers and self._timers[0] <= now:
                 self._ask(heapq.heappop(self._timers), now)
+            if self._refusing:
+                self._fail_fast(now)
             if now >= tick:
                 self._housekeep(now, drain)
                 tick = now + _TICK_NS
@@ -324,9 +327,26 @@ class LoadEngine:
         """An attempt to connect has failed: where nothing else is open, those who waited for it fail with it."""
         if pool.live:
             return
-        self._problems.setdefault(records.CANNOT_CONNECT, f"{pool.name}: {pool.problem}")
+        if not pool.refuses:
+            self._problems.setdefault(records.CANNOT_CONNECT, f"{pool.name}: {pool.problem}")
+        if self._spec.fails_fast and self._route is None and not pool.refuses:
+            pool.refuses = True
+            self._refusing.append(pool)
         for start in [pool.waiting.popleft() for _ in range(len(pool.waiting))]:
             self._record(start, now - start, now, pool.index, records.CANNOT_CONNECT)
+
+    def _fail_fast(self, now: int) -> None:
+        """Fail the requests for nodes that refuse connections, so that users do not all end up waiting for those.
+
+        The live nodes pace the users, so the failures cannot spin. Without a live node, reconnect attempts pace them.
+        """
+        others_serve = any(pool.live for pool in self._pools)
+        for pool in list(self._refusing):
+            if others_serve and not pool.live:
+                self._turn_away(pool, now)
+            else:
+                pool.refuses = False
+                self._refusing.remove(pool)
 
     def _refused(self, slot: Slot, result: Any, now: int) -> bool:
         """Record an answer that is not plainly right; False if a closer look finds that it is right after all."""

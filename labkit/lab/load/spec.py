@@ -33,14 +33,14 @@ class Clients:
         connections: in all, whichever nodes they lead to.
         lifetime_s: a connection is closed and opened again when it is this old, as pools do; up to a tenth earlier.
         connect_timeout_s: for each host; by default the least that psycopg takes, so users' clients wait as long.
-        session: what target_session_attrs asks for.
+        session: what target_session_attrs asks for. With `primary` the hosts are tried in order, else at random.
         through: the connection string of a balancer, which finds the node in their place.
     """
 
     connections: int
     lifetime_s: float = 5.0
     connect_timeout_s: float = 2.0
-    session: Literal["read-write", "prefer-standby"] = "read-write"
+    session: Literal["read-write", "prefer-standby", "primary"] = "read-write"
     through: str = ""
     name: str = "primary"
     """The name used in the error message when none of them finds a node."""
@@ -67,6 +67,8 @@ class LoadSpec:
         policy: how the target that serves a request is picked.
         route: the file that names the targets that serve; the load follows it. Without it, all serve.
         clients: the load's connections belong to none of the targets, which have none of their own.
+        fails_fast: while other nodes serve, a request for a node that refuses connections fails at once. Otherwise it
+            waits for the next attempt to connect.
     """
 
     workload: Workload
@@ -89,6 +91,7 @@ class LoadSpec:
     checked_share: float = 0.05
     beside: Path | None = None
     ledger_transactions: int | None = None
+    fails_fast: bool = False
 
     @property
     def connections(self) -> int:
