@@ -2,12 +2,14 @@
 
     import labkit
 
-    run = labkit.run("failover", mode="ANY 1")    # drives real servers and returns the recorded run
-    assert run.passed, run.problem
-    run.requests()                                # a DataFrame; each docstring lists columns and units
+    cluster = labkit.up("mine", replicas=2)       # a primary and two replicas
+    labkit.seed(cluster, users=100_000)
+    run = labkit.load_test(cluster, "get-user", on="replicas", vus=50, duration_s=10)
+    run.plot(["throughput", "latency", "cpu"])
+    labkit.down("mine")
 
-`open_run("latest")` reads a recorded run, with no server at all, and `compare` takes two. `cluster` gives servers to
-your own tests.
+`background_load` keeps a load running while you kill or promote nodes, and `audit` looks up its rows afterwards.
+`run("failover")` runs a ready-made experiment, and `open_run("latest")` reads a recorded run without a server.
 
 Names are loaded on first use, so that a load generator's process does not import the plotting libraries.
 """
@@ -17,7 +19,8 @@ from labkit import missing as missing  # first: it says what helps where one of 
 # isort: split
 import lazy_loader
 
-from labkit import compare as compare  # a module that is also a function, as `run` is
+from labkit import audit as audit  # a module that is also a function, as `compare` and `run` are
+from labkit import compare as compare
 from labkit import frozen_time as frozen_time
 from labkit import renamed as renamed  # finds what earlier releases had
 from labkit import run as run
@@ -25,14 +28,15 @@ from labkit import run as run
 __getattr__, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
 
 _SHOWN = (
-    *("run", "open_run", "runs", "from_requests", "compare", "expect", "Run", "Answer"),
-    *("playground", "cluster", "TemporaryCluster", "up", "down", "Cluster", "Node", "command"),
+    *("up", "seed", "load_test", "background_load", "audit", "plots", "down", "cluster", "Cluster", "Node", "Run"),
+    *("run", "open_run", "runs", "from_requests", "compare", "expect", "Answer"),
+    *("playground", "TemporaryCluster", "command"),
     *("lesson", "sides_of", "exercises", "FailoverDrill", "verdicts", "collect"),
-    *("replay", "over_time", "changes_chart", "throughput_chart", "frames", "tables", "plots"),
+    *("replay", "over_time", "changes_chart", "throughput_chart", "frames", "tables"),
     *("LabkitError", "BadInput"),
 )
 
 
 def __dir__() -> list[str]:
     """The names to begin with; the others of `__all__` work as well. While time is frozen, the loaded ones."""
-    return sorted(globals().keys() & _SHOWN if frozen_time.in_force() else _SHOWN)
+    return [name for name in _SHOWN if name in globals() or not frozen_time.in_force()]

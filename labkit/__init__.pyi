@@ -43,6 +43,12 @@ from .experiments.failover.drill import FailoverDrill as FailoverDrill
 from .experiments.failover.drive import run_failover as run_failover
 from .experiments.failover.parameters import Failover as Failover
 from .experiments.imported.table import from_requests as from_requests
+from .experiments.kit.load_tests import BackgroundLoad as BackgroundLoad
+from .experiments.kit.load_tests import background_load as background_load
+from .experiments.kit.load_tests import load_test as load_test
+from .experiments.kit.row_audit import RowAudit as RowAudit
+from .experiments.kit.row_audit import audit as audit
+from .experiments.kit.seeding import seed as seed
 from .experiments.managed_failover.drive import managed_failover as managed_failover
 from .experiments.managed_failover.parameters import ManagedFailover as ManagedFailover
 from .experiments.max_throughput.drive import max_throughput as max_throughput
@@ -72,7 +78,6 @@ from .lab.cluster.node import Node as Node
 from .lab.clusters import down as down
 from .lab.clusters import up as up
 from .lab.dataset import DatasetSpec as DatasetSpec
-from .lab.dataset import seed as seed
 from .lab.failover import FailoverSteps as FailoverSteps
 from .lab.failover import Policy as Policy
 from .lab.failover import Refused as Refused

@@ -14,6 +14,9 @@ GET_USER: Final = "get-user"
 GET_USER_BY_NUMBER: Final = "get-user-by-number"
 SEARCH_USERS: Final = "search-users"
 APPEND_ROWS: Final = "append-rows"
+INSERT = "insert"
+LOAD_TEST = "load-test"
+"""Takes the place of an experiment's name in the runs of `labkit.load_test` and `labkit.background_load`."""
 REGISTERS: Final = "registers"
 
 BuiltInScript = Literal["select-only", "simple-update", "tpcb-like"]

@@ -146,6 +146,13 @@ def per_second(run: Run) -> pd.DataFrame:
     return found
 
 
+def resources(run: Run) -> pd.DataFrame:
+    """See `Run.resources`."""
+    if (found := frames.by_node(run)).empty:
+        warnings.warn(f"{run.id} has no samples of its nodes during a load", stacklevel=3)
+    return found
+
+
 def _warn_if_empty(run: Run, found: pd.DataFrame) -> None:
     """Whatever is asserted of all rows of an empty frame is true, so it must not go unnoticed."""
     if not found.empty:

@@ -18,9 +18,9 @@ from labkit.analysis.words import Sentences
 from labkit.checkers import evidence
 from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
 from labkit.experiments import collected, from_caller
-from labkit.experiments.declared import Experiment, Imports
+from labkit.experiments.declared import RUN_KINDS, Experiment, RunKind
 from labkit.experiments.parameters import FailIf
-from labkit.run.schema import IMPORTED, Scalar, Summary
+from labkit.run.schema import Scalar, Summary
 from labkit.run.schema.answer import Answer
 from labkit.run.store import Run
 
@@ -61,9 +61,9 @@ def experiment(name: str) -> Experiment:
     raise BadInput(f"unknown experiment {name!r}; {hint}")
 
 
-def kind_of(run: Run) -> Experiment | Imports:
+def kind_of(run: Run) -> Experiment | RunKind:
     """What reads a recorded run. Raises BadInput if it is of an experiment that this labkit does not have."""
-    return Imports() if run.experiment == IMPORTED else experiment(run.experiment)
+    return RUN_KINDS.get(run.experiment) or experiment(run.experiment)
 
 
 def answer(run: Run) -> Answer:
@@ -134,7 +134,7 @@ def shown(run: Run) -> dict[str, Any]:
 
 def changed(run: Run) -> dict[str, Scalar]:
     """The parameters of a run that differ from their defaults. One that labkit no longer has is left out."""
-    usual = {} if run.experiment == IMPORTED else defaults(run.experiment)
+    usual = {} if run.experiment in RUN_KINDS else defaults(run.experiment)
     given = {name: value for name, value in run.parameters.items() if name in usual and name != "run_id"}
     # labkit records no command. One in a run.json is somebody else's, and the line that repeats a run gets pasted.
     given |= {name: from_caller.NOT_RECORDED for name in from_caller.COMMANDS if given.get(name)}
@@ -147,8 +147,8 @@ def defaults(name: str) -> dict[str, Scalar]:
 
 
 def command(run: Run) -> str:
-    """The line for a shell that drives a run of the same parameters; empty if labkit did not drive it."""
-    if run.experiment == IMPORTED:
+    """The line for a shell that drives a run of the same parameters; empty if no experiment made it."""
+    if run.experiment in RUN_KINDS:
         return ""
     words = [f"-p {shlex.quote(f'{name}={value}')}" for name, value in changed(run).items()]
     return " ".join(["labkit run", run.experiment, *words, *[f"--label {shlex.quote(run.label)}"] * bool(run.label)])

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, cast
 
 from labkit import paths
 from labkit.experiments.server_parameters import OnServers
-from labkit.run.schema import Block, LoadBlock
+from labkit.names import LOAD_TEST
+from labkit.run.schema import IMPORTED, Block, LoadBlock
 
 if TYPE_CHECKING:  # with pandas, which parameters do without
     from labkit.analysis.report.findings import Answers, Findings
@@ -54,17 +55,28 @@ class Experiment:
         return paths.notebooks() / self.notebook
 
 
-class Imports:
-    """Stands in for an Experiment where labkit reads a run that it did not drive: see imported/."""
+@dataclass(frozen=True)
+class RunKind:
+    """Stands in for an Experiment for the runs that no experiment makes. `folder` has their report.ipynb."""
 
-    question = "What do these requests show?"
-    key_parameters = ("tool",)
-    notebook_path = Path(__file__).with_name("imported") / "report.ipynb"
+    folder: str
+    question: str
+    key_parameters: tuple[str, ...]
+
+    @property
+    def notebook_path(self) -> Path:
+        return Path(__file__).with_name(self.folder) / "report.ipynb"
 
     @property
     def findings(self) -> Findings:
-        return cast("Findings", importlib.import_module("labkit.experiments.imported.findings"))
+        return cast("Findings", importlib.import_module(f"labkit.experiments.{self.folder}.findings"))
 
     @property
     def answers(self) -> Answers:
-        return cast("Answers", importlib.import_module("labkit.experiments.imported.answer"))
+        return cast("Answers", importlib.import_module(f"labkit.experiments.{self.folder}.answer"))
+
+
+RUN_KINDS = {
+    IMPORTED: RunKind("imported", "What do these requests show?", ("tool",)),
+    LOAD_TEST: RunKind("kit", "How does this load perform?", ("workload", "on", "vus", "rate", "connections")),
+}

@@ -31,6 +31,7 @@ ServedWorkload = Annotated[str, one_of(*SERVED)]
 Users = Annotated[int, Field(ge=1)]
 
 SCRIPTS = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
+UNLIMITED_PACE = "up to as much as the servers answer"
 SPARE_CONNECTIONS = 10  # for the sampler, replication and a reader
 OBSERVERS = 2
 """Connections to a node beside those of sessions, at most."""
@@ -62,7 +63,7 @@ class TakesScripts(OnACluster):
     @property
     def pace(self) -> str:
         """How much is asked of the servers, in words."""
-        return "up to as much as the servers answer"
+        return UNLIMITED_PACE
 
     @property
     def tables_from(self) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -9,10 +10,10 @@ from labkit.errors import BadInput, ClusterError
 from labkit.experiments.load_parameters import OwnQueries, ReadingUsers, TakesScripts
 from labkit.experiments.room import check_connections, check_sessions, serving_arms
 from labkit.lab import clusters
-from labkit.lab.cluster import stalls
+from labkit.lab.cluster import in_use, stalls
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
-from labkit.lab.dataset import pgbench
+from labkit.lab.dataset import DatasetSpec, pgbench
 from labkit.lab.load import limits
 from labkit.lab.load.sessions import registers
 from labkit.lab.load.spec import LoadSpec
@@ -25,6 +26,7 @@ from labkit.lab.workloads.script.commands import Script, ValuesFrom
 from labkit.lab.workloads.script.mix import definitions, read_setup
 from labkit.lab.workloads.script.tables import make_tables, mark_visible
 from labkit.lab.workloads.script.workload import Scripted
+from labkit.names import INSERT
 from labkit.progress import notice, waiting
 from labkit.remedies import Remedy, advice
 from labkit.run.scripts import keep_script
@@ -67,12 +69,16 @@ def prepared(
     return None, serving if DECLARED[p.provider].owns else _careful(p, cluster, serving)
 
 
+def users_in_use(p: ReadingUsers, cluster: Cluster, data: DatasetSpec) -> contextlib.AbstractContextManager[None]:
+    """Keep other jobs from replacing the users table of attached servers."""
+    return in_use.using([] if DECLARED[p.provider].owns else [cluster.primary()], "users", data.fingerprint)
+
+
 def _careful(p: ReadingUsers, cluster: Cluster, serving: Mapping[Arm, Serving]) -> Mapping[Arm, Serving]:
-    """The same arms for a load of labkit's own on servers of others, where it only reads. Says which table it needs."""
-    primary = cluster.primary().name
-    notice(f"needs a table users of {p.users:,} rows on {primary}: it is made if it is not there, and stays")
-    timeout_ms = limits.statement_timeout_ms(cluster.nodes, p.timeout_s)
-    settings = f"-c default_transaction_read_only=on -c statement_timeout={timeout_ms}"
+    """Return the same arms for a built-in load on attached servers: with a timeout, and read-only unless it inserts."""
+    settings = f"-c statement_timeout={limits.statement_timeout_ms(cluster.nodes, p.timeout_s)}"
+    if INSERT not in p.asked:
+        settings = f"-c default_transaction_read_only=on {settings}"
     return {arm: replace(who, settings=settings) for arm, who in serving.items()}
 
 

@@ -13,7 +13,7 @@ from labkit.experiments.load_parameters import ReadingUsers, Searching
 from labkit.experiments.room import serving_arms
 from labkit.experiments.run_sampling import AlsoSampled, sampled
 from labkit.lab import dataset
-from labkit.lab.cluster import configuration, in_use
+from labkit.lab.cluster import configuration
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.load.blocks import Blocks
 from labkit.lab.load.live_view import view
@@ -24,7 +24,8 @@ from labkit.lab.routing.arms import Arm
 from labkit.lab.sampling.sampler import Sampler
 from labkit.lab.workloads import workload
 from labkit.lab.workloads.base import Workload
-from labkit.progress import Progress, waiting
+from labkit.lab.workloads.script.workload import Scripted
+from labkit.progress import Progress, notice, waiting
 from labkit.run.store import Run
 
 CATCHUP_S = 60.0
@@ -43,9 +44,13 @@ class ReadLoad(Blocks):
     """The pids of the load generators; those that are started later are added."""
     own: Workload | None = None
     """The scripts, if such are asked for."""
+    on_start: Callable[[int], None] | None = None
+    """Is called with the start of each block's measured part, in monotonic time."""
 
     def on_measuring(self, from_ns: int, to_ns: int) -> None:
         self.sampler.align(from_ns, to_ns)
+        if self.on_start:
+            self.on_start(from_ns)
 
 
 @contextlib.contextmanager
@@ -71,9 +76,11 @@ def reading(
     own, serving = own_queries.prepared(p, run, cluster, serving_arms(p, cluster))
     hit_ratio = p.hit_ratio if isinstance(p, Searching) else 0.0
     loads = {name: own or workload(name, data, hit_ratio=hit_ratio) for name in p.asked}
-    shared_on = [] if own or DECLARED[p.provider].owns else [cluster.primary()]
+    if own is None and not DECLARED[p.provider].owns:
+        primary = cluster.primary().name
+        notice(f"needs a table users of {p.users:,} rows on {primary}: it is made if it is not there, and stays")
     with (
-        in_use.using(shared_on, "users", data.fingerprint),
+        contextlib.nullcontext() if own else own_queries.users_in_use(p, cluster, data),
         made() if made else Generators(p.generators, executor) as generators,
     ):
         if own is None:
@@ -82,13 +89,33 @@ def reading(
                 cluster.wait_for_catchup(CATCHUP_S)
                 nodes = {node.name: node for who in serving.values() for node in who.nodes}
                 dataset.read_once(nodes.values(), is_own=DECLARED[p.provider].owns)
-        run.update(configured=configuration.configured(cluster))
-        pids = list(generators.pids)
-        with (
-            sampled(run, cluster, p.sample_interval_s, pids, beside) as sampler,
-            Progress(doing, seconds, "s") as bar,
-        ):
-            terms = p.warmup_s, p.timeout_s, p.seed
-            yield ReadLoad(run, generators, bar, *terms, view(run.path), serving, data, loads, sampler, pids, own)
-        run.update(comparisons=comparisons(run.experiment, run.blocks))
-        run.mark("measured")
+        bar = Progress(doing, seconds, "s")
+        with measuring(p, run, cluster, generators, bar, serving, data, loads, beside) as reads, bar:
+            yield reads
+
+
+@contextlib.contextmanager
+def measuring(
+    p: ReadingUsers,
+    run: Run,
+    cluster: Cluster,
+    generators: Generators,
+    bar: Progress,
+    serving: Mapping[Arm, Serving],
+    data: dataset.DatasetSpec,
+    loads: Mapping[str, Workload],
+    beside: AlsoSampled | None = None,
+) -> Iterator[ReadLoad]:
+    """Record the servers' settings, and sample while the with-block runs loads. The run is then `measured`."""
+    running = [cluster.node(server.name) for server in run.record.nodes if server.role]
+    run.update(configured=configuration.configured(running))
+    own = next((load for load in loads.values() if isinstance(load, Scripted)), None)
+    pids = list(generators.pids)
+    with sampled(run, cluster, p.sample_interval_s, pids, beside) as sampler:
+        if not pids:  # the generators were still starting
+            generators.wait_ready()
+            pids += generators.pids
+        terms = p.warmup_s, p.timeout_s, p.seed
+        yield ReadLoad(run, generators, bar, *terms, view(run.path), serving, data, loads, sampler, pids, own)
+    run.update(comparisons=comparisons(run.experiment, run.blocks))
+    run.mark("measured")

@@ -4,13 +4,33 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
+from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.run_sampling import note_host_cpu
 from labkit.lab.load.arrivals import Arrivals
 from labkit.lab.load.blocks import Planned, Serves
-from labkit.run.schema import LoadBlock
+from labkit.lab.routing import Serving
+from labkit.run.schema import Cell, LoadBlock
+
+Variant = Callable[[Planned[Serving]], Planned[Serving]]
+
+
+def plan_rounds(
+    reads: ReadLoad, rounds: int, when: Arrivals, duration_s: float, variants: Sequence[Variant] = (lambda same: same,)
+) -> list[Planned[Serving]]:
+    """Plan a block for each workload, round, variant and arm. Every other round runs in reverse order.
+
+    A variant changes a block, for example its number of users or its CPU quota.
+    """
+    return [
+        variant(Planned(Cell(workload=name, arm=str(arm), round=number), load, reads.serving[arm], when, duration_s))
+        for name, load in reads.loads.items()
+        for number in range(rounds)
+        for variant in in_round(number, variants)
+        for arm in in_round(number, reads.serving)
+    ]
 
 
 def measure(reads: ReadLoad, plan: Sequence[Planned[Serves]], repeats: int) -> None:

@@ -11,6 +11,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 
 from labkit.checkers.host_cpu import GENERATOR, disturbed
+from labkit.errors import ClusterError
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.sampling.probe import Probe
 from labkit.lab.sampling.sampler import Sampler
@@ -85,7 +86,9 @@ def note_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None:
 
 
 def _followers(cluster: Cluster) -> list[Follower]:
-    return [Follower(**row) for row in cluster.replication()]
+    with contextlib.suppress(ClusterError):  # a load test may run while the primary is down
+        return [Follower(**row) for row in cluster.replication()]
+    return []
 
 
 @dataclasses.dataclass(frozen=True)

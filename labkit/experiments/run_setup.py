@@ -230,7 +230,10 @@ def _note_cluster(run: Run, p: OnServers, cluster: Cluster) -> None:
         provider=p.provider,
         cluster=cluster.name,
         postgresql=Postgresql(version=cluster.version, binaries=environment.place(cluster.binaries)),
-        nodes=[Server(name=node.name, role=node.role(), settings=node.settings(_SETTINGS)) for node in cluster.nodes],
+        nodes=[
+            Server(name=name, role=role, settings=cluster.node(name).settings(_SETTINGS) if role else {})
+            for name, role in cluster.roles().items()
+        ],
     )
 
 

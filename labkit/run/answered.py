@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -80,6 +81,35 @@ class Answered:
         are NaN where none got a right answer. A read load has more columns, see `frames.per_second`.
         """
         return cast("pd.DataFrame", _experiments("asked").per_second(self))
+
+    def resources(self) -> pd.DataFrame:
+        """Return what the nodes and the host used: one row per node and row of `per_second()`, with the same `second`.
+
+            run.resources().pivot_table(index="second", columns="node", values="cpu_percent").plot()
+
+        workload, arm, node: str. second: float. role: str, `primary`, `replica` or `down`, in that second.
+        cpu_percent (of one core), memory_bytes, cached_bytes, read_bytes_per_s, written_bytes_per_s,
+        received_bytes_per_s, sent_bytes_per_s, connections, active_connections: float. lag_bytes, lag_s: float, the
+        replay lag of a replica. load1, runnable, host_cpu_percent (of all cores): float, of the host.
+
+        A value that was not measured is NaN, and `labkit.frames.not_measured(run)` has the reason. The frame is empty,
+        with a warning, for a run without samples. Raises RunUnreadable if a file is damaged.
+        """
+        return cast("pd.DataFrame", _experiments("asked").resources(self))
+
+    def plot(
+        self, metrics: str | Sequence[str] | None = None, *, ax: Any = None, axes: Any = None, **selection: str
+    ) -> Any:
+        """Plot metrics over time, a row for each, with faults marked; return the matplotlib Figure.
+
+            run.plot(["throughput", "errors"])
+
+        The arguments are those of `labkit.plots.side_by_side`, which lists the metrics. A run of several workloads or
+        arms has a column for each, unless `workload=` and `arm=` select one.
+        """
+        return importlib.import_module("labkit.analysis.plots").side_by_side(
+            self, metrics, ax=ax, axes=axes, **selection
+        )
 
     def _figures(self) -> pd.DataFrame:
         return cast("pd.DataFrame", _experiments("asked").table(self))

@@ -19,7 +19,7 @@ def test_settings_and_indexes_are_noted_without_secrets_and_without_waiting_for_
             wait_until(lambda: primary.settings(["work_mem"]) == {"work_mem": "64MB"}, 30, "the reload")
             with connection.transaction():
                 connection.execute("LOCK TABLE noted")
-                found = configured(cluster)
+                found = configured(cluster.nodes)
         finally:
             primary.configure({"work_mem": None, "archive_command": None})
             connection.execute("DROP TABLE noted")

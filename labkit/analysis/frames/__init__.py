@@ -14,6 +14,8 @@ answered rightly; the others are counted as errors.
     per_second(run)    one row per second of measured time
     ecdf(run)          the distribution of latencies
     resources(run)     what the samples say, counters as rates
+    by_node(run)       the same as a wide frame with roles, on the time axis of per_second
+    faults(run)        the faults and operations during the load, on that axis
     not_measured(run)  what the samples cannot say, and why
     disk_space(run)    what the servers occupied, first and last
     utilisation(run)   how busy servers, load generator, lab, other programs and connections were
@@ -29,10 +31,12 @@ answered rightly; the others are counted as errors.
 """
 
 from labkit import renamed
+from labkit.analysis.frames.any_blocks import faults
 from labkit.analysis.frames.by_script import scripts
 from labkit.analysis.frames.diagnosis import littles_law, piled_up, utilisation, validity, validity_problems
 from labkit.analysis.frames.host_cpu import disturbances, disturbed_blocks, host_cpu, unaccounted, uneven_speed
 from labkit.analysis.frames.interleaved_turns import interleaved
+from labkit.analysis.frames.node_seconds import by_node
 from labkit.analysis.frames.original import reference
 from labkit.analysis.frames.requests import ecdf, errors, headline, is_open, per_second, rounds
 from labkit.analysis.frames.samples import disk_space, not_measured, resources
@@ -40,11 +44,13 @@ from labkit.analysis.frames.single_blocks import blocks
 
 __all__ = [
     "blocks",
+    "by_node",
     "disk_space",
     "disturbances",
     "disturbed_blocks",
     "ecdf",
     "errors",
+    "faults",
     "headline",
     "host_cpu",
     "interleaved",

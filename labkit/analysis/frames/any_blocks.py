@@ -10,6 +10,7 @@ from labkit.analysis.frames import managed
 from labkit.analysis.frames.rows import each
 from labkit.names import APPEND_ROWS
 from labkit.run.schema import Block, ConsistencyBlock, CostBlock, LessonBlock, LoadBlock, ManagedBlock, TrialBlock
+from labkit.run.schema.events import Operation, Stall
 from labkit.run.store import Run
 
 _COLUMNS = ["block", "workload", "arm", "round", "phase", "from_ns", "to_ns", "fault_ns"]
@@ -40,6 +41,25 @@ def blocks(run: Run) -> pd.DataFrame:
         phase=found["phase"].astype(object).where(found["phase"].notna(), ""),
         begins_s=of_arm.cumsum() - seconds,
     )
+
+
+def faults(run: Run) -> pd.DataFrame:
+    """List the faults and other operations on the cluster during the measured load.
+
+    workload, arm: str. second: float, when it began, on the time axis of `per_second`. what: str, such as `kill pg1`.
+    """
+    moments = [(event.at_ns, event.what, None) for event in run.events_of(Operation)]
+    moments += [(event.from_ns, f"freeze {event.node}", None) for event in run.events_of(Stall)]
+    # Trials may run side by side, so their faults belong to one block each.
+    trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedBlock)]
+    moments_of_trials = [(trial.fault_ns, f"{trial.fault} {trial.old}", trial.block) for trial in trials]
+    rows = [
+        (block.workload, block.arm, block.begins_s + (at_ns - block.from_ns) / 1e9, what)
+        for block in each(blocks(run).reset_index())
+        for at_ns, what, number in (*moments, *moments_of_trials)
+        if number in (None, block.block) and block.from_ns <= at_ns <= block.to_ns
+    ]
+    return pd.DataFrame(rows, columns=["workload", "arm", "second", "what"]).astype({"second": float})
 
 
 def is_sweep(run: Run) -> bool:

@@ -20,6 +20,7 @@ from labkit.analysis.frames import reported
 from labkit.analysis.frames.per_run_cache import read_once
 from labkit.analysis.frames.rows import grouped
 from labkit.analysis.frames.selection import Counts, Selection
+from labkit.analysis.statistics.pieces import PIECES, SLICES, widening
 from labkit.errors import RunUnreadable
 from labkit.percentiles import between, neighbours
 from labkit.run.parts import Place, Tables
@@ -287,6 +288,27 @@ def short_rounds(run: Run) -> list[MeasuredBlock]:
     facts = short(run)
     kept = [block.block for block in facts if block.reported is None]
     return _with_requests(facts, (piece for number in kept for piece in run.tables.pieces("ops", _COLUMNS, number)))
+
+
+def in_pieces(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
+    """Cut one continuous block into pieces that stand for rounds, widened for their correlation (see pieces.py)."""
+    slices, width_s = np.full((2, PIECES * SLICES), np.nan), block.measured_s / PIECES / SLICES
+    for number, rows in block.spans(width_s, PIECES * SLICES):
+        latency_ms = rows.right("latency")
+        slices[:, number] = len(latency_ms), np.log(latency_ms + 1e-3).mean() if len(latency_ms) else np.nan
+    factor, facts = min(20.0, max(widening(figure, PIECES) for figure in slices)), block.facts
+    edges = np.linspace(facts.warm_until_ns, facts.to_ns, PIECES + 1).astype(np.int64).tolist()
+    pieces = [
+        facts.changed(
+            round=number,
+            warm_until_ns=start,
+            to_ns=end,
+            widened_by=factor,
+            interrupted=facts.interrupted and end == edges[-1],
+        )
+        for number, (start, end) in enumerate(itertools.pairwise(edges))
+    ]
+    return [_with_requests([piece], run.tables.pieces("ops", _COLUMNS, facts.block))[0] for piece in pieces]
 
 
 def _with_requests(facts: Sequence[LoadBlock], pieces: Iterable[tuple[Place, pd.DataFrame]]) -> list[MeasuredBlock]:

@@ -1,16 +1,21 @@
-"""Figures: pure functions of a frame and an Axes, and the sheets that lay them next to each other.
+"""matplotlib figures of runs.
+
+    side_by_side(runs, metrics)         metrics over time: a row for each metric, a column for each run
+
+The other figures take frames:
 
     beside(frame, panels, missing)      panels for each workload, the arms next to each other on one y axis
     headline(rounds, reference)         throughput with intervals, beside the original report's
     differences(frame, original)        relative differences with intervals
     ORIGINAL                            the panels of the original report's charts, by their names
 
-A sheet shows itself as SVG in a notebook; `sheet.savefig("x.png", dpi=200)` works as on any matplotlib figure.
-Nothing here touches pyplot or changes matplotlib's settings for others.
+These return a sheet, which shows itself as SVG in a notebook; `sheet.savefig("x.png")` works as on any figure.
+Only `side_by_side` uses pyplot, and nothing here changes matplotlib's settings for others.
 """
 
 from labkit import renamed
 from labkit.analysis.plots.grid import Panel, beside
+from labkit.analysis.plots.over_time import side_by_side
 from labkit.analysis.plots.panels import (
     ACQUIRE,
     ACTIVE,
@@ -74,6 +79,7 @@ __all__ = [
     "beside",
     "differences",
     "headline",
+    "side_by_side",
 ]
 
 renamed.names(__name__)

@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 
 from labkit.analysis.frames import any_blocks, interleaved_turns, recorded
+from labkit.analysis.frames.per_run_cache import read_once
 from labkit.analysis.frames.recorded import MeasuredBlock
 from labkit.analysis.frames.rows import grouped
 from labkit.analysis.statistics import intervals
@@ -14,6 +15,7 @@ from labkit.analysis.thresholds import ranges
 from labkit.analysis.thresholds.ranges import Ranged
 from labkit.analysis.thresholds.subjects import Subject
 from labkit.analysis.thresholds.written import Threshold
+from labkit.names import LOAD_TEST
 from labkit.run.schema import AuditedBlock, ManagedBlock
 from labkit.run.store import Run
 from labkit.units import count
@@ -21,8 +23,11 @@ from labkit.units import count
 Blocks = Sequence[MeasuredBlock]
 
 
+@read_once
 def loads(run: Run) -> dict[Subject, list[MeasuredBlock]]:
-    """The blocks of each workload and arm, of a sweep of each step."""
+    """The blocks of each workload and arm, of a sweep of each step. A load test's only block is cut into pieces."""
+    if run.experiment == LOAD_TEST and len(every := recorded.measured(run)) == 1:
+        return {Subject.of_load(every[0].facts.workload, every[0].facts.arm): recorded.in_pieces(run, every[0])}
     in_steps = any_blocks.is_sweep(run)
     return {
         Subject.of_load(workload, arm, vus): mine

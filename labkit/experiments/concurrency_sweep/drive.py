@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
+import functools
 from concurrent.futures import Executor
 
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.interventions import intervene
-from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import reading
-from labkit.experiments.rounds import measure
+from labkit.experiments.rounds import measure, plan_rounds
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.blocks import Planned
-from labkit.run.schema import Cell
 from labkit.run.store import Run
 from labkit.units import count
 
@@ -28,13 +27,8 @@ def concurrency_sweep(parameters: ConcurrencySweep, executor: Executor | None = 
     seconds = len(p.arms) * len(p.levels) * p.rounds * (p.warmup_s + p.step_s) + p.interventions_s
     doing = f"trying {count(len(p.levels), 'number')} of users, in {count(p.rounds, 'round')}"
     with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor, doing=doing) as reads:
-        plan = [
-            Planned(Cell(workload=name, arm=str(arm), round=r), load, reads.serving[arm], Closed(users), p.step_s)
-            for name, load in reads.loads.items()
-            for r in range(p.rounds)
-            for users in in_round(r, p.levels)
-            for arm in in_round(r, p.arms)
-        ]
+        levels = [functools.partial(dataclasses.replace, when=Closed(users)) for users in p.levels]
+        plan = plan_rounds(reads, p.rounds, Closed(1), p.step_s, levels)
         measure(reads, plan, p.repeat_disturbed)
         intervene(reads, plan, p)
     return run

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
-import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from labkit.experiments import quota
 from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.experiments.interventions import intervene
-from labkit.experiments.paired import in_round
+from labkit.experiments.offered_load import arrivals_of
 from labkit.experiments.quota import labelled as labelled
 from labkit.experiments.read_load import ReadLoad, reading
-from labkit.experiments.read_scaling.drive import arrivals_of
-from labkit.experiments.rounds import measure
+from labkit.experiments.rounds import measure, plan_rounds
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.experiments.turns import compare_arms
 from labkit.lab.load.blocks import Planned
 from labkit.lab.routing import Serving
-from labkit.run.schema import Cell
 from labkit.run.store import Run
 from labkit.units import count
 
@@ -37,24 +35,24 @@ def cpu_budget(parameters: CpuBudget) -> Run:
     with on_cluster(p) as (run, cluster), quota.adjustable_limits(cluster) as limit:
         limit(None)
         with reading(p, run, cluster, p.load_s, doing=f"measuring {count(p.rounds, 'round')}") as reads:
-            plan = list(_plan(reads, p, limit))
+            quotas = [p.node_cpus if budget == "limited" else None for budget in p.budgets]
+            budgets = [functools.partial(_with_budget, reads, cpus, limit) for cpus in quotas]
+            plan = plan_rounds(reads, p.rounds, arrivals_of(p), p.block_s, budgets)
             measure(reads, plan, p.repeat_disturbed)
             compare_arms(reads, plan, p)
             intervene(reads, plan, p)
     return run
 
 
-def _plan(reads: ReadLoad, p: CpuBudget, limit: Callable[[float | None], None]) -> Iterator[Planned[Serving]]:
-    for name, r in itertools.product(p.asked, range(p.rounds)):
-        for budget, arm in itertools.product(in_round(r, p.budgets), in_round(r, p.measured)):
-            cpus = p.node_cpus if budget == "limited" else None
-            per_node = quota.connections_per_node(reads.serving, cpus, p.generators) if cpus else None
-            cell = Cell(workload=labelled(name, cpus), arm=str(arm), round=r, budget=budget, node_cpus=cpus)
-            yield Planned(
-                cell.changed(node_connections=per_node),
-                reads.loads[name],
-                quota.with_connections(reads.serving[arm], per_node),
-                arrivals_of(p),
-                p.block_s,
-                functools.partial(limit, cpus),
-            )
+def _with_budget(
+    reads: ReadLoad, cpus: float | None, limit: Callable[[float | None], None], planned: Planned[Serving]
+) -> Planned[Serving]:
+    """Return the same block with `cpus` for each node, or on shared CPU."""
+    per_node = quota.connections_per_node(reads.serving, cpus, reads.generators.shards) if cpus else None
+    budget = {"budget": "limited" if cpus else "shared", "node_cpus": cpus, "node_connections": per_node}
+    return dataclasses.replace(
+        planned,
+        cell=planned.cell.changed(workload=labelled(planned.cell.workload, cpus), **budget),
+        serving=quota.with_connections(planned.serving, per_node),
+        before=functools.partial(limit, cpus),
+    )

@@ -9,15 +9,14 @@ from concurrent.futures import Executor
 from labkit.errors import ClusterError
 from labkit.experiments import explaining, quota
 from labkit.experiments.interventions import intervene
-from labkit.experiments.paired import in_round
+from labkit.experiments.offered_load import arrivals_of
 from labkit.experiments.read_load import ReadLoad, reading
 from labkit.experiments.read_scaling import enough
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.rounds import measure, measure_in_parts
+from labkit.experiments.rounds import measure, measure_in_parts, plan_rounds
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.experiments.turns import compare_arms, take_turns
 from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.load.arrivals import Arrivals, Closed, Open
 from labkit.lab.load.blocks import Planned
 from labkit.lab.providers.declared import DECLARED
 from labkit.lab.routing.arms import PRIMARY_ONLY, REPLICAS
@@ -44,12 +43,7 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
     seconds = min(p.load_s, p.time_limit_s or math.inf)
     doing = f"measuring {'at most ' * may_end_early}{count(p.rounds, 'round')}" if p.rounds > 1 else "measuring"
     with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, executor, doing=doing) as reads:
-        plan = [
-            Planned(Cell(workload=name, arm=str(arm), round=r), load, reads.serving[arm], arrivals_of(p), p.block_s)
-            for name, load in reads.loads.items()
-            for r in range(p.rounds)
-            for arm in in_round(r, p.measured)
-        ]
+        plan = plan_rounds(reads, p.rounds, arrivals_of(p), p.block_s)
         watched = cluster.nodes if isinstance(reads.own, Scripted) else []
         before = explaining.pages_so_far(watched)
         if may_end_early:
@@ -116,10 +110,3 @@ def _explain(
         explaining.note_statements(run, reads.own, primary, replica, p.timeout_s, per_s)
         crowds = owns or not (p.rate or p.think_s)  # else the load may have left their CPU idle
         explaining.note_servers(run, (primary, replica), pages, p.timeout_s, crowds=crowds)
-
-
-def arrivals_of(p: ReadScaling) -> Arrivals:
-    """Users who wait for answers, or requests at a rate."""
-    if p.rate:
-        return Open(p.rate, p.arrival, p.max_in_flight, p.stages)
-    return Closed(p.vus, p.think_s, p.stages)

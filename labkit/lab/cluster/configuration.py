@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 
 from labkit.errors import ClusterError
 from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import Node
 from labkit.progress import notice
 from labkit.run.schema import Configured, Tuned
 from labkit.wording import printable
@@ -41,10 +42,10 @@ _UNITS = (
 )
 
 
-def configured(cluster: Cluster) -> dict[str, Configured]:
+def configured(nodes: Iterable[Node]) -> dict[str, Configured]:
     """Of each server by its name. One that refuses to say is left out, with a notice: the run can do without."""
     found = {}
-    for node in cluster.nodes:
+    for node in nodes:
         try:
             with node.session() as connection:
                 found[node.name] = _asked(connection)

@@ -61,7 +61,7 @@ class DatasetSpec:
         if problems:
             raise BadInput(problems, subject="dataset")
 
-    @property
+    @functools.cached_property  # once computed, it travels to load generators with the spec
     def ids(self) -> bytes:
         """The ids of all users in order, 16 bytes each."""
         return ids(self)
@@ -71,7 +71,7 @@ class DatasetSpec:
         found: list[bytes] = np.frombuffer(self.ids, "V16")[np.asarray(numbers, np.intp)].tolist()
         return found
 
-    @property
+    @functools.cached_property
     def names(self) -> Names:
         """The names of all users."""
         return names(self)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import time
 from collections.abc import Callable, Iterable
@@ -17,6 +18,7 @@ from labkit.errors import ClusterError, Declined
 from labkit.lab.cluster import in_use, sql
 from labkit.lab.cluster.marks import check_replaceable, is_marked, mark
 from labkit.lab.dataset.rows import BLOCK_ROWS, DatasetSpec, copy_text
+from labkit.lab.workloads.append_rows import Inserts
 from labkit.progress import Progress
 from labkit.remedies import advice, setting
 from labkit.run import schema
@@ -74,6 +76,15 @@ def seed(cluster: Cluster, spec: DatasetSpec, progress: Callable[[str, float, st
                 node=primary.name,
                 remedy=advice("remove the cause and seed again, which starts from the beginning"),
             ) from error
+
+
+def find(node: Node) -> Seeding | None:
+    """Return the complete users table that a node has; None if it has none. Raises ClusterError."""
+    with node.session() as connection:
+        if found := re.match(r"users (\d+), locale (\w+), seed (\d+),", _recorded(connection) or ""):
+            spec = schema.RecordedDataset(users=int(found[1]), locale=found[2], seed=int(found[3]))
+            return Seeding(spec=spec, already_there=True, **_sizes(connection))
+    return None
 
 
 def _seeded(
@@ -165,7 +176,7 @@ def read_once(nodes: Iterable[Node], *, is_own: bool = False) -> None:
 
 
 def remove(cluster: Cluster) -> dict[str, bool]:
-    """Drop the tables that `seed` made, and only those.
+    """Drop the tables that `seed` and the workload insert have made, and only those.
 
     Each existing table -> whether labkit had made it, so that it is gone now. Raises ClusterError if a table is in
     use, or a server refuses.
@@ -179,7 +190,7 @@ def remove(cluster: Cluster) -> dict[str, bool]:
             connection.execute("SELECT pg_advisory_lock(hashtext('labkit_dataset'))")
             in_use.check_free(connection, "users")
             with connection.transaction():
-                for table in _TABLES:
+                for table in (*_TABLES, Inserts.table):
                     made = is_marked(connection, table)
                     if made is not None:
                         found[table] = made

@@ -32,10 +32,11 @@ _HEADER_BYTES = 19
 _ROW = np.dtype([("fields", ">i2"), ("key_bytes", ">i4"), ("key", ">i8"), ("xid_bytes", ">i4"), ("xid", ">i8")])
 
 
-def rows(connection: sql.Connection, table: str = AppendRows.table) -> tuple[Keys, Keys]:
-    """Keys and transaction ids of every visible row, in no order."""
-    query = SQL("COPY (SELECT key, xmin::text::bigint FROM {}) TO STDOUT (FORMAT binary)")
-    with connection.cursor() as cursor, cursor.copy(query.format(Identifier(table))) as copy:
+def rows(connection: sql.Connection, table: str = AppendRows.table, load: str = "") -> tuple[Keys, Keys]:
+    """Read the keys and transaction ids of all visible rows, or of those of one `load`, in no order."""
+    query = SQL("COPY (SELECT key, xmin::text::bigint FROM {} {}) TO STDOUT (FORMAT binary)")
+    condition = SQL("WHERE load = {}").format(load) if load else SQL("")
+    with connection.cursor() as cursor, cursor.copy(query.format(Identifier(table), condition)) as copy:
         content = b"".join(bytes(block) for block in copy)
     count = (len(content) - _HEADER_BYTES) // _ROW.itemsize
     found = np.frombuffer(content, dtype=_ROW, count=count, offset=_HEADER_BYTES)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar, runtime_checkable
 
 import numpy as np
@@ -15,13 +16,16 @@ from labkit.lab.load.live_view import LiveView
 from labkit.lab.load.shards import Generators, LoadInterrupted
 from labkit.lab.load.spec import LoadSpec, merge
 from labkit.lab.load.targets import Target, over_http
+from labkit.lab.workloads.append_rows import Inserts
 from labkit.lab.workloads.base import Workload
 from labkit.lab.workloads.script.workload import Scripted
 from labkit.progress import Progress
-from labkit.run import layout
+from labkit.run import layout, ledger
 from labkit.run.layout import Table
 from labkit.run.schema import BLOCKS, Asked, Cell, LoadBlock, LoadFigures
 from labkit.run.store import Run
+
+_KEYS_PER_BLOCK = 10**12
 
 
 class Serves(Protocol):
@@ -98,6 +102,8 @@ class Blocks:
     live: LiveView | None
     widened_by: float = field(default=1.0, kw_only=True)
     """The factor that widens ranges over rounds that may end early. Each block records it: a run may be cut off."""
+    stop_file: Path | None = field(default=None, kw_only=True)
+    """The file whose appearance ends a block early; by default a new one for each block."""
 
     def on_measuring(self, from_ns: int, to_ns: int) -> None:
         """React to the start of a block. The arguments are the boundaries of its measured part, in monotonic time."""
@@ -121,7 +127,13 @@ class Blocks:
             live_file=live.file(number) if live else None,
             checked_share=planned.checked_share,
             beside=run.tables.new(beside, number) if beside else None,
+            fails_fast=True,
         )
+        if self.stop_file is not None:
+            spec = replace(spec, stop_file=self.stop_file)
+        if isinstance(load, Inserts):
+            inserts = replace(load, first_key=number * _KEYS_PER_BLOCK)
+            spec = replace(spec, workload=inserts, ledger=layout.ledger(run.path, number))
         if isinstance(serving, Sends):
             spec = serving.sends(spec)
         files = [shard.live_file for shard in spec.split(self.generators.shards) if shard.live_file]
@@ -150,6 +162,8 @@ class Blocks:
             if live:
                 live.end(files)
         self.bar.update(behind_s + length_s)
+        if spec.ledger is not None:  # after an interrupt the ledger stays a file, which is read just as well
+            ledger.settle_file(spec.ledger, run, number)
         block = told(run, spec, cell, shards, **more)
         run.note_block(block)
         if self.live and not live:

@@ -116,6 +116,14 @@ class Generators:
         """Until the workers of this machine have started, and their `pids` are known."""
         self.pids = sorted({future.result() for future in self._starting})
 
+    def are_alive(self) -> bool:
+        """Return whether the workers can still take a load."""
+        try:
+            self._executor.submit(os.getpid)
+        except BrokenExecutor:
+            return False
+        return True
+
     def load(
         self,
         spec: LoadSpec,
@@ -234,9 +242,7 @@ class Generators:
         if self.own:
             if not self._closing:
                 self._closing = True
-                try:
-                    self._executor.submit(os.getpid)
-                except BrokenExecutor:
+                if not self.are_alive():
                     self.kill()  # where one has died, the executor ends the others by SIGTERM, and they ignore it
             self._executor.shutdown(wait=True, cancel_futures=True)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from labkit.errors import LoadError
-from labkit.lab.cluster import marks
+from labkit.lab.cluster import marks, sql
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.load import route
@@ -19,7 +19,7 @@ from labkit.lab.load.engine import run_load
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import Clients, LoadSpec, Target
 from labkit.lab.load.through import UNKNOWN_SERVER
-from labkit.lab.workloads.append_rows import AppendRows
+from labkit.lab.workloads.append_rows import AppendRows, Inserts
 from labkit.remedies import Remedy
 from labkit.run import layout, ledger
 from labkit.run.schema import LoadFigures
@@ -77,6 +77,18 @@ def prepare(cluster: Cluster, workload: AppendRows, deadline_s: float = 30.0) ->
             connection.execute(statement)
         marks.mark(connection, workload.table, "rows of a write load")
     cluster.wait_for_catchup(deadline_s)
+
+
+def ensure_table(primary: Node, workload: Inserts) -> str:
+    """Create the table of `insert` unless it exists; return the cluster's system identifier. Raises ClusterError."""
+    with primary.session() as connection, connection.transaction():
+        connection.execute("SET LOCAL synchronous_commit = local")  # the load may be meant to show that commits hang
+        marks.check_replaceable(connection, workload.table)
+        if marks.is_marked(connection, workload.table) is None:
+            for statement in workload.schema:
+                connection.execute(statement)
+            marks.mark(connection, workload.table, "rows of the workload insert")
+        return sql.system_identifier(connection)
 
 
 def begin(

@@ -27,7 +27,8 @@ SELECT count(*) AS clients,
        count(*) FILTER (WHERE state = 'active') AS active,
        count(*) FILTER (WHERE state = 'idle') AS idle,
        count(*) FILTER (WHERE state LIKE 'idle in transaction%') AS idle_in_transaction,
-       (SELECT json_agg(lags) FROM lags) AS lags
+       (SELECT json_agg(lags) FROM lags) AS lags,
+       pg_is_in_recovery() AS in_recovery
 FROM clients"""
 _TIMEOUT = """
 SELECT set_config(name, least(nullif(setting::int, 0), 2000)::text, false) FROM pg_settings
@@ -36,7 +37,7 @@ _STATES = ("active", "idle", "idle_in_transaction")
 
 
 class ServerProbe(Probe):
-    """Client connections by state, the sampler's own left out, and the lag of every replica of this node.
+    """Client connections by state, the sampler's own left out, the role, and the lag of every replica of this node.
 
     lag_bytes is the WAL the primary has written and the replica has not replayed, both as the primary sees them at
     one moment. lag_s is the primary's `replay_lag`. That is NULL once a replica has been caught up and idle for a
@@ -61,12 +62,13 @@ class ServerProbe(Probe):
         except psycopg.errors.IdleSessionTimeout:
             row = await self._ask()
         assert row is not None
-        clients, *counts, lags = row
+        clients, *counts, lags, in_recovery = row
         readings: list[Reading] = [
             (self.node, f"connections_{state}", float(count)) for state, count in zip(_STATES, counts, strict=True)
         ]
         # Starting up, in a function call of the old protocol, or with track_activities off.
         readings.append((self.node, "connections_other", float(clients - sum(counts))))
+        readings.append((self.node, "in_recovery", float(in_recovery)))
         for lag in lags or ():
             replica = self._replicas.get(lag["application_name"])
             lag_bytes, lag_s = max(0, lag["lag_bytes"]), lag["lag_s"]

@@ -54,3 +54,23 @@ class AppendRows:
             return result.command_tuples == written
 
         return right
+
+
+@dataclass(frozen=True)
+class Inserts(AppendRows):
+    """The workload `insert`. All load tests share one table, whose column `load` names the run of each row."""
+
+    table: str = "labkit_inserts"
+    load: str = ""
+    name: ClassVar[str] = names.INSERT
+
+    @property
+    def schema(self) -> list[str]:
+        return [f"CREATE TABLE {self.table} (load text NOT NULL, key bigint NOT NULL, payload text NOT NULL)"]
+
+    @property
+    def statement(self) -> str:
+        start = f"INSERT INTO {self.table} (load, key, payload)"
+        if self.rows_per_tx == 1:
+            return f"{start} VALUES ('{self.load}', $1, $2)"
+        return f"{start} SELECT '{self.load}', $1 + i, $2 FROM generate_series(0, {self.rows_per_tx - 1}) AS i"

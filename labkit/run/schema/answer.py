@@ -72,6 +72,10 @@ class Answer(Record):
     notes: tuple[str, ...] = ()  # for those who want more: sentences on what no table holds
     problems: tuple[str, ...] = ()  # why the run is not valid
 
+    def __str__(self) -> str:
+        warnings = [f"Not valid: {problem}." for problem in self.problems] + [f"! {self.doubt}."] * bool(self.doubt)
+        return "\n".join([f"{self.question}  ({self.setup})" if self.setup else self.question, self.heading, *warnings])
+
     @property
     def heading(self) -> str:
         """The answer in its one or two sentences."""

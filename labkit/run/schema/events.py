@@ -54,6 +54,26 @@ class SamplerFailed(Event):
     reason: str
 
 
+# --- load-test ----------------------------------------------------------------------------------------------------
+
+
+class Operation(Event):
+    """The user operated on the cluster during a load, for example killed a node."""
+
+    kind: str = "operation"
+    what: str  # such as `kill pg1`
+    at_ns: int  # since the run's epoch: when it began; `t_ns` is when it was complete
+
+
+class Inserting(Event):
+    """Where the workload insert writes its rows."""
+
+    kind: str = "inserting"
+    table: str
+    load: str  # the value of the column `load` in this run's rows
+    system_identifier: str  # of the cluster, from pg_control_system()
+
+
 # --- a failover, and the trial around it --------------------------------------------------------------------------
 
 

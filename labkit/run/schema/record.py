@@ -10,6 +10,7 @@ from typing import Any, Generic, TypedDict, TypeVar, cast
 
 from pydantic import ConfigDict, Field, field_validator, model_validator
 
+from labkit.names import LOAD_TEST
 from labkit.run.schema.answer import Answer
 from labkit.run.schema.base import Record, ReplicationMode, Status
 from labkit.run.schema.blocks import AttemptBlock, Block, CostBlock, LessonBlock, LoadBlock, TrialBlock
@@ -309,6 +310,7 @@ BLOCKS: dict[str, type[Block]] = {
     "managed-failover": ManagedBlock,
     # end of generated
     IMPORTED: ImportedBlock,
+    LOAD_TEST: LoadBlock,
 }
 """Experiment -> the type of its blocks. Blocks of any other have a number, and keep what else they hold."""
 

@@ -117,6 +117,11 @@ def _text(source: str, known: Collection[str]) -> tuple[str, str]:
         return source, BUILTINS[source]
     if source in examples.SCRIPTS:
         return source, examples.SCRIPTS[source]
+    if source in known:
+        raise BadInput(
+            f"{source} is no script, so it cannot be part of a mix; run it beside the scripts with "
+            "`labkit.background_load`"
+        )
     path = paths.from_here(Path(source).expanduser())
     if _is_pipe(Path(os.path.realpath(path))):  # one with a name waits for a writer; a shell's <(…) has one
         raise BadInput(_no_file(path))

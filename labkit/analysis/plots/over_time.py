@@ -1,0 +1,250 @@
+"""Metrics of runs over time, as one matplotlib figure: a row for each metric and a column for each run."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import matplotlib as mpl
+import numpy as np
+import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from labkit.analysis import frames
+from labkit.analysis.frames import single_requests
+from labkit.analysis.frames.node_seconds import OF_HOST, OF_NODES
+from labkit.analysis.frames.rows import each, matching
+from labkit.analysis.plots.style import BLACK, GREY, Sheet, drawing, node_style, wrapped
+from labkit.analysis.words import SMALL_PT, arm_words
+from labkit.errors import BadInput
+from labkit.run.finding import Given, open_run
+from labkit.run.store import Run
+from labkit.units import MIB
+
+
+@dataclass(frozen=True)
+class _Metric:
+    """`columns` of `per_second` or `resources`. Those of nodes are added up; the others are `lines` of their own."""
+
+    label: str
+    columns: tuple[str, ...]
+    divisor: float = 1.0
+    lines: tuple[str, ...] = ()
+
+
+_METRICS = {
+    "throughput": _Metric("throughput\nrequests/s", ("requests_per_s",)),
+    "errors": _Metric("errors\nrequests/s", ("errors_per_minute",), 60),
+    "latency": _Metric("latency\nms", ("p50_ms", "p90_ms", "p99_ms"), lines=("p50", "p90", "p99")),
+    "cpu": _Metric("CPU\n% of one core", ("cpu_percent",)),
+    "memory": _Metric("memory\nMiB", ("memory_bytes",), MIB),
+    "disk": _Metric("disk read + write\nMiB/s", ("read_bytes_per_s", "written_bytes_per_s"), MIB),
+    "network": _Metric("network in + out\nMiB/s", ("received_bytes_per_s", "sent_bytes_per_s"), MIB),
+    "load_average": _Metric("host load\ntasks", ("load1", "runnable"), lines=("1 min average", "runnable now")),
+    "lag": _Metric("replay lag\nKiB of WAL", ("lag_bytes",), 1024),
+    "lag_time": _Metric("replay lag\nms", ("lag_s",), 1e-3),
+    "connections": _Metric("open\nconnections", ("connections",)),
+}
+_DEFAULT = ("throughput", "latency", "cpu", "memory", "disk", "load_average")
+_DASHES = ("-", "--", ":")
+_MARKERS, _MARKERS_PER_ROW = "osD^v", 15
+_FAULT_COLOUR = "#b00020"
+_MAX_LABELLED_FAULTS = 8
+
+
+def side_by_side(
+    runs: Given | Sequence[Given] | Mapping[Any, Given],
+    metrics: str | Sequence[str] | None = None,
+    *,
+    ax: Axes | None = None,
+    axes: Any = None,
+    workload: str = "",
+    arm: str = "",
+) -> Figure:
+    """Plot runs next to each other, a row for each metric with one y axis, and return the matplotlib Figure.
+
+        labkit.plots.side_by_side({"primary only": before, "replicas": after}, ["throughput", "latency", "cpu"])
+
+    Args:
+        runs: a dict of titles and runs, a list of runs, or one run. A run's name will do. A run of several workloads
+            or arms gets a column for each.
+        metrics: throughput, errors, latency, cpu, memory, disk, network, load_average, lag, lag_time, connections. By
+            default throughput, latency, cpu, memory, disk and load_average.
+        ax: the Axes to draw into, for one metric of one run.
+        axes: the Axes to draw into, one per metric and column, row by row, as `plt.subplots` returns them.
+        workload: show only this workload.
+        arm: show only this arm.
+
+    Each node has one colour. Faults and other operations are vertical lines. A metric that was not measured is replaced
+    by the reason. Raises BadInput with all wrong arguments.
+    """
+    names = list(_DEFAULT if metrics is None else [metrics] if isinstance(metrics, str) else metrics)
+    columns = _columns(runs, workload, arm)
+    given = np.array(ax if axes is None else axes, dtype=object)
+    _check(names, columns, None if ax is None and axes is None else given)
+    with drawing():
+        grid = _new_axes(len(names), len(columns)) if ax is None and axes is None else given.reshape(len(names), -1)
+        for number, (name, row) in enumerate(zip(names, grid, strict=True)):
+            _draw_row(_METRICS[name], columns, row, is_first=number == 0)
+        for cell, column in zip(grid[0], columns, strict=True):
+            cell.set_title(wrapped(column.title, 32), fontweight="bold", parse_math=False)
+        for cell in grid[-1]:
+            cell.set_xlabel("seconds")
+    figure: Figure = grid[0, 0].figure.figure
+    if isinstance(figure, Sheet):
+        figure.alt = f"{', '.join(names)} over time: {'; '.join(column.title for column in columns)}"
+    return figure
+
+
+@dataclass(frozen=True)
+class _Column:
+    """One workload on one arm of a run."""
+
+    title: str
+    run: Run
+    requests: pd.DataFrame
+    selection: Mapping[str, Any]
+
+    @cached_property
+    def resources(self) -> pd.DataFrame:
+        return matching(frames.by_node(self.run), **self.selection)
+
+    @cached_property
+    def faults(self) -> pd.DataFrame:
+        return matching(frames.faults(self.run), **self.selection)
+
+
+def _columns(runs: Given | Sequence[Given] | Mapping[Any, Given], workload: str, arm: str) -> list[_Column]:
+    listed: Any = runs.values() if isinstance(runs, Mapping) else runs if isinstance(runs, list | tuple) else [runs]
+    opened = [open_run(run) for run in listed]
+    titles = [str(title) for title in runs] if isinstance(runs, Mapping) else [run.label for run in opened]
+    columns = []
+    for title, run in zip(titles, opened, strict=True):
+        loads = dict(list(single_requests.per_second(run).groupby(["workload", "arm"], sort=False)))
+        if not loads:
+            raise BadInput(f"runs: {run.id} has no requests over time: {single_requests.why_none(run)}")
+        chosen = [(name, on) for name, on in loads if workload in ("", name) and arm in ("", on, arm_words(str(on)))]
+        if not chosen:
+            there = "; ".join(f"workload={name!r}, arm={on!r}" for name, on in loads)
+            raise BadInput(f"runs: {run.id} has no such workload and arm; it has {there}")
+        for name, on in chosen:
+            own = f"{name}, {arm_words(str(on))}"
+            heading = own if not title else title if len(chosen) == 1 else f"{title}: {own}"
+            columns.append(_Column(heading, run, loads[name, on], {"workload": name, "arm": on}))
+    return columns
+
+
+def _check(names: Sequence[str], columns: Sequence[_Column], axes: Any) -> None:
+    problems = ["metrics: the list is empty"] * (not names) + ["runs: there is no run"] * (not columns)
+    for name in (name for name in names if name not in _METRICS):
+        near = difflib.get_close_matches(str(name).lower(), _METRICS, n=1)
+        hint = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(_METRICS)}"
+        problems.append(f"metrics: {name!r} is no metric; {hint}")
+    needed = len(names), len(columns)
+    if axes is not None and (axes.size != needed[0] * needed[1] or (axes.ndim == 2 and axes.shape != needed)):
+        problems.append(f"axes: it takes a row per metric and a column per run, as from `plt.subplots{needed}`")
+    if problems:
+        raise BadInput(problems, subject="arguments")
+
+
+class _PyplotSheet(Sheet):
+    """A figure that `plt.show()` knows. As the last value of a notebook's cell it is shown once, not twice."""
+
+    def _repr_mimebundle_(self, **options: Any) -> tuple[dict[str, str], dict[str, dict[str, str]]]:
+        if "inline" not in mpl.get_backend():
+            return super()._repr_mimebundle_(**options)
+        from matplotlib import pyplot
+
+        pyplot.close(self)
+        return {"text/plain": self.alt}, {}  # the inline backend adds the image
+
+
+def _new_axes(rows: int, columns: int) -> Any:
+    from matplotlib import pyplot  # chooses a backend, which the other figures do without
+
+    size = (2.6 + max(3.0 * columns, 5.0), 0.8 + 1.6 * rows)
+    figure = pyplot.figure(figsize=size, layout="constrained", FigureClass=_PyplotSheet)
+    return figure.subplots(rows, columns, sharex="col", sharey="row", squeeze=False)
+
+
+def _draw_row(metric: _Metric, columns: Sequence[_Column], row: Sequence[Axes], *, is_first: bool) -> None:
+    legend: dict[str, Any] = {}
+    roles: dict[str, dict[str, None]] = {}
+    top = 0.0
+    for ax, column in zip(row, columns, strict=True):
+        lines = _lines(metric, column)
+        for name, (x, y, style) in lines.items():
+            lonely = {"marker": style.get("marker", "o"), "markevery": 1} if np.isfinite(y).sum() < 3 else {}
+            (legend[name],) = ax.plot(x, y / metric.divisor, label=name, **style | lonely)
+            top = max(top, np.nanmax(y) / metric.divisor)
+        if metric.columns[0] in OF_NODES:
+            for node, role in column.resources[["node", "role"]].drop_duplicates().itertuples(index=False):
+                roles.setdefault(node, {})[role] = None
+        if not lines:
+            reason = wrapped(_why_missing(metric, column), 40 if len(columns) > 1 else 64)
+            ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_PT, transform=ax.transAxes)
+        ax.set_xlim(0, column.requests["second"].iloc[-1] + column.requests["second"].iloc[0])
+        _mark_faults(ax, column.faults, with_labels=is_first)
+    for ax in row:
+        ax.set_ylim(0, 1.1 * top or 1.0)
+    row[0].set_ylabel(metric.label)
+    if any(legend):
+        labels = [f"{name} ({' → '.join(roles[name])})" if name in roles else name for name in legend]
+        row[-1].legend(legend.values(), labels, loc="center left", bbox_to_anchor=(1, 0.5))
+
+
+def _lines(metric: _Metric, column: _Column) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
+    """Return x, y and style of each line that has values, by its name."""
+    found = {}
+    if metric.columns[0] in OF_NODES:
+        nodes = column.resources.groupby("node", sort=False)
+        for place, (node, rows) in enumerate(nodes):
+            # The nodes' markers alternate along the lines, so that nodes with equal values all stay visible.
+            step = max(1, len(rows) // _MARKERS_PER_ROW)
+            marks = {"marker": _MARKERS[place % len(_MARKERS)], "markevery": (place * step, nodes.ngroups * step)}
+            style = node_style(str(node)) | marks | {"markersize": 5, "clip_on": False}
+            found[str(node)] = rows["second"], rows[list(metric.columns)].sum(axis=1, min_count=1), style
+    else:
+        rows = column.resources.drop_duplicates("second") if metric.columns[0] in OF_HOST else column.requests
+        for name, line, dashes in zip(metric.columns, metric.lines or [""], _DASHES, strict=False):
+            found[line] = rows["second"], rows[name], {"color": BLACK, "linestyle": dashes}
+    return {name: (x.to_numpy(), y.to_numpy(float), style) for name, (x, y, style) in found.items() if y.notna().any()}
+
+
+def _why_missing(metric: _Metric, column: _Column) -> str:
+    if metric.columns[0] in column.requests:
+        return "no request succeeded" if metric.lines else "not recorded"
+    if column.resources.empty:
+        return f"not measured: this run of {column.run.experiment} has no samples of its nodes"
+    missing = frames.not_measured(column.run)
+    reasons = missing.loc[missing["metric"].isin(metric.columns), "reason"]
+    without = "no replica was streaming" if metric.columns[0].startswith("lag") else "the run has no samples of it"
+    return f"not measured: {next(iter(reasons), without)}"
+
+
+def _mark_faults(ax: Axes, faults: pd.DataFrame, *, with_labels: bool) -> None:
+    for fault in each(faults):
+        ax.axvline(fault.second, color=_FAULT_COLOUR, linewidth=1, linestyle="--", gid="fault")
+    if not with_labels or len(faults) > _MAX_LABELLED_FAULTS:
+        return
+    # Labels that would overlap are joined.
+    groups = (faults["second"].diff() > ax.get_xlim()[1] / 25).cumsum()
+    for _, near in faults.groupby(groups):
+        ax.annotate(
+            "\n".join(near["what"]),
+            (near["second"].iloc[0], 0.97),
+            (-2, 0),
+            xycoords=("data", "axes fraction"),
+            textcoords="offset points",
+            rotation=90,
+            ha="right",
+            va="top",
+            size=SMALL_PT,
+            color=_FAULT_COLOUR,
+            in_layout=False,
+            bbox={"facecolor": "white", "edgecolor": "none", "alpha": 0.8, "pad": 0.5},
+        )

@@ -1,0 +1,78 @@
+"""The answer of a load test: its throughput and latency, or how its targets differ."""
+
+from __future__ import annotations
+
+from labkit.analysis import frames
+from labkit.analysis.answers import changes, digits, doubts, loads
+from labkit.analysis.charts import Changes, Chart
+from labkit.analysis.frames.rows import each
+from labkit.analysis.statistics import compare
+from labkit.analysis.words import arm_in_prose, arm_words, capital
+from labkit.run.schema.answer import Answer, Row
+from labkit.run.store import Run
+from labkit.units import count
+
+_MAX_OPERATIONS = 3
+
+
+def answer(run: Run) -> Answer:
+    return loads.if_answered(_comparison)(run) if compare.comparisons(run) else _one_target(run)
+
+
+def picture(run: Run) -> Chart | None:
+    """Draw the changes with their confidence intervals; None for one target, whose figures are over time."""
+    found = answer(run)
+    return Changes(changes.worth_drawing(found.rows), found.sides) if found.sides[0] else None
+
+
+def _one_target(run: Run) -> Answer:
+    load = next(iter(each(frames.headline(run))))
+    rate, p99 = f"{digits.figure(load.requests_per_s)} requests/s", digits.duration(load.p99_ms)
+    says = f"{rate}, with a median latency of {digits.duration(load.p50_ms)} and a p99 of {p99}."
+    failed = f"{count(int(load.errors), 'request')} of {load.requests:,} failed." if load.errors else ""
+    operations = [f"{row.what} at {row.second:.1f} s" for row in each(frames.faults(run))]
+    more = [f"{len(operations) - _MAX_OPERATIONS} more"] * (len(operations) > _MAX_OPERATIONS)
+    during = f"During the load: {'; '.join([*operations[:_MAX_OPERATIONS], *more])}." if operations else ""
+    return Answer(
+        question=f"How does {load.workload} perform on {arm_in_prose(load.arm)}?",
+        says=says if load.requests > load.errors else "No request succeeded.",
+        adds=f"{during} {failed}".strip(),
+        short=f"{load.workload} on {arm_words(load.arm)}: {rate}, p99 {p99}",
+        setup=loads.setup(run),
+        rows=tuple(
+            Row(label=load.workload, measure=measure, value=digits.known(getattr(load, metric)))
+            for metric, (measure, _) in changes.MEASURES.items()
+        ),
+        # A fault breaks the steady state that the other warnings assume.
+        doubts=tuple(doubts.generator_busy(run) if operations else doubts.of_the_load(run)),
+    )
+
+
+def _comparison(run: Run) -> Answer:
+    pairs = compare.comparisons(run)
+    # At a rate, the throughput is what was asked for.
+    metric, noun = ("p99_ms", "p99 latency") if frames.is_open(run) else ("requests_per_s", "throughput")
+    rows, results = [], []
+    for pair in pairs:
+        for row in changes.of_arms(run, pair.arm, pair.against, metric):
+            rows.append(row.changed(label=arm_words(pair.arm)) if len(pairs) > 1 else row)
+            results.append(f"{arm_words(pair.arm)} against {arm_words(pair.against)}: {_change(row, noun)}")
+    says, *adds = [f"{capital(result)}." for result in results] or ["Nothing was compared."]
+    return Answer(
+        question=f"Do the targets differ in the {noun} of {run.parameters['workload']}?",
+        says=says,
+        adds=" ".join(adds),
+        short=results[0] if results else "nothing compared",
+        setup=loads.setup(run),
+        rows=tuple(rows[: changes.MOST_ROWS]),
+        sides=(arm_words(pairs[0].against), arm_words(pairs[0].arm) if len(pairs) == 1 else "other"),
+        doubts=(*doubts.confounded(run), *doubts.of_the_load(run)),
+        notes=tuple(loads.turns_skipped(run)),
+    )
+
+
+def _change(row: Row, noun: str) -> str:
+    if row.low is None:
+        return f"inconclusive, as there is no confidence interval for the {noun}"
+    change = f"{digits.change(row.change)} {noun} (95 % CI {digits.range_of(row)} %)"
+    return change if row.shows != "nothing" else f"{change}, no significant difference"

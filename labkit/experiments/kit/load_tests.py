@@ -1,0 +1,249 @@
+"""`labkit.load_test` and `labkit.background_load`: one workload on a running cluster, recorded as a run."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
+
+from labkit import interrupts, names
+from labkit.errors import LabkitError, LoadError
+from labkit.experiments import own_queries
+from labkit.experiments.kit.request import LoadRequest, On, check_request
+from labkit.experiments.kit.seeding import precompute
+from labkit.experiments.offered_load import arrivals_of
+from labkit.experiments.read_load import ReadLoad, measuring
+from labkit.experiments.rounds import measure, plan_rounds
+from labkit.experiments.run_setup import keep_logs, on_others
+from labkit.experiments.turns import compare_arms
+from labkit.lab.cluster import announcements, logins
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.dataset import DatasetSpec
+from labkit.lab.load import spare_generators, writing
+from labkit.lab.providers.declared import DECLARED
+from labkit.lab.workloads import workload as read_workload
+from labkit.lab.workloads.append_rows import Inserts
+from labkit.lab.workloads.base import Workload
+from labkit.progress import Progress, notice
+from labkit.run import labels, layout
+from labkit.run.schema.events import Inserting, Operation
+from labkit.run.store import Run
+
+_LOG_LINES = 1000
+
+
+def load_test(
+    cluster: Cluster,
+    workload: str | os.PathLike[str],
+    on: On = "primary",
+    *,
+    vus: int | None = None,
+    rate: float | None = None,
+    duration_s: float = 10.0,
+    connections: int | None = None,
+    **options: Any,
+) -> Run:
+    """Run one load test on a cluster, sample its nodes and the host meanwhile, and return the recorded run.
+
+        run = labkit.load_test(cluster, "get-user", on="replicas", vus=100, duration_s=10)
+        run.plot(["throughput", "latency", "cpu"])
+
+    Args:
+        cluster: from `labkit.up()` or `labkit.cluster()`.
+        workload: "get-user" or "search-users" (both need `labkit.seed`); "insert", whose acknowledged keys are recorded
+            for `labkit.audit`; one of pgbench's built-ins, such as "select-only"; the path of a pgbench script; or the
+            text of one.
+        on: "primary", "replicas", "all", a node or its name, or a list of nodes. A dict of these compares its targets:
+            each gets `duration_s` of continuous load, then they alternate in short turns, and `run.answer` has the
+            change of throughput against the first, with a confidence interval.
+        vus: virtual users, each of which waits for its response before it sends the next request; 10 by default.
+        rate: requests per second, sent whether or not earlier ones were served; in place of `vus`.
+        duration_s: the measured seconds, which follow `warmup_s` (0.5).
+        connections: in all, divided among the nodes; by default as many as the users can keep busy, at most 32.
+        options: the other load options of the experiments: `think_s`, `stages`, `arrival`, `max_in_flight`, `policy`,
+            `timeout_s`, `warmup_s`, `rounds`, `hit_ratio`, `define`, `setup`, `seed`, `processes`, `sample_interval_s`,
+            `comparison`, `turns_s`, `repeat_disturbed`; for "insert", `rows_per_tx` and `payload_bytes`. Also `label`
+            and `note` for the run, and an `executor` whose workers generate the load.
+
+    A request that fails is recorded, not raised. Raises BadInput with all wrong arguments before anything starts, and
+    LoadError if the load cannot connect.
+    """
+    arguments = {"vus": vus, "rate": rate, "duration_s": duration_s, "connections": connections, **options}
+    request = check_request(cluster, workload, on, arguments, in_background=False)
+    p, targets = request.options, len(request.serving)
+    in_turns_s = (p.warmup_s + p.seconds_in_turns) * (p.interleaves and targets > 1)
+    where = on if isinstance(on, str) else p.on
+    bar = Progress(f"{p.asked[0]} on {where}", targets * (p.duration_s + p.rounds * p.warmup_s + in_turns_s), "s")
+    with _session(request, bar) as load, bar:
+        _measure(load, request)
+    return load.run
+
+
+def background_load(
+    cluster: Cluster,
+    workload: str | os.PathLike[str],
+    on: On = "primary",
+    *,
+    vus: int | None = None,
+    rate: float | None = None,
+    connections: int | None = None,
+    **options: Any,
+) -> BackgroundLoad:
+    """Run a load test for as long as a with-block lasts. Several can run at once.
+
+        with labkit.background_load(cluster, "insert", vus=10) as writes:
+            time.sleep(5)
+            cluster.primary().kill()
+        writes.run.plot(["throughput", "errors"])
+
+    The arguments are those of `load_test`, with one target and no `executor`. There is no warm-up unless `warmup_s` is
+    given, and `duration_s` is only an upper limit (24 hours). With `on="primary"` the connections find the new primary
+    after a failover; to keep a load on one node, name that node.
+
+    The load is running when the block is entered. Operations on the cluster, such as a kill, are recorded as events of
+    the run. An exception or Ctrl-C stops the load too; the run is then marked failed, and keeps what was measured.
+    """
+    defaults = {"duration_s": writing.LONGEST_S, "warmup_s": 0.0}
+    arguments = {**defaults, "vus": vus, "rate": rate, "connections": connections, **options}
+    return BackgroundLoad(check_request(cluster, workload, on, arguments, in_background=True))
+
+
+class BackgroundLoad:
+    """A load that runs while its caller does something else; from `labkit.background_load`.
+
+    Use it in a with-block, or call `start()` in one notebook cell and `stop()` in a later one.
+    """
+
+    def __init__(self, request: LoadRequest) -> None:
+        self._request, self._held = request, contextlib.ExitStack()
+        self._run: Run | None = None
+
+    @property
+    def run(self) -> Run:
+        """The recorded run. It has its results once the load has stopped."""
+        if self._run is None:
+            raise LoadError("the background load has not started: use it in a with-block, or call its start()")
+        return self._run
+
+    def start(self) -> Self:
+        """Start the load, and return when it is running. Raises LoadError if it cannot connect."""
+        if self._run is not None:
+            raise LoadError("this background load has run already: call labkit.background_load again")
+        with contextlib.ExitStack() as held:
+            load = held.enter_context(_session(self._request, Progress("", 0, "s")))  # never shown
+            held.enter_context(_in_thread(load, self._request))
+            self._run, self._held = load.run, held.pop_all()
+        # Not `atexit`, whose functions run only after Python has waited for the load generator's pool.
+        threading._register_atexit(self._held.close)  # type: ignore[attr-defined]
+        return self
+
+    def stop(self) -> Run:
+        """Stop the load, and return its run. Raises LoadError if the load generator has died."""
+        self._held.close()
+        return self.run
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._held.__exit__(kind, error, trace)
+
+
+def _measure(load: ReadLoad, request: LoadRequest) -> None:
+    p = request.options
+    plan = plan_rounds(load, p.rounds, arrivals_of(p), p.block_s)
+    measure(load, plan, p.repeat_disturbed)
+    if len(load.serving) > 1:
+        compare_arms(load, plan, p)
+
+
+@contextlib.contextmanager
+def _in_thread(load: ReadLoad, request: LoadRequest) -> Iterator[None]:
+    """Measure in a thread, from before the with-block until after it."""
+    started, ended, stop_file = Future[int](), Future[None](), layout.stop(load.run.path)
+    load = dataclasses.replace(load, stop_file=stop_file, on_start=started.set_result)
+
+    def work() -> None:
+        try:
+            _measure(load, request)
+        except BaseException as error:
+            ended.set_exception(error)
+            if not started.done():
+                started.set_exception(error)
+        else:
+            ended.set_result(None)
+
+    threading.Thread(target=work, name="labkit-background-load", daemon=True).start()
+    try:
+        time.sleep(max(0, started.result() - time.monotonic_ns()) / 1e9)
+        yield
+        load.sampler.sample_now()  # while the connections are still open
+    finally:
+        _stop(stop_file, ended)
+    ended.result()
+
+
+def _stop(stop_file: Path, ended: Future[None]) -> None:
+    with interrupts.shielded():
+        stop_file.touch()
+        ended.exception()
+        stop_file.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def _session(request: LoadRequest, bar: Progress) -> Iterator[ReadLoad]:
+    """Create the run, start generators and sampler, and record the operations on the cluster until the block ends."""
+    cluster, p = request.cluster, request.options
+    with contextlib.ExitStack() as held:
+        held.enter_context(interrupts.sigterm())
+        generators = held.enter_context(spare_generators.borrowed(p.processes, request.executor))
+        with logins.shared(), labels.given(request.label, request.note):
+            run = held.enter_context(on_others(p, cluster))
+        held.callback(_keep_logs, run, cluster)
+        scripts, serving = own_queries.prepared(p, run, cluster, request.serving)
+        data = DatasetSpec(**request.seeded.spec.as_json()) if request.seeded else DatasetSpec(p.users)
+        loads: Mapping[str, Workload] = {p.asked[0]: scripts or _built_in(request, run, data)}
+        if request.seeded:
+            held.enter_context(own_queries.users_in_use(p, cluster, data))
+
+        def record(operation: str, started_ns: int) -> None:
+            run.note(Operation(what=operation, at_ns=started_ns - run.epoch_ns))
+
+        with logins.shared():
+            load = held.enter_context(measuring(p, run, cluster, generators, bar, serving, data, loads))
+        held.enter_context(announcements.listening(cluster.nodes, record))
+        yield dataclasses.replace(load, live=None)
+
+
+def _built_in(request: LoadRequest, run: Run, data: DatasetSpec) -> Workload:
+    p = request.options
+    if p.workload != names.INSERT:
+        assert request.seeded is not None
+        run.update(dataset=request.seeded)
+        if request.executor is None:
+            precompute(data, "ids" if p.workload == names.GET_USER else "names")
+        return read_workload(p.workload, data, hit_ratio=p.hit_ratio)
+    inserts = Inserts(p.rows_per_tx, p.payload_bytes, load=run.path.name)
+    (primary, *_), *_ = (each.nodes for each in request.serving.values())
+    if not DECLARED[p.provider].owns:
+        notice(f"writes on {primary.name}, to the table {inserts.table}, which stays")
+    run.note(
+        Inserting(table=inserts.table, load=inserts.load, system_identifier=writing.ensure_table(primary, inserts))
+    )
+    return inserts
+
+
+def _keep_logs(run: Run, cluster: Cluster) -> None:
+    """Keep the servers' logs of a run in which something happened to them."""
+    with interrupts.shielded(), contextlib.suppress(LabkitError):
+        if run.events_of(Operation) or any(getattr(block, "sqlstates", None) for block in run.blocks):
+            keep_logs(run, cluster, lines=_LOG_LINES)

@@ -1,0 +1,113 @@
+"""`labkit.audit`: look up the rows of an insert load on a node."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from labkit.checkers.audit import Keys, judge
+from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.lab.cluster import sql
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import Node
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.failover import readback
+from labkit.remedies import advice
+from labkit.run import ledger
+from labkit.run.finding import Given, open_run
+from labkit.run.schema.events import Inserting
+from labkit.units import count
+
+_REPLAY_S = 10.0
+
+
+@dataclass(frozen=True, eq=False)
+class RowAudit:
+    """What one node has of the rows that an insert load has sent. The counts are rows; `…_keys` are sorted arrays.
+
+    Attributes:
+        node: the node's name.
+        acknowledged: the server reported their commit.
+        lost: acknowledged, but not on the node.
+        unknown: the writer never learned the outcome, as a rule because the connection broke.
+        recovered: unknown, and on the node.
+        passed: whether rows were acknowledged, none is lost, and none is there twice or should not be there at all.
+        reason: why it passed, or did not.
+    """
+
+    node: str
+    acknowledged: int
+    lost: int
+    unknown: int
+    recovered: int
+    passed: bool
+    reason: str
+    acknowledged_keys: Keys = field(repr=False)
+    lost_keys: Keys = field(repr=False)
+    unknown_keys: Keys = field(repr=False)
+    recovered_keys: Keys = field(repr=False)
+
+    def __bool__(self) -> bool:
+        return self.passed
+
+    def __str__(self) -> str:
+        unknown = f"; the outcome of {self.unknown:,} was unknown, and {self.recovered:,} of these are there"
+        rows = count(self.acknowledged, "acknowledged row")
+        return f"{self.node} lacks {self.lost:,} of {rows}{unknown * bool(self.unknown)}."
+
+
+def audit(run: Given, on: Node | Cluster) -> RowAudit:
+    """Look up every acknowledged row of an insert load on a node, and return the counts and the keys.
+
+        audit = labkit.audit(writes.run, on=cluster.primary())
+        assert audit.lost == 0, audit.lost_keys
+
+    Args:
+        run: a finished run of `load_test` or `background_load` with the workload "insert", or its name.
+        on: the node to query, or a cluster for its primary. A replica first replays the WAL that it has received.
+
+    Raises BadInput for a run of another workload or cluster, and ClusterError if the node does not respond.
+    """
+    run = open_run(run)
+    node = on.primary() if isinstance(on, Cluster) else on
+    inserting = next(iter(run.events_of(Inserting)), None)
+    problems = [] if isinstance(node, Node) else [f"on: {on!r:.60} is no node; use one such as `cluster.node('pg2')`"]
+    if inserting is None:
+        problems.append(f"run: {run.id} is no load test with the workload 'insert', which records its keys")
+    elif run.state == "running":
+        problems.append("run: the load is still running; audit it after its with-block")
+    if problems or inserting is None:
+        raise BadInput(problems, subject="arguments")
+    with node.session() as connection:
+        if sql.system_identifier(connection) != inserting.system_identifier:
+            raise BadInput(f"on: {node.name} does not belong to the cluster that {run.id} has written to")
+        _wait_for_replay(node, connection)
+        present: Keys = np.empty(0, np.int64)
+        if connection.execute("SELECT to_regclass(%s)", [inserting.table]).fetchone() != (None,):
+            present, _ = readback.rows(connection, inserting.table, inserting.load)
+    found = judge(ledger.written(run), present)
+    acknowledged, unknown = np.union1d(found.kept, found.lost), np.union1d(found.recovered, found.gone)
+    keys = (acknowledged, found.lost, unknown, found.recovered)
+    return RowAudit(
+        node.name,
+        len(acknowledged),
+        len(found.lost),
+        len(unknown),
+        len(found.recovered),
+        bool(found.verdict),
+        found.reason,
+        *keys,
+    )
+
+
+def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
+    """Wait until a replica has replayed the WAL that it has received: a promotion would not lose those rows."""
+    if sql.role(connection) != "replica":
+        return
+    received = sql.wal_position(connection).received or 0
+    try:
+        wait_until(lambda: (sql.wal_position(connection).replayed or 0) >= received, _REPLAY_S, "replay", node)
+    except WaitTimeout as error:
+        reason = "it has received WAL that it has not replayed, so rows would wrongly count as lost"
+        raise ClusterError(reason, remedy=advice("promote it, or end the pause or delay of its replay")) from error

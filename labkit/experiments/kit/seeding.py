@@ -1,0 +1,63 @@
+"""`labkit.seed`: fill the users table, and prepare for load tests on it."""
+
+from __future__ import annotations
+
+import numbers
+from collections.abc import Callable
+
+from labkit.errors import BadInput
+from labkit.lab import dataset
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.dataset import DatasetSpec
+from labkit.lab.load.spare_generators import start_spares
+from labkit.lab.providers.declared import DECLARED
+from labkit.progress import Progress
+from labkit.run.schema import Seeding
+
+_MAX_PRECOMPUTED_USERS = 5_000_000
+
+
+def seed(
+    cluster: Cluster,
+    spec: DatasetSpec | int | None = None,
+    progress: Callable[[str, float, str], Progress] = Progress,
+    *,
+    users: int = 1_000_000,
+    locale: str = DatasetSpec.locale,
+    seed: int = DatasetSpec.seed,
+) -> Seeding:
+    """Fill the table `users`, which the workloads get-user and search-users read, and wait until all nodes have it.
+
+        labkit.seed(cluster, users=1_000_000)
+
+    Args:
+        cluster: from `labkit.up()` or `labkit.cluster()`.
+        users: the number of rows.
+        locale: the language of the names, such as "ru_RU".
+        seed: the seed of the random rows.
+        spec: these three as a `DatasetSpec`. Without one, the nodes' caches and the load generator are warmed too, so
+            that the first load test does not differ from later ones.
+        progress: makes the progress bars.
+
+    The same rows are not loaded twice, and seeding that was interrupted is done again by the next call. Raises
+    BadInput, and ClusterError if the disk is too small or a server refuses.
+    """
+    if isinstance(spec, DatasetSpec):
+        return dataset.seed(cluster, spec, progress)
+    rows = users if spec is None else spec
+    if isinstance(rows, bool) or not isinstance(rows, numbers.Real) or rows % 1:
+        raise BadInput(f"users: {rows!r} is not a whole number", subject="dataset")
+    seeded = dataset.seed(cluster, data := DatasetSpec(int(rows), locale, seed), progress)
+    start_spares()
+    precompute(data, "ids", "names")
+    dataset.read_once([cluster.primary(), *cluster.replicas()], is_own=DECLARED[cluster.provider].owns)
+    return seeded
+
+
+def precompute(data: DatasetSpec, *columns: str) -> None:
+    """Compute the users' `ids` or `names` in this process, which caches them and passes them to its generators.
+
+    Each generator would otherwise spend a second on a million users before its first request.
+    """
+    for column in columns if data.users <= _MAX_PRECOMPUTED_USERS else ():
+        getattr(data, column)

@@ -1,0 +1,56 @@
+"""`side_by_side` and `run.resources()` on the recorded runs of experiments."""
+
+import matplotlib.pyplot as plt
+import pytest
+
+import labkit
+from labkit import frames
+from labkit.analysis.plots import side_by_side
+from labkit.errors import BadInput
+from labkit.experiments.kit.options import is_script_text
+
+
+@pytest.fixture(autouse=True)
+def figures_are_closed():
+    yield
+    plt.close("all")
+
+
+def test_each_column_shows_its_own_arm_on_a_shared_axis(recorded_run):
+    seconds = recorded_run.per_second().query("workload == 'get-user'")
+    figure = recorded_run.plot(["throughput", "cpu"], workload="get-user")
+    top, bottom = (figure.axes[row * seconds.arm.nunique() :][: seconds.arm.nunique()] for row in (0, 1))
+    for ax, (_, rows) in zip(top, seconds.groupby("arm", sort=False), strict=True):
+        assert list(ax.lines[0].get_ydata()) == list(rows.requests_per_s)
+    assert len({ax.get_ylim() for ax in top}) == 1
+    assert "requests/s" in top[0].get_ylabel()
+    colours = [{line.get_label(): line.get_color() for line in ax.lines} for ax in bottom]
+    assert colours[0] == colours[1]
+    assert len(set(colours[0].values())) == 3
+
+
+def test_the_wide_frame_agrees_with_the_samples(recorded_run):
+    wide, samples = recorded_run.resources(), frames.resources(recorded_run).query("metric == 'cpu_percent'")
+    assert len(wide) == 3 * len(recorded_run.per_second())
+    sampled = samples.groupby(["workload", "arm", "node"]).value
+    for key, rows in wide.groupby(["workload", "arm", "node"]):
+        assert sampled.min()[key] - 1e-6 <= rows.cpu_percent.mean() <= sampled.max()[key] + 1e-6
+
+
+def test_the_fault_of_a_failover_is_marked_in_the_axes_that_are_given():
+    run, (figure, axes) = labkit.open_run("422c93"), plt.subplots(2)
+    assert side_by_side([run], ["throughput", "cpu"], axes=axes) is figure
+    (mark,) = (line for line in axes[0].lines if line.get_gid() == "fault")
+    assert mark.get_xdata()[0] == pytest.approx((run.trials[0].fault_ns - run.trials[0].from_ns) / 1e9)
+    assert "not measured" in axes[1].texts[0].get_text()
+
+
+def test_all_wrong_arguments_are_reported(recorded_run):
+    with pytest.raises(BadInput) as refused:
+        side_by_side({"a": recorded_run}, ["CPU", "luck"], ax=plt.gca())
+    assert [problem.partition(":")[0] for problem in refused.value.problems] == ["metrics", "metrics", "axes"]
+
+
+def test_a_script_is_recognised_by_its_text():
+    assert all(map(is_script_text, ["SELECT 1", "select(1)", "\\set a 1\nSELECT :a", "-- mine\nTABLE t", "BEGIN;END"]))
+    assert not any(map(is_script_text, ["get-user", "my queries/a.sql", "a b.sql@3, c.sql@1", "select-only"]))
