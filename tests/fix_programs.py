@@ -51,6 +51,12 @@ def k6() -> None:
         raise ProviderUnavailable("there is no k6 on PATH", remedy=k6_program.GET_IT)
 
 
+def network_namespaces() -> None:
+    on_path("ip", "Debian's package iproute2")()
+    if os.geteuid():
+        raise ProviderUnavailable("network namespaces need root")
+
+
 def postgres_19() -> Path:
     """The folder of its programs: where .ci/postgres-19 puts them, or Debian's package."""
     for folder in map(Path, ("/opt/labkit-postgres-19.0/bin", "/usr/lib/postgresql/19/bin")):
@@ -63,6 +69,7 @@ PROGRAMS: dict[str, Callable[[], object]] = {
     **{name: lambda name=name: managers.manager(name).check() for name in ("patroni", "pg_auto_failover", "repmgr")},
     **{name: lambda name=name: balancer(name).check() for name in BALANCERS},
     "docker": docker,
+    "ip": network_namespaces,
     "k6": k6,
     "postgres-19": postgres_19,
     "prometheus": on_path("prometheus", "Debian's package prometheus, or https://prometheus.io/download"),

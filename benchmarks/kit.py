@@ -1,0 +1,69 @@
+"""`python -m benchmarks.kit`: how soon `labkit.load_test` starts and returns, and what it costs in throughput."""
+
+from __future__ import annotations
+
+import statistics
+import tempfile
+import time
+from pathlib import Path
+
+import click
+
+import labkit
+from labkit.analysis.statistics import intervals
+from labkit.experiments.paired import in_round
+from labkit.lab.load.arrivals import Closed
+from labkit.lab.load.shards import Generators
+from labkit.lab.load.spec import LoadSpec
+from labkit.lab.routing import Serving
+from labkit.lab.workloads import workload
+from labkit.run.schema import LoadBlock
+
+_CLUSTER = "bench-kit"
+VUS, CONNECTIONS = 100, 32
+
+
+def timed(cluster: labkit.Cluster, name: str, seconds: float) -> tuple[float, float, float]:
+    """Run one load test; return the seconds until it started, those after its end, and its requests per second."""
+    load_test, called_ns = labkit.load_test, time.monotonic_ns()
+    run = load_test(cluster, name, vus=VUS, connections=CONNECTIONS, duration_s=seconds)
+    returned_ns = time.monotonic_ns()
+    (block,) = run.blocks_of(LoadBlock)
+    start_s, end_s = (run.epoch_ns + block.from_ns - called_ns) / 1e9, (returned_ns - run.epoch_ns - block.to_ns) / 1e9
+    return start_s, end_s, block.measured / block.measured_s
+
+
+def bare_rate(cluster: labkit.Cluster, users: int, seconds: float) -> float:
+    """Return the requests per second of get-user from the generator alone, without a run or a sampler."""
+    load, targets = workload("get-user", labkit.DatasetSpec(users)), Serving([cluster.primary()], CONNECTIONS).targets
+    with tempfile.TemporaryDirectory() as folder, Generators() as generators:
+        spec = LoadSpec(load, targets, Closed(VUS), seconds, 0.5, 30, 1, Path(folder) / "ops" / "part.parquet")
+        (figures,) = generators.load(spec)
+    return figures.measured / figures.measured_s
+
+
+@click.command()
+@click.option("--provider", type=click.Choice(["embedded", "docker"]), default="embedded", show_default=True)
+@click.option("--users", default=1_000_000, show_default=True)
+@click.option("--repeats", default=5, show_default=True, help="Load tests of each workload that are timed.")
+@click.option("--pairs", default=20, show_default=True, help="Pairs of loads whose throughput is compared.")
+def main(provider: str, users: int, repeats: int, pairs: int) -> None:
+    cluster = labkit.up(_CLUSTER, provider=provider)
+    try:
+        labkit.seed(cluster, users=users)
+        for name in ("get-user", "search-users", "insert", "SELECT 1"):
+            starts, ends, _ = zip(*(timed(cluster, name, 1) for _ in range(repeats)), strict=True)
+            spans = [f"{statistics.median(each):.2f} s (at most {max(each):.2f})" for each in (starts, ends)]
+            click.echo(f"{name}: starts after {spans[0]}, returns after {spans[1]}")
+        rates: dict[str, list[float]] = {"bare": [], "kit": []}
+        for side in (side for pair in range(pairs) for side in in_round(pair, rates)):
+            rates[side].append(timed(cluster, "get-user", 1)[2] if side == "kit" else bare_rate(cluster, users, 1))
+        if pairs:
+            ratio, low, high = map(float, intervals.ratio_of_pairs(rates["bare"], rates["kit"]))
+            click.echo(f"throughput: {ratio:.2f} times the bare generator's (95 % CI {low:.2f} to {high:.2f})")
+    finally:
+        labkit.down(_CLUSTER, provider=provider, purge=True)
+
+
+if __name__ == "__main__":
+    main()

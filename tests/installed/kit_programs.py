@@ -1,0 +1,101 @@
+"""The programs of docs/kit.md, each followed by assertions on its results.
+
+Sizes and durations are cut down, unless LABKIT_AS_WRITTEN=1 is set: as written they take four minutes.
+"""
+
+import os
+import re
+import subprocess
+import sys
+
+from labkit import paths
+
+SHORTER = {"1_000_000": "100_000", "duration_s=30": "duration_s=4", r"duration_s=(10|5|3)\b": "duration_s=2"}
+SHORTER[r"sleep\(5\)"] = "sleep(2.5)"
+
+READS = """
+assert before.passed and after.passed, (before.problem, after.problem)
+assert len(after.table()) == 1 and after.table().errors[0] == 0
+assert set(before.requests().node) == {"pg1"} and set(after.requests().node) == {"pg2", "pg3"}
+usage = after.resources()
+cpu = usage.pivot_table(index="second", columns="node", values="cpu_percent", dropna=False)
+assert list(cpu.index) == list(after.per_second().second)
+assert cpu.pg1.mean() < min(cpu.pg2.mean(), cpu.pg3.mean())
+assert dict(zip(usage.node, usage.role)) == {"pg1": "primary", "pg2": "replica", "pg3": "replica"}
+figure = labkit.plots.side_by_side(runs, ["cpu", "memory", "disk", "load_average"])
+assert [len(ax.lines) for ax in figure.axes][:2] == [3, 3] and len(figure.axes) == 8
+"""
+INTERLEAVED = """
+(change,) = run.answer.rows
+assert change.low < change.change < change.high and "95 % CI" in str(run.answer)
+assert list(run.table().arm) == ["primary only", "replicas"]
+"""
+FAILOVER = """
+assert audit.lost == 0 and audit.acknowledged > 0 and audit.passed, audit
+assert audit.unknown <= 10 and len(audit.acknowledged_keys) == audit.acknowledged
+assert list(labkit.frames.faults(writes.run).what) == ["kill pg1"]
+assert writes.run.passed, writes.run.problem
+cluster.rejoin(old)
+cluster.synchronous("off")
+"""
+CHANGE = """
+assert labkit.compare(before, after).loc["p50_ms", "relative"] >= 4  # five times slower
+assert cluster.primary().sql("SHOW shared_buffers").shared_buffers[0] == "16MB"
+"""
+UNDO = 'assert cluster.primary().sql("SHOW shared_buffers").shared_buffers[0] != "16MB"'
+READS_DURING_WRITES = """
+assert reads.passed and reads.resources().query("role == 'replica'").lag_bytes.notna().any()
+assert cluster.primary().sql("SELECT count(DISTINCT load) FROM labkit_inserts").iloc[0, 0] == 2
+"""
+DEAD_REPLICA = """
+(survivor,) = cluster.replicas()
+(killed_s,) = labkit.frames.faults(reads.run).second
+served = reads.run.requests().query("outcome == 'ok'")
+earlier, later = served.query("second < @killed_s"), served.query("second > @killed_s + 1")
+assert set(later.node) == {survivor.name}
+assert len(later) > len(earlier) / 10  # if users queued for the dead replica, a few dozen would be served
+assert "down" in set(reads.run.resources().role)
+cluster = labkit.up("homework", provider=cluster.provider)
+"""
+DISTANCE = """
+medians = {int(name.split()[0]): run.table().p50_ms[0] for name, run in runs.items()}
+assert all(median >= 2 * delay for delay, median in medians.items()), medians
+assert 25 < medians[25] - medians[0] < 100, medians
+cluster = labkit.up("homework")
+"""
+OWN_QUERY = 'assert run.passed and len(set(run.requests().node)) == 2 and run.table().workload[0] == "script"'
+OWN_LAYOUT = "assert len(left.lines) == 1 and len(right.lines) == 3"
+CHECKS = [
+    READS,
+    INTERLEAVED,
+    FAILOVER,
+    CHANGE,
+    UNDO,
+    READS_DURING_WRITES,
+    DEAD_REPLICA,
+    DISTANCE,
+    OWN_QUERY,
+    OWN_LAYOUT,
+]
+
+
+def cells(provider="embedded", name="homework"):
+    """Return the programs and their assertions, in order."""
+    page = (paths.docs() / "kit.md").read_text(encoding="utf-8")
+    found = []
+    for program, check in zip(re.findall(r"(?ms)^```python\n(.*?)^```", page), CHECKS, strict=True):
+        for old, new in () if os.environ.get("LABKIT_AS_WRITTEN") else SHORTER.items():
+            program = re.sub(old, new, program)
+        if provider == "embedded":
+            found += [program, check]
+        elif check != DISTANCE:  # that program makes a cluster of its own
+            found += [program.replace('"homework",', f'"homework", provider="{provider}",'), check]
+    return [cell.replace('"homework"', f'"{name}"') for cell in found]
+
+
+def run_as_script(cells, folder):
+    """Run the cells as one script, which has no `if __name__ == "__main__"`."""
+    (script := folder / "programs.py").write_text("\n".join(cells), encoding="utf-8")
+    environment = os.environ | {"MPLBACKEND": "Agg"}
+    ended = subprocess.run([sys.executable, script], env=environment, capture_output=True, text=True, timeout=900)
+    assert ended.returncode == 0, ended.stderr

@@ -1,0 +1,25 @@
+"""The kit's programs, with labkit installed from its wheel. `.ci/installed` runs this."""
+
+import kit_programs
+import nbclient
+import nbformat
+import pytest
+
+import labkit
+
+
+@pytest.fixture(autouse=True)
+def homework_is_removed():
+    yield
+    labkit.down("homework", purge=True)
+
+
+def test_as_a_script(tmp_path):
+    kit_programs.run_as_script(kit_programs.cells(), tmp_path)
+
+
+def test_in_a_notebook_which_shows_each_figure_once():
+    notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in kit_programs.cells()])
+    nbclient.execute(notebook, timeout=600)
+    images = [sum("image/png" in output.get("data", {}) for output in cell.outputs) for cell in notebook.cells[::2]]
+    assert images == [2, 0, 1, 0, 0, 1, 1, 1, 0, 1]
