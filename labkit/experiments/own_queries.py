@@ -85,7 +85,7 @@ def _careful(p: ReadingUsers, cluster: Cluster, serving: Mapping[Arm, Serving]) 
 def _announce(p: TakesScripts, cluster: Cluster) -> None:
     """Say how much servers of others will be asked for."""
     if not DECLARED[p.provider].owns:
-        notice(f"asks the attached servers for {p.pace}; Ctrl-C ends all load within a second")
+        notice(f"asks the attached servers for {p.pace}; Ctrl-C ends all load from this machine within a second")
         for said in limits.stricter(cluster.nodes, p.timeout_s):
             notice(said)
 

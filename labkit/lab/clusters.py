@@ -41,6 +41,9 @@ def up(
 ) -> Cluster:
     """Bring a cluster up, or find it running: one primary `pg1` and its replicas `pg2` ….
 
+        cluster = labkit.up("mine", replicas=2)
+
+    Of an existing cluster, stopped nodes are started, and delays and partitions are healed.
     The servers run until `labkit.down`, also after this process has ended. `provider` says where they come from:
     embedded (processes on this machine), docker (containers) or attach (those that $LABKIT_ATTACH names). `base_port` 0
     takes free ports. `settings` are PostgreSQL settings on top of configs/postgresql/.
@@ -122,6 +125,8 @@ def find(name: str = "lab", *, provider: str = EMBEDDED.name) -> Cluster | None:
 
 def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = False) -> None:
     """Stop a cluster and its manager; with `purge` delete their data too. No error if there is none.
+
+        labkit.down("mine", purge=True)
 
     Raises ClusterError while an experiment uses it.
     """

@@ -87,7 +87,7 @@ class Answered:
 
             run.resources().pivot_table(index="second", columns="node", values="cpu_percent").plot()
 
-        workload, arm, node: str. second: float. role: str, `primary`, `replica` or `down`, in that second.
+        workload, arm, node: str. second: float. role: str, `primary`, `replica`, or `down` if it did not respond.
         cpu_percent (of one core), memory_bytes, cached_bytes, read_bytes_per_s, written_bytes_per_s,
         received_bytes_per_s, sent_bytes_per_s, connections, active_connections: float. lag_bytes, lag_s: float, the
         replay lag of a replica. load1, runnable, host_cpu_percent (of all cores): float, of the host.

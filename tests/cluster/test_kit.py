@@ -193,7 +193,14 @@ def test_a_kernel_restart_stops_the_load_and_keeps_the_measurement(cluster):
 
 @pytest.mark.usefixtures("cluster")
 def test_a_load_that_was_started_and_forgotten_ends_with_the_script():
-    program = "import labkit; print(labkit.background_load(labkit.up('shared'), 'SELECT 1').start().run.path)"
+    program = """
+import labkit, multiprocessing
+load = labkit.background_load(labkit.up("shared"), "SELECT 1").start()
+child = multiprocessing.get_context("fork").Process()  # its exit must not stop the load, nor wait for it
+child.start()
+child.join()
+print(load.run.path)
+"""
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
     assert labkit.open_run(ended.stdout.strip()).status == "complete", ended.stderr
 

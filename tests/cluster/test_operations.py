@@ -114,7 +114,7 @@ def test_attached_servers_are_not_operated_on(attached):
         lambda: node.configure({"work_mem": "5MB"}, restart=True),
         attached.failover,
         attached.switchover,
-        attached.synchronous,
+        lambda: attached.synchronous(wait=False),
         node.kill,
     ):
         with pytest.raises(ClusterError, match="attached"):

@@ -313,7 +313,7 @@ def test_what_cannot_be_done_is_refused_and_changes_nothing(temporary: Temporary
         temporary.delay("pg2", -1)
     temporary.cut("pg1")
     for call in (temporary.switchover, temporary.snapshot, temporary.wait_for_catchup):
-        with pytest.raises(ClusterError, match=r"cut off.*cluster\.mend\('pg1'\)"):
+        with pytest.raises(ClusterError, match=r"cut off.*cluster\.heal\('pg1'\)"):
             call()
     assert temporary.roles() == WHOLE
 

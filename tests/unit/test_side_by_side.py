@@ -42,7 +42,9 @@ def test_the_fault_of_a_failover_is_marked_in_the_axes_that_are_given():
     assert side_by_side([run], ["throughput", "cpu"], axes=axes) is figure
     (mark,) = (line for line in axes[0].lines if line.get_gid() == "fault")
     assert mark.get_xdata()[0] == pytest.approx((run.trials[0].fault_ns - run.trials[0].from_ns) / 1e9)
-    assert "not measured" in axes[1].texts[0].get_text()
+    assert len([line for line in axes[1].lines if line.get_gid() != "fault"]) == 3
+    roles = run.resources().groupby("node").role.last()
+    assert (roles[run.trials[0].old], roles[run.trials[0].new]) == ("down", "primary")
 
 
 def test_all_wrong_arguments_are_reported(recorded_run):

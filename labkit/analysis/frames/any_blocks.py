@@ -48,14 +48,16 @@ def faults(run: Run) -> pd.DataFrame:
 
     workload, arm: str. second: float, when it began, on the time axis of `per_second`. what: str, such as `kill pg1`.
     """
-    moments = [(event.at_ns, event.what, None) for event in run.events_of(Operation)]
+    timed = blocks(run).reset_index()
+    # An operation during the warm-up, or in the very first moment, is placed at the start.
+    moments = [(max(event.at_ns, timed["from_ns"].min()), event.what, None) for event in run.events_of(Operation)]
     moments += [(event.from_ns, f"freeze {event.node}", None) for event in run.events_of(Stall)]
     # Trials may run side by side, so their faults belong to one block each.
     trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedBlock)]
     moments_of_trials = [(trial.fault_ns, f"{trial.fault} {trial.old}", trial.block) for trial in trials]
     rows = [
         (block.workload, block.arm, block.begins_s + (at_ns - block.from_ns) / 1e9, what)
-        for block in each(blocks(run).reset_index())
+        for block in each(timed)
         for at_ns, what, number in (*moments, *moments_of_trials)
         if number in (None, block.block) and block.from_ns <= at_ns <= block.to_ns
     ]

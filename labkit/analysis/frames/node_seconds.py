@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -10,8 +11,9 @@ import pandas as pd
 
 from labkit.analysis.frames import any_blocks, single_requests
 from labkit.analysis.frames.per_run_cache import once_a_run
-from labkit.analysis.frames.samples import resources
-from labkit.run.schema import LoadBlock
+from labkit.analysis.frames.rows import each, matching
+from labkit.analysis.frames.samples import during, resources
+from labkit.run.schema import LoadBlock, TrialBlock
 from labkit.run.schema.events import Event, ProbeFailed, ProbeRecovered
 from labkit.run.store import Run
 
@@ -35,60 +37,75 @@ _NEAREST = 1.5
 @once_a_run
 def by_node(run: Run) -> pd.DataFrame:
     """See `Run.resources`."""
-    if not run.has("samples") or not any(isinstance(block, LoadBlock) and block.has_figures for block in run.blocks):
-        return pd.DataFrame(columns=_COLUMNS)
-    samples: Any = resources(run).sort_values("second").groupby(["workload", "arm", "node", "metric"])
-    series = {key: (rows["second"].to_numpy(), rows["value"].to_numpy()) for key, rows in samples}
-    interval_s = max(float(run.parameters.get("sample_interval_s") or 1), 1.0 if run.record.provider == "docker" else 0)
+    blocks = any_blocks.blocks(run)
+    is_load = any(isinstance(block, LoadBlock) for block in run.blocks)
+    samples = resources(run) if is_load else during(run, [_as_load(block) for block in each(blocks)])
     found = []
     for (workload, arm), rows in single_requests.per_second(run).groupby(["workload", "arm"], sort=False):
-        seconds = rows["second"].to_numpy()
-
-        def sampled(node: str, *metrics: str, key: Any = (workload, arm), seconds: Values = seconds) -> Values:
-            parts = [_in_bins(seconds, *series.get((*key, node, name), (None, None)), interval_s) for name in metrics]
-            total: Values = np.sum(parts, axis=0)
-            return total
-
-        host = {column: sampled("host", *metrics) for column, metrics in OF_HOST.items()}
-        for node in run.record.nodes:
-            in_recovery = pd.Series(sampled(node.name, "in_recovery")).ffill().bfill()
-            role = np.where(in_recovery.isna(), node.role or "down", np.where(in_recovery >= 0.5, "replica", "primary"))
-            down = _is_down(run, node.name, str(workload), str(arm), seconds)
-            values = {name: np.where(down, np.nan, sampled(node.name, *metrics)) for name, metrics in OF_NODES.items()}
-            names = {"workload": workload, "arm": arm, "second": seconds, "node": node.name}
-            found.append(pd.DataFrame(names | {"role": np.where(down, "down", role)} | values | host, index=rows.index))
+        mine = matching(samples, workload=str(workload), arm=str(arm))
+        if not mine.empty:
+            times_ns = _on_run_clock(rows["second"].to_numpy(), matching(blocks, workload=str(workload), arm=str(arm)))
+            found += _of_nodes(run, rows[["workload", "arm", "second"]], mine, times_ns)
     return (
         pd.concat(found).sort_index(kind="stable").reset_index(drop=True) if found else pd.DataFrame(columns=_COLUMNS)
     )
 
 
-def _in_bins(middles: Values, times: Values | None, values: Values | None, interval_s: float) -> Values:
-    """Average the samples in each bin. A bin without any takes the nearest sample, or NaN if that is too far away."""
-    if times is None or values is None:
-        return np.full(len(middles), np.nan)
+def _as_load(block: Any) -> LoadBlock:
+    """Describe a row of `any_blocks.blocks`, which may be a failover's, as far as `during` needs it."""
+    times = {"from_ns": block.from_ns, "warm_until_ns": block.from_ns, "to_ns": block.to_ns}
+    return LoadBlock.model_construct(workload=block.workload, arm=block.arm, round=block.round, **times)
+
+
+def _on_run_clock(seconds: Values, blocks: pd.DataFrame) -> Values:
+    """Convert seconds on an arm's time axis to ns since the run's epoch."""
+    place = np.searchsorted(blocks["begins_s"], seconds, side="right") - 1
+    return np.asarray(blocks["from_ns"].to_numpy()[place] + 1e9 * (seconds - blocks["begins_s"].to_numpy()[place]))
+
+
+def _of_nodes(run: Run, bins: pd.DataFrame, samples: pd.DataFrame, times_ns: Values) -> list[pd.DataFrame]:
+    """Return a frame for each node, with a row for each of the bins of one workload and arm."""
+    middles = bins["second"].to_numpy()
     width_s = 2 * middles[0]
+    interval_s = max(float(run.parameters.get("sample_interval_s") or 1), 1.0 if run.record.provider == "docker" else 0)
+    reach_s = np.full(len(middles), _NEAREST * max(interval_s, width_s))
+    series = dict(list(samples.sort_values("second").groupby(["node", "metric"])))
+
+    def sampled(node: str, metrics: Sequence[str], reach_s: Values = reach_s) -> Values:
+        return np.asarray(sum(_in_bins(middles, series.get((node, name)), reach_s) for name in metrics))
+
+    host, frames = {column: sampled("host", metrics) for column, metrics in OF_HOST.items()}, []
+    for node in run.record.nodes:
+        in_recovery = pd.Series(sampled(node.name, ["in_recovery"])).ffill().bfill()
+        role = np.where(in_recovery.isna(), node.role or "down", np.where(in_recovery >= 0.5, "replica", "primary"))
+        for trial in (block for block in run.blocks if isinstance(block, TrialBlock) and block.new == node.name):
+            role = np.where(times_ns >= trial.promoted_ns, "primary", role)  # earlier releases did not sample roles
+        # The sampler notices a change only at its next tick, so each bin is judged by its end.
+        down = _is_down(run, node.name, times_ns + 1e9 * _WINDOW * width_s)
+        values = {name: sampled(node.name, metrics, reach_s * ~down) for name, metrics in OF_NODES.items()}
+        frames.append(bins.assign(node=node.name, role=np.where(down, "down", role), **values, **host))
+    return frames
+
+
+def _in_bins(middles: Values, samples: pd.DataFrame | None, reach_s: Values) -> Values:
+    """Average the samples in each bin. A bin without any takes the nearest sample within its reach, or else NaN."""
+    if samples is None:
+        return np.full(len(middles), np.nan)
+    times, values, width_s = samples["second"].to_numpy(), samples["value"].to_numpy(), 2 * middles[0]
     first, end = (np.searchsorted(times, middles + side * _WINDOW * width_s) for side in (-1, 1))
     sums = np.concatenate([[0.0], np.cumsum(values)])
     before, after = np.clip(first - 1, 0, None), np.clip(end, None, len(times) - 1)
     nearest = np.where(abs(times[before] - middles) <= abs(times[after] - middles), before, after)
-    fallback = np.where(abs(times[nearest] - middles) <= _NEAREST * max(interval_s, width_s), values[nearest], np.nan)
+    fallback = np.where(abs(times[nearest] - middles) <= reach_s, values[nearest], np.nan)
     return np.where(end > first, (sums[end] - sums[first]) / np.maximum(end - first, 1), fallback)
 
 
-def _is_down(run: Run, node: str, workload: str, arm: str, seconds: Values) -> npt.NDArray[np.bool_]:
-    """Return for each second whether the sampler could not query the node then."""
+def _is_down(run: Run, node: str, times_ns: Values) -> npt.NDArray[np.bool_]:
+    """Return for each time whether the node did not respond to the sampler then."""
     changes = [
         event
         for event in run.events_of(Event)
         if isinstance(event, ProbeFailed | ProbeRecovered) and (event.node, event.probe) == (node, "server")
     ]
-    if not changes:
-        return np.zeros(len(seconds), np.bool_)
-    blocks = any_blocks.blocks(run)
-    blocks = blocks[(blocks["workload"] == workload) & (blocks["arm"] == arm)]
-    place = np.searchsorted(blocks["begins_s"], seconds, side="right") - 1
-    # The sampler notices a change only at its next tick, so each second is judged by its end.
-    ends_s = seconds + _WINDOW * 2 * seconds[0] - blocks["begins_s"].to_numpy()[place]
-    ends_ns = blocks["from_ns"].to_numpy()[place] + 1e9 * ends_s
     states = np.array([False, *(isinstance(event, ProbeFailed) for event in changes)])
-    return np.asarray(states[np.searchsorted([event.t_ns for event in changes], ends_ns)])
+    return np.asarray(states[np.searchsorted([event.t_ns for event in changes], times_ns)])

@@ -54,7 +54,11 @@ def resources(run: Run) -> pd.DataFrame:
     restarted) gives no rate for that interval. An arm that took more than ten minutes is cut into 600 spans, and one
     sample of each is kept.
     """
-    blocks = counted(run)
+    return during(run, counted(run))
+
+
+def during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
+    """Return `resources` for the measured parts of these blocks, which are in order of time."""
     if not run.has("samples") or not blocks:
         return _empty()
     samples = _thinned(run, blocks)

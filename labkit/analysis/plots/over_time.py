@@ -53,7 +53,7 @@ _DEFAULT = ("throughput", "latency", "cpu", "memory", "disk", "load_average")
 _DASHES = ("-", "--", ":")
 _MARKERS, _MARKERS_PER_ROW = "osD^v", 15
 _FAULT_COLOUR = "#b00020"
-_MAX_LABELLED_FAULTS = 8
+_MAX_LABELLED_FAULTS, _MAX_ROLES = 8, 4
 
 
 def side_by_side(
@@ -173,7 +173,7 @@ def _new_axes(rows: int, columns: int) -> Any:
 
 def _draw_row(metric: _Metric, columns: Sequence[_Column], row: Sequence[Axes], *, is_first: bool) -> None:
     legend: dict[str, Any] = {}
-    roles: dict[str, dict[str, None]] = {}
+    roles: dict[str, list[str]] = {}
     top = 0.0
     for ax, column in zip(row, columns, strict=True):
         lines = _lines(metric, column)
@@ -182,8 +182,9 @@ def _draw_row(metric: _Metric, columns: Sequence[_Column], row: Sequence[Axes], 
             (legend[name],) = ax.plot(x, y / metric.divisor, label=name, **style | lonely)
             top = max(top, np.nanmax(y) / metric.divisor)
         if metric.columns[0] in OF_NODES:
-            for node, role in column.resources[["node", "role"]].drop_duplicates().itertuples(index=False):
-                roles.setdefault(node, {})[role] = None
+            for node, role in column.resources[["node", "role"]].itertuples(index=False):
+                if roles.setdefault(node, [role])[-1] != role:
+                    roles[node].append(role)
         if not lines:
             reason = wrapped(_why_missing(metric, column), 40 if len(columns) > 1 else 64)
             ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_PT, transform=ax.transAxes)
@@ -193,7 +194,7 @@ def _draw_row(metric: _Metric, columns: Sequence[_Column], row: Sequence[Axes], 
         ax.set_ylim(0, 1.1 * top or 1.0)
     row[0].set_ylabel(metric.label)
     if any(legend):
-        labels = [f"{name} ({' → '.join(roles[name])})" if name in roles else name for name in legend]
+        labels = [f"{name} ({' → '.join(roles[name][-_MAX_ROLES:])})" if name in roles else name for name in legend]
         row[-1].legend(legend.values(), labels, loc="center left", bbox_to_anchor=(1, 0.5))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit.analysis import frames
+from labkit.analysis.frames.diagnosis import too_many_errors
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import Omitted, Table, instead, number
@@ -30,6 +31,5 @@ def operations(run: Run) -> pd.DataFrame:
 
 def validity(run: Run) -> list[str]:
     """List what makes the run worthless. Errors do not, if the user has injected a fault: they are the result."""
-    if not frames.faults(run).empty:
-        return frames.validity_problems(run)
-    return frames.validity(run)
+    expected = () if frames.faults(run).empty else too_many_errors(run).values()
+    return [problem for problem in frames.validity(run) if problem not in expected]

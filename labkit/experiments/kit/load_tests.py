@@ -141,13 +141,17 @@ class BackgroundLoad:
             held.enter_context(_in_thread(load, self._request))
             self._run, self._held = load.run, held.pop_all()
         # Not `atexit`, whose functions run only after Python has waited for the load generator's pool.
-        threading._register_atexit(self._held.close)  # type: ignore[attr-defined]
+        threading._register_atexit(self._stop_at_exit, os.getpid())  # type: ignore[attr-defined]
         return self
 
     def stop(self) -> Run:
         """Stop the load, and return its run. Raises LoadError if the load generator has died."""
         self._held.close()
         return self.run
+
+    def _stop_at_exit(self, pid: int) -> None:
+        if os.getpid() == pid:  # a forked child inherits the hook, but does not own the load
+            self._held.close()
 
     def __enter__(self) -> Self:
         return self.start()

@@ -84,7 +84,7 @@ def check_request(
             values["users"] = max(100, seeded.spec.users)
         else:
             fills = "`labkit.seed(cluster, users=100_000)` fills it"
-            problems.append(f"workload: {values['workload']} reads the table users, which is not seeded; {fills}")
+            problems.append(f"workload: {values['workload']} needs a current table users; {fills}")
     values |= {"provider": cluster.provider, "cluster": cluster.name, "on": ", ".join(targets)}
     values |= {"replicas": min(8, len(cluster.nodes) - 1)} | (
         {"vus": 0} if given.get("rate") and "vus" not in given else {}
@@ -186,6 +186,6 @@ def _unsupported(
             found.append("executor: insert records each key on this machine before it is sent; leave it out")
     if in_background and executor is not None:
         found.append("executor: a load on other machines cannot be stopped on request; use load_test")
-    if in_background and (len(targets) > 1 or values.get("rounds", 1) != 1):
-        found.append("on: a background load has one target and one round; use load_test, or start several")
+    if in_background and (len(targets) > 1 or values.get("rounds", 1) != 1 or values.get("repeat_disturbed")):
+        found.append("a background load has one target and one round, which is not repeated; use load_test")
     return found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -19,7 +20,10 @@ from labkit.run.finding import Given, open_run
 from labkit.run.schema.events import Inserting
 from labkit.units import count
 
-_REPLAY_S = 10.0
+_REPLAY_S, _TORN_RECORD_S = 10.0, 1.0
+_WAITS_FOR_WAL = """
+SELECT FROM pg_stat_activity
+WHERE backend_type = 'startup' AND wait_event IN ('RecoveryWalStream', 'RecoveryRetrieveRetryInterval')"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -105,9 +109,16 @@ def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
     """Wait until a replica has replayed the WAL that it has received: a promotion would not lose those rows."""
     if sql.role(connection) != "replica":
         return
-    received = sql.wal_position(connection).received or 0
+    received, patience = sql.wal_position(connection).received or 0, time.monotonic() + _TORN_RECORD_S
+
+    def is_done() -> bool:
+        if (sql.wal_position(connection).replayed or 0) >= received:
+            return True
+        # The WAL of a killed primary may end in the middle of a record, which replay never reaches.
+        return time.monotonic() > patience and connection.execute(_WAITS_FOR_WAL).fetchone() is not None
+
     try:
-        wait_until(lambda: (sql.wal_position(connection).replayed or 0) >= received, _REPLAY_S, "replay", node)
+        wait_until(is_done, _REPLAY_S, "replay", node)
     except WaitTimeout as error:
         reason = "it has received WAL that it has not replayed, so rows would wrongly count as lost"
         raise ClusterError(reason, remedy=advice("promote it, or end the pause or delay of its replay")) from error

@@ -7,7 +7,7 @@ import numbers
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from labkit import renamed
 from labkit.errors import BadInput, ClusterError, WaitTimeout
@@ -17,13 +17,11 @@ from labkit.lab.cluster.node import Node, replay_is_paused, role_or_none, why_de
 from labkit.lab.cluster.powers import Network
 from labkit.lab.cluster.sql import Connection, Role
 from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.providers.declared import DECLARED, ProviderName
 from labkit.lsn import lsn_text
 from labkit.progress import log
 from labkit.remedies import Argument, Remedy, Verb, advice
 from labkit.replication import Level, Mode, Replication
-
-if TYPE_CHECKING:
-    from labkit.lab.providers.declared import ProviderName
 
 
 @dataclass(frozen=True)
@@ -182,6 +180,8 @@ class Cluster(renamed.Members):
         Without `wait` it returns nothing and at once, and stays in force if too few replicas are there: commits hang.
         """
         wanted = Replication(mode, k, level)
+        if not DECLARED[self.provider].owns:
+            self.check_owned("configured")
         with self._operation(f"synchronous {wanted}"):
             if not wait:
                 missed.record(self, wanted, told=synchronize.tell_at_once(self.nodes, wanted))

@@ -129,23 +129,32 @@ class Node:
             return to_frame(connection, query, params)
 
     def kill(self) -> None:
-        """End the server as a crash does: SIGKILL to all its processes. Raises ClusterError if it does not run."""
+        """End the server as a crash does, with SIGKILL to all its processes: `cluster.primary().kill()`.
+
+        `start()` brings it back. Raises ClusterError if it does not run.
+        """
         with announced(self, f"kill {self.name}"):
             self.control.kill()
 
     def stop(self) -> None:
-        """Shut the server down cleanly; its clients are disconnected. Raises WaitTimeout."""
+        """Shut the server down cleanly, which disconnects its clients: `node.stop()`. Raises WaitTimeout."""
         with announced(self, f"stop {self.name}"):
             self.control.stop("fast")
 
     def start(self, deadline_s: float = 60.0) -> None:
-        """Start the server, in the role that its data has, and wait until it answers. Raises ClusterError."""
+        """Start the server in the role that its data has, and wait up to `deadline_s` for it: `node.start()`.
+
+        For an old primary after a failover, use `cluster.rejoin(node)` instead. Raises ClusterError.
+        """
         with announced(self, f"start {self.name}"):
             self.control.start()
             self.wait_ready(deadline_s)
 
     def freeze(self) -> None:
-        """Have the server hang: connections stay open, nothing answers. Raises ClusterError if it does not run."""
+        """Make the server hang, with its connections open: `node.freeze(); time.sleep(2); node.resume()`.
+
+        Raises ClusterError if it does not run.
+        """
         with announced(self, f"freeze {self.name}"):
             self.control.pause()
 

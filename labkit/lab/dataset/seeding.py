@@ -79,11 +79,12 @@ def seed(cluster: Cluster, spec: DatasetSpec, progress: Callable[[str, float, st
 
 
 def find(node: Node) -> Seeding | None:
-    """Return the complete users table that a node has; None if it has none. Raises ClusterError."""
+    """Return the complete users table that a node has; None if it has none, or one that other versions made."""
     with node.session() as connection:
-        if found := re.match(r"users (\d+), locale (\w+), seed (\d+),", _recorded(connection) or ""):
-            spec = schema.RecordedDataset(users=int(found[1]), locale=found[2], seed=int(found[3]))
-            return Seeding(spec=spec, already_there=True, **_sizes(connection))
+        if found := re.match(r"users (\d+), locale (\w+), seed (\d+),", fingerprint := _recorded(connection) or ""):
+            spec = DatasetSpec(int(found[1]), found[2], int(found[3]))
+            if spec.fingerprint == fingerprint:
+                return Seeding(spec=schema.RecordedDataset(**asdict(spec)), already_there=True, **_sizes(connection))
     return None
 
 
