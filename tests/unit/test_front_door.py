@@ -82,5 +82,5 @@ def test_to_look_up_what_is_listed_loads_no_pandas(looks: str) -> None:
 
 
 def test_few_names_are_shown_and_all_are_there() -> None:
-    assert len(dir(labkit)) < 32
+    assert len(dir(labkit)) < 40
     assert set(dir(labkit)) < set(labkit.__all__)

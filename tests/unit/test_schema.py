@@ -19,6 +19,7 @@ from releases import lists
 from labkit import paths
 from labkit.errors import RunUnreadable
 from labkit.experiments import catalogue
+from labkit.experiments.declared import RUN_KINDS
 from labkit.experiments.quorum_commit import findings as quorum_commit
 from labkit.run import event_types, steps
 from labkit.run.schema import BLOCKS, AttemptBlock, Event, Record, RunRecord, TrialBlock, events, trial_events
@@ -259,7 +260,7 @@ def test_a_block_is_checked_once_however_many_follow_and_however_often_it_is_rea
 
 
 def test_every_experiment_has_a_type_of_block() -> None:
-    assert BLOCKS.keys() == {*catalogue.EXPERIMENTS, "imported"}
+    assert BLOCKS.keys() == {*catalogue.EXPERIMENTS, *RUN_KINDS}
 
 
 def fields(kind: type[Record]) -> set[str]:

@@ -27,7 +27,7 @@ from labkit.units import MIB
 
 
 @dataclass(frozen=True)
-class _Metric:
+class _PlottedMetric:
     """`columns` of `per_second` or `resources`. Those of nodes are added up; the others are `lines` of their own."""
 
     label: str
@@ -37,17 +37,17 @@ class _Metric:
 
 
 _METRICS = {
-    "throughput": _Metric("throughput\nrequests/s", ("requests_per_s",)),
-    "errors": _Metric("errors\nrequests/s", ("errors_per_minute",), 60),
-    "latency": _Metric("latency\nms", ("p50_ms", "p90_ms", "p99_ms"), lines=("p50", "p90", "p99")),
-    "cpu": _Metric("CPU\n% of one core", ("cpu_percent",)),
-    "memory": _Metric("memory\nMiB", ("memory_bytes",), MIB),
-    "disk": _Metric("disk read + write\nMiB/s", ("read_bytes_per_s", "written_bytes_per_s"), MIB),
-    "network": _Metric("network in + out\nMiB/s", ("received_bytes_per_s", "sent_bytes_per_s"), MIB),
-    "load_average": _Metric("host load\ntasks", ("load1", "runnable"), lines=("1 min average", "runnable now")),
-    "lag": _Metric("replay lag\nKiB of WAL", ("lag_bytes",), 1024),
-    "lag_time": _Metric("replay lag\nms", ("lag_s",), 1e-3),
-    "connections": _Metric("open\nconnections", ("connections",)),
+    "throughput": _PlottedMetric("throughput\nrequests/s", ("requests_per_s",)),
+    "errors": _PlottedMetric("errors\nrequests/s", ("errors_per_minute",), 60),
+    "latency": _PlottedMetric("latency\nms", ("p50_ms", "p90_ms", "p99_ms"), lines=("p50", "p90", "p99")),
+    "cpu": _PlottedMetric("CPU\n% of one core", ("cpu_percent",)),
+    "memory": _PlottedMetric("memory\nMiB", ("memory_bytes",), MIB),
+    "disk": _PlottedMetric("disk read + write\nMiB/s", ("read_bytes_per_s", "written_bytes_per_s"), MIB),
+    "network": _PlottedMetric("network in + out\nMiB/s", ("received_bytes_per_s", "sent_bytes_per_s"), MIB),
+    "load_average": _PlottedMetric("host load\ntasks", ("load1", "runnable"), lines=("1 min average", "runnable now")),
+    "lag": _PlottedMetric("replay lag\nKiB of WAL", ("lag_bytes",), 1024),
+    "lag_time": _PlottedMetric("replay lag\nms", ("lag_s",), 1e-3),
+    "connections": _PlottedMetric("open\nconnections", ("connections",)),
 }
 _DEFAULT = ("throughput", "latency", "cpu", "memory", "disk", "load_average")
 _DASHES = ("-", "--", ":")
@@ -101,7 +101,7 @@ def side_by_side(
 
 
 @dataclass(frozen=True)
-class _Column:
+class _FigureColumn:
     """One workload on one arm of a run."""
 
     title: str
@@ -118,7 +118,7 @@ class _Column:
         return matching(frames.faults(self.run), **self.selection)
 
 
-def _columns(runs: Given | Sequence[Given] | Mapping[Any, Given], workload: str, arm: str) -> list[_Column]:
+def _columns(runs: Given | Sequence[Given] | Mapping[Any, Given], workload: str, arm: str) -> list[_FigureColumn]:
     listed: Any = runs.values() if isinstance(runs, Mapping) else runs if isinstance(runs, list | tuple) else [runs]
     opened = [open_run(run) for run in listed]
     titles = [str(title) for title in runs] if isinstance(runs, Mapping) else [run.label for run in opened]
@@ -134,11 +134,11 @@ def _columns(runs: Given | Sequence[Given] | Mapping[Any, Given], workload: str,
         for name, on in chosen:
             own = f"{name}, {arm_words(str(on))}"
             heading = own if not title else title if len(chosen) == 1 else f"{title}: {own}"
-            columns.append(_Column(heading, run, loads[name, on], {"workload": name, "arm": on}))
+            columns.append(_FigureColumn(heading, run, loads[name, on], {"workload": name, "arm": on}))
     return columns
 
 
-def _check(names: Sequence[str], columns: Sequence[_Column], axes: Any) -> None:
+def _check(names: Sequence[str], columns: Sequence[_FigureColumn], axes: Any) -> None:
     problems = ["metrics: the list is empty"] * (not names) + ["runs: there is no run"] * (not columns)
     for name in (name for name in names if name not in _METRICS):
         near = difflib.get_close_matches(str(name).lower(), _METRICS, n=1)
@@ -171,7 +171,7 @@ def _new_axes(rows: int, columns: int) -> Any:
     return figure.subplots(rows, columns, sharex="col", sharey="row", squeeze=False)
 
 
-def _draw_row(metric: _Metric, columns: Sequence[_Column], row: Sequence[Axes], *, is_first: bool) -> None:
+def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Sequence[Axes], *, is_first: bool) -> None:
     legend: dict[str, Any] = {}
     roles: dict[str, list[str]] = {}
     top = 0.0
@@ -198,7 +198,7 @@ def _draw_row(metric: _Metric, columns: Sequence[_Column], row: Sequence[Axes], 
         row[-1].legend(legend.values(), labels, loc="center left", bbox_to_anchor=(1, 0.5))
 
 
-def _lines(metric: _Metric, column: _Column) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
+def _lines(metric: _PlottedMetric, column: _FigureColumn) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
     """Return x, y and style of each line that has values, by its name."""
     found = {}
     if metric.columns[0] in OF_NODES:
@@ -216,7 +216,7 @@ def _lines(metric: _Metric, column: _Column) -> dict[str, tuple[Any, Any, dict[s
     return {name: (x.to_numpy(), y.to_numpy(float), style) for name, (x, y, style) in found.items() if y.notna().any()}
 
 
-def _why_missing(metric: _Metric, column: _Column) -> str:
+def _why_missing(metric: _PlottedMetric, column: _FigureColumn) -> str:
     if metric.columns[0] in column.requests:
         return "no request succeeded" if metric.lines else "not recorded"
     if column.resources.empty:
