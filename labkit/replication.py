@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Literal, get_args
+from typing import Literal, cast, get_args
 
 from labkit.errors import BadInput
 from labkit.units import count
@@ -57,6 +57,12 @@ class Replication(str):
         return not self == other
 
     __hash__ = str.__hash__
+
+    @classmethod
+    def of_arguments(cls, mode: Mode | str, k: int, level: Level) -> Replication:
+        """Read the arguments of `Cluster.synchronous`, whose mode may include the count: `ANY 1`, or `async`."""
+        has_count = isinstance(mode, str) and (mode == ASYNC or " " in mode) and k == 1
+        return cls.parse(mode, level) if has_count else cls(cast("Mode", mode), k, level)
 
     @classmethod
     def parse(cls, words: str, level: str = "on") -> Replication:

@@ -220,3 +220,17 @@ def test_attached_servers_take_loads_with_their_protections(attached, capsys):
     with pytest.raises(BadInput, match="half"):
         labkit.load_test(attached, "get-user", connections=250)
     assert paths.runs() in reads.path.parents
+
+
+def test_a_partitioned_replica_has_no_lag_in_seconds_once_its_feedback_is_stale(own_cluster):
+    replica = own_cluster.replicas()[0]
+    own_cluster.delay(replica, 1)
+    with labkit.background_load(own_cluster, "insert", rate=200, sample_interval_s=0.2) as writes:
+        time.sleep(1)
+        own_cluster.partition(replica)
+        time.sleep(4)
+    seconds = writes.run.resources().query("node == @replica.name")
+    stale = seconds[seconds.second > frames.faults(writes.run).second.max() + 2.5]
+    assert len(stale)
+    assert stale.lag_s.isna().all()
+    assert seconds.lag_bytes.max() > 0

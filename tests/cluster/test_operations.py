@@ -66,6 +66,11 @@ def test_partition_failover_rejoin_and_switchover(make_each):
     assert [rows(node) for node in cluster.nodes] == [2, 2, 2]
 
 
+def test_synchronous_takes_the_mode_as_experiments_write_it(own_cluster):
+    assert set(own_cluster.synchronous("ANY 1").values()) == {"quorum"}
+    assert set(own_cluster.synchronous("async").values()) == {"async"}
+
+
 def test_up_heals_a_partition(make_each):
     cluster = make_each(replicas=1)
     cluster.cut("pg2")

@@ -70,6 +70,9 @@ def _of_nodes(run: Run, bins: pd.DataFrame, samples: pd.DataFrame, times_ns: Val
     interval_s = max(float(run.parameters.get("sample_interval_s") or 1), 1.0 if run.record.provider == "docker" else 0)
     reach_s = np.full(len(middles), _NEAREST * max(interval_s, width_s))
     series = dict(list(samples.sort_values("second").groupby(["node", "metric"])))
+    for key in (key for key in series if key[1] == "lag_s"):
+        # `replay_lag` keeps its last value while a replica sends no feedback. That value is not the lag any more.
+        series[key] = series[key][series[key]["value"].diff().ne(0) | series[key]["value"].eq(0)]
 
     def sampled(node: str, metrics: Sequence[str], reach_s: Values = reach_s) -> Values:
         return np.asarray(sum(_in_bins(middles, series.get((node, name)), reach_s) for name in metrics))
@@ -83,6 +86,7 @@ def _of_nodes(run: Run, bins: pd.DataFrame, samples: pd.DataFrame, times_ns: Val
         # The sampler notices a change only at its next tick, so each bin is judged by its end.
         down = _is_down(run, node.name, times_ns + 1e9 * _WINDOW * width_s)
         values = {name: sampled(node.name, metrics, reach_s * ~down) for name, metrics in OF_NODES.items()}
+        values |= {name: np.where(role == "primary", np.nan, values[name]) for name in ("lag_bytes", "lag_s")}
         frames.append(bins.assign(node=node.name, role=np.where(down, "down", role), **values, **host))
     return frames
 

@@ -30,6 +30,8 @@ def _one_target(run: Run) -> Answer:
     rate, p99 = f"{digits.figure(load.requests_per_s)} requests/s", digits.duration(load.p99_ms)
     says = f"{rate}, with a median latency of {digits.duration(load.p50_ms)} and a p99 of {p99}."
     failed = f"{count(int(load.errors), 'request')} of {load.requests:,} failed." if load.errors else ""
+    if load.dropped:
+        failed += f" {load.dropped:,} of these were dropped unsent, because `max_in_flight` were already waiting."
     operations = [f"{row.what} at {row.second:.1f} s" for row in each(frames.faults(run))]
     more = [f"{len(operations) - _MAX_OPERATIONS} more"] * (len(operations) > _MAX_OPERATIONS)
     during = f"During the load: {'; '.join([*operations[:_MAX_OPERATIONS], *more])}." if operations else ""

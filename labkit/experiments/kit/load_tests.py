@@ -70,7 +70,8 @@ def load_test(
         options: the other load options of the experiments: `think_s`, `stages`, `arrival`, `max_in_flight`, `policy`,
             `timeout_s`, `warmup_s`, `rounds`, `hit_ratio`, `define`, `setup`, `seed`, `processes`, `sample_interval_s`,
             `comparison`, `turns_s`, `repeat_disturbed`; for "insert", `rows_per_tx` and `payload_bytes`. Also `label`
-            and `note` for the run, and an `executor` whose workers generate the load.
+            and `note` for the run, and an `executor` whose workers generate the load. `stages="100:10,500:30"`
+            ramps the users or the rate to 100 in 10 s, and then to 500 in 30 s.
 
     A request that fails is recorded, not raised. Raises BadInput with all wrong arguments before anything starts, and
     LoadError if the load cannot connect.
@@ -124,6 +125,9 @@ class BackgroundLoad:
     def __init__(self, request: LoadRequest) -> None:
         self._request, self._held = request, contextlib.ExitStack()
         self._run: Run | None = None
+
+    def __repr__(self) -> str:
+        return f"<BackgroundLoad {self._request.options.asked[0]}: {self._run.state if self._run else 'not started'}>"
 
     @property
     def run(self) -> Run:

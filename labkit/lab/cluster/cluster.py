@@ -166,11 +166,11 @@ class Cluster(renamed.Members):
 
     @logins.shared()
     def synchronous(
-        self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 15.0, *, wait: bool = True
+        self, mode: Mode | str = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 15.0, *, wait: bool = True
     ) -> dict[str, str]:
         """Have commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
 
-            cluster.synchronous("ANY", 1)
+            cluster.synchronous("ANY", 1)  # or "ANY 1", as the experiments write it
 
         Applied by reload, on every node that runs; a node that was down does not bring its old setting back when it
         rejoins. Returns once earlier commits are on k replicas too: replica -> sync_state as the primary shows it.
@@ -179,7 +179,7 @@ class Cluster(renamed.Members):
 
         Without `wait` it returns nothing and at once, and stays in force if too few replicas are there: commits hang.
         """
-        wanted = Replication(mode, k, level)
+        wanted = Replication.of_arguments(mode, k, level)
         if not DECLARED[self.provider].owns:
             self.check_owned("configured")
         with self._operation(f"synchronous {wanted}"):

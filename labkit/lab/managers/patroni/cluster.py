@@ -137,7 +137,7 @@ class PatroniCluster(ManagedCluster):
         self.agents[node].start_again()
 
     def synchronous(
-        self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 60.0, *, wait: bool = True
+        self, mode: Mode | str = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 60.0, *, wait: bool = True
     ) -> dict[str, str]:
         """Have commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
 
@@ -148,7 +148,7 @@ class PatroniCluster(ManagedCluster):
 
         Without `wait` it returns nothing as soon as Patroni is told, also if too few replicas are there.
         """
-        wanted = Replication(mode, k, level)
+        wanted = Replication.of_arguments(mode, k, level)
         if not wait:
             wanted.check(len(self.nodes) - 1)
             self._configure(configuration.synchronous(wanted))

@@ -125,7 +125,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         return self.agents[self._behind[0]].log_tail() if self._behind else ""
 
     def synchronous(
-        self, mode: Mode = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 60.0, *, wait: bool = True
+        self, mode: Mode | str = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 60.0, *, wait: bool = True
     ) -> dict[str, str]:
         """As `Cluster.synchronous`, but the monitor is told, and has the primary do it.
 
@@ -135,7 +135,7 @@ class PgAutoFailoverCluster(ManagedCluster):
             raise BadInput(
                 "wait: the monitor changes it in steps, which must be waited for", subject="synchronous replication"
             )
-        wanted = Replication(mode, k, level)
+        wanted = Replication.of_arguments(mode, k, level)
         primary = self.primary()
         others = [node.name for node in self.nodes if node is not primary]
         answering = [name for name in others if role_or_none(self.node(name)) is not None]
