@@ -86,8 +86,8 @@ def side_by_side(
     columns = _columns(runs, workload, arm)
     given = np.array(ax if axes is None else axes, dtype=object)
     _check(names, columns, None if ax is None and axes is None else given)
+    grid = _new_axes(len(names), len(columns)) if ax is None and axes is None else given.reshape(len(names), -1)
     with drawing():
-        grid = _new_axes(len(names), len(columns)) if ax is None and axes is None else given.reshape(len(names), -1)
         for number, (name, row) in enumerate(zip(names, grid, strict=True)):
             _draw_row(_METRICS[name], columns, row, is_first=number == 0)
         for cell, column in zip(grid[0], columns, strict=True):
@@ -167,8 +167,10 @@ def _new_axes(rows: int, columns: int) -> Any:
     from matplotlib import pyplot  # chooses a backend, which the other figures do without
 
     size = (2.6 + max(3.0 * columns, 5.0), 0.8 + 1.6 * rows)
+    # Not within `drawing`: the first figure loads the backend, whose settings a notebook needs for all later ones.
     figure = pyplot.figure(figsize=size, layout="constrained", FigureClass=_PyplotSheet)
-    return figure.subplots(rows, columns, sharex="col", sharey="row", squeeze=False)
+    with drawing():
+        return figure.subplots(rows, columns, sharex="col", sharey="row", squeeze=False)
 
 
 def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Sequence[Axes], *, is_first: bool) -> None:
@@ -236,7 +238,7 @@ def _mark_faults(ax: Axes, faults: pd.DataFrame, *, with_labels: bool) -> None:
     groups = (faults["second"].diff() > ax.get_xlim()[1] / 25).cumsum()
     for _, near in faults.groupby(groups):
         ax.annotate(
-            "\n".join(near["what"]),
+            "\n".join(wrapped(what, 18) for what in near["what"]),
             (near["second"].iloc[0], 0.97),
             (-2, 0),
             xycoords=("data", "axes fraction"),
