@@ -1,7 +1,8 @@
-"""`python -m benchmarks.kit`: how soon `labkit.load_test` starts and returns, and what it costs in throughput."""
+"""`python -m benchmarks.kit`: how soon `labkit.load_test` starts and returns, and what it and its sampler cost."""
 
 from __future__ import annotations
 
+import contextlib
 import statistics
 import tempfile
 import time
@@ -16,8 +17,10 @@ from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.shards import Generators
 from labkit.lab.load.spec import LoadSpec
 from labkit.lab.routing import Serving
+from labkit.lab.sampling import Sampler
 from labkit.lab.workloads import workload
 from labkit.run.schema import LoadBlock
+from labkit.run.store import RunStore
 
 _CLUSTER = "bench-kit"
 VUS, CONNECTIONS = 100, 32
@@ -42,6 +45,18 @@ def bare_rate(cluster: labkit.Cluster, users: int, seconds: float) -> float:
     return figures.measured / figures.measured_s
 
 
+def sampler_cost(cluster: labkit.Cluster, seconds: float) -> float:
+    """Return the share of a core that one sample per second takes, with 20 idle connections to each node."""
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as opened:
+        for node in list(cluster.nodes) * 20:
+            opened.enter_context(node.connect("app"))
+        with Sampler(cluster.nodes, RunStore(Path(folder)).create("sampling", {}), 1.0) as sampler:
+            time.sleep(1.5)  # the first sample opens the sampler's connections
+            before_s = sampler.summary().cpu_s
+            time.sleep(seconds)
+            return (sampler.summary().cpu_s - before_s) / seconds
+
+
 @click.command()
 @click.option("--provider", type=click.Choice(["embedded", "docker"]), default="embedded", show_default=True)
 @click.option("--users", default=1_000_000, show_default=True)
@@ -55,6 +70,7 @@ def main(provider: str, users: int, repeats: int, pairs: int) -> None:
             starts, ends, _ = zip(*(timed(cluster, name, 1) for _ in range(repeats)), strict=True)
             spans = [f"{statistics.median(each):.2f} s (at most {max(each):.2f})" for each in (starts, ends)]
             click.echo(f"{name}: starts after {spans[0]}, returns after {spans[1]}")
+        click.echo(f"sampler: {100 * sampler_cost(cluster, 20):.1f} % of a core")
         rates: dict[str, list[float]] = {"bare": [], "kit": []}
         for side in (side for pair in range(pairs) for side in in_round(pair, rates)):
             rates[side].append(timed(cluster, "get-user", 1)[2] if side == "kit" else bare_rate(cluster, users, 1))
