@@ -1,6 +1,7 @@
 // The playground in a notebook's cell: frames and clicks travel as messages of the widget, through the kernel.
 const HERE_MS = 5000;
 const ANSWER_MS = 4000;
+const PING_MS = 1000;
 
 // VS Code opens a relative address beside the notebook. JupyterLab does so only for links of plain outputs, so the
 // click goes to the hidden twin in the output after this one.
@@ -46,7 +47,12 @@ function render({ model, el }) {
     watchSilence();
   }
 
+  // Until any message arrives. The kernel replaces a widget whose view does not hear its answers.
+  const pinging = setInterval(() => model.get("ended") || model.send({ kind: "ping", view }), PING_MS);
+
   function receive(message) {
+    clearInterval(pinging);
+    if (message.kind === "pong") return;
     if (message.kind === "answer") return waiting.get(message.click)?.(message.refusal);
     // The picture takes frames in the order of time only, so what came before has to be here first.
     begun ||= message.view === view;
@@ -74,6 +80,7 @@ function render({ model, el }) {
   if (!model.get("ended")) sayHere();
   return () => {
     clearTimeout(silence);
+    clearInterval(pinging);
     model.off("msg:custom", receive);
     model.off("change:ended", showEnd);
     picture.destroy();

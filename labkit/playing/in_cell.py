@@ -12,10 +12,12 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from pathlib import Path
 
 import anywidget
 import traitlets
+from IPython.display import display
 
 from labkit import forks, paths, picture
 from labkit.experiments import course
@@ -23,6 +25,7 @@ from labkit.playing.plan import PlaygroundPlan
 
 _AGAIN = "Run this cell again to play on."
 _ENDS_S = 30.0
+_UNHEARD_S, _MOST_REPLACEMENTS = 3.0, 5
 
 
 class PlaygroundWidget(anywidget.AnyWidget):  # type: ignore[misc]
@@ -33,8 +36,19 @@ class PlaygroundWidget(anywidget.AnyWidget):  # type: ignore[misc]
     still = traitlets.Unicode("[]").tag(sync=True)
     ended = traitlets.Unicode().tag(sync=True)
 
+    def __repr__(self) -> str:
+        """What a notebook without a kernel shows."""
+        return "The playground. Run this cell to play."
+
+
+class CellPlayground:
+    """Starts the playground's process, and displays its widget in the current cell."""
+
     def __init__(self, plan: PlaygroundPlan) -> None:
-        super().__init__(lessons=[lesson for lesson in course.LESSONS if Path(lesson).is_file()])
+        self._lessons = [lesson for lesson in course.LESSONS if Path(lesson).is_file()]
+        self._answered_at: dict[str, float] = {}
+        self._replacements = 0
+        self._widget = self._new_widget()
         self._why, self._writing, self._held = "", threading.Lock(), contextlib.ExitStack()
         self._log = tempfile.TemporaryFile()  # noqa: SIM115
         self._process = subprocess.Popen(
@@ -51,18 +65,37 @@ class PlaygroundWidget(anywidget.AnyWidget):  # type: ignore[misc]
         self._held.enter_context(forks.not_inherited(self._input.fileno()))
         settings = plan.settings()
         self._write({"switches": dict(settings.switches), "quests": settings.quests, "manager": plan.manager})
-        self.on_msg(lambda _widget, content, _buffers: self._write(content))
         self._passing = threading.Thread(target=self._pass_on, name="labkit-playground", daemon=True)
         self._passing.start()
+        self._displayed = display(self._widget, display_id=True)
+        if self._lessons:
+            # These links show nothing: cell.js has JupyterLab follow one of them for a quest's link.
+            twins = "".join(f'<a class="labkit-lesson" href="{each}" title="{each}"></a>' for each in self._lessons)
+            display({"text/html": f"<span hidden>{twins}</span>"}, raw=True)
 
-    def __repr__(self) -> str:
-        """What a notebook without a kernel shows."""
-        return "The playground. Run this cell to play."
+    def _new_widget(self) -> PlaygroundWidget:
+        widget = PlaygroundWidget(lessons=self._lessons)
+        widget.on_msg(lambda _widget, content, _buffers: self._receive(content))
+        return widget
 
-    def links(self) -> str:
-        """HTML that shows nothing: cell.js has JupyterLab follow one of these for a quest's link."""
-        twins = "".join(f'<a class="labkit-lesson" href="{each}" title="{each}"></a>' for each in self.lessons)
-        return f"<span hidden>{twins}</span>"
+    def _receive(self, message: object) -> None:
+        """Pass a view's message on to the process, or answer its ping.
+
+        If a busy browser takes over 2 s to load a widget, anywidget drops all messages to that widget for good. Its
+        view then keeps pinging although it was answered, and a new widget takes its place.
+        """
+        if not isinstance(message, dict) or message.get("kind") != "ping":
+            self._write(message)
+            return
+        first = self._answered_at.setdefault(str(message.get("view")), time.monotonic())
+        if time.monotonic() - first < _UNHEARD_S or self._replacements >= _MOST_REPLACEMENTS:
+            self._widget.send({"kind": "pong"})
+            return
+        self._replacements += 1
+        old, self._widget = self._widget, self._new_widget()
+        self._widget.still, self._widget.ended = old.still, old.ended
+        self._displayed.update(self._widget)
+        old.close()
 
     def end(self, why: str) -> None:
         """Returns when the servers are gone. The last picture stays."""
@@ -90,14 +123,14 @@ class PlaygroundWidget(anywidget.AnyWidget):  # type: ignore[misc]
                 if message["kind"] == "ended":
                     self._show_end(message["words"], message["still"])
                 else:
-                    self.send(message)
+                    self._widget.send(message)
             self._process.wait()
             self._hang_up()
-            if not self.ended:
+            if not self._widget.ended:
                 self._log.seek(0)
                 last = self._log.read().decode(errors="replace").strip().rpartition("\n")[2]
-                self._show_end(f"The playground has failed: {last or 'its process was killed'}.", self.still)
+                self._show_end(f"The playground has failed: {last or 'its process was killed'}.", self._widget.still)
 
     def _show_end(self, words: str, still: str) -> None:
-        self.still = still
-        self.ended = f"{self._why or words.rstrip('.') + '.'} {_AGAIN}"
+        self._widget.still = still
+        self._widget.ended = f"{self._why or words.rstrip('.') + '.'} {_AGAIN}"

@@ -67,14 +67,9 @@ def playground(
 
 
 def _in_cell(plan: PlaygroundPlan) -> Playground:
-    from IPython.display import display
-
-    from labkit.playing.in_cell import PlaygroundWidget
+    from labkit.playing.in_cell import CellPlayground
 
     quiet.make("Another playground has taken the place of this one.")
-    widget = PlaygroundWidget(plan)
-    quiet.ends(widget.end)
-    display(widget)
-    if widget.lessons:
-        display({"text/html": widget.links()}, raw=True)
-    return _Shown(widget.end)
+    shown = CellPlayground(plan)
+    quiet.ends(shown.end)
+    return _Shown(shown.end)

@@ -20,6 +20,18 @@ CELLS = (
     "import labkit\nlabkit.playground()",
     'labkit.exercises("01", labkit.open_run("bda1f1"))',
 )
+# As in a busy browser: anywidget's 2 s for loading a widget are over before it is loaded.
+FIRST_WIDGET_TIMES_OUT = """{
+    const timeout = AbortSignal.timeout;
+    AbortSignal.timeout = ms => {
+        if (ms !== 2000 || window.timedOut) return timeout.call(AbortSignal, ms);
+        window.timedOut = true;
+        const controller = new AbortController();
+        queueMicrotask(() => controller.abort());
+        return controller.signal;
+    };
+    undefined;
+}"""
 
 
 def servers() -> set[str]:
@@ -34,7 +46,9 @@ def test_the_plug_is_pulled_and_an_exercise_is_solved(browser: Browser, lab_data
         kernel = {"kernelspec": {"name": "python3", "display_name": "Python 3"}}
         nbformat.write(nbformat.v4.new_notebook(cells=cells, metadata=kernel), lab.notebooks / "first.ipynb")
         lab.open("first.ipynb")
+        lab.browser.value(FIRST_WIDGET_TIMES_OUT)
         lab.run(0)
+        assert lab.until("window.timedOut", "anywidget to ask for its timeout")
         lab.click("Pull the plug")
         lab.click("takes over")
         lab.wait_for("took over")
