@@ -6,13 +6,15 @@ import difflib
 import importlib
 import shlex
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast, get_args
 from weakref import WeakKeyDictionary
 
 from labkit.analysis.answers import html, text
 from labkit.analysis.charts import Chart
+from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts.notebook import Output, display_outputs, html_output
 from labkit.analysis.report import findings as in_short
 from labkit.analysis.words import Sentences
 from labkit.checkers import evidence
@@ -130,6 +132,18 @@ def shown(run: Run) -> dict[str, Any]:
         "text/html": html.in_notebook(found, figure, state),
         collected.FIGURES_MIME: collected.figures(run, found, changed(run)),
     }
+
+
+def display(run: Run, tags: Mapping[str, Any]) -> None:
+    """Show a run in a notebook's cell, as text and images. The first output also gets `tags`, by MIME type."""
+    data = shown(run)
+    outputs = [Output(data)]
+    if data.pop("text/html", None):
+        found, figure = answer(run), picture(run)
+        state = data.pop("text/plain").rpartition("\n")[2]
+        outputs = [html_output(tag("em", found.question)), html.summary_output(found)]
+        outputs += [*(figure.outputs() if figure else ()), html.next_output(found, state)]
+    display_outputs([Output({**outputs[0].data, **data, **tags}), *outputs[1:]])
 
 
 def changed(run: Run) -> dict[str, Scalar]:

@@ -115,7 +115,11 @@ def measuring(
         if not pids:  # the generators were still starting
             generators.wait_ready()
             pids += generators.pids
-        terms = p.warmup_s, p.timeout_s, p.seed
-        yield ReadLoad(run, generators, bar, *terms, view(run.path), serving, data, loads, sampler, pids, own)
+        terms, live = (p.warmup_s, p.timeout_s, p.seed), view(run.path)
+        try:
+            yield ReadLoad(run, generators, bar, *terms, live, serving, data, loads, sampler, pids, own)
+        finally:
+            if live is not None:
+                live.close()
     run.update(comparisons=comparisons(run.experiment, run.blocks))
     run.mark("measured")

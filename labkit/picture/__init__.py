@@ -1,6 +1,6 @@
 """The one picture of a cluster: typed frames, and the component that draws them live, in reports and in notebooks."""
 
-from labkit.picture.component import Reel, replay_html, script
+from labkit.picture.component import Reel, replay_html, replay_output, script
 from labkit.picture.frame import (
     Doing,
     Frame,
@@ -51,6 +51,7 @@ __all__ = [
     "good",
     "price_words",
     "replay_html",
+    "replay_output",
     "script",
     "spoken",
     "strong",

@@ -68,6 +68,16 @@ def replay_html(reels: Sequence[Reel], *, with_script: bool = True) -> str:
     )
 
 
+def replay_output(reels: Sequence[Reel]) -> dict[str, str]:
+    """Return a replay as a notebook's JavaScript output, by MIME type.
+
+    A sanitizer drops such an output, whereas it would show a script inside HTML as text.
+    """
+    markup = json.dumps(replay_html(reels)).replace("<", "\\u003c")
+    code = f"element.append(document.createRange().createContextualFragment({markup}));"
+    return {"application/javascript": code, "text/plain": ""}
+
+
 def _stored(reel: Reel) -> str:
     start_s = reel.frames[0].time_s if reel.start_s is None else reel.start_s
     return (

@@ -30,7 +30,7 @@ class Answered:
         """Whether it is complete and valid, and no acknowledged row was lost. If not, `problem` says why.
 
         A loss counts even where the replication mode allows it. To ask only whether the measurement is valid, use
-        `answer.problems`.
+        `answer.problems`. The rows of a load test are checked by `labkit.audit`, whose result is not part of the run.
         """
         return self.problem is None
 
@@ -90,7 +90,8 @@ class Answered:
         workload, arm, node: str. second: float. role: str, `primary`, `replica`, or `down` if it did not respond.
         cpu_percent (of one core), memory_bytes, cached_bytes, read_bytes_per_s, written_bytes_per_s,
         received_bytes_per_s, sent_bytes_per_s, connections, active_connections: float. lag_bytes, lag_s: float, the
-        replay lag of a replica. load1, runnable, host_cpu_percent (of all cores): float, of the host.
+        replay lag of a replica; lag_s is NaN while the replica sends no feedback. load1, runnable, host_cpu_percent
+        (of all cores): float, of the host.
 
         A value that was not measured is NaN, and `labkit.frames.not_measured(run)` has the reason. The frame is empty,
         with a warning, for a run without samples. Raises RunUnreadable if a file is damaged.
@@ -122,6 +123,9 @@ class Answered:
 
     def _repr_mimebundle_(self: Any, **_: Any) -> dict[str, Any]:
         return {**_experiments("catalogue").shown(self), RUN_MIME: {"id": self.id, "path": str(self.path)}}
+
+    def _ipython_display_(self: Any) -> None:
+        _experiments("catalogue").display(self, {RUN_MIME: {"id": self.id, "path": str(self.path)}})
 
 
 def _experiments(module: str) -> Any:

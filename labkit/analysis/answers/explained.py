@@ -15,6 +15,7 @@ from markupsafe import Markup
 from labkit.analysis.answers import digits
 from labkit.analysis.charts import Bar, Bars, Chart, Tone
 from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts.notebook import Output, html_output
 from labkit.analysis.statistics import intervals
 from labkit.run.schema.events import Explained
 from labkit.run.schema.explained import CONTROL_ROWS, FEWEST_TURNS, Executions
@@ -86,6 +87,9 @@ class Explanation(Chart):
 
     def html(self) -> Markup:
         return tag("div", self.bars().html(), tag("p", tag("b", self.says), " ", self.because))
+
+    def outputs(self) -> list[Output]:
+        return [*self.bars().outputs(), html_output(tag("b", self.says) + f" {self.because}")]
 
 
 def explanation(measured: Explained) -> Explanation:

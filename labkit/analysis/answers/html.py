@@ -9,6 +9,7 @@ from markupsafe import Markup
 
 from labkit.analysis.charts import Chart, styled
 from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts.notebook import Output, html_output
 from labkit.analysis.words import not_valid
 from labkit.run.schema.answer import Answer, Next
 
@@ -39,6 +40,24 @@ def html(answer: Answer, picture: Chart | None, anchor: Callable[[str], str], he
 def in_notebook(answer: Answer, picture: Chart | None, below: str = "") -> str:
     """With its styles. JupyterLab names a heading by its words, with hyphens between them."""
     return styled(html(answer, picture, lambda section: section.replace(" ", "-"), "p") + tag("small", below))
+
+
+def summary_output(answer: Answer) -> Output:
+    """Return the answer's sentence and its most serious warning, as a notebook shows them above the figure."""
+    return html_output(
+        *(tag("strong", with_code(problem)) for problem in not_valid(answer.problems)),
+        tag("span", tag("strong", unbroken(answer.says)), " ", unbroken(answer.adds), style="font-size:1.25em"),
+        with_code(f"{answer.doubt}.") if answer.doubt else "",
+    )
+
+
+def next_output(answer: Answer, below: str) -> Output:
+    """Return the further questions and their answers, as a notebook shows them below the figure."""
+    items = [
+        tag("li", tag("b", each.question), " ", with_code(f"{each.answer} `{each.command}`".removesuffix(" ``")))
+        for each in answer.next
+    ]
+    return html_output(tag("ul", items) if items else "", tag("em", below))
 
 
 def with_code(sentence: str) -> Markup:

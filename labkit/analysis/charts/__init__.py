@@ -8,7 +8,7 @@
     Panels, Views   small plots on one scale, and a choice between them: what `labkit.over_time` is made of
     Beside, Below   several of them as one
 
-Each is a record that shows itself in a notebook. Figures to save as images are matplotlib's: `labkit.plots`.
+Each is a record. A report holds its HTML; a notebook shows it as an image, which survives every export.
 """
 
 # mypy: implicit-reexport

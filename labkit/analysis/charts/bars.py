@@ -45,8 +45,11 @@ class Bars(Chart):
     hint: str = ""
     most: float | None = None
 
+    def scale(self) -> Scale:
+        return Axis(high=self.most).scale((value for bar in self.bars for value in (bar.value, bar.high)), room=0)
+
     def html(self) -> Markup:
-        scale = Axis(high=self.most).scale((value for bar in self.bars for value in (bar.value, bar.high)), room=0)
+        scale = self.scale()
         keys = legend((part.name, part.tone) for bar in self.bars for part in bar.parts)
         rows = tag("div.rows", [_bar(bar, scale) for bar in self.bars])
         return titled("bars", self.title, rows, keys, hint=self.hint)

@@ -10,7 +10,7 @@ from markupsafe import Markup
 
 from labkit.analysis.answers import digits
 from labkit.analysis.answers.drift import drift_note
-from labkit.analysis.charts.markup import Chart, at, legend, tag
+from labkit.analysis.charts.markup import Chart, Tone, at, legend, tag
 from labkit.analysis.charts.scales import Scale
 from labkit.run.schema.answer import Row
 
@@ -22,7 +22,7 @@ _TITLES = {
 }
 _CHANGE = Markup("change,<br>95 % range")
 _BETTER = {"more": "more is better →", "less": "← less is better", None: ""}
-_TONES = {"better": "blue", "worse": "red", "nothing": "grey"}
+_TONES: dict[str, Tone] = {"better": "blue", "worse": "red", "nothing": "grey"}
 
 
 @dataclass(frozen=True)
@@ -34,10 +34,10 @@ class Changes(Chart):
     unit: str = "round"
 
     def html(self) -> Markup:
-        scale, in_turns = self._scale(), any(row.interleaved for row in self.rows)
+        scale, in_turns = self.scale(), any(row.interleaved for row in self.rows)
         # A label at the very edge would run into the name beside it.
         inner = [tick for tick in scale.ticks(5) if 0.04 < scale.share(tick) < 0.96]
-        ticks = [tag("span", _tick(tick), style=at(left=scale.share(tick))) for tick in inner]
+        ticks = [tag("span", change_tick(tick), style=at(left=scale.share(tick))) for tick in inner]
         names = [tag("span.n", side) for side in self.sides]
         parts = [
             tag(
@@ -49,14 +49,14 @@ class Changes(Chart):
             )
         ]
         for (measure, better), rows in itertools.groupby(self.rows, lambda row: (row.measure, row.better)):
-            parts.append(tag("div.measure", _TITLES.get(measure, measure), " ", tag("small", _BETTER[better])))
+            parts.append(tag("div.measure", measure_title(measure), " ", tag("small", _BETTER[better])))
             parts += [_row(row, scale) for row in rows]
         keys = [("95 % range: grey if it includes “same”", "range")] * any(row.low is not None for row in self.rows)
         units = dict.fromkeys("batch of turns" if row.interleaved else self.unit for row in self.rows if row.rounds)
         keys += [(f"one {' or '.join(units)}", "round")] * bool(units)
         return tag("figure.changes", parts, legend(keys), [tag("small", note) for note in drift_note(self.rows)])
 
-    def _scale(self) -> Scale:
+    def scale(self) -> Scale:
         """All ranges, and the rounds that lie near them."""
         limits = [limit for row in self.rows for limit in (row.low, row.high) if limit is not None]
         rounds = [each for row in self.rows for each in row.rounds]
@@ -66,7 +66,15 @@ class Changes(Chart):
         return Scale(min([low, *near]) - room / 12, max([high, *near]) + room / 12)
 
 
-def _tick(share: float) -> str:
+def measure_title(measure: str) -> str:
+    return _TITLES.get(measure, measure)
+
+
+def row_tone(row: Row) -> Tone:
+    return _TONES[row.shows]
+
+
+def change_tick(share: float) -> str:
     return digits.change(share) if abs(share) > 1e-9 else "same"
 
 
@@ -81,7 +89,7 @@ def _row(row: Row, scale: Scale) -> Markup:
     if row.change is not None:
         drawn.append(tag("i.middle", style=at(left=scale.share(row.change)), title=digits.change(row.change)))
     return tag(
-        f"div.row.{_TONES[row.shows]}",
+        f"div.row.{row_tone(row)}",
         tag("span", row.label),
         tag("span.n.before", digits.figure(row.before)),
         tag("span.n", digits.figure(row.value)),

@@ -13,10 +13,13 @@ from typing import Literal
 from markupsafe import Markup, escape
 
 from labkit import names
+from labkit.analysis.charts.notebook import Output, display_outputs
 
 Tone = Literal["blue", "red", "green", "purple", "yellow", "sky", "grey"]
 """Colours that colour-blind readers can distinguish. Red is for what is lost or worse, or the second of two sides."""
 TONES: tuple[Tone, ...] = ("blue", "red", "green", "purple", "yellow", "sky", "grey")
+COLOURS = dict(zip(TONES, ("#0072b2", "#c4480a", "#00855f", "#b0558a", "#b87800", "#4aa3d6", "#7b848f"), strict=True))
+"""As in answer.css, on a light page."""
 _ARMS: dict[str, Tone] = {names.PRIMARY_ONLY: "blue", names.REPLICAS: "red", names.PRIMARY_ONLY_MORE: "green"}
 
 
@@ -78,6 +81,15 @@ class Chart(ABC):
     @abstractmethod
     def html(self) -> Markup:
         """Its elements, for a place within the class `lk`."""
+
+    def outputs(self) -> list[Output]:
+        """Return the images, plain tables and text that a notebook's cell shows of the chart."""
+        from labkit.analysis.charts.outputs import convert  # loads matplotlib
+
+        return list(convert(self))
+
+    def _ipython_display_(self) -> None:
+        display_outputs(self.outputs())
 
     def _repr_html_(self) -> str:
         return styled(tag("div.lk", self.html()))

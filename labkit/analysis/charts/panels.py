@@ -55,22 +55,27 @@ def _row(name: str, plots: Sequence[Plot]) -> Markup:
     return tag("b.of", name) + _plots(name, plots)
 
 
-def _plots(name: str, plots: Sequence[Plot], end: float | None = None) -> Markup:
-    """Draw plots next to each other on shared axes; x reaches at least to `end`."""
+def on_shared_axes(plots: Sequence[Plot], end: float | None = None) -> list[Plot]:
+    """Give the plots the same axes; x reaches at least to `end`."""
     series = [each for plot in plots for each in plot.series]
     x = plots[0].x.scale([end, *(value for each in series for value in each.x)], room=0.03)
     y = plots[0].y.scale(value for each in series for value in each.y)
     axes = {"x": replace(plots[0].x, low=x.low, high=x.high), "y": replace(plots[0].y, low=y.low, high=y.high)}
+    return [replace(plot, x=axes["x"], y=axes["y"]) for plot in plots]
+
+
+def _plots(name: str, plots: Sequence[Plot], end: float | None = None) -> Markup:
+    """Draw plots next to each other on shared axes."""
     drawn = [
         tag(
             "div.plot",
             tag("span.name", plot.title),
-            replace(plot, x=axes["x"], y=axes["y"], title=f"{name}, {plot.title}").area(ticks=4)
+            replace(plot, title=f"{name}, {plot.title}").area(ticks=4)
             if plot.series
             else tag("small", "no sample in these rounds"),
             data_name=plot.title,
         )
-        for plot in plots
+        for plot in on_shared_axes(plots, end)
     ]
     return tag(f"div.{'in-line' if len(plots) <= _MOST_IN_LINE else 'wrapped'}", drawn)
 

@@ -65,11 +65,15 @@ class Plot(Chart):
         below = tag("div.foot", keys(self.series) if len(self.series) > 1 else "", tag("span.axis", self.x.label))
         return titled("plot", self.title, self.area(), below, hint=self.hint)
 
-    def area(self, ticks: int = 6) -> Markup:
-        """Axes and shapes, with so many ticks along x at most. A report's script reads values off its scales."""
+    def scales(self) -> tuple[Scale, Scale]:
+        """Return the scales of x and y, which take in all series and marks."""
         xs = [*(x for each in self.series for x in each.x), *(x for m in self.marks for x in (m.x, m.until))]
         ys = [*(y for each in self.series for y in (*each.y, *each.high)), *(mark.y for mark in self.marks)]
-        x, y = self.x.scale(xs, room=0.04), self.y.scale(ys, room=0.14 if self.marks else 0.06)
+        return self.x.scale(xs, room=0.04), self.y.scale(ys, room=0.14 if self.marks else 0.06)
+
+    def area(self, ticks: int = 6) -> Markup:
+        """Axes and shapes, with so many ticks along x at most. A report's script reads values off its scales."""
+        x, y = self.scales()
         levels = 6 if self.height >= _TALL else 4
         dividers = "".join(f"M{_SIZE * x.share(each):.0f} 0V{_SIZE}" for each in self.dividers)
         shapes = tag(

@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape
 
+from labkit.analysis.charts.notebook import Output, display_outputs, html_output
 from labkit.analysis.replay import choice, recorded
 from labkit.analysis.replay.reel import reel
 from labkit.errors import BadInput
-from labkit.picture import Reel, replay_html, spoken
+from labkit.picture import Reel, replay_html, replay_output, spoken
 from labkit.run.store import Run, open_run
 
 _MOST_NAMED = 12
@@ -31,6 +32,11 @@ class Replay:
 
     def _repr_html_(self) -> str:
         return self.html()
+
+    def _ipython_display_(self) -> None:
+        """Show the replay, and below it how each failover ended: that text remains where scripts are removed."""
+        replays = [Output(replay_output(self.reels))] if self else []
+        display_outputs([*replays, html_output(*repr(self).splitlines())])
 
     def __repr__(self) -> str:
         lines = [f"{each.label}: {spoken(each.frames[-1].story)}" for each in self.reels]

@@ -9,13 +9,14 @@ import linecache
 import sys
 import traceback
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from types import SimpleNamespace
 from typing import Any
 
 import pandas as pd
 
 from labkit import progress
+from labkit.analysis.charts import Chart
 from labkit.analysis.report import executed
 from labkit.errors import LabkitError
 from labkit.run.store import Run
@@ -49,9 +50,13 @@ class Cells:
     """The variables of one notebook, `document`. `failed` is the output of the error that ended it, if one did.
 
     A variable that holds one of the `opened` runs gets that very object. With `echo`, what is printed is shown too.
+    With `as_images`, a chart gives the outputs that it has in a notebook, and not its HTML.
     """
 
-    def __init__(self, opened: Iterable[Run], *, echo: bool, variables: Mapping[str, Any] | None = None) -> None:
+    def __init__(
+        self, opened: Iterable[Run], *, echo: bool, variables: Mapping[str, Any] | None = None, as_images: bool = False
+    ) -> None:
+        self._as_images = as_images
         self._opened = {run.path: run for run in opened}
         self._printed = _Echoed if echo else io.StringIO
         self._variables: dict[str, Any] = {**(variables or {}), "__name__": "__main__", "In": [""]}
@@ -61,11 +66,12 @@ class Cells:
         self.failed: dict[str, Any] | None = None
 
     def execute(self, cell: dict[str, Any]) -> None:
-        """Give a cell of code its outputs. Raises what it raises."""
-        if cell["cell_type"] != "code":
+        """Give a cell of code its outputs, unless papermill would skip it. Raises what it raises."""
+        if cell["cell_type"] != "code" or "skip-execution" in executed.tags(cell):
             return
         self.number += 1
-        printed, last = self._printed(), None
+        printed = self._printed()
+        results: list[dict[str, Any]] = []
         try:
             with (
                 progress.reporting(),
@@ -75,14 +81,17 @@ class Cells:
                 value = self._value(executed.text(cell["source"]).lstrip("\n"), f"<cell {self.number}>")
                 if isinstance(value, Further):
                     self._further = value
+                elif self._as_images and isinstance(value, Chart):
+                    results = [{"output_type": "display_data", **asdict(each)} for each in value.outputs()]
                 elif value is not None:
-                    last = {"output_type": "execute_result", "execution_count": self.number, **shown(value)}
+                    results = [{"output_type": "execute_result", "execution_count": self.number, **shown(value)}]
         except Exception as error:
-            last = self.failed = _failure(error)
+            self.failed = _failure(error)
+            results = [self.failed]
             raise
         finally:
             stream = printed.getvalue() and {"output_type": "stream", "name": "stdout", "text": printed.getvalue()}
-            cell.update(execution_count=self.number, outputs=[each for each in (stream, last) if each])
+            cell.update(execution_count=self.number, outputs=[each for each in (stream, *results) if each])
 
     def go_further(self) -> None:
         """Add and execute the cells that the last one asked for, if it did. Raises what they raise."""

@@ -57,11 +57,13 @@ def sections(document: Document, without: str) -> tuple[str, list[Section]]:
                 found[-1].parts.append(Markup(_markdown(part)))
 
     for cell in cells:
-        if cell["cell_type"] == "code":
-            found[-1].parts += _code(cell, embedded)
-        elif "parameters" in executed.tags(cell):
+        if "parameters" in executed.tags(cell):
+            source = executed.text(cell["source"]) if cell["cell_type"] == "code" else html.unescape(next(written))
             found.insert(-1, listed := named("Parameters"))
-            listed.parts.append(_defaults(html.unescape("\n".join(re.findall(r"(?m)^\w+ = .+", next(written))))))
+            lines = re.findall(r"(?m)^\w+ = .+", source)
+            listed.parts.append(_folded("the parameters with their defaults", "\n".join(lines)))
+        elif cell["cell_type"] == "code":
+            found[-1].parts += _code(cell, embedded)
         elif cell["cell_type"] == "markdown":
             text = next(written)
             if not title and (first := re.search(r"(?m)^# +(.+)$", text)):
@@ -87,13 +89,8 @@ def _without_empty_tables(cells: list[Document]) -> list[Document]:
 
 def _code(cell: Document, embedded: Callable[[str, str], str]) -> list[Markup]:
     """What a cell shows, then its code, folded."""
-    source = executed.text(cell["source"])
-    code = _defaults(source) if "parameters" in executed.tags(cell) else _folded("code", source)
+    code = _folded("code", executed.text(cell["source"]))
     return [*(_output(output, embedded) for output in cell["outputs"]), code]
-
-
-def _defaults(source: str) -> Markup:
-    return _folded("the parameters with their defaults", source)
 
 
 def _folded(name: str, source: str) -> Markup:

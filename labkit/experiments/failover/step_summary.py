@@ -8,8 +8,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit import renamed
+from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts.notebook import Output, display_outputs, html_output
 from labkit.analysis.words import number
-from labkit.picture import Frame, Reel, replay_html, spoken
+from labkit.picture import Frame, Reel, replay_html, replay_output, spoken
 from labkit.run import steps
 from labkit.run.schema import Event
 from labkit.run.schema.trial_events import Synchronous
@@ -75,6 +77,13 @@ class DrillLook:
             return table
         details = f"<details><summary>What exactly was done</summary>{table}</details>" if table else ""
         return replay_html([Reel("", [self.frame])]) + details
+
+    def _ipython_display_(self) -> None:
+        """Show the servers, and below them what was done: that text remains where scripts are removed."""
+        stills = [Output(replay_output([Reel("", [self.frame])]))] if self.frame else []
+        done = [tag("li", f"{line.at_s:,.3f} s: {line.words}") for summary in self.summaries for line in summary]
+        story = spoken(self.frame.story) if self.frame else ""
+        display_outputs([*stills, html_output(tag("ul", done) if done else "", story)])
 
     def _repr_pretty_(self, printer: Any, _: bool) -> None:
         printer.text(str(self))

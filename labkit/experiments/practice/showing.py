@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
+
+from markupsafe import Markup
 
 from labkit import progress
 from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts.notebook import html_output
 from labkit.errors import BadInput
 from labkit.experiments import course
 from labkit.experiments.practice import checks, tasks
@@ -65,25 +67,13 @@ class Exercises:
 def _overview() -> str:
     solved = checks.solved()
     lessons = [
-        tag(
-            "a.lesson",
-            tag("b", notebook.partition("_")[0]),
-            (_dot(task, task.name in solved) for task in own),
-            href=notebook,
-            title=course.question(notebook),
-        )
+        tag("a", notebook.partition("_")[0], href=notebook, title=course.question(notebook))
+        + "\N{NO-BREAK SPACE}"
+        + "".join("●" if task.name in solved else "○" for task in own)
         for notebook in course.LESSONS
         if (own := tasks.of_lesson(notebook))
     ]
     left = [task for task in tasks.every().values() if task.name not in solved]
-    following = [
-        tag("p", "Next: ", tag("a", tasks.title(task), href=task.lesson), f" ({task.guide.tag})") for task in left[:1]
-    ]
-    heading = tag("p.task", tag("b", tasks.tally(solved)), " exercises solved")
-    style = Path(__file__).with_name("card.css").read_text(encoding="utf-8")
-    return f"<style>{style}</style>{tag('div.lk-ex', tag('div.body', heading, tag('div.row', lessons), following))}"
-
-
-def _dot(task: tasks.Task, is_solved: bool) -> str:
-    said = f"{tasks.title(task)}: {'solved' if is_solved else task.guide.tag}"
-    return tag("span.solved" if is_solved else "span.faint", "●" if is_solved else "○", title=said, aria_label=said)
+    following = ["Next: " + tag("a", tasks.title(task), href=task.lesson) + f" ({task.guide.tag})" for task in left[:1]]
+    heading = tag("b", tasks.tally(solved)) + " exercises solved"
+    return str(html_output(heading, Markup(" · ").join(lessons), *following).data["text/html"])

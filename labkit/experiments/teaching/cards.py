@@ -14,8 +14,12 @@ _STYLE = """<style>
 </style>"""
 
 
-def card(parts: Sequence[Any]) -> Any:
-    """Widgets below each other."""
+def card(parts: Sequence[Any], fallback: str) -> Any:
+    """Stack widgets. Where widgets cannot be shown, as in an export, the reader sees the text `fallback`."""
     import ipywidgets
 
-    return ipywidgets.VBox([ipywidgets.HTML(_STYLE, layout={"display": "none"}), *parts]).add_class("lk-card")
+    class WidgetCard(ipywidgets.VBox):  # type: ignore[misc]
+        def _repr_mimebundle_(self, **options: Any) -> dict[str, Any]:
+            return {**super()._repr_mimebundle_(**options), "text/plain": fallback}
+
+    return WidgetCard([ipywidgets.HTML(_STYLE, layout={"display": "none"}), *parts]).add_class("lk-card")

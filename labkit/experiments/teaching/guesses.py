@@ -13,6 +13,7 @@ from labkit.analysis.answers import digits
 from labkit.analysis.answers.html import with_code
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts.notebook import Output
 from labkit.experiments.teaching.cards import card
 from labkit.experiments.teaching.declared import Question, Told
 
@@ -52,7 +53,7 @@ def fields(questions: Sequence[Question], guesses: dict[int, str], changed: Call
         return [asks, ipywidgets.HBox(line, layout={"margin": "0 0 0 1em"})]
 
     rows = [part for number, question in enumerate(questions, start=1) for part in row(number, question)]
-    return card(rows)
+    return card(rows, Questions(questions)._repr_mimebundle_()["text/plain"])
 
 
 @dataclass(frozen=True)
@@ -101,10 +102,20 @@ class Reply:
         )
         return f"{figure} {self.question.unit}".strip()
 
+    def _of_sample(self) -> str:
+        if self.recorded is None or self.recorded.value is None:
+            return ""
+        return f"The recorded run: {self._words(self.recorded.value)}. {self.recorded.says}"
+
+    def plain_html(self) -> Markup:
+        """Return a list item that needs no style sheet."""
+        lines = [with_code(self.question.asks), tag("strong", with_code(self.heading)), with_code(self.seen.says)]
+        lines += [tag("em", with_code(self._of_sample()))] if self._of_sample() else []
+        return tag("li", [tag("div", line) for line in lines], style="margin-bottom:1em")
+
     def html(self) -> Markup:
         tone = "grey" if self.seen.value is None else "green" if self.hit else "blue"
-        other = self.recorded
-        recorded = other and other.value is not None and f"The recorded run: {self._words(other.value)}. {other.says}"
+        recorded = self._of_sample()
         return tag(
             f"li.{tone}",
             tag("p.asks", with_code(self.question.asks)),
@@ -127,6 +138,14 @@ class Replies(Chart):
 
     def html(self) -> Markup:
         return tag("ol.replies", [each.html() for each in self.replies])
+
+    def output(self) -> Output:
+        return Output(
+            {"text/html": str(tag("ol", [each.plain_html() for each in self.replies])), "text/plain": self.title}
+        )
+
+    def outputs(self) -> list[Output]:
+        return [self.output()]
 
 
 def _number(typed: str) -> float | None:

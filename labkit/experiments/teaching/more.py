@@ -66,7 +66,8 @@ def closed(cells: Sequence[NotebookCell], variables: Mapping[str, Any], note: st
     made = [section(heading, own) for heading, own in offered if _adds(heading, own)]
     buttons = ipywidgets.HBox([button for button, _ in made], layout={"flex_flow": "row wrap"})
     offer = ipywidgets.HTML(f"<b>More</b> tables and figures, if you want them. {with_code(note)}")
-    return card([offer, buttons, *(place for _, place in made)])
+    fallback = "More tables and figures open here in JupyterLab. `run.report()` writes a page with all of them."
+    return card([offer, buttons, *(place for _, place in made)], fallback)
 
 
 def _computed(before: Sequence[NotebookCell], own: Sequence[NotebookCell], executing: Cells) -> list[dict[str, Any]]:

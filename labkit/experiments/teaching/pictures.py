@@ -1,4 +1,4 @@
-"""The one picture of a lesson, and beside it the recorded sample's where the student's run cannot tell."""
+"""The one picture of a lesson, followed by the recorded sample's where the student's run is inconclusive."""
 
 from __future__ import annotations
 
@@ -6,13 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from markupsafe import Markup
-
-from labkit.analysis.answers.html import unbroken, with_code
+from labkit.analysis.answers.html import summary_output, unbroken, with_code
 from labkit.analysis.charts import Chart, styled
-from labkit.analysis.charts.markup import tag, unstyled
-from labkit.analysis.report import figures
-from labkit.analysis.report.cells import shown
+from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts.notebook import Output, display_outputs, html_output
 from labkit.analysis.report.findings import disturbed
 from labkit.analysis.words import not_valid
 from labkit.run.store import Run
@@ -21,58 +18,61 @@ _NOISE = ("shared CPU", "noisy", "CPU quota")  # tags of the doubts that the mac
 
 
 @dataclass(frozen=True)
-class Pictured:
-    """A picture for a cell. It carries what `run` would, by which reports and `collect` know a notebook's run."""
+class Recorded:
+    """A sample with its chart. `why` says what the student's run lacks; `is_short`, that it was the short version."""
 
-    html: Markup
+    run: Run
+    chart: Chart | None
+    why: str
+    is_short: bool
+
+
+@dataclass(frozen=True)
+class Pictured:
+    """A run's answer and chart. `carried` is what `run` shows, by which reports and `collect` know a notebook's run."""
+
+    run: Run
+    chart: Chart | None
     carried: Mapping[str, Any]
+    recorded: Recorded | None = None
+
+    def outputs(self) -> list[Output]:
+        """Return the text and images that a notebook shows."""
+        own = [*(self.chart.outputs() if self.chart else ()), html_output(tag("em", f"run {self.run.id}"))]
+        if self.recorded is None:
+            first, rest = summary_output(self.run.answer), own
+        else:
+            first, rest = self._inconclusive(self.recorded), [*own, *_sample_outputs(self.recorded)]
+        return [Output({**self.carried, **first.data}), *rest]
+
+    def _ipython_display_(self) -> None:
+        display_outputs(self.outputs())
 
     def _repr_mimebundle_(self, **_: Any) -> dict[str, Any]:
-        return {"text/plain": "the picture", **self.carried, "text/html": styled(self.html)}
+        """Return the styled HTML that the site shows."""
+        answer = self.run.answer
+        html = tag(
+            "div.lk.lk-answer",
+            [tag("p.invalid", with_code(problem)) for problem in not_valid(answer.problems)],
+            tag("p.says", tag("strong", unbroken(answer.says)), " ", unbroken(answer.adds)),
+            tag("p.doubt", with_code(f"{answer.doubt}.")) if answer.doubt else "",
+            self.chart.html() if self.chart else "",
+            tag("small", f"run {self.run.id}"),
+        )
+        return {**self.carried, "text/html": styled(html)}
+
+    def _inconclusive(self, recorded: Recorded) -> Output:
+        """Say why the run is inconclusive, and what helps."""
+        answer = self.run.answer
+        sentences = [recorded.why, *(f"{doubt.phrase}." for doubt in answer.doubts if doubt.tag in _NOISE)]
+        sentences += ["Close other programs and run it again."] * bool(disturbed(self.run))
+        sentences += ["`quick = False` measures more."] * (recorded.is_short and not answer.problems)
+        heading = tag("strong", "Your run is inconclusive.") + " So a recorded one follows it."
+        return html_output(heading, with_code(" ".join(sentences)))
 
 
-def drawn(picture: object) -> Markup:
-    """A chart, or whatever else shows itself."""
-    if picture is None or isinstance(picture, Chart):
-        return picture.html() if picture else Markup()
-    output = shown(picture)
-    if svg := output["data"].get("image/svg+xml"):
-        return Markup(figures.embedding()(svg, output["metadata"].get("image/svg+xml", {}).get("alt", "")))
-    html = output["data"].get("text/html")
-    return Markup(unstyled(html)) if html else tag("pre", output["data"]["text/plain"])
-
-
-def alone(run: Run, picture: object) -> Markup:
-    """The answer in a sentence, its heaviest doubt, and the picture."""
-    answer = run.answer
-    return tag(
-        "div.lk.lk-answer",
-        [tag("p.invalid", with_code(problem)) for problem in not_valid(answer.problems)],
-        _says(run),
-        tag("p.doubt", with_code(f"{answer.doubt}.")) if answer.doubt else "",
-        drawn(picture),
-        tag("small", f"run {run.id}"),
-    )
-
-
-def beside(run: Run, picture: object, why: str, sample: Run, recorded: object, *, short: bool) -> Markup:
-    """Why the run cannot tell and what helps, then both pictures. `short`: it is of the short version."""
-    noise = [f"{doubt.phrase}." for doubt in run.answer.doubts if doubt.tag in _NOISE]
-    advice = "Close other programs and run it again." if disturbed(run) else ""
-    if short and not run.answer.problems:
-        advice += " `quick = False` measures more."
-    setup = f" ({sample.answer.setup})" if sample.answer.setup else ""
-    return tag(
-        "div.lk.lk-answer",
-        tag("p.says", tag("strong", "Your run cannot tell."), " So here is a recorded one beside it."),
-        tag("p.doubt", with_code(" ".join([why, *noise, advice.strip()]).strip())),
-        tag(
-            "div.both",
-            tag("section", tag("b", "Your run"), drawn(picture), tag("small", f"run {run.id}")),
-            tag("section", tag("b", f"Recorded{setup}: "), unbroken(sample.answer.heading), drawn(recorded)),
-        ),
-    )
-
-
-def _says(run: Run) -> Markup:
-    return tag("p.says", tag("strong", unbroken(run.answer.says)), " ", unbroken(run.answer.adds))
+def _sample_outputs(recorded: Recorded) -> list[Output]:
+    answer = recorded.run.answer
+    setup = f" ({answer.setup})" if answer.setup else ""
+    heading = html_output(tag("strong", f"Recorded{setup}: ") + unbroken(answer.heading))
+    return [heading, *(recorded.chart.outputs() if recorded.chart else ())]

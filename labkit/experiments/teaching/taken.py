@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from labkit import paths, progress
-from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts import Chart
 from labkit.analysis.report.cells import Cells, Further
-from labkit.errors import LabkitError
+from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.experiments import by_name, catalogue, course
 from labkit.experiments.teaching import given, guesses, more, pictures
 from labkit.experiments.teaching.declared import Question, Told, declared
@@ -50,18 +50,24 @@ class TakenLesson:
         return guesses.fields(self._lesson.questions, self._guesses, self._guessed)
 
     def run(self) -> Run:
-        """Drive the experiment, or open the run that `run_id` names."""
-        run = by_name.run(self.p)
+        """Run the experiment, or open the run that `run_id` names. A person who lacks a program gets the sample."""
+        try:
+            run = by_name.run(self.p)
+        except ProviderUnavailable as error:
+            if not self.live or (sample := self._sample) is None:
+                raise
+            progress.notice(f"{error}\n\nSo this lesson goes on with a recorded run, {sample.id}.")
+            run = sample
         if self.live:
             with progress.waiting("reading what was recorded", about_s=2):
                 catalogue.shown(run)
         return run
 
     def picture(self, *subject: Any) -> object:
-        """The one picture of a run. If a person's run cannot tell, the recorded sample's stands beside it."""
+        """The one picture of a run. If a person's run cannot tell, the recorded sample's follows it."""
         if not self._lesson.experiment:
             assert self._lesson.picture is not None
-            return pictures.Pictured(tag("div.lk", pictures.drawn(self._lesson.picture(*subject))), {})
+            return self._lesson.picture(*subject)
         (run,) = subject
         self._run, self._note, carried = run, "", run._repr_mimebundle_()
         if "text/html" not in carried:  # it has no answer
@@ -70,10 +76,10 @@ class TakenLesson:
         if seen.value is None and (sample := self._sample_for(run)):
             add = f'add `run_id = "{sample.id.rpartition("-")[2]}"` to the parameters'
             self._note = f"They are of your run, which cannot tell. For those of the recorded one, {add}."
-            short = self.live and self._namespace.get("quick") is True
-            both = pictures.beside(run, self._drawn(run), seen.says, sample, self._drawn(sample), short=short)
-            return pictures.Pictured(both, carried)
-        return pictures.Pictured(pictures.alone(run, self._drawn(run)), carried)
+            short = self.live and self._namespace.get("quick") is not False
+            recorded = pictures.Recorded(sample, self._drawn(sample), seen.says, is_short=short)
+            return pictures.Pictured(run, self._drawn(run), carried, recorded)
+        return pictures.Pictured(run, self._drawn(run), carried)
 
     def answers(self, *subject: Any) -> object:
         """The three questions answered from the run, each against its guess; a guess may still follow."""
@@ -86,7 +92,7 @@ class TakenLesson:
             return self._replies(found)
         from IPython.display import display
 
-        self._answered = display(self._replies(found), display_id=True), found
+        self._answered = display(self._replies(found).output().data, raw=True, display_id=True), found
         return None
 
     def more(self) -> object:
@@ -101,7 +107,7 @@ class TakenLesson:
         from IPython.display import display
 
         if not progress.watched():
-            for each in more.outputs(cells, Cells([], echo=False, variables=variables)):
+            for each in more.outputs(cells, Cells([], echo=False, variables=variables, as_images=True)):
                 display(each["data"], metadata=each["metadata"], raw=True)
             return None
         self.show(more.closed(cells, variables, self._note))
@@ -109,7 +115,7 @@ class TakenLesson:
             catalogue.verdicts(self._run, self.p.fail_if)
         return None
 
-    def _drawn(self, run: Run) -> object:
+    def _drawn(self, run: Run) -> Chart | None:
         if self._lesson.picture is not None and not run.answer.problems:
             with contextlib.suppress(LookupError, StopIteration):  # as in `_seen`
                 return self._lesson.picture(run)
@@ -148,4 +154,4 @@ class TakenLesson:
         """What is typed while cells run reaches the kernel only after them."""
         if self._answered is not None:
             shown, found = self._answered
-            shown.update(self._replies(found))
+            shown.update(self._replies(found).output().data, raw=True)

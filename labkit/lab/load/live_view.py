@@ -113,6 +113,11 @@ class LiveView:
         else:
             self._handle.update(_Html(drawn))
 
+    def close(self) -> None:
+        """Remove the figure when the run is over. The run's own figures follow, and an export would mangle this one."""
+        if self._handle is not None:
+            self._handle.update({"text/plain": ""}, raw=True)
+
     def end(self, files: Sequence[Path]) -> None:
         """The block is over: show all of it, and remove what the generators wrote."""
         self._shown_at = 0.0

@@ -1,0 +1,74 @@
+"""Convert a chart to a notebook's outputs: images for figures, and plain HTML for tables and text."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import cast
+
+from markupsafe import Markup
+
+from labkit.analysis.answers.drift import drift_note
+from labkit.analysis.charts.bars import Bar, Bars, Phases
+from labkit.analysis.charts.changes import Changes
+from labkit.analysis.charts.grid import Grid, Legend
+from labkit.analysis.charts.markup import COLOURS, Below, Beside, Chart, Tone, tag
+from labkit.analysis.charts.notebook import Output, html_output
+from labkit.analysis.charts.panels import Overview, Panels, Views, on_shared_axes
+from labkit.analysis.plots.chart_images import Drawable, image
+
+_MOST_IN_ROW = 3
+
+
+def convert(chart: Chart) -> Iterator[Output]:
+    """Yield the outputs of one of labkit's chart types. Any other chart keeps its own HTML."""
+    match chart:
+        case Beside() if all(isinstance(each, Drawable) for each in chart.charts):
+            yield from _images(cast("Sequence[Drawable]", chart.charts))
+        case Beside() | Below():
+            yield from (output for each in chart.charts for output in each.outputs())
+        case Changes():
+            yield image([chart])
+            yield from map(html_output, drift_note(chart.rows))
+        case Phases():
+            bars = [Bar(part.name, part.value, part.text, tone=part.tone) for part in chart.parts]
+            yield image([Bars(chart.title, bars)])
+        case Panels() | Overview() | Views():
+            yield from _over_time(chart)
+        case Grid() | Legend():
+            yield _table(chart)
+        case _:
+            yield image([chart]) if isinstance(chart, Drawable) else Output({"text/html": chart._repr_html_()})
+
+
+def _images(charts: Sequence[Drawable], title: str = "") -> Iterator[Output]:
+    per_row = len(charts) if len(charts) <= _MOST_IN_ROW else 2
+    for first in range(0, len(charts), max(1, per_row)):
+        yield image(charts[first : first + per_row], title)
+
+
+def _over_time(chart: Panels | Overview | Views) -> Iterator[Output]:
+    if isinstance(chart, Views):
+        yield from (output for view in chart.views.values() for output in view.outputs())
+        yield from map(html_output, chart.lines)
+        return
+    for panels in chart.metrics if isinstance(chart, Overview) else [chart]:
+        for name, plots in panels.rows.items():
+            yield from _images([replace(plot, height=9) for plot in on_shared_axes(plots)], f"{name}: {panels.title}")
+        if panels.hint or panels.note:
+            yield html_output(panels.hint, panels.note)
+
+
+def _table(chart: Grid | Legend) -> Output:
+    if isinstance(chart, Legend):
+        keys = (tag("span", words, style=_background(tone)) for words, tone in chart.meanings.items())
+        return html_output(Markup(" · ").join(keys))
+    rows = [tag("tr", tag("td"), [tag("td", tag("b", name), " ") for name in chart.columns])]
+    for name, cells in chart.rows.items():
+        values = [tag("td", cell.text, " ", tag("em", cell.small), style=_background(cell.tone)) for cell in cells]
+        rows.append(tag("tr", tag("td", tag("b", name), " "), values))
+    return html_output(tag("b", chart.title) + f" {chart.hint}", tag("table", rows))
+
+
+def _background(tone: Tone | None) -> str:
+    return f"background-color:{COLOURS[tone]}40" if tone else ""

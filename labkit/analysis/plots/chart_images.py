@@ -1,0 +1,192 @@
+"""Charts as PNG images, drawn by matplotlib. Unlike a chart's HTML, an image survives every export of a notebook."""
+
+from __future__ import annotations
+
+import base64
+import io
+import itertools
+import math
+import textwrap
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import matplotlib as mpl
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.patches import Patch
+
+from labkit.analysis.answers import digits
+from labkit.analysis.charts.bars import Bars, Part
+from labkit.analysis.charts.changes import Changes, change_tick, measure_title, row_tone
+from labkit.analysis.charts.markup import COLOURS
+from labkit.analysis.charts.notebook import Output
+from labkit.analysis.charts.plot import Mark, Plot, Series
+from labkit.analysis.charts.scales import tick
+from labkit.analysis.plots.style import drawing
+
+Drawable = Bars | Changes | Plot
+_WIDTH_IN, _COLUMN_IN = 6.4, 3.7
+_DPI, _CSS_PX_PER_IN, _LETTERS_PER_IN = 160, 100, 12
+_SMALL_PT = 9
+_LINE_STYLES = {"line": "-", "dashed": "--", "dotted": ":", "line and dots": "-", "dots": "none"}
+
+
+def image(charts: Sequence[Drawable], title: str = "") -> Output:
+    """Draw charts next to each other, and return the image as a notebook's output."""
+    width_in = max(_WIDTH_IN, _COLUMN_IN * len(charts))
+    height_in = max(map(_height_in, charts)) + 0.4 * bool(title)
+    buffer = io.BytesIO()
+    # Users' labels stay text: a pair of dollar signs is no formula.
+    with drawing(), mpl.rc_context({"text.parse_math": False, "legend.fontsize": _SMALL_PT}):
+        figure = Figure(figsize=(width_in, height_in), layout="constrained")
+        letters = int(_LETTERS_PER_IN * width_in / len(charts))
+        for chart, part in zip(charts, figure.subfigures(1, len(charts), squeeze=False)[0], strict=True):
+            ax = part.subplots()
+            if isinstance(chart, Plot):
+                keys = _draw_plot(chart, ax, letters)
+            elif isinstance(chart, Bars):
+                keys = _draw_bars(chart, ax, letters)
+            else:
+                keys = _draw_changes(chart, ax, letters)
+            if keys:
+                columns = max(1, letters // (max(map(len, keys)) + 7))
+                part.legend(keys.values(), keys, loc="outside lower left", ncols=columns)
+        if title:
+            figure.suptitle(textwrap.fill(title, letters * len(charts)), x=0.01, ha="left", size=11, weight="bold")
+        figure.savefig(buffer, format="png", dpi=_DPI, facecolor="white", bbox_inches="tight")
+    alt = "; ".join(filter(None, [title, *map(_describe, charts)]))
+    data = {"image/png": base64.b64encode(buffer.getvalue()).decode(), "text/plain": alt}
+    return Output(data, {"image/png": {"alt": alt, "width": round(_CSS_PX_PER_IN * width_in)}})
+
+
+def _height_in(chart: Drawable) -> float:
+    if isinstance(chart, Plot):
+        return 1.2 + 0.15 * chart.height
+    if isinstance(chart, Bars):
+        return 0.7 + 0.55 * len(chart.bars) + 0.3 * math.ceil(len({p.name for b in chart.bars for p in b.parts}) / 2)
+    return 1.3 + 0.7 * len(chart.rows)
+
+
+def _describe(chart: Drawable) -> str:
+    if isinstance(chart, Plot):
+        return f"{chart.title} by {chart.x.label}"
+    if isinstance(chart, Bars):
+        return f"{chart.title}: {', '.join(f'{b.label} {b.text or digits.figure(b.value)}' for b in chart.bars)}"
+    return ", ".join(f"{row.label}, {row.measure}: {digits.change(row.change)}" for row in chart.rows)
+
+
+def _set_title(ax: Axes, title: str, hint: str, letters: int) -> None:
+    hint = textwrap.fill(hint, letters)
+    pad_pt = 6 + 12 * len(hint.splitlines())
+    ax.set_title(textwrap.fill(title, letters * 7 // 8), loc="left", weight="bold", pad=pad_pt)
+    ax.annotate(hint, (0, 1), (0, 5), xycoords="axes fraction", textcoords="offset points", size=_SMALL_PT, alpha=0.7)
+
+
+def _draw_bars(chart: Bars, ax: Axes, letters: int) -> dict[str, Any]:
+    """Draw each bar below its label and value, so that long labels take no width from it. Return the legend."""
+    _set_title(ax, chart.title, chart.hint, letters)
+    for place, bar in enumerate(chart.bars):
+        value, low, high = (digits.known(each) for each in (bar.value, bar.low, bar.high))
+        left = 0.0
+        for part in bar.parts or [Part(bar.label, value or 0.0, tone=bar.tone)]:
+            ax.barh(place, part.value, 0.36, left, color=COLOURS[part.tone], edgecolor="white", linewidth=0.5)
+            left += part.value
+        if low is not None and high is not None:
+            ax.plot([low, high], [place, place], color="black", linewidth=1, marker="|")
+        label = ": ".join(filter(None, [bar.label, bar.text or digits.figure(bar.value)]))
+        label += f" ({bar.small})" if bar.small else ""
+        ax.text(0, place - 0.22, textwrap.fill(label, letters * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
+    ax.set(xlim=(0, chart.scale().high * 1.01), ylim=(len(chart.bars) - 0.7, -0.7))
+    ax.set_axis_off()
+    return {part.name: Patch(color=COLOURS[part.tone]) for bar in chart.bars for part in bar.parts}
+
+
+def _draw_changes(chart: Changes, ax: Axes, letters: int) -> dict[str, Any]:
+    """Draw each change with its confidence interval and the single rounds. Return the legend."""
+    _set_title(ax, f"Change from {chart.sides[0]} to {chart.sides[1]}", "", letters)
+    scale = chart.scale()
+    keys: dict[str, Any] = {}
+    for place, row in enumerate(chart.rows):
+        colour = COLOURS[row_tone(row)]
+        if row.low is not None and row.high is not None:
+            (keys["95 % CI"],) = ax.plot([row.low, row.high], [place] * 2, color=colour, linewidth=8, alpha=0.4)
+            keys["95 % CI"].set_solid_capstyle("butt")
+        if row.rounds:
+            unit = "batch of turns" if row.interleaved else chart.unit
+            rounds = np.clip(row.rounds, scale.low, scale.high)
+            keys[f"one {unit}"] = ax.scatter(rounds, [place] * len(rounds), 9, "black", alpha=0.5, clip_on=False)
+        if row.change is not None:
+            ax.plot(row.change, place, color=colour, marker="|", markersize=14, markeredgewidth=2.5)
+        interval = f" ({digits.range_of(row)})" if digits.range_of(row) else ""
+        values = f"{digits.figure(row.before)} → {digits.figure(row.value)}, {digits.change(row.change)}{interval}"
+        label = textwrap.fill(f"{measure_title(row.measure)}: {row.label}", letters * 9 // 8) + f"\n{values}"
+        ax.text(scale.low, place - 0.2, label, va="bottom", size=_SMALL_PT, bbox={"color": "white", "pad": 0})
+    ax.axvline(0, color="black", linewidth=0.8, zorder=1)
+    ax.set_xticks(scale.ticks(6), map(change_tick, scale.ticks(6)))
+    ax.set(xlim=(scale.low, scale.high), ylim=(len(chart.rows) - 0.7, -0.75), yticks=[])
+    ax.spines["left"].set_visible(False)
+    return keys
+
+
+def _draw_plot(chart: Plot, ax: Axes, letters: int) -> dict[str, Any]:
+    """Draw the series and marks on the scales of the chart's HTML. Return the legend."""
+    _set_title(ax, chart.title, chart.hint, letters)
+    x, y = chart.scales()
+    ax.set(xscale="log" if x.log else "linear", yscale="log" if y.log else "linear", xlabel=chart.x.label)
+    keys = {series.name: _draw_series(series, ax, y.low) for series in chart.series}
+    for divider in chart.dividers:
+        ax.axvline(divider, color=COLOURS["grey"], linewidth=0.5, alpha=0.4)
+    for mark in chart.marks:
+        _draw_mark(mark, ax, is_late=mark.x is not None and x.share(mark.x) > 0.7)
+    points = [point for series in chart.series for point in zip(series.x, series.y, series.labels, strict=False)]
+    _draw_labels(ax, [(x.share(px), y.share(py), label) for px, py, label in points if math.isfinite(px + py)], letters)
+    ax.set_xticks(x.ticks(6), map(tick, x.ticks(6)))
+    ax.set_yticks(y.ticks(5), map(tick, y.ticks(5)))
+    ax.minorticks_off()
+    ax.set(xlim=(x.low, x.high), ylim=(y.low, y.high))
+    return {name: key for name, key in keys.items() if name and len(keys) > 1}
+
+
+def _draw_series(series: Series, ax: Axes, bottom: float) -> Any:
+    """Draw one series, and return its key for a legend."""
+    colour, x, y = COLOURS[series.tone], np.array(series.x, float), np.array(series.y, float)
+    if len(series.low):
+        ax.vlines(x, np.array(series.low, float), np.array(series.high, float), color=colour, linewidth=1)
+    if series.shape == "columns":
+        half = min((b - a for a, b in itertools.pairwise(x)), default=1.0) / 2
+        # One outline for all columns: there may be thousands.
+        edges = np.column_stack([x - half, x - half, x + half, x + half]).ravel()
+        floor = np.full(len(y), bottom)
+        tops = np.column_stack([floor, *[np.fmax(y, bottom)] * 2, floor]).ravel()
+        return ax.fill_between(edges, bottom, tops, color=colour, linewidth=0)
+    marker = "o" if "dots" in series.shape or np.isfinite(y).sum() == 1 else ""
+    return ax.plot(x, y, color=colour, linestyle=_LINE_STYLES[series.shape], marker=marker, markersize=4)[0]
+
+
+def _draw_mark(mark: Mark, ax: Axes, *, is_late: bool) -> None:
+    colour = COLOURS[mark.tone]
+    text: dict[str, Any] = {"color": colour, "size": _SMALL_PT, "textcoords": "offset points", "in_layout": False}
+    if mark.x is None:
+        ax.axhline(mark.y or 0.0, color=colour, linestyle="--", linewidth=1)
+        ax.annotate(mark.text, (0, mark.y or 0.0), (3, 3), xycoords=("axes fraction", "data"), **text)
+        return
+    if mark.until is None:
+        ax.axvline(mark.x, color=colour, linestyle="--", linewidth=1)
+    else:
+        ax.axvspan(mark.x, mark.until, color=colour, alpha=0.15, linewidth=0)
+    offset, side = ((-3, -2), "right") if is_late else ((3, -2), "left")
+    ax.annotate(mark.text, (mark.x, 1), offset, xycoords=("data", "axes fraction"), ha=side, va="top", **text)
+
+
+def _draw_labels(ax: Axes, labels: Iterable[tuple[float, float, str]], letters: int) -> None:
+    """Write each label beside its point, above those that it would cover. Positions are shares of the axes."""
+    taken: list[tuple[float, float, float]] = []
+    for x, y, label in sorted((each for each in labels if each[2]), key=lambda each: each[1]):
+        is_late, width = x > 0.6, len(label) / letters
+        left, right = (x - width, x) if is_late else (x, x + width)
+        height = max([y + 0.02, *(other + 0.08 for begin, end, other in taken if begin < right and left < end)])
+        taken.append((left, right, height))
+        leader = {"arrowstyle": "-", "color": COLOURS["grey"], "linewidth": 0.5} if height - y > 0.06 else None
+        place: dict[str, Any] = {"xycoords": "axes fraction", "ha": "right" if is_late else "left", "va": "bottom"}
+        ax.annotate(label, (x, y), (x, height), arrowprops=leader, size=_SMALL_PT, **place)
