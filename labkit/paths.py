@@ -11,6 +11,8 @@ from pathlib import Path
 _PACKAGE = Path(__file__).resolve().parent
 OWN_NOTEBOOKS = "my_notebooks"
 """The folder, in the one that somebody works in, of their copies of the notebooks; git ignores it."""
+LABS = "labs"
+"""The folder of the labs, among the original notebooks and among the copies."""
 _WORKED_IN = (OWN_NOTEBOOKS, "data/clusters/.*.lock", "data/clusters/*/cluster.json", "data/runs/*/*/run.json")
 _fixed_data: ContextVar[Path | None] = ContextVar("data", default=None)
 
@@ -51,7 +53,8 @@ def workplace() -> Path:
     """
     if home() == _PACKAGE.parent:
         return home()
-    return Path.cwd().parent if Path.cwd().name == OWN_NOTEBOOKS else Path.cwd()
+    folder = Path.cwd().parent if Path.cwd().name == LABS else Path.cwd()
+    return folder.parent if folder.name == OWN_NOTEBOOKS else Path.cwd()
 
 
 def reference() -> Path:

@@ -14,12 +14,14 @@ from labkit import files, paths
 from labkit.errors import BadInput
 from labkit.experiments import course
 
+_FIRST_LAB = f"{paths.LABS}/{course.LABS[0]}"
+
 
 @click.command("lab", context_settings={"ignore_unknown_options": True})
 @click.argument("words", nargs=-1, type=click.UNPROCESSED, metavar="[DIR] [JUPYTER OPTIONS]")
 @click.option("--copy-only", is_flag=True, help="Only copy the notebooks; for when Jupyter is running already.")
 def lab(words: tuple[str, ...], copy_only: bool) -> None:
-    """Start JupyterLab with the lessons, and print its address. It listens on this machine only.
+    """Start JupyterLab on lab 1, and print its address. It listens on this machine only.
 
     DIR is the folder to work in: by default the checkout, or else the current folder. It is created if needed. In it,
     my_notebooks/ holds your copies of the notebooks, docs/ the manual, and data/ your runs and the results that the
@@ -38,7 +40,7 @@ def lab(words: tuple[str, ...], copy_only: bool) -> None:
     made = copy_missing(place)
     own = place / paths.OWN_NOTEBOOKS
     click.echo(f"Your notebooks: {own} ({made} copied now; what you changed stays as it is)")
-    click.echo(f"Begin with {course.LESSONS[0]}")
+    click.echo(f"Begin with {_FIRST_LAB}. The lessons begin with {course.LESSONS[0]}.")
     if data_before != paths.data() and any((data_before / "runs").glob("*/*/run.json")):
         click.echo(
             f"New runs go to {paths.data()}. For your earlier ones, set LABKIT_DATA={shlex.quote(str(data_before))}"
@@ -54,7 +56,8 @@ def lab(words: tuple[str, ...], copy_only: bool) -> None:
     options = ["--ip=127.0.0.1", "--no-browser", f"--ServerApp.root_dir={place}"]
     options.append("--ServerApp.contents_manager_class=labkit.cli.originals.Originals")
     options.append("--MappingKernelManager.kernel_manager_class=labkit.cli.kernels.PrivateKernel")
-    options.append(f"--LabApp.default_url=/lab/tree/{paths.OWN_NOTEBOOKS}/{course.LESSONS[0]}")
+    options.append(f"--LabApp.default_url=/lab/tree/{paths.OWN_NOTEBOOKS}/{_FIRST_LAB}")
+    options.append("--HTMLExporter.filters=clean_html=labkit.cli.export_filter.clean_html")
     # Where its output is no terminal, Jupyter would start login shells, whose PATH lacks `labkit`.
     options.append(f"--ServerApp.terminado_settings={{'shell_command': [{os.environ.get('SHELL', 'sh')!r}]}}")
     if os.geteuid() == 0:
@@ -71,7 +74,8 @@ def copy_missing(place: Path) -> int:
     (place / "data").mkdir(mode=0o700 if os.geteuid() else 0o711, parents=True, exist_ok=True)
     _copy_missing(paths.docs().iterdir(), place / "docs")
     _copy_missing(paths.reference().iterdir(), place / "data" / "reference")
-    return _copy_missing(course.notebooks(), place / paths.OWN_NOTEBOOKS)
+    own = place / paths.OWN_NOTEBOOKS
+    return _copy_missing(course.notebooks(), own) + _copy_missing(course.labs(), own / paths.LABS)
 
 
 def _copy_missing(originals: Iterable[Path], own: Path) -> int:

@@ -32,7 +32,7 @@ class Originals(AsyncLargeFileManager):  # type: ignore[misc]
         """A file or folder. Among the originals, earlier releases' names of the lessons are for those who type them."""
         model: dict[str, Any] = await super().get(path, *how, **more)
         if model["type"] == "directory" and model["content"] and self._place(path) == paths.notebooks().resolve():
-            model["content"] = [each for each in model["content"] if each["name"] in course.LESSONS]
+            model["content"] = [each for each in model["content"] if each["name"] in (*course.LESSONS, paths.LABS)]
         return model
 
     def _is_original(self, path: str) -> bool:

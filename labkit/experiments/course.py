@@ -32,11 +32,17 @@ LESSONS = (
     "16_compare_runs.ipynb",
     # end of generated
 )
+LABS = ("1_read_replicas.ipynb", "2_quorum_and_failover.ipynb", "3_your_own_experiment.ipynb")
 
 
 def notebooks() -> list[Path]:
     """The originals of all lessons. The names from earlier releases are kept beside them, for users who type those."""
     return [paths.notebooks() / lesson for lesson in LESSONS]
+
+
+def labs() -> list[Path]:
+    """Return the originals of the labs, which use only the kit, pandas and matplotlib."""
+    return [paths.notebooks() / paths.LABS / lab for lab in LABS]
 
 
 def question(notebook: str) -> str:
@@ -50,11 +56,12 @@ def more(notebook: str) -> Path:
 
 
 def defaults(notebook: Path) -> dict[str, Any]:
-    """The parameters that a notebook lists for papermill, with their defaults."""
+    """Return the parameters that a notebook lists for papermill, with the values that a batch gets by default."""
     cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
     listed = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
-    lines = re.findall(r"(?m)^(\w+) = (.+)$", html.unescape(listed))
-    return {name: ast.literal_eval(value) for name, value in lines}
+    # The comment of a line with None has the values: `vus = None  # 200 if quick, else 1000: …`.
+    lines = re.findall(r"(?m)^(\w+) = (?:None  # .*?, else (.+?): |(.+)$)", html.unescape(listed))
+    return {name: ast.literal_eval(in_batch or value) for name, in_batch, value in lines}
 
 
 def takes(notebook: str) -> str:

@@ -17,7 +17,7 @@ from labkit import files, paths, progress
 from labkit.analysis.charts import style
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
-from labkit.experiments.course import notebooks
+from labkit.experiments.course import labs, notebooks
 from labkit.remedies import Remedy
 from labkit.run.store import Run
 from labkit.site import api, drawing, gallery, lessons, sources
@@ -66,7 +66,7 @@ def build(collected: Sequence[CollectedRun | Unreadable], output: Path, own: str
         raise BadInput(f"{output} holds something other than a site: name a new folder", subject="command")
     runs = [found for found in collected if isinstance(found, CollectedRun)]
     samples = [found.run for found in runs if found.machine == SAMPLES]
-    course = {each: lessons.samples_for(each, samples) for each in notebooks()}
+    course = {each: lessons.samples_for(each, samples) for each in notebooks()} | {lab: {} for lab in labs()}
     output.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=f".{output.name}-", dir=output.parent) as folder:
         source, extra, made, old = (Path(folder) / name for name in ("source", "extra", "site", "old"))
@@ -142,7 +142,7 @@ def _write_lessons(
     """
     lacks: list[str] = []
     for notebook, runs in course.items():
-        page = source / "notebooks" / notebook.name
+        page = source / notebook.relative_to(paths.home())
         executed = drawn.get(drawing.of(notebook, runs))
         if isinstance(executed, Path):
             reports = ((run.id, gallery.page_of(CollectedRun(run, SAMPLES))) for run in runs.values())
@@ -163,7 +163,8 @@ def _write_index(source: Path, pages: list[str]) -> None:
     course = [name for name in pages if name.endswith(".ipynb")]
     docs = [name for name in pages if name.startswith("docs/")]
     captions = {
-        "Lessons": course,
+        "Labs": sorted(name for name in course if Path(name).parent.name == paths.LABS),
+        "Lessons": sorted(name for name in course if Path(name).parent.name != paths.LABS),
         "Runs": ["runs"],
         "Manual": docs,
         "Public names": list(reference),

@@ -22,7 +22,7 @@ def lay_out(source: Path) -> list[str]:
     Notebooks are among them, and not copied. README becomes `index.md`.
     """
     docs = sorted(path.relative_to(paths.home()).as_posix() for path in (paths.home() / "docs").glob("*.md"))
-    notebooks = [f"notebooks/{lesson}" for lesson in course.LESSONS]
+    notebooks = [path.relative_to(paths.home()).as_posix() for path in (*course.labs(), *course.notebooks())]
     waiting, pages = [_START, *docs, *notebooks], []
     while waiting:
         name = waiting.pop(0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -13,8 +14,11 @@ from typing import Any
 from urllib.error import HTTPError, URLError
 from urllib.request import Request, urlopen
 
+import nbformat
 import pytest
+from bs4 import BeautifulSoup
 from fix_cli import invoke
+from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
 from labkit import paths
 from labkit.cli import lab
@@ -42,10 +46,10 @@ def started(place: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def test_copies_are_made_once_and_never_overwritten(place: Path) -> None:
-    originals = set(course.LESSONS)
-    assert lab.copy_missing(place) == len(originals)
+    assert lab.copy_missing(place) == len(course.LESSONS) + len(course.LABS)
     own = place / "my_notebooks"
-    assert {path.name for path in own.iterdir()} == originals
+    assert {path.name for path in own.iterdir()} == {*course.LESSONS, "labs"}
+    assert {path.name for path in (own / "labs").iterdir()} == set(course.LABS)
     (own / "11_failover.ipynb").write_text("a typo")
     (own / "01_read_scaling.ipynb").unlink()
     assert lab.copy_missing(place) == 1
@@ -62,7 +66,7 @@ def test_jupyter_is_told_that_it_may_run_as_root_where_it_does(
     assert ("--allow-root" in started) == (user == 0)
     assert f"--ServerApp.root_dir={place}" in started
     assert "--ip=127.0.0.1" in started
-    assert "--LabApp.default_url=/lab/tree/my_notebooks/00_start_here.ipynb" in started
+    assert "--LabApp.default_url=/lab/tree/my_notebooks/labs/1_read_replicas.ipynb" in started
     assert started[-1] == "--port=8890"
 
 
@@ -95,8 +99,9 @@ def test_where_jupyter_runs_already_only_copies_are_made(tmp_path: Path, monkeyp
     assert (tmp_path / "docs" / "glossary.md").exists()
     monkeypatch.setattr(paths, "home", lambda: tmp_path / "site-packages" / "labkit" / "_project")
     assert paths.data() == tmp_path / "data"
-    monkeypatch.chdir(tmp_path / "my_notebooks")
-    assert paths.data() == tmp_path / "data"
+    for folder in ("my_notebooks", "my_notebooks/labs"):
+        monkeypatch.chdir(tmp_path / folder)
+        assert paths.data() == tmp_path / "data"
 
 
 def test_copies_that_move_the_data_folder_say_where_earlier_runs_are(tmp_path: Path, monkeypatch) -> None:
@@ -122,6 +127,12 @@ class Jupyter:
         request = Request(self._url + path, data, {"Authorization": "token t"}, method=method)
         with urlopen(request, timeout=10) as answer:
             return json.load(answer)
+
+    def export(self, path: str) -> str:
+        """Export a notebook as File > Save and Export does, with its default of sanitizing."""
+        url = f"{self._url.removesuffix('api/')}nbconvert/html/{path}?sanitize_html=true"
+        with urlopen(Request(url, headers={"Authorization": "token t"}), timeout=120) as page:
+            return page.read().decode()
 
     def answers(self) -> bool:
         try:
@@ -161,7 +172,8 @@ def jupyter(tmp_path: Path) -> Iterator[Jupyter]:
 def test_in_jupyterlab_an_original_is_read_only_and_a_copy_is_not(jupyter: Jupyter, tmp_path: Path) -> None:
     shown = {entry["name"] for entry in jupyter.ask("GET", "contents/")["content"]}
     assert {"README.md", "docs", "my_notebooks"} <= shown
-    assert {entry["name"] for entry in jupyter.ask("GET", "contents/notebooks")["content"]} == set(course.LESSONS)
+    originals = {entry["name"] for entry in jupyter.ask("GET", "contents/notebooks")["content"]}
+    assert originals == {*course.LESSONS, "labs"}
     original = jupyter.ask("GET", "contents/notebooks/01_read_scaling.ipynb")
     copy = jupyter.ask("GET", "contents/my_notebooks/01_read_scaling.ipynb")
     assert not original["writable"]
@@ -175,3 +187,18 @@ def test_in_jupyterlab_an_original_is_read_only_and_a_copy_is_not(jupyter: Jupyt
     with pytest.raises(HTTPError, match="403"):
         jupyter.ask("PUT", "contents/notebooks/01_read_scaling.ipynb", changed)
     assert (paths.notebooks() / "01_read_scaling.ipynb").read_bytes() == before
+
+
+def test_a_sanitized_export_shows_tables_and_charts_but_no_source(jupyter, recorded_run, tmp_path):
+    attack = '<script>alert(1)</script><img src=x onerror="alert(2)"><a href="javascript:alert(3)">link</a>'
+    attack += '<a href="data:text/html,alert(4)">link</a><style>p{content:"alert"}</style>'
+    shown = [recorded_run._repr_mimebundle_()["text/html"], recorded_run.table()._repr_html_(), attack]
+    outputs = [new_output("display_data", {"text/html": each}) for each in shown]
+    cells = [new_markdown_cell("# A title\n\nSome *text*."), new_code_cell("run", outputs=outputs)]
+    nbformat.write(new_notebook(cells=cells), tmp_path / "my_notebooks" / "mine.ipynb")
+    page = BeautifulSoup(jupyter.export("my_notebooks/mine.ipynb"), "html.parser").main
+    assert not re.search(r"</?\w+[ >]|\{[\w\s-]+:", page.get_text())
+    assert page.h1.get_text().startswith("A title")
+    assert page.select("table th")
+    assert page.select("style + .lk figure [style]")
+    assert "alert" not in str(page)

@@ -1,0 +1,89 @@
+"""The labs through the papermill command, on embedded servers and in Docker."""
+
+import ast
+import re
+import subprocess
+import sys
+
+import nbformat
+import pytest
+from fix_exports import images_in_exports
+from fix_programs import needs
+
+import labkit
+from labkit.experiments import course
+
+READ_REPLICAS, FAILOVER, OWN_EXPERIMENT = course.labs()
+ON_BOTH = pytest.mark.parametrize("provider", ["embedded", pytest.param("docker", marks=needs("docker"))])
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture
+def execute(lab_data, provider, tmp_path):
+    """Runs a lab with one more cell, which asserts on its variables; returns the number of its figures."""
+    del lab_data
+    names = []
+
+    def run(lab, checks, **parameters):
+        notebook, given, executed = nbformat.read(lab, as_version=4), tmp_path / lab.name, tmp_path / "out.ipynb"
+        names.append(re.search(r'labkit.up\("([\w-]+)"', "".join(cell.source for cell in notebook.cells))[1])
+        notebook.cells.append(nbformat.v4.new_code_cell(checks))
+        nbformat.write(notebook, given)
+        options = [str(word) for pair in {"provider": provider, **parameters}.items() for word in ("-p", *pair)]
+        command = [sys.executable, "-m", "papermill", given, executed, "--no-progress-bar", *options]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=540, check=False)
+        assert done.returncode == 0, done.stderr[-4000:]
+        notebook = nbformat.read(executed, as_version=4)
+        return images_in_exports(notebook)
+
+    yield run
+    for name in names:
+        labkit.down(name, provider=provider, purge=True)
+
+
+@pytest.mark.parametrize("lab", course.labs(), ids=lambda lab: lab.stem)
+def test_a_lab_uses_each_of_its_parameters_and_hides_nothing(lab):
+    notebook = nbformat.read(lab, as_version=4)
+    nbformat.validate(notebook)
+    parameters, *cells = [cell for cell in notebook.cells if cell.cell_type == "code"]
+    assert [cell for cell in notebook.cells if "parameters" in cell.metadata.get("tags", [])] == [parameters]
+    declared = {statement.targets[0].id for statement in ast.parse(parameters.source).body}
+    code = ast.parse("\n".join(cell.source for cell in cells))
+    used = {node.id for node in ast.walk(code) if isinstance(node, ast.Name)}
+    assert "provider" in declared
+    assert declared <= used
+    assert not used & {"lesson", "globals"}
+    assert not any(cell.outputs for cell in cells)
+
+
+@ON_BOTH
+def test_lab_1_moves_the_load_to_the_replicas(execute):
+    checks = """
+assert len(results) == 4 and (results.requests_per_s > 0).all() and (results.errors == 0).all(), results
+assert [runs["get-user"]["replicas"].parameters[name] for name in ("users", "vus", "duration_s")] == [5000, 20, 3]
+for workload in runs:
+    alone, moved = cpu.loc[workload, "primary only"], cpu.loc[workload, "replicas"]
+    assert alone.idxmax() == moved.idxmin() == "pg1", cpu
+assert conclusion.loc[("get-user", "original report"), "change, %"].round(1) == -6.6
+assert len(comparisons) == (2 if sys.platform == "linux" or provider == "docker" else 1)
+"""
+    assert execute(READ_REPLICAS, checks, users=5000, vus=20, connections=4, duration_s=3, turns_s=1) == 4
+
+
+@ON_BOTH
+@pytest.mark.parametrize(("mode", "loses"), [("ANY 1", False), ("async", True)])
+def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, mode, loses):
+    checks = f"assert audit.acknowledged > 0 and (audit.lost > 0) == {loses}, audit"
+    assert execute(FAILOVER, checks, mode=mode, duration_s=1, lag_s=1) == 1
+
+
+@ON_BOTH
+def test_lab_3_measures_what_its_sections_say(execute):
+    checks = """
+assert searches.requests_per_s["with index"] > searches.requests_per_s["without"], searches
+assert orders.table().errors.sum() == 0
+assert labkit.frames.faults(reads.run).what.tolist() == [f"kill {victim.name}"]
+assert latency.p50_ms[25] >= 50, latency
+"""
+    assert execute(OWN_EXPERIMENT, checks, users=50_000, vus=4, duration_s=1) == 4
