@@ -69,7 +69,8 @@ def play(lab: JupyterLab, notebook: str, clicks: Sequence[str]) -> Played:
     is_over(0)
     assert not left, f"nothing offered {left[0]!r}"
     all_s = time.monotonic() - began
-    parameters = sum(len(_assigned(cell.source)) for cell in cells if cell.is_code and _SET & set(cell.tags))
+    heads = [cell.source.partition("\n\n")[0] for cell in cells if cell.is_code and _SET & set(cell.tags)]
+    parameters = sum(len(_assigned(head)) for head in heads)
     return Played(parameters, len(lab.text().split()), first_picture_s, all_s)
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from generate import pages
 from generate.declared import experiments, lessons
 from generate.marks import filled
-from generate.parameter_cells import list_of_all, shown_cell
+from generate.parameter_cells import parameter_cell
 from labkit import paths
 from labkit.experiments import course
 from labkit.experiments.teaching.declared import declared
@@ -37,10 +37,8 @@ def written(lesson: str) -> str:
         source, tags = "".join(cell["source"]), cell["metadata"].get("tags", [])
         if experiment and number == 0:
             source = "\n".join([f"# {experiment.question}", *source.split("\n")[1:]])
-        elif "shown" in tags:
-            source = shown_cell(declared(lesson))
-        elif "parameters" in tags and cell["cell_type"] == "markdown":
-            source = list_of_all(declared(lesson))
+        elif "parameters" in tags and declared(lesson).experiment:
+            source = parameter_cell(declared(lesson))
         elif "course" in tags:
             source = _way(lesson)
         elif cell["cell_type"] == "markdown":

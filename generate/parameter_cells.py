@@ -1,8 +1,7 @@
-"""The parameters of a lesson: the few in its cell, and the list of all, with default, meaning and choices."""
+"""The parameter cell of a lesson, with each parameter's default, meaning and choices."""
 
 from __future__ import annotations
 
-import html
 import json
 from typing import get_origin
 
@@ -12,30 +11,21 @@ from labkit.experiments.parameters import Parameters
 from labkit.experiments.teaching.declared import Lesson
 
 
-def shown_cell(lesson: Lesson) -> str:
-    said = {name: comment or _meaning(lesson.parameters, name) for name, comment in lesson.shown.items()}
-    said["quick"] = f"the short version, about {lesson.quick_s} s; False: the full one"
-    return "\n".join(f"{name} = {_literal(value)}  # {said[name]}" for name, value in lesson.cell().items())
+def parameter_cell(lesson: Lesson) -> str:
+    """List every parameter, since papermill warns of a name that the cell lacks. The lesson's own come first."""
+    versions = f"True: the short version, about {lesson.quick_s} s; False: the full one"
+    lines = [f"quick = None  # {versions}; None: short in JupyterLab, full in papermill"]
+    lines += [_line(lesson, name, value) for name, value in lesson.cell().items() if name != "quick"]
+    first = 1 + len(lesson.shown)
+    return "\n".join([*lines[:first], "", "# This lesson needs no change below this line.", *lines[first:]])
 
 
-def list_of_all(lesson: Lesson) -> str:
-    """Markdown that is folded to one line. It has the tag `parameters`: papermill reads its names line by line, warns
-    of none of them, and sets them after it. The last line has an `=`, or papermill would add it to the last default."""
-    lines = ["quick = False  # the short version", *_lines(lesson)]
-    return "\n".join(
-        [
-            f"<details><summary>All {len(lines)} parameters: any of them can be added to the cell above</summary><pre>",
-            *(html.escape(line, quote=False) for line in lines),
-            "</pre>These are the defaults of the full version. What you set wins over <code>quick = True</code>."
-            "</details>",
-        ]
-    )
-
-
-def _lines(lesson: Lesson) -> list[str]:
-    kind = lesson.parameters
-    defaults = {row["name"]: row["default"] for row in kind.table()} | dict(lesson.defaults)
-    return [f"{name} = {_literal(value)}  # {_meaning(kind, name)}" for name, value in defaults.items()]
+def _line(lesson: Lesson, name: str, value: object) -> str:
+    comment = lesson.shown.get(name) or _meaning(lesson.parameters, name)
+    if value is None:
+        when, values = ("in JupyterLab", lesson.in_person) if name in lesson.in_person else ("if quick", lesson.short())
+        comment = f"{_literal(values[name])} {when}, else {_literal(lesson.full()[name])}: {comment}"
+    return f"{name} = {_literal(value)}  # {comment}"
 
 
 def _meaning(kind: type[Parameters], name: str) -> str:

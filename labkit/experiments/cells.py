@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import difflib
+import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from labkit.errors import BadInput
 from labkit.experiments import course
 
 _INJECTED = "# Parameters"
+_EARLIER_CELL = re.compile(r"(?m)^quick = .*# (the short version|record six short runs now), about")
 
 
 @dataclass(frozen=True)
@@ -27,6 +29,8 @@ class Given:
     injected: frozenset[str]
     stale: frozenset[str]
     """Variables from before the parameter cell was last run: a line that was deleted there leaves one."""
+    is_earlier_copy: bool
+    """Whether the cell is a lesson's of labkit 0.3. It shows the short version, although a batch runs the full one."""
 
 
 def read(namespace: Mapping[str, Any], known: Sequence[str]) -> Given:
@@ -52,7 +56,7 @@ def read(namespace: Mapping[str, Any], known: Sequence[str]) -> Given:
     since = own[: own.index(source) + 1] if source else []
     stale = values.keys() - {name for each in since for name in _stored(each)} - injected.keys() if source else ()
     by_papermill = frozenset(name for name in injected if namespace.get(name) is not None)
-    return Given(values, frozenset(cell), by_papermill, frozenset(stale))
+    return Given(values, frozenset(cell), by_papermill, frozenset(stale), bool(_EARLIER_CELL.search(source)))
 
 
 def _misspelt(source: str, namespace: Mapping[str, Any], known: Sequence[str]) -> list[str]:

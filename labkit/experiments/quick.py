@@ -21,6 +21,11 @@ def preset(kind: type[Parameters]) -> dict[str, Any]:
     return read_yaml(Path(inspect.getfile(kind)).with_name("quick.yaml"))
 
 
+def is_asked(quick: object) -> bool:
+    """Read the value of `quick`, which may be a text such as `true`. Raises BadInput."""
+    return _Switch.build({"quick": quick}).quick
+
+
 def shortened(
     kind: type[Parameters], values: Mapping[str, Any], short: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
@@ -30,7 +35,7 @@ def shortened(
     """
     given = {name: value for name, value in values.items() if name != "quick"}
     try:
-        asked = _Switch.build({"quick": values.get("quick")}).quick
+        asked = is_asked(values.get("quick"))
     except BadInput as error:
         try:
             kind.build(given)

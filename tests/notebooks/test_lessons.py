@@ -8,6 +8,7 @@ from typing import Any
 
 import IPython
 import IPython.display
+import nbformat
 import pytest
 from fix_cli import invoke
 from fix_notebooks import Jupyter
@@ -26,7 +27,14 @@ DRIVING = [notebook for notebook in course.LESSONS if "run_id" in course.default
 
 def cell(notebook: str = course.LESSONS[1]) -> str:
     """The parameter cell as it comes."""
-    return "".join(f"{name} = {value!r}\n" for name, value in declared(notebook).cell().items())
+    cells = nbformat.read(paths.notebooks() / notebook, as_version=4).cells
+    return next(each.source for each in cells if "parameters" in each.metadata.get("tags", [])) + "\n"
+
+
+def earlier_cell(notebook: str = course.LESSONS[1]) -> str:
+    """The parameter cell of a copy that was saved from labkit 0.3."""
+    lines = [f"{name} = {value!r}\n" for name, value in declared(notebook).earlier_cell().items()]
+    return "".join(["quick = True  # the short version, about 35 s; False: the full one\n", *lines[1:]])
 
 
 def taken(jupyter: Jupyter, *cells: str, number: str = "01") -> Any:
@@ -41,20 +49,53 @@ def person(jupyter: Jupyter, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     shown: list[Any] = []
     kernel = SimpleNamespace(get_parent=lambda: {"content": {"allow_stdin": True}})
     monkeypatch.setattr(IPython.get_ipython(), "kernel", kernel, raising=False)
-    monkeypatch.setattr(
-        IPython.display, "display", lambda thing, **_: shown.append(thing) or SimpleNamespace(update=shown.append)
-    )
+
+    def display(thing, **_):
+        shown.append(thing)
+        return SimpleNamespace(update=display)
+
+    monkeypatch.setattr(IPython.display, "display", display)
     return shown
 
 
 @pytest.mark.parametrize("notebook", DRIVING)
-def test_a_batch_runs_the_full_version_unless_it_is_given_quick(jupyter: Jupyter, notebook: str) -> None:
+@pytest.mark.parametrize("cell", [cell, earlier_cell])
+def test_a_batch_runs_the_full_version_unless_it_is_given_quick(jupyter: Jupyter, notebook: str, cell) -> None:
     lesson, number = declared(notebook), notebook.partition("_")[0]
     full = taken(jupyter, cell(notebook), number=number)
     assert full.p == lesson.parameters.build(lesson.defaults)
     assert not full.live
     short = taken(jupyter, cell(notebook), "# Parameters\nquick = True\ncluster = 'mine'", number=number)
     assert short.p == lesson.parameters.build({**lesson.defaults, **lesson.short(), "cluster": "mine"})
+
+
+@pytest.mark.parametrize("notebook", DRIVING)
+@pytest.mark.parametrize("who", ["person", "batch", "quick batch"])
+def test_the_values_on_the_page_are_the_values_that_run(jupyter, request, notebook, who):
+    if who == "person":
+        request.getfixturevalue("person")
+    cells = [cell(notebook), *["# Parameters\nquick = True"] * (who == "quick batch")]
+    said = jupyter(*cells, f"import labkit\nlesson = labkit.lesson('{notebook[:2]}', globals())")
+    variables = IPython.get_ipython().user_ns
+    assert ("full version" if who == "batch" else "short version") in said
+    for name, value in variables["lesson"].p.as_dict().items():
+        if variables[name] is None:
+            assert f"{name} = {value!r}" in " ".join(said.split())
+        else:
+            assert variables[name] == value, name
+
+
+def test_a_batch_honours_quick_in_the_cell(jupyter):
+    assert taken(jupyter, cell().replace("quick = None", "quick = True")).p.users == 20_000
+
+
+@pytest.mark.usefixtures("person")
+def test_a_person_without_docker_gets_the_sample(jupyter, monkeypatch, tmp_path, capsys):
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/none")
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
+    run = taken(jupyter, cell(course.LESSONS[2]) + "provider = 'docker'", number="02").run()
+    assert run.path.is_relative_to(paths.sample_runs())
+    assert "Docker" in capsys.readouterr().out
 
 
 def test_in_a_batch_edited_lines_count_and_papermill_wins(jupyter: Jupyter) -> None:
@@ -68,8 +109,9 @@ def test_for_a_person_every_line_counts_until_it_is_deleted(jupyter: Jupyter) ->
     assert lesson.live
     assert (lesson.p.users, lesson.p.vus, lesson.p.duration_s) == (5000, 200, 8)
     assert taken(jupyter, cell()).p.users == 20_000
-    p = taken(jupyter, cell().replace("True", "False")).p
-    assert (p.users, p.vus, p.duration_s) == (1_000_000, 200, 18)
+    for edited, vus in ((cell() + "quick = False", 1000), (earlier_cell().replace("True", "False"), 200)):
+        p = taken(jupyter, edited).p
+        assert (p.users, p.vus, p.duration_s) == (1_000_000, vus, 18)
     assert not taken(jupyter, cell() + f"run_id = '{CLEAR}'").live
 
 
@@ -94,23 +136,24 @@ def test_a_guess_is_held_against_the_run_also_one_that_comes_late(jupyter: Jupyt
     times, where, idle = (row.children[0] for row in lesson.guess().children[2::2])
     times.value, idle.value = "2", "<b>none</b>"
     lesson.answers(run := lesson.run())
-    assert f"You guessed 2 times. It was {1 + run.answer.rows[0].change:.2g} times." in person[-1].title
-    assert "&lt;b&gt;none" in person[-1].html()
-    assert "Right." not in person[-1].title
+    assert f"You guessed 2 times. It was {1 + run.answer.rows[0].change:.2g} times." in person[-1]["text/plain"]
+    assert "&lt;b&gt;none" in person[-1]["text/html"]
+    assert "Right." not in person[-1]["text/plain"]
     where.value = "waiting for a connection"
-    assert "Right." in person[-1].title
+    assert "Right." in person[-1]["text/plain"]
     assert taken(jupyter, cell()).guess().children[2].children[0].value == "2"
 
 
 def test_a_run_that_cannot_tell_says_why_beside_the_sample(jupyter: Jupyter, person: list[Any]) -> None:
     lesson = taken(jupyter, cell() + f"run_id = '{UNCLEAR}'")
-    shown = lesson.picture(run := lesson.run())._repr_mimebundle_()
-    assert shown[RUN_MIME]["id"] == run.id
-    assert shown["text/html"].count("<figure") == 2
-    assert "speed changed by a factor of 2.8" in shown["text/html"]
+    run = lesson.run()
+    first, *rest = (each.data for each in lesson.picture(run).outputs())
+    assert first[RUN_MIME]["id"] == run.id
+    assert sum("image/png" in each for each in rest) == 2
+    assert "speed changed by a factor of 2.8" in first["text/html"]
     lesson.answers(run)
-    assert [reply.recorded is not None for reply in person[-1].replies] == [True, False, False]
-    assert lesson.picture(labkit.open_run(CLEAR))._repr_mimebundle_()["text/html"].count("<figure") == 1
+    assert ["The recorded run" in item for item in person[-1]["text/html"].split("<li")[1:]] == [True, False, False]
+    assert sum("image/png" in each.data for each in lesson.picture(labkit.open_run(CLEAR)).outputs()) == 1
 
 
 def test_a_section_is_computed_when_it_is_opened(jupyter: Jupyter, person: list[Any]) -> None:

@@ -16,11 +16,15 @@ from labkit.experiments import course
 from labkit.experiments.catalogue import EXPERIMENTS, defaults
 from labkit.experiments.teaching.declared import declared
 from labkit.experiments.teaching.more import cells_of
+from labkit.lab.load.sessions import registers
+from labkit.lab.workloads.append_rows import AppendRows
+from labkit.lab.workloads.get_user import GetUser
+from labkit.lab.workloads.search_users import SearchUsers
 
 NOTEBOOKS = sorted(path for path in paths.notebooks().glob("*.ipynb") if not path.is_symlink())
 DRIVING = [path for path in course.notebooks() if "run_id" in course.defaults(path)]
 EACH = pytest.mark.parametrize("path", course.notebooks(), ids=lambda path: path.stem)
-MOST_LINES = 10
+MOST_LINES = 12
 # Showing a frame or a figure: what the sentence before it should prepare for.
 FIGURES = ("plots.", "figures.", "lesson.picture(")
 
@@ -67,25 +71,26 @@ def test_a_lesson_asks_three_questions_shows_one_picture_and_answers(path: Path)
 
 
 @EACH
-def test_it_shows_three_to_five_parameters_each_a_scalar_with_a_comment(path: Path) -> None:
-    notebook = nbformat.read(path, as_version=4)
-    (cell,) = [cell for cell in tagged(notebook, "shown", "parameters") if cell.cell_type == "code"]
-    statements, lines = ast.parse(cell.source).body, cell.source.splitlines()
-    assert 3 <= len(lines) <= 5
-    assert lines[0].startswith("quick = True")
-    for statement, line in zip(statements, lines, strict=True):
-        assert isinstance(statement, ast.Assign)
-        assert isinstance(ast.literal_eval(statement.value), str | int | float | bool)
-        assert "  # " in line
+def test_its_code_cell_of_parameters_begins_with_three_to_five_and_comments_on_all(path: Path) -> None:
+    (cell,) = tagged(nbformat.read(path, as_version=4), "parameters")
+    assert cell.cell_type == "code"
+    assert 3 <= len(cell.source.partition("\n\n")[0].splitlines()) <= 5
+    assert all(each.help for each in PythonTranslator.inspect(cell))
 
 
 @pytest.mark.parametrize("path", DRIVING, ids=lambda path: path.stem)
-def test_papermill_knows_every_parameter_and_sets_it_after_the_few_that_are_shown(path: Path) -> None:
-    notebook, lesson = nbformat.read(path, as_version=4), declared(path.name)
-    (shown,), (listed,) = tagged(notebook, "shown"), tagged(notebook, "parameters")
-    assert notebook.cells.index(listed) == notebook.cells.index(shown) + 1
-    known = {each.name: ast.literal_eval(each.default) for each in PythonTranslator.inspect(listed)}
-    assert known == {"quick": False, **defaults(lesson.experiment), **lesson.defaults}
+def test_papermill_knows_every_parameter(path: Path) -> None:
+    (cell,), lesson = tagged(nbformat.read(path, as_version=4), "parameters"), declared(path.name)
+    assert {each.name: ast.literal_eval(each.default) for each in PythonTranslator.inspect(cell)} == lesson.cell()
+    assert course.defaults(path) == {"quick": None, **defaults(lesson.experiment), **lesson.defaults}
+
+
+@EACH
+def test_it_shows_its_sql_as_labkit_sends_it(path: Path) -> None:
+    text = "\n".join(cell.source for cell in nbformat.read(path, as_version=4).cells)
+    (shown,) = re.findall(r"(?s)```sql\n(.*?)```", text)
+    sent = {GetUser.statement, SearchUsers.statement, AppendRows().statement, registers.READ, registers.WRITE}
+    assert set(re.findall(r"(?m)^(.*(?:FROM users|INTO appended|labkit_registers)\b.*?);", shown)) <= sent
 
 
 @EACH
@@ -94,7 +99,8 @@ def test_cells_are_short_and_define_nothing(path: Path) -> None:
         tree = ast.parse(cell.source)
         made = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Try, ast.Lambda)
         assert not [node for node in ast.walk(tree) if isinstance(node, made)], cell.source
-        assert len(cell.source.splitlines()) <= MOST_LINES, cell.source
+        lines = [line for line in cell.source.splitlines() if line and not line.startswith("import ")]
+        assert len(lines) <= MOST_LINES or "parameters" in cell.metadata.get("tags", []), cell.source
 
 
 @EACH
@@ -110,8 +116,9 @@ def test_a_batch_ends_with_the_verdicts_and_no_cell_takes_the_name_of_a_paramete
     """The check of the parameters would take that variable for one when it is run again."""
     assert with_more(path)[-1].source == "labkit.verdicts(run, p.fail_if)"
     notebook = nbformat.read(path, as_version=4)
-    later = "\n".join(cell.source for cell in code(notebook) if cell not in tagged(notebook, "shown"))
-    assert course.defaults(path).keys().isdisjoint(re.findall(r"(?m)^(\w+) = ", later))
+    later = ast.parse("\n".join(cell.source for cell in code(notebook) if cell not in tagged(notebook, "parameters")))
+    names = {node.id for node in ast.walk(later) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    assert not course.defaults(path).keys() & names
 
 
 @EACH

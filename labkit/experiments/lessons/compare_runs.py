@@ -33,16 +33,18 @@ _SECONDS = 30
 def sides(namespace: Mapping[str, Any]) -> tuple[list[Run], list[Run]]:
     """The runs that the lesson's parameters name; pass `globals()`. With `quick`, and no runs named, it records them.
 
-    A batch records only if it is given `quick`. Raises BadInput with all that is wrong, and as `sides_of` and `run` do.
+    If `quick` is None, only a person's notebook records. Raises BadInput with all that is wrong, and as `sides_of` and
+    `run` do.
     """
     known = [*_AS_IT_COMES, *_OF_NEW_RUNS]
     given = cells.read(namespace, known)
     values = {name: value for name, value in given.values.items() if value is not None}
     problems = [cells.unknown(name, known) for name in values if name not in known]
-    if not isinstance(quick := values.get("quick", False), bool):
+    if not isinstance(quick := values.get("quick", watched()), bool):
         problems.append(f"quick: {quick!r} is neither True nor False")
     named = {name: values.get(name, usual) for name, usual in _AS_IT_COMES.items()}
-    records = quick and named == _AS_IT_COMES and (watched() or "quick" in given.injected)
+    is_overridden = given.is_earlier_copy and not watched() and "quick" not in given.injected
+    records = quick and named == _AS_IT_COMES and not is_overridden
     asked = []
     for name in _OF_NEW_RUNS[1:] if records else ():
         try:
@@ -61,7 +63,7 @@ def _recorded(a: ReadScaling, b: ReadScaling) -> tuple[list[Run], list[Run]]:
             for side in in_round(number, (0, 1)):
                 made[side].append(by_name.run((a, b)[side]))
                 bar.update(bar.done + 1)
-    if watched():  # each run has left its live figure
+    if watched():  # each run has left its progress lines
         from IPython.display import clear_output
 
         clear_output()

@@ -6,6 +6,7 @@ import importlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
+from labkit.analysis.charts import Chart
 from labkit.errors import BadInput
 from labkit.experiments import catalogue, course, quick
 from labkit.experiments.server_parameters import OnServers
@@ -45,7 +46,7 @@ class Lesson:
     experiment: str
     """Empty if it drives none."""
     shown: Mapping[str, str]
-    """The parameters of its cell besides `quick`, each with its comment; an empty one is the experiment's."""
+    """The parameters that head its cell after `quick`, each with its comment; an empty one is the experiment's."""
     questions: tuple[Question, ...]
     quick_s: int
     """About how long the short version takes on 2 cores."""
@@ -55,8 +56,8 @@ class Lesson:
     """Its short version, unless that is the experiment's quick.yaml."""
     in_person: Mapping[str, Scalar] = field(default_factory=dict)
     """Defaults that hold only where a person works in the notebook."""
-    picture: Callable[..., object] | None = None
-    """Draws a Chart, or anything else that shows itself as HTML or SVG; without it the picture is the experiment's."""
+    picture: Callable[..., Chart | None] | None = None
+    """Without it the picture is the experiment's."""
     sample: str = ""
     """The recorded run that stands beside one that cannot tell; else the experiment's newest sample."""
 
@@ -72,9 +73,19 @@ class Lesson:
         parsed = self.parameters.build(written).as_dict()
         return {name: parsed[name] for name in written}
 
-    def cell(self) -> dict[str, Scalar]:
-        """Its parameter cell as it comes, with the values of the short version."""
-        values = {**catalogue.defaults(self.experiment), **self.defaults, **self.short(), **self.in_person}
+    def full(self) -> dict[str, Scalar]:
+        """Return the values of the full version."""
+        return {**catalogue.defaults(self.experiment), **self.defaults}
+
+    def cell(self) -> dict[str, Scalar | None]:
+        """Return the parameter cell as it comes. A value that depends on the version is None."""
+        full, first_look = self.full(), {**self.short(), **self.in_person}
+        values = {name: value if first_look.get(name, value) == value else None for name, value in full.items()}
+        return {"quick": None} | {name: values[name] for name in self.shown} | values
+
+    def earlier_cell(self) -> dict[str, Scalar]:
+        """Return the parameter cell of copies that were saved from labkit 0.3."""
+        values = {**self.full(), **self.short(), **self.in_person}
         return {"quick": True} | {name: values[name] for name in self.shown}
 
 

@@ -1,0 +1,57 @@
+"""What students hand in: runs and lessons stay readable in every kind of HTML export."""
+
+import base64
+import io
+
+import nbclient
+import nbformat
+import pytest
+from bs4 import BeautifulSoup
+from fix_exports import SOURCE, images_in_exports
+from matplotlib.colors import to_rgb
+from matplotlib.image import imread
+from nbconvert import HTMLExporter
+
+from labkit import paths
+from labkit.analysis.charts import Bar, Bars
+from labkit.analysis.charts.markup import COLOURS
+from labkit.experiments import catalogue, course
+from labkit.run.store import RUN_MIME, RunStore
+
+pytestmark = pytest.mark.timeout(600)
+
+
+def execute(notebook, *, in_person):
+    client = nbclient.NotebookClient(notebook, timeout=300, store_widget_state=False)
+    client.on_notebook_start = lambda **_: setattr(client.kc, "allow_stdin", in_person)
+    return client.execute()
+
+
+def test_a_run_alone_in_a_cell_needs_no_styles_even_with_the_sanitizer_of_nbconvert():
+    samples = RunStore(paths.sample_runs())
+    newest = [samples.root / samples.ids(experiment)[-1] for experiment in catalogue.EXPERIMENTS]
+    sources = ["import labkit", *(f"labkit.open_run({str(path)!r})" for path in newest)]
+    notebook = execute(nbformat.v4.new_notebook(cells=list(map(nbformat.v4.new_code_cell, sources))), in_person=False)
+    assert images_in_exports(notebook) >= len(newest) - 2  # two experiments answer with a table
+    assert [cell.outputs[0].data[RUN_MIME]["path"] for cell in notebook.cells[1:]] == list(map(str, newest))
+    page = BeautifulSoup(HTMLExporter(sanitize_html=True).from_notebook_node(notebook)[0], "html.parser").main
+    assert set(SOURCE.findall(page.get_text())) <= {"</tbody>"}  # it adds that tag to every table, then escapes it
+
+
+@pytest.mark.parametrize("in_person", [True, pytest.param(False, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("number", "sample"), [(1, "bda1f1"), (11, "422c93")])
+def test_a_lesson_is_readable_in_every_export(number, sample, in_person, tmp_path, monkeypatch):
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
+    notebook = nbformat.read(course.notebooks()[number], as_version=4)
+    for cell in notebook.cells:
+        cell.source = cell.source.replace('run_id = ""', f'run_id = "{sample}"')
+    assert images_in_exports(execute(notebook, in_person=in_person)) >= 1
+
+
+def test_the_image_of_a_chart_has_bars_as_long_as_their_values():
+    chart = Bars("$costs$ <b>", [Bar("one", 1.0, tone="blue"), Bar(r"$\three$", 3.0, tone="red")])
+    (output,) = chart.outputs()
+    pixels = imread(io.BytesIO(base64.b64decode(output.data["image/png"])))[..., :3]
+    blue, red = ((abs(pixels - to_rgb(COLOURS[tone])).max(axis=2) < 0.01).sum() for tone in ("blue", "red"))
+    assert red / blue == pytest.approx(3, rel=0.05)
+    assert "one 1" in output.metadata["image/png"]["alt"]
