@@ -94,8 +94,8 @@ class CellPlayground:
         self._replacements += 1
         old, self._widget = self._widget, self._new_widget()
         self._widget.still, self._widget.ended = old.still, old.ended
+        self._displayed.update({"text/plain": ""}, raw=True)  # or JupyterLab would keep the old view
         self._displayed.update(self._widget)
-        old.close()
 
     def end(self, why: str) -> None:
         """Returns when the servers are gone. The last picture stays."""
