@@ -51,7 +51,8 @@ DEAD_REPLICA = """
 (survivor,) = cluster.replicas()
 (killed_s,) = labkit.frames.faults(reads.run).second
 served = reads.run.requests().query("outcome == 'ok'")
-earlier, later = served.query("second < @killed_s"), served.query("second > @killed_s + 1")
+dead_s = reads.run.requests().query("outcome != 'ok'").second.min()  # a busy Docker engine takes seconds to kill
+earlier, later = served.query("second < @killed_s"), served.query("second > @dead_s + 1")
 assert set(later.node) == {survivor.name}
 assert len(later) > len(earlier) / 10  # if users queued for the dead replica, a few dozen would be served
 assert "down" in set(reads.run.resources().role)

@@ -99,6 +99,8 @@ def background_load(
 ) -> BackgroundLoad:
     """Run a load test for as long as a with-block lasts. Several can run at once.
 
+    For example::
+
         with labkit.background_load(cluster, "insert", vus=10) as writes:
             time.sleep(5)
             cluster.primary().kill()
