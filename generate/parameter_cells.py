@@ -23,8 +23,9 @@ def parameter_cell(lesson: Lesson) -> str:
 def _line(lesson: Lesson, name: str, value: object) -> str:
     comment = lesson.shown.get(name) or _meaning(lesson.parameters, name)
     if value is None:
-        when, values = ("in JupyterLab", lesson.in_person) if name in lesson.in_person else ("if quick", lesson.short())
-        comment = f"{_literal(values[name])} {when}, else {_literal(lesson.full()[name])}: {comment}"
+        first, second = ("JupyterLab", "papermill") if name in lesson.in_person else ("short", "full")
+        first_look = {**lesson.short(), **lesson.in_person}[name]
+        comment = f"[{first}: {_literal(first_look)}, {second}: {_literal(lesson.full()[name])}] {comment}"
     return f"{name} = {_literal(value)}  # {comment}"
 
 

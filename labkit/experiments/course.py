@@ -59,8 +59,8 @@ def defaults(notebook: Path) -> dict[str, Any]:
     """Return the parameters that a notebook lists for papermill, with the values that a batch gets by default."""
     cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
     listed = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
-    # The comment of a line with None has the values: `vus = None  # 200 if quick, else 1000: …`.
-    lines = re.findall(r"(?m)^(\w+) = (?:None  # .*?, else (.+?): |(.+)$)", html.unescape(listed))
+    # The comment of a line with None has the values: `vus = None  # [short: 200, full: 1000] …`.
+    lines = re.findall(r"(?m)^(\w+) = (?:None  # \[.*?, (?:full|papermill): (.+?)\] |(.+)$)", html.unescape(listed))
     return {name: ast.literal_eval(in_batch or value) for name, in_batch, value in lines}
 
 

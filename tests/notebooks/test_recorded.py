@@ -83,10 +83,12 @@ def test_the_executed_notebook_is_one_that_jupyter_reads(
 ) -> None:
     nbformat.validate(executed)
     code = [cell for cell in executed.cells if cell.cell_type == "code"]
-    left_out = [cell for cell in code if {"hands-on", "exercises"} & set(cell.metadata.get("tags", []))]
-    assert [(cell.execution_count, cell.outputs) for cell in left_out] == [(None, [])]
+    left_out = [
+        cell for cell in code if {"hands-on", "exercises", "skip-execution"} & set(cell.metadata.get("tags", []))
+    ]
+    assert [(cell.execution_count, cell.outputs) for cell in left_out] == [(None, [])] * 2
     counts = [cell.execution_count for cell in code if cell not in left_out]
-    assert counts == list(range(1, len(code)))
+    assert counts == list(range(1, len(code) - 1))
     (shown,) = (output.data for cell in code for output in cell.outputs if RUN_MIME in output.get("data", {}))
     assert shown[RUN_MIME]["path"] == str(runs[0].path)
 

@@ -88,7 +88,7 @@ def test_papermill_knows_every_parameter(path: Path) -> None:
 @EACH
 def test_it_shows_its_sql_as_labkit_sends_it(path: Path) -> None:
     text = "\n".join(cell.source for cell in nbformat.read(path, as_version=4).cells)
-    (shown,) = re.findall(r"(?s)```sql\n(.*?)```", text)
+    (shown,) = re.findall(r"(?s)```postgresql\n(.*?)```", text)
     sent = {GetUser.statement, SearchUsers.statement, AppendRows().statement, registers.READ, registers.WRITE}
     assert set(re.findall(r"(?m)^(.*(?:FROM users|INTO appended|labkit_registers)\b.*?);", shown)) <= sent
 
