@@ -191,7 +191,7 @@ def test_a_stopped_replica_is_absent_values_and_one_event_a_probe_until_it_is_ba
     with Sampler(cluster.nodes, run, 0.2) as sampler:
         ticks(sampler, 3)
         replica.control.stop()
-        noted = lambda: set(run.events().query("kind == 'probe_failed'").probe) == {"server", "usage"}  # noqa: E731
+        noted = lambda: set(run.events().get("probe", ())) == {"server", "usage"}  # noqa: E731
         wait_until(noted, ANSWER_S, "both probes to fail")
         ticks(sampler, 2)  # a reading that was in flight during the stop gets its time only when it arrives
         stopped_ns = run.now_ns()

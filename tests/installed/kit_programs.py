@@ -10,7 +10,7 @@ import sys
 
 from labkit import paths
 
-SHORTER = {"1_000_000": "100_000", "duration_s=30": "duration_s=4", r"duration_s=(10|5|3)\b": "duration_s=2"}
+SHORTER = {"1_000_000": "300_000", "duration_s=30": "duration_s=4", r"duration_s=(10|5|3)\b": "duration_s=2"}
 SHORTER[r"sleep\(5\)"] = "sleep(2.5)"
 
 READS = """
