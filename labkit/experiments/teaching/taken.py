@@ -74,8 +74,8 @@ class TakenLesson:
             return run
         seen = self._seen(self._lesson.questions[0], run)
         if seen.value is None and (sample := self._sample_for(run)):
-            add = f'add `run_id = "{sample.id.rpartition("-")[2]}"` to the parameters'
-            self._note = f"They are of your run, which cannot tell. For those of the recorded one, {add}."
+            change = f'set `run_id = "{sample.id.rpartition("-")[2]}"` in the parameters'
+            self._note = f"They are of your run, which cannot tell. For those of the recorded one, {change}."
             short = self.live and self._namespace.get("quick") is not False
             recorded = pictures.Recorded(sample, self._drawn(sample), seen.says, is_short=short)
             return pictures.Pictured(run, self._drawn(run), carried, recorded)
