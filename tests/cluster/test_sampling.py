@@ -195,7 +195,7 @@ def test_a_stopped_replica_is_absent_values_and_one_event_a_probe_until_it_is_ba
         wait_until(noted, ANSWER_S, "both probes to fail")
         ticks(sampler, 2)  # a reading that was in flight during the stop gets its time only when it arrives
         stopped_ns = run.now_ns()
-        ticks(sampler, 6)
+        ticks(sampler, 10)
         starting_ns = run.now_ns()
         replica.control.start()
         replica.wait_ready(ANSWER_S)
@@ -214,7 +214,7 @@ def test_a_stopped_replica_is_absent_values_and_one_event_a_probe_until_it_is_ba
         assert (times < stopped_ns).any(), metric
         assert (times > starting_ns).any(), metric
     others = series(run, primary, "connections_idle").index
-    assert ((others > stopped_ns) & (others < starting_ns)).sum() >= 3  # of six ticks; a busy machine skips some
+    assert ((others > stopped_ns) & (others < starting_ns)).sum() >= 7
 
 
 def test_a_server_that_hangs_keeps_only_its_own_probe_waiting(cluster, run, primary, replica):

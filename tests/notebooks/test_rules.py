@@ -24,7 +24,8 @@ from labkit.lab.workloads.search_users import SearchUsers
 NOTEBOOKS = sorted(path for path in paths.notebooks().glob("*.ipynb") if not path.is_symlink())
 DRIVING = [path for path in course.notebooks() if "run_id" in course.defaults(path)]
 EACH = pytest.mark.parametrize("path", course.notebooks(), ids=lambda path: path.stem)
-MOST_LINES = 12
+MOST_LINES = 10
+MOST_LINES_OF_KIT_CELL = 16  # with its own imports
 # Showing a frame or a figure: what the sentence before it should prepare for.
 FIGURES = ("plots.", "figures.", "lesson.picture(")
 
@@ -99,8 +100,9 @@ def test_cells_are_short_and_define_nothing(path: Path) -> None:
         tree = ast.parse(cell.source)
         made = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Try, ast.Lambda)
         assert not [node for node in ast.walk(tree) if isinstance(node, made)], cell.source
-        lines = [line for line in cell.source.splitlines() if line and not line.startswith("import ")]
-        assert len(lines) <= MOST_LINES or "parameters" in cell.metadata.get("tags", []), cell.source
+        tags = cell.metadata.get("tags", [])
+        most = MOST_LINES_OF_KIT_CELL if "skip-execution" in tags else MOST_LINES
+        assert len(cell.source.splitlines()) <= most or "parameters" in tags, cell.source
 
 
 @EACH
