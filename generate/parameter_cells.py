@@ -24,7 +24,7 @@ def _line(lesson: Lesson, name: str, value: object) -> str:
     comment = lesson.shown.get(name) or _meaning(lesson.parameters, name)
     if value is None:
         first, second = ("JupyterLab", "papermill") if name in lesson.in_person else ("short", "full")
-        first_look = {**lesson.short(), **lesson.in_person}[name]
+        first_look = lesson.first_look()[name]
         comment = f"[{first}: {_literal(first_look)}, {second}: {_literal(lesson.full()[name])}] {comment}"
     return f"{name} = {_literal(value)}  # {comment}"
 

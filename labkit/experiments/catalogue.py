@@ -120,7 +120,7 @@ def summary(run: Run) -> Summary:
 
 def shown(run: Run) -> dict[str, Any]:
     """What a notebook shows of a run, by MIME type: its answer, or its state as long as it has none."""
-    state = f"run {run.id}{f' ({run.label})' * bool(run.label)}: {run.state}"
+    state = _state(run)
     if run.state == "running":
         return {"text/plain": state}
     try:
@@ -134,16 +134,19 @@ def shown(run: Run) -> dict[str, Any]:
     }
 
 
-def display(run: Run, tags: Mapping[str, Any]) -> None:
-    """Show a run in a notebook's cell, as text and images. The first output also gets `tags`, by MIME type."""
-    data = shown(run)
-    outputs = [Output(data)]
-    if data.pop("text/html", None):
-        found, figure = answer(run), picture(run)
-        state = data.pop("text/plain").rpartition("\n")[2]
-        outputs = [html_output(tag("em", found.question)), html.summary_output(found)]
-        outputs += [*(figure.outputs() if figure else ()), html.next_output(found, state)]
-    display_outputs([Output({**outputs[0].data, **data, **tags}), *outputs[1:]])
+def display(run: Run, bundle: Mapping[str, Any]) -> None:
+    """Show a run in a notebook's cell, with text and images in place of the styled HTML of its MIME bundle."""
+    if "text/html" not in bundle:  # it has no answer
+        display_outputs([Output(bundle)])
+        return
+    found, figure = answer(run), picture(run)
+    question = Output({**bundle, **html_output(tag("em", found.question)).data})
+    images = figure.outputs() if figure else []
+    display_outputs([question, html.summary_output(found), *images, html.next_output(found, _state(run))])
+
+
+def _state(run: Run) -> str:
+    return f"run {run.id}{f' ({run.label})' * bool(run.label)}: {run.state}"
 
 
 def changed(run: Run) -> dict[str, Scalar]:

@@ -125,7 +125,7 @@ class Answered:
         return {**_experiments("catalogue").shown(self), RUN_MIME: {"id": self.id, "path": str(self.path)}}
 
     def _ipython_display_(self: Any) -> None:
-        _experiments("catalogue").display(self, {RUN_MIME: {"id": self.id, "path": str(self.path)}})
+        _experiments("catalogue").display(self, self._repr_mimebundle_())
 
 
 def _experiments(module: str) -> Any:

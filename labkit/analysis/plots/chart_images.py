@@ -12,6 +12,7 @@ from typing import Any
 
 import matplotlib as mpl
 import numpy as np
+from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
@@ -83,7 +84,7 @@ def _set_title(ax: Axes, title: str, hint: str, letters: int) -> None:
     ax.annotate(hint, (0, 1), (0, 5), xycoords="axes fraction", textcoords="offset points", size=_SMALL_PT, alpha=0.7)
 
 
-def _draw_bars(chart: Bars, ax: Axes, letters: int) -> dict[str, Any]:
+def _draw_bars(chart: Bars, ax: Axes, letters: int) -> dict[str, Artist]:
     """Draw each bar below its label and value, so that long labels take no width from it. Return the legend."""
     _set_title(ax, chart.title, chart.hint, letters)
     for place, bar in enumerate(chart.bars):
@@ -102,16 +103,16 @@ def _draw_bars(chart: Bars, ax: Axes, letters: int) -> dict[str, Any]:
     return {part.name: Patch(color=COLOURS[part.tone]) for bar in chart.bars for part in bar.parts}
 
 
-def _draw_changes(chart: Changes, ax: Axes, letters: int) -> dict[str, Any]:
+def _draw_changes(chart: Changes, ax: Axes, letters: int) -> dict[str, Artist]:
     """Draw each change with its confidence interval and the single rounds. Return the legend."""
     _set_title(ax, f"Change from {chart.sides[0]} to {chart.sides[1]}", "", letters)
     scale = chart.scale()
-    keys: dict[str, Any] = {}
+    keys: dict[str, Artist] = {}
     for place, row in enumerate(chart.rows):
         colour = COLOURS[row_tone(row)]
         if row.low is not None and row.high is not None:
-            (keys["95 % CI"],) = ax.plot([row.low, row.high], [place] * 2, color=colour, linewidth=8, alpha=0.4)
-            keys["95 % CI"].set_solid_capstyle("butt")
+            limits = [row.low, row.high]
+            (keys["95 % CI"],) = ax.plot(limits, [place] * 2, color=colour, lw=8, alpha=0.4, solid_capstyle="butt")
         if row.rounds:
             unit = "batch of turns" if row.interleaved else chart.unit
             rounds = np.clip(row.rounds, scale.low, scale.high)
@@ -129,7 +130,7 @@ def _draw_changes(chart: Changes, ax: Axes, letters: int) -> dict[str, Any]:
     return keys
 
 
-def _draw_plot(chart: Plot, ax: Axes, letters: int) -> dict[str, Any]:
+def _draw_plot(chart: Plot, ax: Axes, letters: int) -> dict[str, Artist]:
     """Draw the series and marks on the scales of the chart's HTML. Return the legend."""
     _set_title(ax, chart.title, chart.hint, letters)
     x, y = chart.scales()
@@ -148,7 +149,7 @@ def _draw_plot(chart: Plot, ax: Axes, letters: int) -> dict[str, Any]:
     return {name: key for name, key in keys.items() if name and len(keys) > 1}
 
 
-def _draw_series(series: Series, ax: Axes, bottom: float) -> Any:
+def _draw_series(series: Series, ax: Axes, bottom: float) -> Artist:
     """Draw one series, and return its key for a legend."""
     colour, x, y = COLOURS[series.tone], np.array(series.x, float), np.array(series.y, float)
     if len(series.low):

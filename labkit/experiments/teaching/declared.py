@@ -77,15 +77,19 @@ class Lesson:
         """Return the values of the full version."""
         return {**catalogue.defaults(self.experiment), **self.defaults}
 
+    def first_look(self) -> dict[str, Scalar]:
+        """Return the values that a person in JupyterLab gets by default."""
+        return {**self.full(), **self.short(), **self.in_person}
+
     def cell(self) -> dict[str, Scalar | None]:
         """Return the parameter cell as it comes. A value that depends on the version is None."""
-        full, first_look = self.full(), {**self.short(), **self.in_person}
-        values = {name: value if first_look.get(name, value) == value else None for name, value in full.items()}
+        full, first_look = self.full(), self.first_look()
+        values = {name: value if first_look[name] == value else None for name, value in full.items()}
         return {"quick": None} | {name: values[name] for name in self.shown} | values
 
     def earlier_cell(self) -> dict[str, Scalar]:
         """Return the parameter cell of copies that were saved from labkit 0.3."""
-        values = {**self.full(), **self.short(), **self.in_person}
+        values = self.first_look()
         return {"quick": True} | {name: values[name] for name in self.shown}
 
 

@@ -64,7 +64,7 @@ class TakenLesson:
         return run
 
     def picture(self, *subject: Any) -> object:
-        """The one picture of a run. If a person's run cannot tell, the recorded sample's follows it."""
+        """The one picture of a run. If a person's run is inconclusive, the recorded sample's follows it."""
         if not self._lesson.experiment:
             assert self._lesson.picture is not None
             return self._lesson.picture(*subject)
@@ -75,7 +75,7 @@ class TakenLesson:
         seen = self._seen(self._lesson.questions[0], run)
         if seen.value is None and (sample := self._sample_for(run)):
             change = f'set `run_id = "{sample.id.rpartition("-")[2]}"` in the parameters'
-            self._note = f"They are of your run, which cannot tell. For those of the recorded one, {change}."
+            self._note = f"They are of your run, which is inconclusive. For those of the recorded one, {change}."
             short = self.live and self._namespace.get("quick") is not False
             recorded = pictures.Recorded(sample, self._drawn(sample), seen.says, is_short=short)
             return pictures.Pictured(run, self._drawn(run), carried, recorded)
