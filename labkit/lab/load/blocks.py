@@ -127,7 +127,6 @@ class Blocks:
             live_file=live.file(number) if live else None,
             checked_share=planned.checked_share,
             beside=run.tables.new(beside, number) if beside else None,
-            fails_fast=True,
         )
         if self.stop_file is not None:
             spec = replace(spec, stop_file=self.stop_file)

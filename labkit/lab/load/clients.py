@@ -41,7 +41,7 @@ _PASSES = {"read-write": ("read-write",), "prefer-standby": ("standby", "any"), 
 def pools(spec: LoadSpec, protocol: Protocol, poller: Poller) -> list[NodePool]:
     """The connections of a load: some to each target, or its clients'. Raises BadInput."""
     if spec.clients is None:
-        made = [NodePool(i, t.name, protocol.slots(t), poller) for i, t in enumerate(spec.targets)]
+        made = [NodePool(i, t.name, protocol.slots(t), poller, spec.fails_fast) for i, t in enumerate(spec.targets)]
         if isinstance(spec.workload, Scripted) and isinstance(spec.arrivals, Open):
             warming = spec.arrivals.rate * spec.warmup_s / len(made) / len(spec.workload.scripts)
             for pool in made:

@@ -25,6 +25,7 @@ from labkit.remedies import Remedy, advice
 OPENING, IDLE, BUSY, DOWN = range(4)
 CONNECT_TIMEOUT_NS = 5_000_000_000
 _BACKOFF_NS = (50_000_000, 1_000_000_000)  # first and longest pause between two attempts at a node that is away
+_PROBE_NS = 100_000_000  # longest pause while requests fail at once: they fail until a probe finds the node back
 _OPENED_WITHIN_S = 30.0
 _OTHER_FILES = 100  # of a process, besides its connections
 
@@ -147,7 +148,7 @@ class Slot(ABC):
 class NodePool:
     """The connections to one node and the requests that wait for one, first come first served."""
 
-    def __init__(self, index: int, name: str, slots: Sequence[Slot], poller: Poller) -> None:
+    def __init__(self, index: int, name: str, slots: Sequence[Slot], poller: Poller, fails_fast: bool = False) -> None:
         self.index, self.name, self.slots = index, name, slots
         for slot in slots:
             slot.pool, slot.node = self, index
@@ -160,13 +161,16 @@ class NodePool:
         """How long its answers took lately, where a policy has to know."""
         self.problem = ""
         """Why the last attempt to connect failed."""
-        self.refuses = False
-        """Whether its requests fail at once, because it refuses connections while other nodes serve."""
         self.patience_ns = CONNECT_TIMEOUT_NS
         """How long a host may take to let a connection in."""
-        self._poller = poller
+        self._poller, self._fails_fast = poller, fails_fast
         self._failures = 0
-        self._retry_ns = 0
+        self._retry_ns = self._probe_ns = 0
+
+    @property
+    def refuses(self) -> bool:
+        """Whether its requests fail at once: no connection is open, and the last attempt to open one failed."""
+        return not self.live and self._failures > 0 and self._fails_fast
 
     @property
     def in_flight(self) -> int:
@@ -182,7 +186,7 @@ class NodePool:
 
         A node that is away is probed by one connection at a time, with exponential backoff and jitter.
         """
-        if not self.down or now < self._retry_ns:
+        if not self.down or now < (self._probe_ns if self.refuses else self._retry_ns):
             return False
         under_way = sum(1 for _ in self.connecting)
         allowed = (self.down[0].at_once if self.live or not self._failures else 1) - under_way
@@ -264,6 +268,7 @@ class NodePool:
         pause = min(first << min(self._failures, 10), longest)
         self._failures += 1
         self._retry_ns = slot.since_ns + int(pause * random.uniform(0.5, 1.0))
+        self._probe_ns = min(self._retry_ns, slot.since_ns + _PROBE_NS)
         self.close(slot, by_fd)
         return False
 

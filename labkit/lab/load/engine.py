@@ -37,6 +37,8 @@ from labkit.run.schema import LoadFigures
 _TICK_NS = 10_000_000
 _LONG_NS = 5_000_000_000  # a deadline that 100 ms more do not change
 _STOPPING_NS, _SETTLING_NS = 400_000_000, 1_000_000_000  # for the last answers when told to stop: reads, writes
+_PAUSE_NS = (100_000_000, 1_000_000_000)  # shortest and longest, of a user whose requests are only refused
+_MAX_FREE_REFUSALS = 100  # in a row without that pause: more than a random policy gives by chance
 _RIGHT = int(pq.ExecStatus.TUPLES_OK)
 
 
@@ -66,6 +68,7 @@ class LoadEngine:
         self._timeout_ns = int(spec.timeout_s * 1e9)
         self._timers: list[int] = []  # when users who think will ask again
         self._refusing: list[NodePool] = []
+        self._free_refusals, self._sent = _MAX_FREE_REFUSALS, 0
         self._unanswered = 0
         self._sqlstates: Counter[str] = Counter()
         self._problems: dict[str, str] = {}
@@ -231,8 +234,8 @@ class LoadEngine:
                 self._arrive(now)
             while self._timers and self._timers[0] <= now:
                 self._ask(heapq.heappop(self._timers), now)
-            if self._refusing:
-                self._fail_fast(now)
+            for pool in self._refusing:
+                self._turn_away(pool, now)
             if now >= tick:
                 self._housekeep(now, drain)
                 tick = now + _TICK_NS
@@ -272,7 +275,7 @@ class LoadEngine:
         if pool.idle:
             self._dispatch(pool, now)
 
-    def _again(self, now: int) -> None:
+    def _again(self, now: int, pause_ns: int = 0) -> None:
         """The user of an answered request goes on, in the next turn of the loop at the earliest, or leaves."""
         arrivals = self._spec.arrivals
         if isinstance(arrivals, Open) or now >= self._to or self._stopped:
@@ -280,7 +283,7 @@ class LoadEngine:
         if self._users > self._wanted_users(now):
             self._users -= 1
         else:
-            heapq.heappush(self._timers, now + int(arrivals.think_s * 1e9))
+            heapq.heappush(self._timers, now + max(int(arrivals.think_s * 1e9), pause_ns))
 
     def _wanted_users(self, now: int) -> int:
         return round(self._schedule.at((now - self._t0) / 1e9))
@@ -324,29 +327,28 @@ class LoadEngine:
             self._turn_away(pool, now)
 
     def _turn_away(self, pool: NodePool, now: int) -> None:
-        """An attempt to connect has failed: where nothing else is open, those who waited for it fail with it."""
+        """Fail the requests that wait for a node to which no connection is open or can be opened."""
         if pool.live:
             return
-        if not pool.refuses:
-            self._problems.setdefault(records.CANNOT_CONNECT, f"{pool.name}: {pool.problem}")
-        if self._spec.fails_fast and self._route is None and not pool.refuses:
-            pool.refuses = True
-            self._refusing.append(pool)
+        if records.CANNOT_CONNECT not in self._problems:
+            self._problems[records.CANNOT_CONNECT] = f"{pool.name}: {pool.problem}"
         for start in [pool.waiting.popleft() for _ in range(len(pool.waiting))]:
             self._record(start, now - start, now, pool.index, records.CANNOT_CONNECT)
 
-    def _fail_fast(self, now: int) -> None:
-        """Fail the requests for nodes that refuse connections, so that users do not all end up waiting for those.
+    def _pause_after_refusal(self) -> int:
+        """Return the ns for which a user pauses after a refused request, so that instant failures cannot spin.
 
-        The live nodes pace the users, so the failures cannot spin. Without a live node, reconnect attempts pace them.
+        Each request that reached a node pays for a few refusals without a pause: where other nodes serve, they set the
+        pace. Beyond that, users pause for a millisecond per user, within `_PAUSE_NS`.
         """
-        others_serve = any(pool.live for pool in self._pools)
-        for pool in list(self._refusing):
-            if others_serve and not pool.live:
-                self._turn_away(pool, now)
-            else:
-                pool.refuses = False
-                self._refusing.remove(pool)
+        sent = self._recorder.count - self._sqlstates[records.CANNOT_CONNECT]
+        earned, self._sent = 2 * len(self._pools) * (sent - self._sent), sent
+        self._free_refusals = min(self._free_refusals + earned, _MAX_FREE_REFUSALS)
+        if self._free_refusals:
+            self._free_refusals -= 1
+            return 0
+        shortest, longest = _PAUSE_NS
+        return min(max(self._users * 1_000_000, shortest), longest)
 
     def _refused(self, slot: Slot, result: Any, now: int) -> bool:
         """Record an answer that is not plainly right; False if a closer look finds that it is right after all."""
@@ -383,7 +385,8 @@ class LoadEngine:
             self._problems.setdefault(sqlstate, f"{self._names[node]}: {records.CLIENT_STATES[sqlstate]}")
         self._recorder.add(start - self._spec.epoch_ns, wait, now - start, rows, sqlstate, node, outcome, script)
         self._unanswered -= 1
-        self._again(now)
+        is_refused = sqlstate == records.CANNOT_CONNECT and self._spec.fails_fast
+        self._again(now, self._pause_after_refusal() if is_refused else 0)
 
     def _follow(self, serving: Container[int], now: int) -> None:
         """Other nodes serve now: ask them what waited elsewhere, and give up what writers have under way there."""
@@ -412,6 +415,7 @@ class LoadEngine:
                 self._record(start, now - start, now, pool.index, records.DEADLINE)
             if (seldom and pool.expire(now, self._by_fd)) | pool.open_some(now, self._by_fd):
                 self._turn_away(pool, now)
+        self._refusing = [pool for pool in self._pools if pool.refuses]
         if isinstance(self._spec.arrivals, Closed) and not drain and self._spec.arrivals.stages:
             self._set_users(self._wanted_users(now), now)
         if seldom:

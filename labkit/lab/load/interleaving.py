@@ -113,7 +113,7 @@ class _PausableEngine(LoadEngine):
         )
 
     def _responses(self) -> int:
-        return self._recorder.rows + self._recorder.offset // self._recorder.size - self._sqlstates.total()
+        return self._recorder.count - self._sqlstates.total()
 
     def _resume(self, now: int) -> None:
         self._users = self._unanswered = sum(self._queued)

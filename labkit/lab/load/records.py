@@ -90,6 +90,11 @@ class Recorder:
         self.measured = 0  # requests answered in the window
         self.busy_ns = 0  # connection time used within the window, by requests that reach beyond it too
 
+    @property
+    def count(self) -> int:
+        """The number of records so far, flushed or not."""
+        return self.rows + self.offset // self.size
+
     def add(
         self,
         start_ns: int,

@@ -67,8 +67,6 @@ class LoadSpec:
         policy: how the target that serves a request is picked.
         route: the file that names the targets that serve; the load follows it. Without it, all serve.
         clients: the load's connections belong to none of the targets, which have none of their own.
-        fails_fast: while other nodes serve, a request for a node that refuses connections fails at once. Otherwise it
-            waits for the next attempt to connect.
     """
 
     workload: Workload
@@ -91,7 +89,15 @@ class LoadSpec:
     checked_share: float = 0.05
     beside: Path | None = None
     ledger_transactions: int | None = None
-    fails_fast: bool = False
+
+    @property
+    def fails_fast(self) -> bool:
+        """Whether a request for a node that refuses connections fails at once.
+
+        The exceptions have no fixed node: `clients` search for one, and writers with a `route` wait to be sent to the
+        new primary. Their requests wait for the next attempt to connect, so they resume as soon as a node accepts them.
+        """
+        return self.clients is None and not (self.route and self.workload.writes)
 
     @property
     def connections(self) -> int:
