@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits
 from labkit.analysis.charts import Bar, Bars, Chart
+from labkit.analysis.frames import outages
 from labkit.analysis.frames.host_cpu import account_of
 from labkit.analysis.frames.recorded import counted, groups
 from labkit.analysis.frames.rows import each
@@ -33,22 +34,23 @@ _KNOWN_BY = {
 
 
 def if_answered(answer: Callable[[Run], Answer]) -> Callable[[Run], Answer]:
-    """For an experiment's `answer`: no verdict where an arm failed its requests. Those have no latency, and cost the
-    servers nothing, so such an arm can look better as well as worse."""
+    """For an experiment's `answer`: no verdict where a node was down or an arm failed its requests. Those have no
+    latency, and cost the servers nothing, so such an arm can look better as well as worse."""
 
     @functools.wraps(answer)
     def checked(run: Run) -> Answer:
         found = answer(run)
+        rows = tuple(row.changed(change=None, low=None, high=None) for row in found.rows)
+        no_verdict = found.changed(says="Cannot tell.", rows=rows, next=(), notes=())
         for _, arm, blocks in groups(run):
             sent = sum(block.requests - block.errors[DROPPED] for block in blocks)
             failed = sent - sum(block.right for block in blocks)
             if failed > offered.ERROR_LIMIT * sent or (not sent and offered.failing([each.facts for each in blocks])):
                 how_many = f"{failed:,} of {sent:,} requests" if sent else "Requests"
-                rows = tuple(row.changed(change=None, low=None, high=None) for row in found.rows)
                 adds = f"{how_many} to {arm_in_prose(arm)} failed."
-                return found.changed(
-                    says="Cannot tell.", adds=adds, short="requests failed", rows=rows, next=(), notes=()
-                )
+                return no_verdict.changed(adds=adds, short="requests failed")
+        if outages.outages(run):
+            return no_verdict.changed(says="The result is inconclusive.", adds="", short="inconclusive")
         return found
 
     return checked
@@ -107,9 +109,10 @@ def limit(run: Run, arm: str, question: str, section: str = "What was the bottle
     elif kinds - {UNKNOWN}:
         said = f"The limit was {WORDS[kind := kinds.pop()]}. {_KNOWN_BY[kind]}"
     else:
-        account = account_of(run, [block for block in counted(run) if block.arm == arm])
+        blocks = [block for block in counted(run) if block.arm == arm]
+        account, is_healthy = account_of(run, blocks), not (outages.outages(run) or offered.failing(blocks))
         said = "This run does not show the limit."
-        if account is not None and account.servers and account.used_up:
+        if is_healthy and account is not None and account.servers and account.used_up:
             said = f"Probably CPU: the machine's {count(account.cores, 'core was', 'cores were')} full."
     return Next(question=question, answer=said, section=section)
 

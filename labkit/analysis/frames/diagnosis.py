@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit.analysis.frames import interleaved_turns
+from labkit.analysis.frames import interleaved_turns, outages
 from labkit.analysis.frames.host_cpu import account_of, in_cores
 from labkit.analysis.frames.recorded import MeasuredBlock, counted, groups
 from labkit.analysis.frames.requests import errors, headline
@@ -209,8 +209,8 @@ def first_error(blocks: Sequence[LoadBlock]) -> str:
 
 
 def validity_problems(run: Run) -> list[str]:
-    """What spoils a run of any kind, one sentence each: what is missing of it or damaged, or a wrong answer."""
-    found = evidence.problems(run)
+    """What spoils a run of any kind, one sentence each: an outage, missing or damaged files, a wrong answer."""
+    found = [*outages.problems(run), *evidence.problems(run)]
     went_wrong = errors(run)
     for row in each(went_wrong[went_wrong["sqlstate"] == WRONG_ANSWER]):
         first = f", the first one {row.message}" if row.message else ""

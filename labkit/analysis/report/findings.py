@@ -8,7 +8,7 @@ import pandas as pd
 
 from labkit.analysis.answers import changes, doubts, text
 from labkit.analysis.charts import Chart
-from labkit.analysis.frames import disturbed_blocks, searches, unaccounted
+from labkit.analysis.frames import disturbed_blocks, outages, searches, unaccounted
 from labkit.checkers import evidence
 from labkit.run.schema import IMPORTED, Summary
 from labkit.run.schema.answer import Answer
@@ -53,8 +53,8 @@ class Answers(Protocol):
 
 
 def problems(run: Run, findings: Findings) -> list[str]:
-    """What makes the run worthless, each once: what is missing of it or damaged comes first."""
-    return list(dict.fromkeys([*evidence.problems(run), *findings.validity(run)]))
+    """What makes the run worthless, each once: outages come first, then what is missing of it or damaged."""
+    return list(dict.fromkeys([*outages.problems(run), *evidence.problems(run), *findings.validity(run)]))
 
 
 def disturbed(run: Run) -> bool | None:
@@ -64,7 +64,11 @@ def disturbed(run: Run) -> bool | None:
 
 
 def completed(run: Run, findings: Findings, answer: Answer) -> Answer:
-    """An experiment's answer with why the run is not valid, and with what is known of the machine."""
+    """An experiment's answer with its outages, why the run is not valid, and what is known of the machine."""
+    if down := outages.summary(run):
+        # The problems, which are shown above the answer, have the duration of the other outages.
+        says = " ".join(f"{outage}." for outage in outages.outages(run) if outage.is_injected) or f"{down}."
+        answer = answer.changed(says=says, adds=answer.heading, short=f"{down}; {answer.short}")
     timed = any(isinstance(row.value, float) for row in answer.rows)  # noise changes no count
     whole = {
         "short": changes.fitted(answer.short),

@@ -30,6 +30,7 @@ from typing import Any, Literal, get_args
 import numpy as np
 import pandas as pd
 
+from labkit.analysis.frames import outages
 from labkit.analysis.frames.diagnosis import busy_percent
 from labkit.analysis.frames.host_cpu import account_of
 from labkit.analysis.frames.per_run_cache import once_a_run
@@ -220,6 +221,8 @@ def _limit(
 ) -> tuple[str, str]:
     """`shown`: the blocks that the verdict rests on, and when they were, those that it is about first."""
     measured = next(iter(shown.values()))
+    if down := outages.summary(run, [node for block in measured for node in block.nodes]):
+        return UNKNOWN, down
     if offered.failing(measured):
         return UNKNOWN, "too many requests failed"
     if reason := offered.limit(measured):

@@ -1,0 +1,149 @@
+"""A node goes down during a load: requests fail at once, the other nodes serve, and the run reports the outage."""
+
+import time
+from dataclasses import replace
+
+import pytest
+from fix_load import DATA, a_spec, in_background, targets
+
+import labkit
+from labkit.analysis.frames.outages import outages
+from labkit.analysis.statistics.bottleneck import bottleneck
+from labkit.experiments.read_load import ReadLoad
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.load import records, route
+from labkit.lab.load.arrivals import Closed, Open
+from labkit.lab.workloads.get_user import GetUser
+
+ONE_ROUND = {"cluster": "own", "users": 500, "vus": 20, "rounds": 1, "duration_s": 1.5, "warmup_s": 0.1}
+ONE_ROUND |= {"workloads": "get-user", "repeat_disturbed": 0, "sample_interval_s": 0.25}
+
+
+@pytest.fixture
+def victim(seeded):
+    node = seeded.replicas()[-1]
+    yield node
+    node.control.start()
+    node.wait_ready(20)
+    seeded.wait_streaming(20)
+
+
+def refused_after(ops, victim):
+    """Return the refused requests, and the others that began after the first refusal."""
+    is_refused = ops["sqlstate"] == records.CANNOT_CONNECT
+    assert set(ops[ops["outcome"] != "ok"]["node"]) == {victim.name}
+    return ops[is_refused], ops[~is_refused & (ops["start_ns"] > ops[is_refused]["start_ns"].min())]
+
+
+@pytest.mark.parametrize(
+    ("when", "how", "routed"), [(Closed(20), "kill", False), (Open(200), "stop", False), (Closed(20), "stop", True)]
+)
+def test_requests_for_a_dead_node_fail_at_once_and_the_other_node_serves(seeded, victim, tmp_path, when, how, routed):
+    spec = a_spec(GetUser(DATA), targets(seeded.replicas()), when, tmp_path / "run", duration_s=2)
+    if routed:
+        route.point(tmp_path / "route", *(target.name for target in spec.targets))
+        spec = replace(spec, route=tmp_path / "route")
+    ended = in_background(spec)
+    getattr(victim.control, how)()
+    refused, served = refused_after(ended()[1], victim)
+    assert len(refused) == pytest.approx(len(served), rel=0.05, abs=25)  # round-robin
+    # Requests that wait for an attempt to connect would all end together, at a few moments.
+    assert (refused["start_ns"] + refused["latency_ns"]).nunique() > 50
+
+
+def test_users_pause_when_every_request_is_refused_and_go_on_when_the_node_is_back(victim, tmp_path):
+    stop = tmp_path / "stop"
+    spec = a_spec(GetUser(DATA), targets([victim]), Closed(20), tmp_path / "run", duration_s=50, stop_file=stop)
+    ended = in_background(spec)
+    victim.control.kill()
+    time.sleep(1)  # the length of the outage
+    victim.control.start()
+    victim.wait_ready(20)
+    query = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'labkit_app' AND query LIKE '%%users%%'"
+    wait_until(lambda: victim.sql(query).iloc[0, 0] == 4, 20, "the load to reconnect")
+    time.sleep(0.5)  # longer than the users' pause
+    stop.touch()
+    result, ops = ended()
+    refused, served = refused_after(ops, victim)
+    outage_s = (refused["start_ns"].max() - refused["start_ns"].min()) / 1e9
+    assert 100 < len(refused) <= 100 + 20 * (2 + 10 * outage_s)
+    assert (served["outcome"] == "ok").sum() > 20
+    assert result.requests == len(ops)
+
+
+@pytest.mark.parametrize(
+    ("experiment", "options"),
+    [
+        ("read-scaling", {"arms": "replicas-round-robin", "policy": "least-in-flight", "interventions_s": 0}),
+        ("service", {"service_processes": 1, "step_s": 0, "comparison": "rounds"}),
+    ],
+)
+def test_a_run_fails_although_its_requests_avoid_the_dead_replica(own_cluster, monkeypatch, experiment, options):
+    drive, pg3, killed = ReadLoad.drive, own_cluster.node("pg3"), []
+
+    def kill(from_ns):
+        time.sleep(max(0, from_ns - time.monotonic_ns()) / 1e9)
+        killed.append(pg3.control.kill())
+
+    def drive_with_one_outage(reads, planned):
+        is_due = not killed and any(pg3.name in (each.name, *each.behind) for each in planned.serving.targets)
+        block = drive(replace(reads, on_start=kill) if is_due else reads, planned)
+        if is_due:
+            pg3.start()
+        return block
+
+    monkeypatch.setattr(ReadLoad, "drive", drive_with_one_outage)
+    run = labkit.run(experiment, **ONE_ROUND | options)
+    (outage,) = outages(run)
+    assert (outage.node, outage.is_injected) == ("pg3", False)
+    assert 0.5 < outage.down_s <= outage.load_s
+    assert not run.passed
+    assert run.answer.problems[0].startswith(str(outage))
+    assert run.answer.says.startswith("pg3")
+    assert any(reason.startswith("pg3") for reason in bottleneck(run).query("limit == 'unknown'")["reason"])
+    assert "Probably CPU" not in run.answer.model_dump_json()
+
+
+def test_only_an_injected_outage_passes(own_cluster, tmp_path):
+    def load():
+        return labkit.background_load(own_cluster, "SELECT 1", on="all", vus=6, sample_interval_s=0.25)
+
+    pg2, pg3 = own_cluster.node("pg2"), own_cluster.node("pg3")
+    with load() as injected:
+        pg3.kill()
+        time.sleep(1)  # the length of the outage
+        pg3.start()
+    assert [(each.node, each.is_injected) for each in outages(injected.run)] == [("pg3", True)]
+    assert injected.run.passed, injected.run.problem
+    assert injected.run.answer.says.startswith(str(outages(injected.run)[0]))
+    with load() as both:
+        pg3.kill()
+        pg2.control.kill()  # not announced, like a crash
+        time.sleep(1)
+    assert {each.node: each.is_injected for each in outages(both.run)} == {"pg2": False, "pg3": True}
+    assert [problem.split()[0] for problem in both.run.answer.problems] == ["pg2"]
+    page = both.run.report(tmp_path / "report.html").read_text(encoding="utf-8")
+    assert both.run.answer.problems[0] in " ".join(page.split())
+
+
+def test_a_node_that_hangs_is_down_although_no_request_fails(seeded, victim):
+    with labkit.background_load(seeded, "get-user", on="replicas", sample_interval_s=0.25) as load:
+        victim.control.pause()
+        try:
+            wait_until(lambda: "probe_failed" in set(load.run.events().kind), 20, "the sampler to notice")
+            time.sleep(0.5)  # the rest of the outage
+        finally:
+            victim.control.resume()
+    assert not load.run.blocks[0].sqlstates
+    assert [outage.node for outage in outages(load.run)] == [victim.name]
+    assert not load.run.passed
+
+
+def test_neither_a_node_without_load_nor_a_lost_sampler_session_is_an_outage(seeded, victim):
+    sampler = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'labkit-sampler'"
+    with labkit.background_load(seeded, "get-user", on="primary", sample_interval_s=0.25) as load:
+        victim.control.kill()
+        assert len(seeded.primary().sql(sampler)) == 1
+        wait_until(lambda: "probe_recovered" in set(load.run.events().kind), 20, "the sampler to reconnect")
+    assert outages(load.run) == []
+    assert load.run.passed, load.run.problem
