@@ -59,7 +59,8 @@ class _Unreachable:
 @read_once
 def outages(run: Run) -> list[NodeOutage]:
     """List the serving nodes that were down. Routing trials and stalls are left out: their fault is the experiment."""
-    blocks = [block for block in run.blocks_of(LoadBlock) if not (isinstance(block, RouteBlock) and block.trouble)]
+    loads = [block for block in run.blocks if isinstance(block, LoadBlock)]
+    blocks = [block for block in loads if not (isinstance(block, RouteBlock) and block.trouble)]
     in_turns = {node for result in run.record.interleaved for arm in result.arms.values() for node in arm.nodes}
     found = []
     for (node, is_injected), spans in grouped(
