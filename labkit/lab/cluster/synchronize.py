@@ -15,7 +15,7 @@ from labkit.lsn import parse_lsn
 from labkit.replication import Replication
 from labkit.units import count
 
-_ANNOUNCED = re.compile(r'standby "([^"]+)" is now a (?:synchronous standby with priority \d+|candidate for quorum.*)')
+ANNOUNCED = re.compile(r'standby "([^"]+)" is now a (?:synchronous standby with priority \d+|candidate for quorum.*)')
 
 
 def apply(
@@ -146,7 +146,7 @@ def settings(wanted: Replication, others: Sequence[str]) -> Mapping[str, str | N
 
 def announced(node: Node) -> list[str]:
     """Replicas that the node's log announces as synchronous, in the order of the lines."""
-    return [found[1] for found in _ANNOUNCED.finditer(node.control.log_tail(2000))]
+    return [found[1] for found in ANNOUNCED.finditer(node.control.log_tail(2000))]
 
 
 def current(connection: sql.Connection) -> Replication:

@@ -44,6 +44,7 @@ class Decision:
     None if it would refuse. `loss` is what is lost with the choice, as far as it is known; None if nothing is, or if
     that is not known: then a refusal says so. `unconfirmed` are commits that only the primary has although the quorum
     is proven: none was acknowledged, unless its session had a lower synchronous_commit or its wait was cancelled.
+    `unproven` says why the commits of `loss` may have been acknowledged, although the last setting asks for a quorum.
     """
 
     chosen: SurveyedReplica | None
@@ -55,6 +56,7 @@ class Decision:
     primary_lsn: int | None = None
     loss: Loss | None = None
     unconfirmed: Loss | None = None
+    unproven: str = ""
 
     def table(self) -> list[Standing]:
         """What is known of each survivor, how far it is behind the best, and who would choose it."""
@@ -86,6 +88,7 @@ class Evidence:
         is_end: its last known position is where its WAL ends, not only one that it has passed.
         lacks: what it has and a replica lacks.
         rivals: nodes that have commits of a second primary, which nobody has given up yet.
+        why_unproven: given what a replica lacks, why the quorum may not cover that; "" if it does.
     """
 
     promised: Sequence[Replication] = ()
@@ -93,6 +96,7 @@ class Evidence:
     is_end: bool = True
     lacks: Callable[[SurveyedReplica], Loss | None] | None = None
     rivals: Sequence[str] = ()
+    why_unproven: Callable[[Loss | None], str] | None = None
 
 
 def decide(
@@ -119,12 +123,18 @@ def decide(
     behind = max(0, primary_lsn - chosen.has) if primary_lsn is not None else 0
     old = rules.outdated(chosen, survivors, known.timeline)
     loss = known.lacks(chosen) if known.lacks else Loss(behind) if behind else None
-    unconfirmed = None
+    unconfirmed, unproven = None, ""
     # The quorum is on the replica that has the most, which need not be the one that may be promoted.
     has_most = not rules.ahead_of(chosen, survivors)
     if not old and has_most and rules.is_on_one_of(survivors, rules.weakest(promised), chosen):
-        loss, unconfirmed = None, loss if loss and loss.commits else None
+        unproven = known.why_unproven(loss) if known.why_unproven else ""
+        if not unproven:
+            loss, unconfirmed = None, loss if loss and loss.commits else None
     refusals = old or rules.doubts(chosen, survivors, promised, primary_lsn if known.is_end else None, loss)
+    if unproven and not known.is_end:  # as with asynchronous replication, only a loss of known size is accepted
+        refusals.append(
+            Rule.PROOF.refuses(f"the quorum cannot be proven: {unproven}; the primary's WAL cannot be read")
+        )
     if behind > max_lag_bytes:
         reason = f"{chosen.name} is {behind:,} bytes of WAL behind the last known position of the primary"
         refusals.append(Rule.PROOF.refuses(f"{reason}, allowed are {max_lag_bytes:,} (max_lag_bytes)"))
@@ -140,7 +150,7 @@ def decide(
     helps += [advice(f"let {name} replay all that it has") for name in rules.untold(survivors, chosen) if refusals]
     helps += [advice(f"choose {best.name}")] if refusals and best and best.has > chosen.has else []
     return Decision(
-        chosen, tuple(survivors), choices, tuple(refusals), (), tuple(helps), primary_lsn, loss, unconfirmed
+        chosen, tuple(survivors), choices, tuple(refusals), (), tuple(helps), primary_lsn, loss, unconfirmed, unproven
     )
 
 

@@ -14,6 +14,7 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Repairable
 from labkit.lab.cluster.wal import PAGE, header_bytes, is_segment
 from labkit.lab.failover.rules import Loss, SurveyedReplica
+from labkit.lab.failover.sync_history import time_in
 from labkit.lsn import parse_lsn
 from labkit.replication import Replication
 
@@ -22,10 +23,11 @@ _SEGMENT = re.compile(r"^Bytes per WAL segment:\s+(\d+)$", re.MULTILINE)
 _TIMELINE = re.compile(r"^Latest checkpoint's TimeLineID:\s+(\d+)$", re.MULTILINE)
 # pg_waldump reads until it finds no valid record: that is how WAL ends. It names the start of the last valid one.
 _LAST = re.compile(r"error in WAL record at ([0-9A-F]+/[0-9A-F]+)")
-_RECORD = re.compile(r"len \(rec/tot\):\s*\d+/\s*(\d+), tx:\s*\d+, lsn: ([0-9A-F]+/[0-9A-F]+),.* desc: (\w+)")
+_RECORD = re.compile(r"len \(rec/tot\):\s*\d+/\s*(\d+), tx:\s*\d+, lsn: ([0-9A-F]+/[0-9A-F]+),.* desc: (\w+)(.*)")
 # A primary writes whole pages, filled with zeros: its WAL never ends in one of these ways (xlogreader.c).
 _DAMAGED = re.compile(r"data checksum|prev-link|resource manager ID|contrecord (?:length|flag)|too long")
 _COMMITS = ("COMMIT", "COMMIT_PREPARED", "PREPARE")
+_STARTUP_FAILED = re.compile(r"LOG:  startup process \(PID \d+\) exited with exit code 1")
 _LOG_LINES = 2000
 PROMOTE = "promote"
 """The file by which pg_ctl and pg_promote ask a server to promote."""
@@ -115,9 +117,10 @@ def lacking(node: Node, end: int | None, survivor: SurveyedReplica) -> Loss | No
         text = wal.dump(control, size, newest, ((has - 1) // size * size, end), "--rmgr=Transaction")
     except ClusterError:
         return Loss(end - has, node=node.name)
-    records = _RECORD.findall(text)
-    beyond = [kind for length, lsn, kind in records if record_end(parse_lsn(lsn), int(length), size) > has]
-    return Loss(end - has, sum(kind in _COMMITS for kind in beyond), node.name)
+    commits = [record for record in _RECORD.finditer(text) if record[3] in _COMMITS]
+    times = [time_in(each[4]) for each in commits if record_end(parse_lsn(each[2]), int(each[1]), size) > has]
+    oldest = None if None in times else min(filter(None, times), default=None)
+    return Loss(end - has, len(times), node.name, oldest)
 
 
 def history(node: Node) -> History | None:
@@ -175,6 +178,16 @@ def has_begun_promotion(node: Node) -> bool:
         since_start = node.control.log_tail(_LOG_LINES).rpartition("LOG:  starting PostgreSQL")[2]
         return "LOG:  received promote request" in since_start
     return False
+
+
+def died_before_promotion_ended(node: Node) -> bool:
+    """Return whether a server has ended while it was still in recovery, so that it cannot have accepted a write."""
+    if node.control.running():
+        return False
+    # The startup process deletes standby.signal a moment before it writes the timeline's history file.
+    after_request = node.control.log_tail(_LOG_LINES).rpartition("LOG:  received promote request")[2]
+    failed_late = _STARTUP_FAILED.search(after_request) and "ready to accept connections" not in after_request
+    return bool(has_standby_signal(node) or failed_late)
 
 
 def waldump(control: Repairable, timeline: int, start: int, end: int, *options: str) -> str:

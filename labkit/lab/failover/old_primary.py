@@ -10,9 +10,18 @@ from labkit import replication
 from labkit.lab.cluster import history, missed, sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
-from labkit.lab.failover import candidates, note, offline_state, rules, strays
+from labkit.lab.failover import candidates, note, offline_state, rules, strays, sync_history
 from labkit.lab.failover.candidates import Decision, Evidence, SurveyedReplica
+from labkit.lab.failover.sync_history import SyncHistory
 from labkit.replication import Replication
+
+_LOG_LINES = (2000, 100_000)
+"""How much of a log is read to find the server's start: first a little, as this is part of the outage."""
+# A replica's control file has the time of the last checkpoint that it has replayed, which survives a restart.
+_REPLAYED_UNTIL = """
+SELECT extract(epoch FROM greatest(pg_last_xact_replay_timestamp(),
+    (SELECT checkpoint_time FROM pg_control_checkpoint() WHERE pg_is_in_recovery())))::float8
+"""
 
 
 class OldPrimary:
@@ -72,7 +81,12 @@ class OldPrimary:
             found.append(Replication("off"))
         if self._timeline is None:
             self._timeline = offline_state.timeline(self.node)
-        if self.watched and rules.is_on_one_of(survivors, rules.weakest(found)):
+        replayed_until = _replayed_until(survivors, sessions)
+        if (
+            self.watched
+            and rules.is_on_one_of(survivors, rules.weakest(found))
+            and not _sync_history(cluster, self.node, found).why_unproven(replayed_until)
+        ):
             self._evidence = Evidence(found, self._timeline, is_end=False)
             return
         if self.watched and (own := offline_state.promised(self.node)) is not None:  # changed since its last answer?
@@ -89,7 +103,8 @@ class OldPrimary:
         rivals = strays.rivals(cluster, self.strays, ends, promoted or newest)
         if promoted and rivals == [self.node.name]:  # `judge_promoted` counts what it has
             rivals = []
-        self._evidence = Evidence(found, self._timeline, is_end=end is not None, lacks=lacks, rivals=rivals)
+        why_unproven = partial(_why_unproven, _sync_history(cluster, newest, found), replayed_until, end is not None)
+        self._evidence = Evidence(found, self._timeline, end is not None, lacks, rivals, why_unproven)
         self.lsn = max((lsn for lsn in (end, self.lsn) if lsn is not None), default=None)
 
     def has_run_since(self) -> bool:
@@ -111,7 +126,9 @@ class OldPrimary:
         Beside one that was promoted `by_hand` the old primary may have gone on, with other replicas for its quorum.
         """
         on_quorum = rules.is_on_one_of(decision.survivors, rules.weakest(self._evidence.promised), decision.chosen)
-        if self._evidence.rivals or (on_quorum and not by_hand and self.node.name not in self.strays):
+        on_quorum = on_quorum and not by_hand and self.node.name not in self.strays
+        why_unproven = self._evidence.why_unproven
+        if self._evidence.rivals or (on_quorum and why_unproven is None):
             return decision
         own = None if self.node.name in self.strays else offline_state.history(self.node)
         parted = history.of_server(promoted).shared_until(own) if own else 0
@@ -121,4 +138,39 @@ class OldPrimary:
         loss: rules.Loss | None = rules.Loss(0, node=self.node.name)
         if parted and end is not None:
             loss = offline_state.lacking(self.node, end, SurveyedReplica("", received=parted, timeline=self._timeline))
-        return replace(decision, loss=loss, unconfirmed=None)
+        unproven = why_unproven(loss) if on_quorum and why_unproven else ""
+        if on_quorum and not unproven:
+            return decision
+        return replace(decision, loss=loss, unconfirmed=None, unproven=unproven)
+
+
+def _sync_history(cluster: Cluster, primary: Node, settings: Sequence[Replication]) -> SyncHistory:
+    """Read a primary's log, for the weakest of the `settings` that it may have had."""
+    needed = rules.weakest(settings).promises
+    if not needed:
+        return SyncHistory()
+    for lines in _LOG_LINES:
+        log = primary.control.log_tail(lines)
+        if sync_history.STARTED in log:
+            break
+    return sync_history.parse(log, [node.name for node in cluster.nodes], needed)
+
+
+def _replayed_until(survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]) -> float | None:
+    """Return a time on the old primary's clock before which the survivors lack no commit; None if none is known."""
+    there = [s for s in survivors if s.answers and not s.stray]
+    # After a promotion the other replicas replay commits of the new primary.
+    furthest = max(there, key=lambda s: (s.role == "primary", s.replayed or 0), default=None)
+    if furthest is None:
+        return None
+    ((seconds,),) = sessions[furthest.name].execute(_REPLAYED_UNTIL)
+    return None if seconds is None else float(seconds)
+
+
+def _why_unproven(log: SyncHistory, replayed_until: float | None, wal_was_read: bool, loss: rules.Loss | None) -> str:
+    """Explain why the quorum may not cover what a replica lacks; return "" if it does."""
+    if not wal_was_read:  # no commit is known to be missing, and a lost disk usually takes the log with it
+        return log.evidence_against(replayed_until)
+    if loss is None or loss.commits == 0:
+        return ""
+    return log.why_unproven(loss.oldest_commit_at or replayed_until)

@@ -5,7 +5,8 @@
    and no stray: a timeline is known by its history, not by its number.
 2. What proves that nothing is lost: the primary's WAL was read to its end, and the candidate has every commit of it; or
    so many replicas answer that every commit is on one of them, by the weakest promise that any server may have given.
-   What is not known proves nothing.
+   That quorum covers only commits made while the setting was in force (sync_history.py). What is not known proves
+   nothing.
 3. Who must be silent first: the old primary with every process of it, and every node that does not answer and could be
    a primary. What answers, even with a refusal, is not dead.
 4. What is promised again afterwards: the strictest promise of before, for as many replicas as do follow.
@@ -78,11 +79,15 @@ class SurveyedReplica:
 @dataclass(frozen=True)
 class Loss:
     """What only `node` has, the last primary. `commits` is None where they cannot be counted; `wal_bytes` is
-    0 where these cannot either."""
+    0 where these cannot either. `oldest_commit_at` is in seconds since the epoch; None if it is unknown."""
 
     wal_bytes: int
     commits: int | None = None
     node: str = ""
+    oldest_commit_at: float | None = field(default=None, compare=False)
+
+    def as_json(self) -> dict[str, int | str | None]:
+        return {"wal_bytes": self.wal_bytes, "commits": self.commits, "node": self.node}
 
     def __str__(self) -> str:
         wal = f"{count(self.wal_bytes, 'byte')} of WAL" if self.wal_bytes else "WAL"
@@ -102,9 +107,16 @@ def may_be_promoted(survivor: SurveyedReplica) -> bool:
 
 
 def best(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica | None:
-    """The replica to promote. Ties are broken by priority, then by having no apply delay, then by name."""
-    able = sorted((s for s in survivors if may_be_promoted(s)), key=lambda s: s.name)
-    return max(able, key=lambda s: (not s.stray, s.timeline or 0, s.has, s.priority, not s.delayed), default=None)
+    """Choose the replica to promote.
+
+    Ties are broken by priority, then by having no apply delay, then by the most WAL replayed, then by name. A promotion
+    must finish replay first, and a reader may be blocking the replica that has replayed less.
+    """
+
+    def rank(s: SurveyedReplica) -> tuple[int, ...]:
+        return not s.stray, s.timeline or 0, s.has, s.priority, not s.delayed, s.replayed or 0
+
+    return max(sorted(filter(may_be_promoted, survivors), key=lambda s: s.name), key=rank, default=None)
 
 
 def outdated(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica], primary_timeline: int | None) -> list[str]:

@@ -1,0 +1,53 @@
+"""What a primary's log proves about the commits that no replica has."""
+
+import pytest
+
+from labkit.lab.failover.sync_history import parse, time_in
+
+START = "starting PostgreSQL 18.1"
+SYNC = 'standby "pg2" is now a candidate for quorum synchronous standby'
+
+
+def at(second):
+    return f"2026-01-01 00:00:{second:02}.000 UTC"
+
+
+def names(value):
+    return f'parameter "synchronous_standby_names" changed to "{value}"'
+
+
+def is_proven(messages, commit_second, needed=1):
+    """The n-th message is logged at second 10 n."""
+    log = "\n".join(f"{at(10 * n)} [7]  00000 LOG:  {message}" for n, message in enumerate(messages))
+    return not parse(log, ["pg1", "pg2"], needed).why_unproven(time_in(at(commit_second)))
+
+
+RESET = 'parameter "synchronous_standby_names" removed from configuration file, reset to default'
+
+
+@pytest.mark.parametrize(
+    ("messages", "commit_second", "proven"),
+    [
+        ([START, SYNC], 5, True),
+        ([START], 5, False),
+        ([SYNC], 5, False),
+        ([START, SYNC, START, SYNC], 15, False),
+        ([START, SYNC, RESET, names("ANY 1 (pg2)")], 25, False),
+        ([START, SYNC, RESET, names("ANY 1 (pg2)")], 35, True),
+        ([START, SYNC, names("")], 55, False),
+        ([START, names("ANY 2 (pg2, pg3)"), SYNC, names("ANY 1 (pg2, pg3)")], 15, True),
+        ([START, SYNC, SYNC.replace("pg2", "archiver")], 55, False),
+        ([START, SYNC, f"statement: SELECT 'LOG:  {names('')}'"], 55, True),
+    ],
+)
+def test_a_commit_is_covered_only_since_the_setting_was_last_raised(messages, commit_second, proven):
+    assert is_proven(messages, commit_second) == proven
+
+
+def test_raising_the_number_of_replicas_does_not_cover_earlier_commits():
+    assert not is_proven([START, names("ANY 1 (pg2, pg3)"), SYNC, names("ANY 2 (pg2, pg3)")], 25, needed=2)
+
+
+def test_a_change_without_a_time_proves_nothing():
+    log = f"{at(0)} LOG:  {START}\n{at(1)} LOG:  {SYNC}\nLOG:  {names('')}\nLOG:  {names('pg2')}"
+    assert parse(log, ["pg2"], 1).why_unproven(time_in(at(59)))
