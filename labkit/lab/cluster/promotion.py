@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import re
+import time
 
 import psycopg
 
-from labkit.errors import ClusterError
-from labkit.lab.cluster import sql, standstill
+from labkit.errors import ClusterError, WaitTimeout
+from labkit.lab.cluster import conflicts, sql, standstill
 from labkit.lab.cluster.waiting import Waited, wait_until
+from labkit.progress import log
+from labkit.remedies import advice
 
 # At the end of recovery the server deletes standby.signal, and dies if it cannot. Renaming a new file over the old one
 # needs exactly the right to delete the old one, and at no moment is there none: a crash in between makes no primary.
@@ -31,6 +34,9 @@ _MEANINGS = {
     43: "standby.signal cannot be deleted: the file is mounted on its own, immutable, or of another user in a sticky "
     "directory. The promotion would end with a crash; unmount it, or make it an ordinary file of the server's user",
 }
+_DISK_FULL = re.compile(r"(?:FATAL|PANIC):  (.*: (?:No space left on device|Disk quota exceeded))")
+_SLOW_S = 1.0
+"""A promotion that takes longer is checked for recovery conflicts."""
 _PAUSED = "its WAL replay is paused; SELECT pg_wal_replay_resume() continues it"
 
 
@@ -81,11 +87,35 @@ def promote(node: Waited, connection: sql.Connection, deadline_s: float = 30.0) 
                 helps = standstill.ends_with(lacks, "lets it be promoted")
                 raise ClusterError(standstill.why(lacks), node=node.name, remedy=helps)
             sql.begin_promotion(connection)
-        what = "the end of recovery, which may still come"
-        wait_until(lambda: sql.role(connection) == "primary", deadline_s, what, node, interval_s=0.001)
+        _wait_for_end_of_recovery(node, connection, deadline_s)
     except psycopg.OperationalError as error:
+        log_tail = node.control.log_tail()
+        reason, helps = f"{str(error).strip().splitlines()[0]}; the reason is in the log", []
+        if full := _DISK_FULL.search(log_tail):
+            reason = f"its disk is full ({full[1]})"
+            helps.append(advice(f"free some space on {node.name} before it starts"))
         raise ClusterError(
-            f"the promotion failed: {str(error).strip().splitlines()[0]}; the reason is in the log",
-            node=node.name,
-            log_tail=node.control.log_tail(),
+            f"the promotion failed: {reason}", node=node.name, remedy=helps, log_tail=log_tail
         ) from error
+
+
+def _wait_for_end_of_recovery(node: Waited, connection: sql.Connection, deadline_s: float) -> None:
+    """Wait for a promotion. Name the sessions that block it, in a warning and in the WaitTimeout."""
+    check_at = time.monotonic() + _SLOW_S
+
+    def is_primary() -> bool:
+        nonlocal check_at
+        if time.monotonic() >= check_at:
+            check_at += _SLOW_S
+            if blocked := conflicts.blocked_replay(connection, node.name):
+                log.warning("the promotion waits: %s", blocked)
+                check_at += deadline_s
+        return sql.role(connection) == "primary"
+
+    try:
+        wait_until(is_primary, deadline_s, "the end of recovery, which may still come", node, interval_s=0.001)
+    except WaitTimeout as error:
+        if blocked := conflicts.blocked_replay(connection, node.name):
+            error.reason += f": {blocked.reason}"
+            error.remedies = blocked.remedies
+        raise

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
-from labkit.errors import ClusterError
+import contextlib
+
+from labkit.errors import ClusterError, WaitTimeout
 from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.powers import Killable, Repairable
+from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import offline_state, rules
+
+_SHUTDOWN_S = 10.0
 
 
 def end(node: Node) -> bool:
@@ -31,6 +36,20 @@ def call_off_promotion(node: Node) -> None:
     if isinstance(control := node.control, Repairable):
         control.remove(offline_state.PROMOTE)
         control.put("standby.signal", "")
+
+
+def withdraw_crashed_candidate(node: Node) -> bool:
+    """Make sure that a server which crashed during its promotion stays a replica. Raises ClusterError.
+
+    Returns False, with nothing changed, if it may have become a primary.
+    """
+    with contextlib.suppress(WaitTimeout):  # the postmaster exits a moment after its startup process
+        wait_until(lambda: not node.control.running(), _SHUTDOWN_S, "the server to end")
+    if not offline_state.died_before_promotion_ended(node):
+        return False
+    end(node)
+    call_off_promotion(node)
+    return True
 
 
 def could_be_primary(silent: Node, *, was_told: bool) -> bool:

@@ -9,16 +9,20 @@ import contextlib
 import time
 from collections.abc import Iterator, Mapping, Sequence
 
-from labkit.errors import ClusterError
-from labkit.lab.cluster import history, sql, standstill
+from labkit.errors import ClusterError, WaitTimeout
+from labkit.lab.cluster import conflicts, history, sql, standstill
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.following import beyond, starved
 from labkit.lab.cluster.node import Node
+from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import strays
 from labkit.lab.failover.answering import STATEMENTS_S, within
 from labkit.lab.failover.rules import SurveyedReplica
 from labkit.lab.failover.survivors import DELAY, is_delayed
 from labkit.remedies import Remedy
+
+_SHORT_QUERY_S = 1.0
+"""A replica is not left behind for a recovery conflict that ends within this time."""
 
 
 class Followers:
@@ -52,13 +56,15 @@ class Followers:
                     raise why
                 if why := held_up(node, session, new, source):
                     raise why
+                if (survivor.replayed or 0) < survivor.has and (why := _lasting_conflict(node, session)):
+                    raise why
 
     def repoint(self, new: Node, deadline_s: float) -> None:
         """Tell all that can to follow `new`, and wait for those that are counted until they stream."""
         source = self._sessions[new.name]
         # One with other WAL would report how far its own goes, and so confirm commits that it never gets.
         apart = {*strays.noted(self._cluster), *self._unable}
-        for name in [*self.counted, *(name for name in self.left_behind if name not in apart)]:
+        for name in [*self.counted, *(name for name in self._all if name in self.left_behind.keys() - apart)]:
             with self._asking(name, new) as (node, session):
                 node.follow(new, session, source)
         give_up = time.monotonic() + deadline_s
@@ -111,3 +117,11 @@ def held_up(node: Node, session: sql.Connection, new: Node, source: sql.Connecti
             remedy=Remedy("sql", "has it follow at once", statement=told),
         )
     return None
+
+
+def _lasting_conflict(node: Node, session: sql.Connection) -> ClusterError | None:
+    """Name the sessions that keep blocking replay: until they end, the replica starts no WAL receiver."""
+    with contextlib.suppress(WaitTimeout):
+        wait_until(lambda: conflicts.blocked_replay(session, node.name) is None, _SHORT_QUERY_S, "replay to continue")
+        return None
+    return conflicts.blocked_replay(session, node.name)

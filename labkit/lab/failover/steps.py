@@ -149,9 +149,7 @@ class FailoverSteps:
             if self._promoted is not None:
                 details["primary"] = new.name
                 return []
-            seen = next(s for s in self._survivors if s.name == new.name)
-            others = [self.cluster.node(s.name) for s in self._survivors if s.answers and s is not seen]
-            problems, helps = preflight.find(new, self._session(new), seen, self.old, others)
+            problems, helps = self._preflight(new)
             details["problems"] = problems
             if problems:
                 self._refuse([Rule.PROMOTED.refuses(each) for each in problems], overridable=False, remedies=helps)
@@ -188,16 +186,20 @@ class FailoverSteps:
                 details["loss"] = str(self._judge_again().loss or "")
 
     def promote(self) -> Node:
-        """The candidate becomes primary. Raises ClusterError with its log's last lines, WaitTimeout."""
+        """Promote the candidate. If it crashes before its recovery ends, promote the next one that the rules allow.
+
+        Raises ClusterError with the log's last lines, Refused if the next candidate would lose commits, WaitTimeout.
+        """
         with self._step(steps.PROMOTE) as details:
+            crashed: dict[str, ClusterError] = {}
+            while self._promoted is None and (crash := self._promote(self._chosen())):
+                crashed[self._chosen().name] = crash
+                self._choose_next(crash)
             new = self._chosen()
-            if self._promoted is None:
-                self._write_note(promoting=new.name)
-                strays.remember(self.cluster, self._known.strays_beside(new, self._survivors))
-                promotion.pass_over_timelines(self._session(new), self._known.newest_timeline(self._survivors))
-                self._note(happened.PromoteCalled.named(), node=new.name)
-                promotion.promote(new, self._session(new), self.policy.deadline_s)
-            self._followers.sort_out(self._survivors, new)
+            self._followers.sort_out([s for s in self._survivors if s.name not in crashed], new)
+            for name, crash in crashed.items():
+                then = self.cluster.remedy("rejoin", "brings it back", node=name)
+                self.left_behind[name] = ClusterError(crash.reason, node=name, remedy=[*crash.remedies, then])
             details |= {"node": new.name, "left_behind": self._followers.reasons()}
         return new
 
@@ -331,7 +333,7 @@ class FailoverSteps:
         self._each(
             [self.old], lambda old: survivors.stop_receivers(old, others, self._sessions, self.policy.deadline_s)
         )
-        found = [survivors.look_at(n, self._sessions.get(n.name), self.policy.priorities) for n in others]
+        found = survivors.look_at_all(others, self._sessions, self.policy.priorities)
         self._survivors = self._known.tell_apart(self.cluster, found, self._sessions)
         self._known.look_at(self.cluster, self._survivors, self._sessions)
         self.primary_lsn, self.replication = self._known.lsn, self._known.promised
@@ -354,6 +356,41 @@ class FailoverSteps:
             helps = self.cluster.remedy("up", f"starts {self.old.name} again, which has everything")
             self._refuse(list(decision.refusals), overridable=True, remedies=[helps, *decision.remedies])
         return decision
+
+    def _preflight(self, new: Node) -> tuple[list[str], list[Remedy]]:
+        seen = next(s for s in self._survivors if s.name == new.name)
+        others = [self.cluster.node(name) for name in self._sessions if name not in (new.name, self.old.name)]
+        return preflight.find(new, self._session(new), seen, self.old, others)
+
+    def _promote(self, new: Node) -> ClusterError | None:
+        """Promote a replica. If it dies while still in recovery, leave it a replica and return the error."""
+        self._write_note(new=new.name, promoting=new.name)
+        strays.remember(self.cluster, self._known.strays_beside(new, self._survivors))
+        promotion.pass_over_timelines(self._session(new), self._known.newest_timeline(self._survivors))
+        self._note(happened.PromoteCalled.named(), node=new.name)
+        try:
+            promotion.promote(new, self._session(new), self.policy.deadline_s)
+        except ClusterError as error:
+            if not self._session(new).broken or not fencing.withdraw_crashed_candidate(new):
+                raise
+            self._sessions.pop(new.name).close()
+            self._write_note(new=None, promoting=None)
+            return error
+        return None
+
+    def _choose_next(self, crash: ClusterError) -> None:
+        """Decide again without the candidate that crashed. Its survey still holds: nothing can have arrived since."""
+        self._survivors = [replace(s, priority=0) if s.name == crash.node else s for s in self._survivors]
+        self.decision = decision = self._judge()
+        reason = f"{crash.node}: {crash.reason}"
+        if decision.chosen is None:
+            raise crash
+        if decision.refusals and not self.policy.accept_data_loss:
+            self._refuse([reason, *decision.refusals], overridable=True, remedies=crash.remedies)
+        self.new = self.cluster.node(decision.chosen.name)
+        problems, helps = self._preflight(self.new)
+        if problems:
+            self._refuse([reason, *problems], overridable=False, remedies=[*crash.remedies, *helps])
 
     def _standbys(self) -> list[str]:
         """The new primary's possible replicas, those that can follow at once first."""

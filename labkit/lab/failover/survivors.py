@@ -15,6 +15,7 @@ from labkit.lab.failover.answering import STATEMENTS_S, within
 from labkit.lab.failover.rules import SurveyedReplica
 
 _ENDING_BY_ITSELF_S = 0.1
+_REPLAY_S = 0.05
 DELAY = "recovery_min_apply_delay"
 
 Sessions = dict[str, sql.Connection]
@@ -96,6 +97,23 @@ def look_at(node: Node, session: sql.Connection | None, priorities: Mapping[str,
         delayed=is_delayed(session),
         lacks=standstill.too_low(node.control, session) if paused else {},
     )
+
+
+def look_at_all(
+    nodes: Sequence[Node], sessions: Mapping[str, sql.Connection], priorities: Mapping[str, int]
+) -> list[SurveyedReplica]:
+    """Survey the nodes. Replicas with the same WAL get a moment to replay it: only a lasting gap breaks a tie."""
+    found: list[SurveyedReplica] = []
+
+    def replay_is_level() -> bool:
+        found[:] = [look_at(node, sessions.get(node.name), priorities) for node in nodes]
+        able = [s for s in found if rules.may_be_promoted(s) and not s.delayed and s.role == "replica"]
+        most = max((s.has for s in able), default=0)
+        return len({s.replayed for s in able if s.has == most}) < 2
+
+    with contextlib.suppress(WaitTimeout):
+        wait_until(replay_is_level, _REPLAY_S, "replay", interval_s=0.002)
+    return found
 
 
 def _stands_still(session: sql.Connection) -> bool:
