@@ -33,6 +33,7 @@ VERBS: Mapping[Verb, Form] = {
     "up": Form("up", call="labkit.up({arguments})"),
     "down": Form("down", call="labkit.down({arguments})"),
     "recreate": Form("up", call="labkit.up({arguments})"),  # after `down` with `purge`
+    "status": Form("status"),
     "failover": Form("failover"),
     "switchover": Form("switchover"),
     "rejoin": Form("rejoin {node}"),

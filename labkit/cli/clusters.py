@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import datetime as dt
 import textwrap
 import time
@@ -17,14 +18,15 @@ from labkit.cli.options import as_json_option, tell
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.experiments.parameters import assignments
 from labkit.lab import clusters, doctor
+from labkit.lab.cluster import sql, stalls
 from labkit.lab.cluster.cluster import Cluster, ReplicaLag
 from labkit.lab.cluster.node import Node
 from labkit.lab.exercises.exercise import begin, begun_on
-from labkit.lab.failover import note
+from labkit.lab.failover import note, offline_state, split_brain
 from labkit.lab.managers import record
 from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.lab.providers import PROVIDERS, provider
-from labkit.lab.providers.declared import EMBEDDED, DeclaredProvider
+from labkit.lab.providers.declared import DECLARED, EMBEDDED, DeclaredProvider
 from labkit.lab.providers.provisioning import ClusterSpec
 from labkit.lab.reservation import alone_on, hand_over, left_by, noted
 from labkit.lsn import lsn_text
@@ -222,6 +224,8 @@ def describe(cluster: Cluster) -> dict[str, Any]:
     """What there is to say about a cluster now, as plain values; what does not answer is None."""
     lags: dict[str, ReplicaLag] = {}
     problems: list[LabkitError] = []
+    slots: list[dict[str, Any]] = []
+    primaries: list[split_brain.Primary] = []
     cut_off = note.unfinished(cluster)
     if not any(node.control.running() for node in cluster.nodes):
         problems.append(cluster.stopped)
@@ -229,8 +233,14 @@ def describe(cluster: Cluster) -> dict[str, Any]:
         try:
             lags = {lag.name: lag for lag in cluster.lag()}
             problems += [] if cut_off else cluster.detached_replicas().values()
+            primary = next(node for node in cluster.nodes if node.name not in lags)
+            problems += _hanging_commits(cluster, primary)
+            with primary.session() as connection:
+                slots = sql.inactive_slots(connection)
         except ClusterError as error:
-            problems.append(error)
+            with contextlib.suppress(ClusterError):  # one of them has failed meanwhile
+                primaries = split_brain.primaries(cluster) if DECLARED[cluster.provider].owns else []
+            problems.append(split_brain.problem(cluster, primaries) if primaries else error)
     if (run := left_by(cluster.provider, cluster.name)) and any(node.control.running() for node in cluster.nodes):
         helps = [cluster.remedy("down", "stops them"), cluster.remedy("up", "keeps them")]
         problems.append(ClusterError(f"run {run} was killed and left its servers running", remedy=helps))
@@ -251,7 +261,22 @@ def describe(cluster: Cluster) -> dict[str, Any]:
         "manager": manager,
         "problem": _in_words(problems),
         "nodes": nodes,
+        "inactive_slots": slots,
+        "conflicting_primaries": [dataclasses.asdict(each) for each in primaries],
     }
+
+
+def _hanging_commits(cluster: Cluster, primary: Node) -> list[ClusterError]:
+    """Return the problem, if there is one, that commits wait for replicas which are not connected."""
+    try:
+        stalls.check_commits(primary, deadline_s=0.0)
+    except ClusterError as error:
+        if not isinstance(cluster, ManagedCluster):
+            replaced = [n for n in cluster.nodes if n is not primary and offline_state.has_standby_signal(n) is False]
+            finish = [cluster.remedy("failover", "makes the replicas follow it", old=node.name) for node in replaced]
+            error.remedies = tuple(finish) or error.remedies
+        return [error]
+    return []
 
 
 def _of_exercise(cluster: Cluster, task: str) -> ClusterError:
@@ -290,7 +315,8 @@ def _unfinished(name: str, provider_name: str) -> dict[str, Any]:
     helps = [Remedy(verb, effect, name=name, provider=provider_name) for verb, effect in _ENDINGS]
     problem = _in_words([ClusterError("it is being created, or its creation was interrupted", remedy=helps)])
     nothing = dict.fromkeys(("version", "binaries", "manager"))
-    return {"name": name, "provider": provider_name, **nothing, "problem": problem, "nodes": []}
+    empty: dict[str, list[Any]] = {"nodes": [], "inactive_slots": [], "conflicting_primaries": []}
+    return {"name": name, "provider": provider_name, **nothing, "problem": problem, **empty}
 
 
 _ENDINGS: Sequence[tuple[Verb, str]] = (("up", "completes it"), ("down", "removes it"))
@@ -311,6 +337,10 @@ def _lines(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
             yield textwrap.indent(f"! {cluster['problem']}", "  ")
         if cluster["nodes"]:
             yield from _lines_of_nodes(cluster["nodes"], managed.of_each(cluster["manager"]))
+        for slot in cluster["inactive_slots"]:
+            retains = f"retains {count(slot['retained_wal_bytes'] or 0, 'byte')} of WAL on the primary"
+            state = "has lost the WAL that it needs" if slot["wal_status"] == "lost" else retains
+            yield f"  the inactive {slot['type']} slot {slot['name']} {state}"
 
 
 def _lines_of_nodes(nodes: Sequence[dict[str, Any]], managers_word: Mapping[str, str]) -> Iterator[str]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from dataclasses import asdict
 from pathlib import Path
 
 import click
@@ -18,7 +17,7 @@ from labkit.lab.cluster import sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.exercises.exercise import check_by_hand
-from labkit.lab.failover import FailoverSteps, Policy, note, rejoining
+from labkit.lab.failover import FailoverSteps, Policy, logical_slots, note, rejoining
 from labkit.lab.managers.managed_cluster import ManagedCluster
 from labkit.remedies import DEFAULT_PROVIDER, advice
 from labkit.run.event_types import event
@@ -74,20 +73,24 @@ def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) 
             said += [
                 f"{name} does not answer, and commits that need it wait; {_back(cluster, name)}" for name in silent
             ]
-            tell(as_json, {"primary": lost.name, "given_up": True}, *said, indent=None)
+            tell(as_json, {"primary": lost.name, "given_up": True, "unresponsive": silent}, *said, indent=None)
             return
         new = taking.run()
     decision = taking.decision
     assert decision is not None
     left_behind = {node: f"{e.reason}; {wording.suggest(e.remedies)}" for node, e in taking.left_behind.items()}
+    lost_slots = logical_slots.warn_if_lost(logical_slots.of_node(lost), lost, new)
     if as_json:
         content = {"primary": new.name, "given_up": False, "old": lost.name, "took_ms": took_ms}
         content |= {"decision": [standing.as_json() for standing in decision.table()], "choices": decision.choices}
         content |= {
             "overridden": decision.refusals,
             "left_behind": left_behind,
-            "lost": decision.loss and asdict(decision.loss),
-            "unconfirmed": decision.unconfirmed and asdict(decision.unconfirmed),
+            "lost": decision.loss and decision.loss.as_json(),
+            "unproven": decision.unproven or None,
+            "unconfirmed": decision.unconfirmed and decision.unconfirmed.as_json(),
+            "unresponsive": [survivor.name for survivor in decision.survivors if not survivor.answers],
+            "lost_logical_slots": lost_slots,
             "weakened": taking.weakened or None,
         }
         tell(as_json, content)
@@ -99,6 +102,8 @@ def _failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) 
         click.echo(f"{node} does not follow {new.name}: {reason}")
     if decision.loss:
         click.echo(f"lost: {decision.loss}; only {decision.loss.node or lost.name} has them, until it rejoins")
+    if decision.unproven:
+        click.echo(f"the lost commits may have been acknowledged: {decision.unproven}")
     if only := decision.unconfirmed:
         click.echo(
             f"only {only.node} has {only}: none was acknowledged, unless its session had a lower synchronous_commit "

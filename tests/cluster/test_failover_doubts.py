@@ -119,7 +119,7 @@ def test_two_primaries_become_one_again_with_the_command_that_the_message_names(
         connection.execute("SELECT pg_promote()")
     said = on_own("status").output
     assert "more than one primary" in said
-    assert "`labkit rejoin NODE --name own` makes NODE, the old one, a replica" in said
+    assert "`labkit rejoin pg1 --name own`" in said
     done = on_own("rejoin", "pg1")
     assert done.exit_code == 0, done.output
     assert own_cluster.primary().name == "pg2"

@@ -28,8 +28,9 @@ from labkit.replication import Level, Mode, Replication
 class ReplicaLag:
     """How far a replica's replay is behind the primary; None where it is unknown.
 
-    lag_s is the primary's replay_lag; it is 0 for a replica that has replayed everything. A replica that is not
-    connected to the primary has state `disconnected`; an attached one that does not tell has `unknown`.
+    lag_s is the primary's replay_lag; it is 0 for a replica that has replayed everything. A cascading replica
+    has the state that its upstream reports. One that is connected to no node has state `disconnected`; an attached one
+    that does not tell has `unknown`.
     """
 
     name: str
@@ -129,8 +130,11 @@ class Cluster(renamed.Members):
             helps.append(self.remedy("failover", "promotes a replica", **old))
             raise ClusterError(f"cluster {self.name} has no primary ({said})", remedy=helps)
         raise ClusterError(
-            f"cluster {self.name} has more than one primary ({said}): the old one came back after a failover",
-            remedy=self.remedy("rejoin", "makes NODE, the old one, a replica", node="NODE"),
+            f"cluster {self.name} has more than one primary ({said})",
+            remedy=[
+                self.remedy("status", "counts the commits that only each has"),
+                self.remedy("rejoin", "makes NODE a replica and discards its own commits", node="NODE"),
+            ],
         )
 
     def replicas(self) -> list[Node]:
@@ -150,6 +154,11 @@ class Cluster(renamed.Members):
         primary = self.primary()
         with primary.session() as connection:
             connected = {row["application_name"]: row for row in sql.replication(connection)}
+            written = sql.wal_position(connection).written or 0
+        if any(node is not primary and node.application_name not in connected for node in self.nodes):
+            for replica in self.replicas():
+                with contextlib.suppress(ClusterError), replica.session() as connection:
+                    connected = {row["application_name"]: row for row in sql.cascading(connection, written)} | connected
         found = []
         for node in self.nodes:
             row = connected.get(node.application_name)

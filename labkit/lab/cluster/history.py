@@ -7,6 +7,7 @@ timeline holds the time of its promotion.
 
 from __future__ import annotations
 
+import itertools
 import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -30,6 +31,11 @@ class Fork:
     parent: int
     at: int
     checksum: int | None
+
+    def is_same(self, other: Fork) -> bool:
+        """Return whether both can stem from one promotion."""
+        checksums_fit = self.checksum is None or other.checksum in (None, self.checksum)
+        return (self.parent, self.at) == (other.parent, other.at) and checksums_fit
 
 
 @dataclass(frozen=True)
@@ -62,6 +68,13 @@ class History:
         if self.timeline == other.timeline:
             return None
         return next((fork.at for fork in self.forks.values() if fork.parent == other.timeline), 0)
+
+    def diverges_from(self, other: History) -> int | None:
+        """Return the LSN from which two servers have different WAL, whichever was promoted; None if no fork shows."""
+        for own, its in itertools.zip_longest(sorted(self.forks.items()), sorted(other.forks.items())):
+            if own is None or its is None or own[0] != its[0] or not own[1].is_same(its[1]):
+                return min(each[1].at for each in (own, its) if each is not None)
+        return None
 
 
 def shared_until(source: sql.Connection, replica: sql.Connection) -> int | None:

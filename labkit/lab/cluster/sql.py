@@ -171,6 +171,31 @@ def replication(connection: Connection) -> list[dict[str, Any]]:
         return cursor.execute(_REPLICATION).fetchall()
 
 
+def cascading(connection: Connection, primary_lsn: int) -> list[dict[str, Any]]:
+    """Return a replica's own pg_stat_replication, with the lag behind the primary's LSN.
+
+    The lag in seconds is unknown: a replica measures only the last hop.
+    """
+    query = """
+        SELECT application_name, state, sync_state, NULL AS replay_lag_s,
+               pg_wal_lsn_diff(greatest(%s::pg_lsn, replay_lsn), replay_lsn)::bigint AS replay_lag_bytes
+        FROM pg_stat_replication
+    """
+    with connection.cursor(row_factory=dict_row) as cursor:
+        return cursor.execute(query, (lsn_text(primary_lsn),)).fetchall()
+
+
+def inactive_slots(connection: Connection) -> list[dict[str, Any]]:
+    """Return a primary's replication slots that nobody reads, and the WAL that each retains; None once it is lost."""
+    query = """
+        SELECT slot_name::text AS name, slot_type AS type, wal_status,
+               pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint AS retained_wal_bytes
+        FROM pg_replication_slots WHERE NOT active ORDER BY slot_name
+    """
+    with connection.cursor(row_factory=dict_row) as cursor:
+        return cursor.execute(query).fetchall()
+
+
 def followers(connection: Connection, since: int) -> set[str]:
     """The application_name of replicas that stream from this server, and have been sent all that it had at `since`.
 

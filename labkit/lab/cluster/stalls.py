@@ -21,8 +21,8 @@ SELECT pg_is_wal_replay_paused(),
        coalesce(extract(epoch FROM now() - pg_last_xact_replay_timestamp())::float8, 0)"""
 
 
-def check_commits(primary: Node) -> None:
-    """Raises ClusterError if commits there wait for more replicas than are connected: none would end."""
+def check_commits(primary: Node, deadline_s: float = SOON_S) -> None:
+    """Raise ClusterError if commits wait for more replicas than connect within the deadline: none would end."""
     with primary.session() as connection:
         needed = synchronize.current(connection).promises
 
@@ -30,12 +30,12 @@ def check_commits(primary: Node) -> None:
             return sum(row["sync_state"] != ASYNC for row in sql.replication(connection))
 
         with contextlib.suppress(WaitTimeout):
-            wait_until(lambda: not needed or there() >= needed, SOON_S, "synchronous replicas")
+            wait_until(lambda: not needed or there() >= needed, deadline_s, "synchronous replicas")
             return
         (names,) = sql.settings(connection, ["synchronous_standby_names"]).values()
         raise ClusterError(
             f"no commit would end: each waits for {count(needed, 'replica')} (synchronous_standby_names = '{names}'), "
-            f"and the primary has {there() or 'none'} of them",
+            f"and the primary has {there() or 'none'} of them, so commits hang until enough replicas follow it",
             remedy=[advice("start the replicas that are missing"), advice("have that setting changed")],
         )
 

@@ -10,7 +10,7 @@ from labkit.lab.cluster import sql, synchronize
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.powers import Isolatable
-from labkit.lab.failover import FailoverSteps, Policy, Refused, note, rejoining, switchover
+from labkit.lab.failover import FailoverSteps, Policy, Refused, logical_slots, note, rejoining, switchover
 from labkit.lab.failover.rules import commits_in_words
 from labkit.lab.managers.own_steps.returning import bring_back
 from labkit.progress import log
@@ -41,7 +41,12 @@ def fail_over(
         with contextlib.closing(FailoverSteps(cluster, failed or None, policy, log=_log_step)) as steps:
             if steps.serves_again():
                 steps.give_up()
-                raise ClusterError("it answers as primary again: the failover is given up", node=steps.old.name)
+                unresponsive = [cluster.node(name) for name, role in cluster.roles().items() if role is None]
+                reason = "it answers as primary again: the failover is given up"
+                reason += "".join(f"; {node.name} does not answer" for node in unresponsive)
+                raise ClusterError(
+                    reason, node=steps.old.name, remedy=[rejoin_remedy(cluster, n) for n in unresponsive]
+                )
             new = steps.run(promoted)
     assert steps.decision is not None
     loss, unproven = steps.decision.loss, bool(steps.decision.refusals)
@@ -50,6 +55,7 @@ def fail_over(
         log.warning("the failover to %s has lost %s", new.name, commits_in_words(cluster.lost_commits))
     for warning in filter(None, (*steps.left_behind.values(), steps.weakened)):
         log.warning("%s", warning)
+    logical_slots.warn_if_lost(logical_slots.of_node(steps.old), steps.old, new)
     return new
 
 
@@ -64,6 +70,7 @@ def switch_over(cluster: Cluster, successor: str) -> Node:
     except Refused:
         old.start()
         raise
+    logical_slots.warn_if_lost(logical_slots.of_node(old), old, new)
     rejoin(cluster, old)
     return new
 

@@ -19,6 +19,7 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Killable, Network, Signalled
 from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.failover import logical_slots
 from labkit.lab.managers.declared import DECLARED
 from labkit.lab.managers.fault import ManagedFault
 from labkit.lab.system.agents import Agent
@@ -149,7 +150,12 @@ class ManagedCluster(Cluster):
         Raises ClusterError with the manager's message if it refuses, WaitTimeout.
         """
         with self._operation("switchover"):
-            return self._switch_over(self.node(to).name if isinstance(to, Node) else to or "", deadline_s)
+            primaries = [self.node(name) for name, role in self.roles().items() if role == "primary"]
+            slots = {old: logical_slots.of_node(old) for old in primaries}  # the manager may delete them
+            new = self._switch_over(self.node(to).name if isinstance(to, Node) else to or "", deadline_s)
+        for old, its_slots in slots.items():
+            logical_slots.warn_if_lost(its_slots, old, self.node(new))
+        return new
 
     @abstractmethod
     def _switch_over(self, to: str, deadline_s: float) -> str: ...
