@@ -274,3 +274,10 @@ def lose_disk(node: Node) -> None:
 def commits(node: Node) -> bool:
     with contextlib.closing(node.connect()) as connection:
         return bool(sql.answer(connection, b"SELECT pg_logical_emit_message(true, 'a', 'commit')", 10))
+
+
+def break_promotion(node: Node) -> None:
+    """Make a replica's startup process fail to create the first WAL segment of a new timeline, as on a full disk."""
+    with node.session() as connection:
+        ((pid,),) = connection.execute("SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'")
+        connection.execute(f"COPY (SELECT) TO PROGRAM 'cat > /dev/null; mkdir -p pg_wal/xlogtemp.{pid}'")

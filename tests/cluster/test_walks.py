@@ -28,6 +28,17 @@ KNOWN = {
     "the old primary needs WAL that is gone": (
         "2 nodes; commits wait for ANY 1, on; kill the primary; labkit failover; WAL is recycled; labkit rejoin pg1"
     ),
+    "commits were acknowledged while the setting was cleared": (
+        "2 nodes; commits wait for ANY 1, on; pg2 receives nothing more; "
+        "a commit is acknowledged by no replica; kill the primary; labkit failover"
+    ),
+    "a reader blocks the first candidate": (
+        "3 nodes; writers rest; a reader blocks the replay of pg3; a reader blocks the replay of pg2; "
+        "kill the primary; labkit failover"
+    ),
+    "the first candidate crashes during its promotion": (
+        "3 nodes; writers rest; pg2 cannot create a WAL segment; stop pg1; labkit failover"
+    ),
     "a failover is given up beside a dead replica": (
         "3 nodes; commits wait for ANY 2, on; stop pg1; labkit failover, ended before its side effect 4; labkit up; "
         "kill pg2"

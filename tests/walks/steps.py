@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
+from fix_cluster import break_promotion
+
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node
 from labkit.replication import Replication
@@ -48,6 +50,7 @@ def _of_all(nodes: int) -> Iterator[Step]:
     yield Step("kill the primary", _can_lose, lambda w: server(w.leader).kill("tree"), "kill the primary", 6)
     yield Step("the primary hangs", _can_lose, lambda w: server(w.leader).pause(), "the primary hangs", 3)
     yield Step("the primary gets more connections", _can_lose, lambda w: w.enlarge(), "enlarge")
+    yield Step("a commit is acknowledged by no replica", _has_primary, lambda w: w.commit_alone(), "unblock", 2)
     yield Step("the crowd leaves", lambda w: w.crowded, lambda w: w.disperse(), "disperse", 2)
     for promise in PROMISES:
         if promise.k < nodes:
@@ -94,6 +97,8 @@ def _of_each(names: Sequence[str]) -> Iterator[Step]:
     yield from each("{} resumes its replay", _is_replica, asked(b"SELECT pg_wal_replay_resume()"))
     yield from each("{} receives nothing more", _can_follow, lambda w, node: w.deafen(node), 2)
     yield from each("{} receives again", _can_follow, lambda w, node: w.hear(node))
+    yield from each("a reader blocks the replay of {}", _can_follow, lambda w, node: w.block_replay(node), 2)
+    yield from each("{} cannot create a WAL segment", _is_replica, _break_segment_creation, 2)
     yield from each("{} is promoted by hand", _can_take_over, _promote_by_hand, 6)
     # Not drawn: if it goes on before a failover has ended it, the second primary is no fault of labkit's.
     yield from each("{} hangs, and is told to promote", _can_take_over, _hang_and_promote, 0)
@@ -191,6 +196,11 @@ def _promote_by_hand(world: World, node: Node) -> None:
 def _hang_and_promote(_: World, node: Node) -> None:
     server(node).pause()
     server(node).program("pg_ctl", "promote", "--no-wait", f"--pgdata={server(node).data}")
+
+
+def _break_segment_creation(_: World, node: Node) -> None:
+    """As on a full disk, until it is restarted: its promotion crashes."""
+    break_promotion(node)
 
 
 def _start(_: World, node: Node) -> None:

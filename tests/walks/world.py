@@ -59,6 +59,7 @@ class World:
         self.said: list[str] = []
         self._enlarged = False
         self._crowd: list[sql.Connection] = []
+        self._readers: list[sql.Connection] = []
         self.look()
 
     # --- looking --------------------------------------------------------------------------------------------------
@@ -190,6 +191,24 @@ class World:
         with self.leader.session() as source, node.session() as connection:
             node.follow(self.leader, connection, source)
 
+    def commit_alone(self) -> None:
+        """An operator clears synchronous_standby_names while the writers commit, and then restores it."""
+        before = self.leader.settings(["synchronous_standby_names"])
+        self.leader.configure({"synchronous_standby_names": ""})
+        self.settle()
+        self.leader.configure(before)
+
+    def block_replay(self, node: Node) -> None:
+        """A transaction on a replica holds a lock that its replay needs, until the server ends it after 3 s."""
+        with self.leader.session() as primary:
+            primary.execute("SET synchronous_commit = local")
+            primary.execute("CREATE TABLE IF NOT EXISTS locked ()")
+            reader = node.connect()
+            self._readers.append(reader)
+            with contextlib.suppress(psycopg.Error):  # the replica does not have the table yet
+                reader.execute("SET idle_in_transaction_session_timeout = '3s'; BEGIN; SELECT FROM locked")
+            primary.execute("TRUNCATE locked")
+
     def recycle(self) -> None:
         """The primary writes so much WAL that it keeps none of what is older."""
         with self.leader.session() as connection:
@@ -223,6 +242,8 @@ class World:
     def disperse(self) -> None:
         while self._crowd:
             self._crowd.pop().close()
+        while self._readers:
+            self._readers.pop().close()
 
 
 def server(node: Node) -> EmbeddedServer:
