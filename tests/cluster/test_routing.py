@@ -48,6 +48,9 @@ def test_every_route_in_normal_operation_and_through_each_failure(lab_data: Path
         assert (stopped_s > 0.09).all(), "until a replica is promoted there is no primary: writes fail, or wait"
         assert (writes["misled"] == 0).all(), "a server that was killed takes no write for a replica"
     assert trouble["errors"]["killed", "round-robin"] > 10  # it goes on asking the dead one in its turn
+    killed = next(block for block in run.blocks if (block.trouble, block.arm) == ("killed", "round-robin"))
+    refused = run.table("ops").query(f"block == {killed.block} and sqlstate == '08001'")
+    assert (refused["start_ns"] + refused["latency_ns"]).nunique() > len(refused) / 2, "not at reconnect attempts"
     assert trouble["errors"]["killed", "least-in-flight-watched"] < trouble["errors"]["killed", "round-robin"]
     assert trouble["misled"]["behind", "round-robin"] > 0.3
     by_own_steps = every[every["trouble"] == "failover-writes"]
