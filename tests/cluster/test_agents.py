@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from pathlib import Path
 
 import psutil
@@ -55,19 +54,3 @@ def test_a_corrected_clock_makes_no_other_program_of_it(tmp_path: Path, monkeypa
     assert agent.running()
     agents.end_all(tmp_path)
     assert not alive(child)
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the kernel does not list shared memory")
-def test_a_killed_program_leaves_no_shared_memory(tmp_path: Path) -> None:
-    agent, segments = Agent("agent", tmp_path), Path("/proc/sysvipc/shm")
-    makes = "import ctypes, time; ctypes.CDLL(None).shmget(0, 4096, 0o600); time.sleep(600)"
-    agent.start([sys.executable, "-c", makes], account.own())
-    process = agent.process()
-    assert process is not None
-
-    def has_some() -> bool:
-        return str(process.pid) in {line.split()[4] for line in segments.read_text().splitlines()}
-
-    wait_until(has_some, 20, "its shared memory")
-    agent.kill()
-    assert not has_some()

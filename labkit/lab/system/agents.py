@@ -105,6 +105,7 @@ class Agent:
         processes.signal_all(members, signal.SIGKILL)
         processes.wait_gone(members, deadline_s, self.name)
         if members:
+            shared_memory.release(self.folder / "data")  # pg_auto_failover's monitor is a server itself
             shared_memory.release_semaphore(self.folder, members[0].pid)
             shared_memory.release_private({member.pid for member in members})
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from labkit.lab.system import agents, processes, shared_memory
+from labkit.lab.system import agents, processes
 from labkit.lab.system.account import Account
 
 
@@ -33,6 +33,4 @@ def remove(folder: Path) -> None:
         return
     agents.end_all(folder)
     processes.end_within(folder)
-    for pid_file in [*folder.glob("data/postmaster.pid"), *folder.glob("*/data/postmaster.pid")]:
-        shared_memory.release(pid_file.parent)
     shutil.rmtree(folder)

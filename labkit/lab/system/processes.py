@@ -8,18 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import signal
 import subprocess
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import psutil
 
 from labkit.errors import WaitTimeout
 from labkit.lab.cluster.powers import Signalled
-from labkit.lab.system import procfs
+from labkit.lab.system import procfs, shared_memory
 from labkit.lab.system.account import Account
 from labkit.lab.system.one_moment import signal_together
 from labkit.lab.system.programs import FIXED
@@ -35,10 +34,6 @@ _PROGRAMS |= {
 }
 COPY = ("cp", "-R", "-p", "-P", "--")
 """How the data of a new cluster is copied, in words by which `within` knows it."""
-_SHARED = re.compile(r"/dev/shm/PostgreSQL\.\d+$", re.MULTILINE)
-_KNOWING = 8
-"""Among so many processes of a server are those that live as long as it does, and have all its lasting memory mapped.
-To ask every backend would take longer than a failover should wait for."""
 _LAUNCHED: dict[int, subprocess.Popen[bytes]] = {}
 """Servers that are children of this Python process, to be collected when they end."""
 
@@ -146,29 +141,13 @@ def signal_tree(process: psutil.Process, number: signal.Signals) -> tuple[list[p
     while not _stands(process) and time.monotonic() < give_up:  # it may be making a child just now
         time.sleep(0.0005)
     members = tree(process)
-    if number != signal.SIGKILL:
-        return members, signal_together(members, number)
-    with _without_their_memory(members):
-        return members, signal_together(members, number)
+    return members, signal_together(members, number)
 
 
 def _stands(process: psutil.Process) -> bool:
     with contextlib.suppress(psutil.NoSuchProcess):
         return process.status() in (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE)
     return True
-
-
-@contextlib.contextmanager
-def _without_their_memory(killed: Sequence[psutil.Process]) -> Iterator[None]:
-    """Free the shared memory of a server that is killed in the with-block: about 1 MB, which only the next server of
-    the same data directory would free, and there may never be one."""
-    left = set()
-    for process in killed[:_KNOWING]:
-        with contextlib.suppress(OSError):  # it has ended; or this is no Linux, where such memory has no file
-            left |= set(_SHARED.findall(Path(f"/proc/{process.pid}/maps").read_text(encoding="utf-8")))
-    yield
-    for file in left:
-        Path(file).unlink(missing_ok=True)
 
 
 def within(folder: Path) -> list[psutil.Process]:
@@ -197,15 +176,18 @@ def _is_ours(process: psutil.Process) -> bool:
 def end_within(folder: Path, deadline_s: float = 10.0) -> bool:
     """SIGKILL everything of PostgreSQL that works inside `folder`, until nothing does; whether anything did.
 
+    Free the shared memory of the dead servers there: `folder` is a data directory, a node's folder or a cluster's.
     Raises WaitTimeout.
     """
     give_up, found = time.monotonic() + deadline_s, False
     # Again and again: one that is killed may have started another since the list was made.
     while left := within(folder):
         found = True
-        with _without_their_memory(left):
+        with shared_memory.released_after({process.pid for process in left}):
             signal_all(left, signal.SIGKILL)
-        wait_gone(left, give_up - time.monotonic(), f"what works in {folder}")
+            wait_gone(left, give_up - time.monotonic(), f"what works in {folder}")
+    for data in (folder, folder / "data", *folder.glob("*/data")):
+        shared_memory.release(data)
     return found
 
 

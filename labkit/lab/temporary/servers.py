@@ -12,7 +12,7 @@ from labkit.lab.failover import note
 from labkit.lab.providers import checks
 from labkit.lab.providers.embedded.provider import READY_DEADLINE_S
 from labkit.lab.providers.embedded.server import server_of
-from labkit.lab.system import account, processes, shared_memory
+from labkit.lab.system import account, processes
 from labkit.lab.temporary.snapshot import KeptFolders, Snapshots
 from labkit.lab.temporary.trash import Trash
 
@@ -29,13 +29,10 @@ def copy(cluster: Cluster, snapshots: Snapshots) -> None:
 
 def end(cluster: Cluster, folder: Path) -> None:
     """End the servers and whatever of PostgreSQL works beside them, in any state. Raises WaitTimeout."""
-    servers = [server_of(node) for node in cluster.nodes]
-    for server in servers:
+    for server in map(server_of, cluster.nodes):
         with contextlib.suppress(ClusterError):  # it does not run
             server.kill()
     processes.end_within(folder)
-    for server in servers:
-        shared_memory.release(server.state.data)
 
 
 def restore(cluster: Cluster, snapshot: KeptFolders, trash: Trash) -> None:

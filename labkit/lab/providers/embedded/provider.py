@@ -26,7 +26,7 @@ from labkit.lab.providers.embedded.network import OnDemandRelays
 from labkit.lab.providers.embedded.server import EmbeddedServer, server_of
 from labkit.lab.providers.embedded.state import ClusterState, NodeState
 from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.system import account, agents, binaries, local_ports, owned_files, processes, shared_memory
+from labkit.lab.system import account, agents, binaries, local_ports, owned_files, processes
 from labkit.progress import notice
 from labkit.remedies import Remedy, advice
 from labkit.units import count
@@ -364,7 +364,7 @@ class EmbeddedProvider:
                 server.stop(mode)
             except WaitTimeout:  # it does not react any more; its WAL recovers what is committed
                 server.kill()
-            shared_memory.release(server.state.data)
+            server.end_orphans()
 
     def _remove(self, recorded: ClusterState) -> None:
         owned_files.remove(recorded.servers)

@@ -179,16 +179,17 @@ class EmbeddedServer:
         """
         process = self._process()
         if scope == "postmaster":
-            signalled = signal_together([process], signal.SIGKILL)
-            processes.wait_gone([process], 10.0, self.state.name)
-            return signalled
-        members, signalled = processes.signal_tree(process, signal.SIGKILL)
+            members, signalled = [process], signal_together([process], signal.SIGKILL)
+        else:
+            members, signalled = processes.signal_tree(process, signal.SIGKILL)
         processes.wait_gone(members, 10.0, self.state.name)
+        shared_memory.release(self.state.data)
         return signalled
 
     def end_orphans(self) -> bool:
         """SIGKILL to backends that have outlived their postmaster; whether there were any. Raises WaitTimeout."""
         data = self.state.data
+        shared_memory.release(data)  # the backends may have exited by themselves
         return not self.running() and shared_memory.in_use(data) and processes.end_within(data)
 
     def pause(self) -> Signalled:
@@ -342,7 +343,6 @@ class EmbeddedServer:
                 "the server runs", node=self.state.name, remedy=advice("stop it before its data is deleted")
             )
         processes.end_within(self.state.folder)  # what a lab that was killed had left working there too
-        shared_memory.release(self.state.data)
         if self.state.data.exists():
             shutil.rmtree(self.state.data)
 
@@ -373,7 +373,6 @@ class EmbeddedServer:
         pid_file = self.state.data / "postmaster.pid"
         if pid_file.exists():
             processes.end_within(self.state.data)
-            shared_memory.release(self.state.data)
             pid_file.unlink(missing_ok=True)
         for left in self.state.folder.glob(".s.PGSQL.*"):  # its lock names a process id that may be in use again
             left.unlink()
