@@ -13,10 +13,9 @@ from typing import Any, TextIO
 
 import numpy as np
 import pandas as pd
-from hdrh.histogram import HdrHistogram
-from hdrh.log import HistogramLogWriter
 
 from labkit import files
+from labkit.analysis import hdr_encoding
 from labkit.analysis.frames import consistency, lost_primaries, managed, routing
 from labkit.analysis.frames.recorded import MeasuredBlock, groups, measured
 from labkit.analysis.frames.requests import figures
@@ -25,7 +24,6 @@ from labkit.errors import BadInput
 from labkit.run.schema import LoadBlock
 from labkit.run.store import Run
 
-LOWEST_NS, HIGHEST_NS, DIGITS = 1_000, 3_600_000_000_000, 3  # a microsecond to an hour, 0.1 % wide at most
 SPAN_S = 1.0
 _FORMULA = re.compile(r"(^|(?<=[;\t\r\n]))(?=\s*[=+\-@])")
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*(e[+-]?\d+)?|inf)")
@@ -39,13 +37,13 @@ def hlog(run: Run, file: TextIO) -> None:
     the log's times are seconds since the run began, which it notes as its base time.
     """
     began = dt.datetime.fromisoformat(run.record.epoch.utc)
-    writer = HistogramLogWriter(file)
-    writer.output_comment(f"labkit run {run.id}; latencies in nanoseconds")
-    writer.output_log_format_version()
-    writer.output_base_time(1e3 * began.timestamp())
-    # The package's own writer of this line fails on every call.
-    writer.output_comment(f"[StartTime: {began.timestamp():f} (seconds since epoch), {began.isoformat(' ')}]")
-    writer.output_legend()
+    file.write(
+        f"#labkit run {run.id}; latencies in nanoseconds\n"
+        "#[Histogram log format version 1.2]\n"
+        f"#[BaseTime: {began.timestamp():f} (seconds since epoch)]\n"
+        f"#[StartTime: {began.timestamp():f} (seconds since epoch), {began.isoformat(' ')}]\n"
+        '"StartTimestamp","Interval_Length","Interval_Max","Interval_Compressed_Histogram"\n'
+    )
     for block in measured(run):
         tag = f"{block.facts.workload}.{block.facts.arm}".replace(",", "-").replace(" ", "-")
         begins_s = block.facts.warm_until_ns / 1e9
@@ -54,20 +52,8 @@ def hlog(run: Run, file: TextIO) -> None:
             if not len(latency_ns):
                 continue
             start_s, end_s = number * SPAN_S, min((number + 1) * SPAN_S, block.measured_s)
-            # The package's own writer has no tags, and rounds the maximum down to whole milliseconds.
-            histogram = _histogram(latency_ns)
-            times = f"{begins_s + start_s:f},{end_s - start_s:f},{histogram.get_max_value() / 1e6:f}"
-            file.write(f"Tag={tag},{times},{histogram.encode().decode()}\n")
-
-
-def _histogram(latency_ns: Any) -> HdrHistogram:
-    histogram = HdrHistogram(LOWEST_NS, HIGHEST_NS, DIGITS)
-    # Rounded to a microsecond, many are the same: recording is a call of Python each.
-    rounded = (np.round(latency_ns / 1e3).astype(np.int64) * 1000).clip(LOWEST_NS, HIGHEST_NS)
-    values, counts = np.unique(rounded, return_counts=True)
-    for value, count in zip(values.tolist(), counts.tolist(), strict=True):
-        histogram.record_value(value, count)
-    return histogram
+            encoded, max_ns = hdr_encoding.encode(np.round(latency_ns / 1e3).astype(np.int64) * 1000)
+            file.write(f"Tag={tag},{begins_s + start_s:f},{end_s - start_s:f},{max_ns / 1e6:f},{encoded}\n")
 
 
 def k6(run: Run, file: TextIO) -> None:

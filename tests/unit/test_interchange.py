@@ -3,33 +3,60 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pandas as pd
 import pytest
 from fix_cli import invoke
 from fix_managed import a_managed, lost
-from hdrh.histogram import HdrHistogram
-from hdrh.log import HistogramLogReader
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from labkit import open_run, paths
 from labkit.analysis import export as interchange
-from labkit.analysis import frames
+from labkit.analysis import frames, hdr_encoding
 from labkit.analysis.frames.recorded import measured
 from labkit.errors import BadInput
 from labkit.run.store import Run
 
 
-def read_back(path: Path) -> dict[str, HdrHistogram]:
+def new_histogram() -> Any:
+    """Return an empty histogram of the reference package, which is installed only where it has a wheel."""
+    return pytest.importorskip("hdrh.histogram").HdrHistogram(1000, 3_600_000_000_000, 3)
+
+
+def read_back(path: Path) -> dict[str, Any]:
     """The histograms of a log, added up by tag, by the package's own reader."""
-    sums: dict[str, HdrHistogram] = {}
-    reader = HistogramLogReader(str(path), HdrHistogram(1000, 3_600_000_000_000, 3))
+    sums: dict[str, Any] = {}
+    reader = pytest.importorskip("hdrh.log").HistogramLogReader(str(path), new_histogram())
     while (interval := reader.get_next_interval_histogram()) is not None:
-        total = sums.setdefault(interval.get_tag(), HdrHistogram(1000, 3_600_000_000_000, 3))
+        total = sums.setdefault(interval.get_tag(), new_histogram())
         total.add(interval)
     return sums
+
+
+@given(st.dictionaries(st.integers(0, 2**13) | st.integers(0, 2**43), st.integers(1, 20_000), min_size=1, max_size=20))
+@example({2**bits + offset: 64 for bits in range(43) for offset in (-1, 0)})
+def test_histograms_are_encoded_as_by_the_reference_package(counts: dict[int, int]) -> None:
+    reference = new_histogram()
+    for value, count in counts.items():
+        reference.record_value(min(max(value, 1000), 3_600_000_000_000), count)
+    encoded = hdr_encoding.encode(np.repeat(list(counts), list(counts.values())))
+    assert encoded == (reference.encode().decode(), reference.get_max_value())
+
+
+def test_a_histogram_log_needs_no_package(recorded_run: Run, tmp_path: Path) -> None:
+    program = "import sys; sys.modules['hdrh'] = None; from labkit.cli import main; main()"
+    words = ["export", str(recorded_run.path), "--format", "hlog", "-o", str(tmp_path / "bare.hlog")]
+    subprocess.run([sys.executable, "-c", program, *words], check=True, timeout=120)
+    expected = interchange.export(recorded_run, "hlog", tmp_path / "run.hlog").read_text()
+    assert (tmp_path / "bare.hlog").read_text() == expected
+    assert ",HISTF" in expected
 
 
 def test_a_histogram_log_holds_every_right_answer(recorded_run: Run, tmp_path: Path) -> None:
@@ -45,7 +72,7 @@ def test_a_histogram_log_holds_every_right_answer(recorded_run: Run, tmp_path: P
     starts = [float(line.split(",")[1]) for line in path.read_text().splitlines() if line.startswith("Tag=")]
     assert starts == sorted(starts)
     for *_, max_ms, encoded in (line.split(",") for line in path.read_text().splitlines() if line.startswith("Tag=")):
-        assert float(max_ms) == pytest.approx(HdrHistogram.decode(encoded).get_max_value() / 1e6, abs=1e-6)
+        assert float(max_ms) == pytest.approx(new_histogram().decode(encoded).get_max_value() / 1e6, abs=1e-6)
     assert len(starts) == sum(round(block.measured_s) for block in measured(recorded_run))
 
 
