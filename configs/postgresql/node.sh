@@ -102,11 +102,14 @@ make_replica() {
 }
 
 # The files in configs/postgresql/ are read where they are mounted; experiment.conf, beside the data, adds to them.
+# pg_hba.conf is copied, and its password rules for the container's subnet are widened to any address: Docker Desktop
+# may present connections from the host with an address outside that subnet. Ports are published on 127.0.0.1 only.
 configure() {
+  sed -E 's/[[:space:]]samenet([[:space:]]+scram-sha-256)/ all\1/' "/etc/labkit/$2/pg_hba.conf" >/run/labkit/pg_hba.conf
   cat >"$1/postgresql.conf" <<-CONF
 	include '/etc/labkit/$2/postgresql.conf'
 	include_if_exists '/var/lib/postgresql/experiment.conf'
-	hba_file = '/etc/labkit/$2/pg_hba.conf'
+	hba_file = '/run/labkit/pg_hba.conf'
 	CONF
 }
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import json
 import os
+import socket
 import subprocess
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
@@ -146,7 +149,26 @@ def test_up_with_wait_gives_streaming_replicas_and_a_number_gives_more(compose: 
     assert [query(compose, f"pg{i}", "SELECT pg_is_in_recovery()") for i in (1, 2, 3, 4)] == ["f", "t", "t", "t"]
     streaming = query(compose, "pg1", "SELECT application_name FROM pg_stat_replication WHERE state = 'streaming'")
     assert sorted(streaming.splitlines()) == ["pg2", "pg3", "pg4"]
-    assert query(compose, "pg2", "SHOW hba_file") == "/etc/labkit/replica/pg_hba.conf"
+    rules = "SELECT DISTINCT address, auth_method FROM pg_hba_file_rules WHERE type = 'host' ORDER BY 1"
+    for node in ("pg1", "pg2"):
+        assert query(compose, node, rules).split() == ["all|scram-sha-256", "samehost|scram-sha-256"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the host has no route to a container")
+@pytest.mark.parametrize("node", ["pg1", "pg2"])
+def test_a_client_outside_the_subnet_is_asked_for_a_password(compose: Compose, node: str) -> None:
+    """The host connects from its address on another bridge, as Docker Desktop's port forwarder may."""
+    assert compose("ps", "-q", node)
+    outside = docker("network", "inspect", "--format", "{{(index .IPAM.Config 0).Subnet}}", "bridge")
+    source = str(ipaddress.ip_network(outside)[1])
+    address = docker(
+        "inspect", "--format", "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}", f"{NAME}-{node}"
+    )
+    startup = b"\0\3\0\0user\0labkit_app\0database\0labkit\0\0"  # libpq cannot choose its source address
+    with socket.create_connection((address, 5432), timeout=10, source_address=(source, 0)) as client:
+        client.sendall((4 + len(startup)).to_bytes(4) + startup)
+        response = client.recv(1024)
+    assert (response[:1], response[9:22]) == (b"R", b"SCRAM-SHA-256"), response
 
 
 def test_the_service_waits_for_users_and_serves_them_from_every_node(compose: Compose, service: httpx.Client) -> None:

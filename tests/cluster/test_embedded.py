@@ -215,6 +215,14 @@ def test_a_damaged_record_is_an_error_and_purge_removes_all_of_it(
     assert not any(psutil.pid_exists(pid) for pid in before if pid)
 
 
+def test_embedded_servers_admit_only_local_addresses(cluster: Cluster) -> None:
+    for node in cluster.nodes:
+        with node.session() as connection:
+            rules = connection.execute("SELECT address FROM pg_hba_file_rules WHERE type <> 'local'").fetchall()
+        assert {address for (address,) in rules} == {"samehost", "samenet"}
+        assert node.settings(["listen_addresses"]) == {"listen_addresses": "127.0.0.1"}
+
+
 def shared_memory(pid: int) -> list[Path]:
     """The files of a server's shared memory, as its processes have them mapped."""
     mapped: list[str] = []
