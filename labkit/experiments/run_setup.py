@@ -45,6 +45,7 @@ _SETTINGS = (
     "synchronous_commit",
     "synchronous_standby_names",
     "fsync",
+    "wal_sync_method",
     "full_page_writes",
     "hot_standby_feedback",
     "jit",

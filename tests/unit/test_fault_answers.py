@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+import pytest
 from fix_records import COUNTS, a_host_cpu
 from fix_runs import sample_of
 from hypothesis import given
@@ -122,6 +123,30 @@ def test_costs_of_waiting_have_ranges_and_agree_with_the_heading() -> None:
     assert {row.shows for row in found.rows} == {"worse"}
     assert re.findall(r"\d+", found.says) == [f"{100 * (found.rows[i].change or 0):.0f}" for i in (0, -1)]
     assert " … " in found.next[0].answer
+
+
+@pytest.mark.parametrize("experiment", [QUORUM, MATRIX, "streaming-replication", "read-consistency"])
+@pytest.mark.parametrize(
+    ("system", "provider", "method", "warns"),
+    [
+        ("Darwin 24.1.0 arm64", "embedded", "open_datasync", True),
+        ("Darwin 24.1.0 arm64", "embedded", None, True),  # recorded by a release that did not store the setting
+        ("Darwin 24.1.0 arm64", "docker", "fdatasync", True),
+        ("Darwin 24.1.0 arm64", "embedded", "fsync_writethrough", False),
+        ("Darwin 24.1.0 arm64", "attach", "fdatasync", False),
+        ("Linux 6.1.0 x86_64", "embedded", "fdatasync", False),
+    ],
+)
+def test_commit_times_on_macos_warn_of_the_drive_cache(
+    experiment: str, system: str, provider: str, method: str | None, warns: bool
+) -> None:
+    run = sample(experiment)
+    assert run.record.host is not None
+    settings = {"wal_sync_method": method} if method else {"fsync": "on"}
+    run.record.host = run.record.host.model_copy(update={"os": system})
+    run.record.nodes = [node.model_copy(update={"settings": settings}) for node in run.record.nodes]
+    run.record.provider = provider
+    assert ("no cache flush" in [doubt.tag for doubt in run.answer.doubts]) == warns
 
 
 def test_a_step_that_may_cost_nothing_gets_no_price() -> None:

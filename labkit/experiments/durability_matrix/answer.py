@@ -7,6 +7,7 @@ import math
 import pandas as pd
 
 from labkit.analysis.answers import digits
+from labkit.analysis.answers.wal_flush import unflushed_commits
 from labkit.analysis.charts import Below, Beside, Chart, Grid, GridCell, Tone
 from labkit.analysis.charts.grid import Legend
 from labkit.analysis.frames.cells import waiting
@@ -50,7 +51,7 @@ def answer(run: Run) -> Answer:
         short="; ".join(f"{'waiting' if waited else 'not waiting'}: {_in_short(of)}" for waited, of in kinds.items()),
         setup=f"{count(int(every['trials'].sum()), 'failover')}: {', '.join(dict.fromkeys(every['fault']))}",
         rows=tuple(_rows(every)),
-        doubts=tuple(_killed_in_turn(run)),
+        doubts=(*_killed_in_turn(run), *unflushed_commits(run)),
         next=(_how_sure(every), _cost(run), _power_cut(every)),
         notes=tuple(_notes(run, every)),
     )

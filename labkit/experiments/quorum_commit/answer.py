@@ -9,6 +9,7 @@ import numpy as np
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts
 from labkit.analysis.answers.changes import MOST_ROWS
+from labkit.analysis.answers.wal_flush import unflushed_commits
 from labkit.analysis.charts import Bar, Bars, Chart
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import intervals
@@ -34,6 +35,7 @@ def answer(run: Run) -> Answer:
     rows = waiting or [Row(label=name, measure=_MEASURE, value=changes.typical(wide[name])) for name in wide.columns]
     rows = sorted(rows, key=lambda row: row.value or 0.0)
     says, adds, short = cost(rows) if waiting else _uncompared(rows)
+    few_rounds = [doubts.no_range(len(wide))] if len(wide) < intervals.FEWEST and not waiting else []
     return Answer(
         question=QUESTION,
         says=says,
@@ -42,7 +44,7 @@ def answer(run: Run) -> Answer:
         setup=f"{count(len(wide.columns), 'setting')}, {count(len(wide), 'round')}",
         rows=_chosen(rows),
         sides=("no waiting", "waiting") if waiting else ("", ""),
-        doubts=(doubts.no_range(len(wide)),) if len(wide) < intervals.FEWEST and not waiting else (),
+        doubts=(*few_rounds, *unflushed_commits(run)),
         next=(_largest_step(run), *(_stopped(run) or [_BUYS])),
         notes=_expected(run),
     )

@@ -11,6 +11,7 @@ import pandas as pd
 
 from labkit.analysis.answers import changes, digits
 from labkit.analysis.answers.changes import MOST_ROWS
+from labkit.analysis.answers.wal_flush import unflushed_commits
 from labkit.analysis.charts import Chart, Grid, GridCell
 from labkit.analysis.frames.diagnosis import GENERATOR_LIMIT
 from labkit.analysis.frames.host_cpu import shared
@@ -66,6 +67,7 @@ def answer(run: Run) -> Answer:
             *_broken(every),
             *_too_few(first if block.observers else first[first["anomaly"] != _FORK]),
             *_busy(run),
+            *unflushed_commits(run),
         ),
         next=(_cheapest(run, own), _order(_of(first, _FORK), block.observers), _trouble(run, every)),
         notes=(*_applied(run), *_unobserved(first)) if block.observers else (),

@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from labkit.analysis.answers import digits
+from labkit.analysis.answers.wal_flush import unflushed_commits
 from labkit.analysis.charts import Axis, Bar, Bars, Beside, Chart, Plot, Series, Tone
 from labkit.experiments.streaming_replication.findings import missed_for_ms, noted
 from labkit.percentiles import percentile
@@ -67,6 +68,7 @@ def answer(run: Run) -> Answer:
         short=f"{main.counted} reads missed the new row ({at})",
         setup=count(len({seen.node for seen in run.events_of(Visibility)}), "replica"),
         rows=tuple(map(_row, levels)),
+        doubts=tuple(unflushed_commits(run)),
         next=asked,
     )
 
