@@ -108,6 +108,20 @@ def test_down_after_an_up_that_was_killed(labkit: Labkit, provider: EmbeddedProv
     assert programs() == []
 
 
+def test_the_shell_that_initdb_has_started_is_ended_with_it(tmp_path: Path) -> None:
+    """The shell would start a server after the cleanup. A link to bash stands in for initdb."""
+    (tmp_path / "initdb").symlink_to("/bin/bash")
+    command = [tmp_path / "initdb", "-c", "sh -c 'echo $$; exec sleep 60'; true"]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as initdb:
+        assert initdb.stdout is not None
+        shell = psutil.Process(int(initdb.stdout.readline()))
+        if psutil.Process(initdb.pid).name() != "initdb":
+            shell.kill()
+            pytest.skip("this system names a process after the target of its link")
+        assert processes.end_within(tmp_path)
+        processes.wait_gone([shell], 5, "initdb's shell")
+
+
 def test_a_replica_that_was_being_added_when_killed_is_added_again(
     labkit: Labkit, make_cluster: MakeCluster, provider: EmbeddedProvider
 ) -> None:

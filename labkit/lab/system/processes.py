@@ -183,12 +183,23 @@ def end_within(folder: Path, deadline_s: float = 10.0) -> bool:
     # Again and again: one that is killed may have started another since the list was made.
     while left := within(folder):
         found = True
+        left += _freeze_children_of_initdb(left)
         with shared_memory.released_after({process.pid for process in left}):
             signal_all(left, signal.SIGKILL)
             wait_gone(left, give_up - time.monotonic(), f"what works in {folder}")
     for data in (folder, folder / "data", *folder.glob("*/data")):
         shared_memory.release(data)
     return found
+
+
+def _freeze_children_of_initdb(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
+    """Stop and return initdb's children: it starts its servers through a shell, which `within` does not recognize."""
+    children = []
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if process.name() == "initdb":
+                children += signal_tree(process, signal.SIGSTOP)[0][1:]
+    return children
 
 
 def wait_gone(processes: Sequence[psutil.Process], deadline_s: float, what: str) -> None:
