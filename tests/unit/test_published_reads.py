@@ -53,7 +53,7 @@ def test_what_is_said_of_balancers_is_what_their_table_and_trials_hold() -> None
     killed = pd.read_csv(paths.reference() / "routing_trials.csv.gz").query("trouble == 'killed'")
     errors = killed.groupby("route")["errors"].mean()
     pooled = errors.filter(regex="libpq|haproxy|pgbouncer")
-    assert f"{pooled.min():.0f} or {pooled.max():.0f} reads failed" in RESULTS
+    assert f"at most {pooled.max():.0f} reads failed" in RESULTS
     assert f"{errors['round-robin']:.0f} with `round-robin`" in RESULTS
 
 
