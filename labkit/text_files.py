@@ -1,0 +1,151 @@
+"""Open text files as people keep them: compressed or not, and in any encoding."""
+
+from __future__ import annotations
+
+import bz2
+import codecs
+import contextlib
+import gzip
+import io
+import lzma
+import re
+import zlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TextIO
+
+from labkit.errors import BadInput
+
+_DECOMPRESSORS: dict[bytes, Callable[[Any], Any]] = {
+    b"\x1f\x8b": gzip.open,
+    b"BZh91AY": bz2.open,
+    b"\xfd7zXZ": lzma.open,
+}
+_UNSUPPORTED = {b"PK\x03\x04": "a zip archive or a workbook", b"\x28\xb5\x2f\xfd": "compressed with zstd"}
+_XML_ENCODING = re.compile(rb"""\s*<\?xml[^>]*encoding=["'](?!utf-?(?:8|16))([\w.-]+)""", re.IGNORECASE)
+_CHUNK_BYTES = 1 << 20
+# In order of preference: a few words often fit several encodings equally well.
+_LATIN = ("cp1252", "cp1250")
+_OTHER_SCRIPTS = ("cp1251", "cp866", "koi8_r", "cp932", "gb18030", "cp949", "big5", "cp1253")
+_SAMPLE_WORDS = 2000
+_BYTES_FOR_LANGUAGE = 100
+"""The letter frequencies of a shorter sample do not show its language."""
+
+
+@dataclass
+class TextFile:
+    """An open file. `guessed_encoding` is set as soon as a line is read that is not UTF-8."""
+
+    stream: TextIO
+    guessed_encoding: str = ""
+
+
+@contextlib.contextmanager
+def opened(file: Path, encoding: str = "") -> Iterator[TextFile]:
+    """Open a file or pipe, plain or compressed with gzip, bzip2 or xz. Raises BadInput, also while it is read.
+
+    A byte order mark decides the encoding, then `encoding`, then an XML declaration. Otherwise each line is read as
+    UTF-8 if it can be, and else in a legacy encoding that is guessed once.
+    """
+    check_encoding(encoding)
+    try:
+        with file.open("rb") as raw:
+            magic = re.sub(rb"^BZh[1-9]", b"BZh9", raw.peek(8)[:8])
+            stream = next((unpack(raw) for start, unpack in _DECOMPRESSORS.items() if magic.startswith(start)), raw)
+            head = stream.peek(200)[:200]
+            if kind := _UNSUPPORTED.get(head[:4]):
+                raise BadInput(f"{file} is {kind}; give the file itself, plain or compressed with gzip, bzip2 or xz")
+            if encoding := _wide_encoding(head) or encoding or _declared_encoding(head):
+                yield TextFile(io.TextIOWrapper(stream, "utf-8-sig" if head.startswith(codecs.BOM_UTF8) else encoding))
+            else:
+                yield _Transcoder(stream).file
+    except UnicodeError as error:
+        raise BadInput(f"{file} is not written in {encoding}; name its encoding with --encoding") from error
+    except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
+        raise BadInput(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from error
+
+
+def check_encoding(encoding: str) -> None:
+    """Raise BadInput unless `encoding` is empty or names a text encoding."""
+    try:
+        io.TextIOWrapper(io.BytesIO(), encoding or "utf-8")
+    except (LookupError, ValueError):
+        raise BadInput(f"--encoding: {encoding!r} is unknown; examples are utf-8, cp1251 and cp1252") from None
+
+
+def _wide_encoding(head: bytes) -> str:
+    if head.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return "utf-32"
+    if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "utf-16"
+    if head[:4].count(0) == 2:
+        return "utf-16-le" if head[0] else "utf-16-be"
+    return ""
+
+
+def _declared_encoding(head: bytes) -> str:
+    if declared := _XML_ENCODING.match(head):
+        with contextlib.suppress(BadInput):
+            check_encoding(declared[1].decode())
+            return declared[1].decode()
+    return ""
+
+
+def _guess_encoding(lines: list[bytes]) -> str:
+    """Guess from the words with non-ASCII bytes alone: the rest of a log would drown them out."""
+    from charset_normalizer import from_bytes  # takes a while to load, and few files need it
+
+    words = dict.fromkeys(word for line in lines for word in re.findall(rb"[@-\xff]+", line) if not word.isascii())
+    sample = b" ".join(list(words)[:_SAMPLE_WORDS])
+    # Latin scripts have single accented letters among ASCII ones; other scripts have whole words of high bytes.
+    in_runs = sum(map(len, re.findall(rb"[\x80-\xff]{3,}|(?:[\x81-\x9f][@-\xfc]){3,}", sample)))
+    candidates = _OTHER_SCRIPTS if 2 * in_runs > len(re.findall(rb"[\x80-\xff]", sample)) else _LATIN
+    ranked = [
+        (round(match.chaos, 1), -round(match.coherence, 1) * (len(sample) >= _BYTES_FOR_LANGUAGE), place, name)
+        for match in from_bytes(sample, cp_isolation=list(candidates))
+        for place, name in enumerate(candidates)
+        if name in match.could_be_from_charset
+    ]
+    return min(ranked)[-1] if ranked else candidates[0]
+
+
+class _Transcoder(io.RawIOBase):
+    """A binary stream as UTF-8. It reads its source once, so that a pipe works too."""
+
+    def __init__(self, source: io.BufferedIOBase) -> None:
+        self._source, self._undecoded, self._ready = source, b"", io.BytesIO()
+        self.file = TextFile(io.TextIOWrapper(io.BufferedReader(self), "utf-8-sig"))
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        while not (size := self._ready.readinto(buffer)):
+            more = self._source.read(_CHUNK_BYTES)
+            if not more and not self._undecoded:
+                return 0
+            self._ready = io.BytesIO(self._transcode(self._undecoded + more, is_last=not more))
+        return size
+
+    def _transcode(self, chunk: bytes, *, is_last: bool) -> bytes:
+        """Return the whole lines of a chunk as UTF-8, and keep the rest for the next one."""
+        end = len(chunk) if is_last else max(chunk.rfind(b"\n"), chunk.rfind(b"\r")) + 1 or len(chunk)
+        with contextlib.suppress(UnicodeDecodeError):
+            _, end = codecs.utf_8_decode(chunk[:end], "strict", False)  # a very long line may end within a character
+            if not is_last or end == len(chunk):
+                self._undecoded = chunk[end:]
+                return chunk[:end]
+            end = len(chunk)
+        lines, self._undecoded = chunk[:end].splitlines(keepends=True), chunk[end:]
+        legacy = dict.fromkeys(line for line in lines if not _is_utf8(line))
+        encoding = self.file.guessed_encoding = self.file.guessed_encoding or _guess_encoding(list(legacy))
+        return b"".join(line.decode(encoding, "replace").encode() if line in legacy else line for line in lines)
+
+
+def _is_utf8(line: bytes) -> bool:
+    try:
+        line.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
