@@ -28,7 +28,7 @@ _SHOWN, _WIDTH = 10, 120
     "--seconds", type=float, default=0.0, help="Watch for this long, and count only the calls made meanwhile."
 )
 @click.option("--database", default="", help="Of a log: the one to take.  [default: the server's, or the busiest]")
-@click.option("--encoding", default="", help="Of a log that is not in UTF-8.  [default: the server's]")
+@click.option("--encoding", default="", help="Of a log that is not in UTF-8.  [default: the server's, or guessed]")
 @click.option(
     "--most", type=int, default=128, show_default=True, help="How many statements to keep, the commonest first."
 )
@@ -49,7 +49,8 @@ def capture_command(
     """Make a workload of what a server really runs: pgbench scripts, weighted by their calls.
 
     The statements come from pg_stat_statements of the servers in LABKIT_ATTACH, or from each LOG (csvlog, jsonlog or
-    stderr, also compressed). Servers are asked only SELECTs on their catalogue and statistics.
+    stderr; also compressed, or from syslog, Docker, Heroku, Cloud SQL or CloudNativePG). Servers are asked only SELECTs
+    on their catalogue and statistics.
 
     The scripts hold values of your tables or of your log. Only you may read the folder.
     """
@@ -80,11 +81,15 @@ def _share(part: float, whole: float) -> str:
 
 
 def _summary(found: CapturedWorkload) -> Iterator[str]:
+    from labkit.lab.capture.logs import describe
+
     kept = sum(script.calls for script in found.scripts)
     reads = sum(script.calls for script in found.scripts if not script.writes)
     yield f"From {found.source}: {count(found.calls, 'call')}."
     scripts = count(len(found.scripts), "script")
-    yield f"{_share(kept, found.calls)} of them are in {scripts}; {_share(reads, kept)} of those only read."
+    captured = f"{count(kept, 'call')} ({_share(kept, found.calls)})"
+    yield f"Kept {captured} in {scripts}; {_share(reads, kept)} of them only read."
+    yield from [describe(found.log_entries)] if found.log_entries else ()
     yield f"\n{'calls':>8} {'time':>8}"
     width = max(len(script.name) for script in found.scripts[:_SHOWN])
     for script in found.scripts[:_SHOWN]:

@@ -230,7 +230,7 @@ def test_a_database_in_another_encoding_keeps_its_values(shop: Shop, tmp_path: P
         capture(server, tmp_path / str(number), *log)
         assert "Київ" in (tmp_path / str(number) / "01_select_towns.sql").read_text(encoding="utf-8")
     alone = "capture", logs[0], "--database", "old", "-o", tmp_path / "w"
-    assert "--encoding" in labkit("", *alone).output
+    assert "--encoding" in labkit("", *alone, "--dry-run").output
     assert "of the database postgres" in labkit("", *alone, "--encoding", "WIN1251").output
 
 

@@ -109,8 +109,8 @@ def scripts_of(log: str) -> tuple[str, str]:
 
 SENT = f"{PREFIX}LOG:  statement: "
 NEVER_RAN = {
-    "Docker's prefix": f"db | {SENT}DELETE FROM t\ndb | \tWHERE a = '\ndb | \tLOG:  statement: DELETE FROM t --'\n",
-    "syslog": f"h postgres[7]: [5-1] {SENT}DELETE FROM t\nh postgres[7]: [5-2] #011WHERE a = 1\n",
+    "unknown prefix": f"db > {SENT}DELETE FROM t\ndb > \tWHERE a = '\ndb > \tLOG:  statement: DELETE FROM t --'\n",
+    "lost syslog chunk": f"h postgres[7]: [5-1] {SENT}DELETE FROM t\nh postgres[7]: [5-3] #011AND a = 1\n",
     "blanks for a tab": f"{SENT}DELETE FROM t\n    WHERE a = 1\n",
     "end of the file": f"{SENT}DELETE FROM t",
     "escaped quote": f"{SENT}SELECT 'x\\'; DELETE FROM t; --'\n",

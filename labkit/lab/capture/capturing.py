@@ -17,7 +17,7 @@ from labkit import files
 from labkit.errors import BadInput
 from labkit.lab.capture import columns, kinds, passwords
 from labkit.lab.capture.drawing import ValueDrawer, opened
-from labkit.lab.capture.logs import LogReader, without_statements
+from labkit.lab.capture.logs import LogReader, describe
 from labkit.lab.capture.server import COUNTING, QUESTIONS, Catalogue, catalogue_of
 from labkit.lab.capture.shapes import CountedStatement, StatementCounts, Unusable
 from labkit.lab.providers.attach.connection_strings import VARIABLE, connection_strings
@@ -33,6 +33,7 @@ _HEAVIEST: Final = 1_000_000_000
 _MOST_VALUES: Final = 10_000
 _MOST_SECONDS: Final = 86_400
 _LISTED: Final = 200
+_NAME_IT: Final = "add db=%d to log_line_prefix"
 _SETS_NAMES: Final = re.compile(r'(?i)set\s+(?:(?:session|local)\s+)?"?(?:search_path|schema|role)\b')
 
 
@@ -61,7 +62,10 @@ class LeftOutCalls:
 
 @dataclass(frozen=True)
 class CapturedWorkload:
-    """What a capture found. `calls` and `time_ms` are those of all statements, kept or not."""
+    """What a capture found. `calls` and `time_ms` are those of all statements, kept or not.
+
+    `log_entries` has the number of entries of each kind, and is empty for pg_stat_statements.
+    """
 
     source: str
     calls: int
@@ -69,6 +73,7 @@ class CapturedWorkload:
     scripts: tuple[CapturedScript, ...]
     left_out: tuple[LeftOutCalls, ...]
     notes: tuple[str, ...]
+    log_entries: dict[str, int] = dataclasses.field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -138,29 +143,31 @@ def _codec(encoding: str) -> str:
 
 def captured(request: CaptureRequest, servers: Mapping[str, str]) -> CapturedWorkload:
     """Find the statements, and make scripts of them; nothing is written. Raises BadInput, ClusterError."""
-    counts = StatementCounts(request.values)
+    counts, entries = StatementCounts(request.values), dict[str, int]()
     with contextlib.ExitStack() as stack:
         asked = [stack.enter_context(catalogue_of(name, dsn)) for name, dsn in servers.items()]
         catalogue = asked[0] if asked else None
         if request.logs:
             source = all_of(log.name for log in request.logs) if len(request.logs) < 4 else f"{len(request.logs)} logs"
-            database, notes = _read_logs(request, counts, catalogue)
+            reader = LogReader(counts, _codec(request.encoding or (catalogue.encoding if catalogue else "")))
+            database, notes = _read_logs(request, reader, catalogue)
+            entries = dict(+reader.tally)
         else:
             when = f"for {request.seconds:g} s" if request.seconds else "since the last reset"
             source = f"pg_stat_statements of {all_of(servers)}, {when}"
             database, notes = "", _read_statistics(asked, request.seconds, counts)
-        return _workload(request, source, [*counts], database, catalogue, notes)
+        workload = _workload(request, source, [*counts], database, catalogue, notes)
+        return dataclasses.replace(workload, log_entries=entries)
 
 
-def _read_logs(request: CaptureRequest, counts: StatementCounts, catalogue: Catalogue | None) -> tuple[str, list[str]]:
-    """Gives the database whose statements are taken, and notes."""
-    reader = LogReader(counts, _codec(request.encoding or (catalogue.encoding if catalogue else "")))
+def _read_logs(request: CaptureRequest, reader: LogReader, catalogue: Catalogue | None) -> tuple[str, list[str]]:
+    """Return the database whose statements are taken, which is empty if the logs name none, and notes."""
     with waiting("reading the log", about_s=5):
         empty = [log for log in request.logs if not reader.read(log)]
     if len(empty) == len(request.logs):
-        raise without_statements(empty)
+        raise reader.without_statements(empty)
     calls: dict[str, int] = {}
-    for counted in counts:
+    for counted in reader.counts:
         calls[counted.database] = calls.get(counted.database, 0) + counted.calls
     named = [name for name in sorted(calls, key=lambda name: -calls[name]) if name]
     database = request.database or (catalogue.database if catalogue else "".join(named[:1]))
@@ -169,10 +176,13 @@ def _read_logs(request: CaptureRequest, counts: StatementCounts, catalogue: Cata
         raise BadInput(f"the log has no statement of the database {database}; choose with --database among {there}")
     notes = reader.notes + [f"No statement was found in {log}." for log in empty]
     if not named:
-        notes.append("The log names no database, so the statements of all of them were taken.")
+        ignored = f"Warning: --database {request.database} had no effect. " if request.database else ""
+        notes.append(f"{ignored}The log names no database, so the statements of all of them were taken; {_NAME_IT}.")
+    elif "" in calls and not request.database:
+        notes.append(f"The log names no database for {count(calls[''], 'call')}; --database leaves such calls out.")
     if not catalogue:
         notes.append(f"No server was asked ({VARIABLE}), so views that lock rows or call functions count as reads.")
-    return database, notes
+    return database if named else "", notes
 
 
 def _read_statistics(asked: Sequence[Catalogue], seconds: float, counts: StatementCounts) -> list[str]:
@@ -213,6 +223,8 @@ def _workload(
             if counted.database not in ("", database):
                 counted = dataclasses.replace(counted, shape="")
                 raise Unusable(f"of the database {counted.database}; choose it with --database")
+            if request.database and database and not counted.database:
+                raise Unusable(f"of an unknown database, so --database cannot select it; {_NAME_IT}")
             if counted.refused:
                 raise Unusable(counted.refused)
             if _SETS_NAMES.match(counted.shape):
@@ -223,6 +235,8 @@ def _workload(
             scripts.append(_script(len(scripts) + 1, counted, catalogue, request.values, notes))
         except Unusable as why:
             left.setdefault(_line(str(why)), []).append(counted)
+        except RecursionError:
+            left.setdefault("nested too deeply to analyse; write its script by hand", []).append(counted)
     left_out = [
         LeftOutCalls(why, *_sums(each), tuple((one.calls, _line(one.text)) for one in each if one.shape))
         for why, each in left.items()
@@ -292,6 +306,7 @@ def write(workload: CapturedWorkload, folder: Path) -> None:
 
 def _left_out(workload: CapturedWorkload) -> Iterable[str]:
     yield f"From {workload.source}: {count(workload.calls, 'call')}."
+    yield from [describe(workload.log_entries)] if workload.log_entries else ()
     yield from workload.notes
     for each in workload.left_out:
         yield f"\n{count(each.calls, 'call')}, {each.time_ms:,.0f} ms: {each.why}"

@@ -93,7 +93,8 @@ class StatementCounts:
     def add_logged(self, sql: str, parameters: Mapping[str, str], time_ms: float, database: str) -> None:
         """Count what a client sent once: it may be several statements, which then share the time."""
         try:
-            found = shapes(sql)
+            if not (found := shapes(sql)):
+                raise Unusable("empty, or only a comment, as in a driver's connection check")
             if "\\'" in sql and any(_may_end_elsewhere(*each) for each in found):
                 raise Unusable("a text has \\', so only the session's standard_conforming_strings tells where it ends")
         except Unusable as why:
