@@ -46,6 +46,12 @@ class Call:
 Expression = Constant | Variable | Call
 
 DEFAULT_SEED = "default_seed"
+MAX_DEPTH: Final = 200
+"""Parsing and evaluation are recursive, and must stay within Python's recursion limit."""
+_TOO_DEEP: Final = (
+    f"the expression is nested more than {MAX_DEPTH} levels deep, counting parentheses, operators, functions and CASE; "
+    "split it into several \\set commands"
+)
 _ARGUMENTS: Final = {
     **dict.fromkeys(("abs", "double", "exp", "int", "ln", "sqrt"), (1, 1)),
     **dict.fromkeys(("mod", "pow", "power", "random"), (2, 2)),
@@ -91,7 +97,13 @@ class _Token(NamedTuple):
 
 def parse(script: str, begin: int, end: int) -> Expression:
     """Parse a part of a script as an expression. Raises Wrong."""
-    return _Parser(script, begin, end).whole()
+    expression = _Parser(script, begin, end).whole()
+    level = [expression]
+    for _ in range(MAX_DEPTH + 1):  # a chain such as 1 + 1 + … is parsed in a loop, but gives a deep tree
+        level = [argument for each in level if isinstance(each, Call) for argument in each.arguments]
+        if not level:
+            return expression
+    raise Wrong(begin, _TOO_DEEP)
 
 
 class _Parser:
@@ -108,7 +120,7 @@ class _Parser:
             if token.kind != "blank"
         ]
         self._tokens.append(_Token("end", "", end))
-        self._next = 0
+        self._next = self._depth = 0
 
     def whole(self) -> Expression:
         found = self._expression(0)
@@ -142,6 +154,9 @@ class _Parser:
 
     def _expression(self, loosest: int) -> Expression:
         """An operand, and every operator after it that binds at least as tightly."""
+        if self._depth > MAX_DEPTH:
+            raise Wrong(self._token.at, _TOO_DEEP)
+        self._depth += 1
         left = self._operand()
         while self._token.kind == "symbol":
             symbol = self._token.text
@@ -158,6 +173,7 @@ class _Parser:
             if symbol in (">", ">="):
                 left, right, symbol = right, left, symbol.replace(">", "<")
             left = Call(_OTHER_NAMES.get(symbol, symbol), (left, right))
+        self._depth -= 1
         return left
 
     def _tested(self, value: Expression) -> Expression:

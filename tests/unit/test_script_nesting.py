@@ -1,0 +1,37 @@
+"""Deeply nested scripts run, or are refused with the limit."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable
+from random import Random
+
+import pytest
+
+from labkit.errors import BadInput
+from labkit.lab.workloads.script.evaluation import Evaluator
+from labkit.lab.workloads.script.expressions import MAX_DEPTH, parse
+from labkit.lab.workloads.script.reading import read
+
+NESTED: dict[str, Callable[[int], str]] = {
+    "parentheses": lambda depth: "(" * depth + ":scale" + ")" * depth,
+    "operators": lambda depth: ":scale" + " * 1" * depth,
+    "signs": lambda depth: "- " * depth + ":scale",
+    "not": lambda depth: "not " * depth + "true",
+    "functions": lambda depth: "abs(" * depth + ":scale" + ")" * depth,
+    "case": lambda depth: "case when true then " * depth + ":scale" + " end" * depth,
+}
+
+
+@pytest.mark.parametrize("kind", NESTED)
+def test_an_expression_runs_at_the_limit_and_is_refused_beyond_it(kind: str) -> None:
+    text = NESTED[kind](MAX_DEPTH)
+    assert Evaluator(Random(0), {}).function(parse(text, 0, len(text)))({"scale": 1}) == 1
+    assert pickle.dumps(read(f"\\set a {text}\nSELECT :a;", "deep.sql"))  # for the load generator's processes
+    for depth in (MAX_DEPTH + 1, 5000):
+        with pytest.raises(BadInput, match=f"{MAX_DEPTH} levels"):
+            read(f"\\set a {NESTED[kind](depth)}\nSELECT :a;", "deep.sql")
+
+
+def test_if_has_no_limit() -> None:
+    assert len(read("\\if true\n" * 2000 + "SELECT 1;\n" + "\\endif\n" * 2000, "deep.sql").statements) == 1
