@@ -284,7 +284,8 @@ def set_up(setup: str, cluster: Cluster) -> None:
     if setup.isdigit():
         pgbench.make(primary, int(setup))
     else:
-        make_tables(read_setup(setup), primary, owned=(owned := DECLARED[cluster.provider].owns))
+        owned = DECLARED[cluster.provider].owns
+        make_tables(read_setup(setup), primary, owned=owned, embedded=cluster.provider == "embedded")
         if owned:
             cluster.wait_for_catchup(_CATCHUP_S)
             mark_visible(primary)

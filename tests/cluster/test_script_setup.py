@@ -135,3 +135,18 @@ def test_what_was_made_by_hand_does_not_go_with_what_a_setup_replaces(cluster: C
             own_queries.set_up(str(file), cluster)
         assert connection.execute("SELECT m, note FROM diary, shop.orders").rowcount == 100
         connection.execute("DROP SCHEMA shop CASCADE; DROP TABLE diary; DROP TYPE mood")
+
+
+def test_a_kept_table_is_reported(cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (file := tmp_path / "kept.sql").write_text("CREATE TABLE IF NOT EXISTS guests (id int);" * 2, encoding="utf-8")
+    for notices in (0, 1):
+        own_queries.set_up(str(file), cluster)
+        assert capsys.readouterr().out.count("guests") == notices
+    cluster.primary().sql("DROP TABLE guests")
+
+
+def test_a_missing_extension_names_the_remedy(cluster: Cluster, tmp_path: Path) -> None:
+    (file := tmp_path / "extension.sql").write_text("CREATE EXTENSION no_such_extension;", encoding="utf-8")
+    with pytest.raises(Declined, match="lacks") as refused:
+        own_queries.set_up(str(file), cluster)
+    assert ("LABKIT_PG_BIN" in str(refused.value)) == (cluster.provider == "embedded")

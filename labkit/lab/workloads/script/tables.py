@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import re
 from collections.abc import Iterable, Iterator, Set
 from typing import Final
@@ -17,7 +18,7 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.workloads.script.commands import Script, Statement
 from labkit.progress import notice
-from labkit.remedies import Remedy, advice
+from labkit.remedies import Remedy, advice, setting
 
 _PART: Final = rf'(?:(?:{NAME}|\$)++|"(?:[^"]|"")+")'
 _CATALOGS: Final = {
@@ -32,6 +33,11 @@ _CREATES: Final = re.compile(
       (?!if\s+not\s+exists\b|on\b)(?P<name>{_PART}(?:\.{_PART})?)""",
     re.IGNORECASE | re.VERBOSE,
 )
+_KEEPS: Final = re.compile(
+    rf"create\s+(?:(?:unlogged\s+)?table|materialized\s+view)\s+if\s+not\s+exists\s+({_PART}(?:\.{_PART})?)",
+    re.IGNORECASE,
+)
+_NO_EXTENSION: Final = re.compile(r'extension "([^"]+)" is not available|extension control file ".*?([^/]+)\.control"')
 _TABLES: Final = """
 SELECT oid, oid::regclass::text FROM pg_class
 WHERE relkind IN ('r', 'm', 'p') AND NOT relispartition AND relpersistence <> 't' AND pg_has_role(relowner, 'USAGE')"""
@@ -73,14 +79,16 @@ _EXISTS: Final = ("42P06", "42P07", "42710", "42723")
 """SQLSTATEs: a schema, a table, another object, a function is there already."""
 
 
-def make_tables(script: Script, primary: Node, *, owned: bool) -> None:
+def make_tables(script: Script, primary: Node, *, owned: bool, embedded: bool = False) -> None:
     """Run its statements, let the load use what they made, and collect statistics: autovacuum would do so in the middle
-    of the load. `owned`: the servers are labkit's. Raises BadInput, ClusterError.
+    of the load. `owned`: the servers are labkit's. `embedded`: they run this machine's programs.
+
+    Raises BadInput, ClusterError.
     """
     with primary.session() as connection:
         before = set(connection.execute(_TABLES))
         with _noted(connection) if owned else contextlib.nullcontext():
-            _run(script, primary, replaces=owned)
+            _run(script, primary, dict(before), replaces=owned, embedded=embedded)
         if owned:
             sql.grant_rows_everywhere(connection)
             connection.execute("VACUUM ANALYZE")
@@ -116,7 +124,7 @@ def _noted(connection: sql.Connection) -> Iterator[None]:
             connection.execute(f"INSERT INTO labkit_setup.made ({_PARTS}) EXCEPT TABLE before")
 
 
-def _run(script: Script, primary: Node, *, replaces: bool) -> None:
+def _run(script: Script, primary: Node, existing: dict[int, str], *, replaces: bool, embedded: bool) -> None:
     """Each statement by itself, in a session of their own: a dump changes its settings."""
     with primary.session(client_encoding="UTF8") as connection:
         by_hand = _by_hand(connection).keys() if replaces else set()
@@ -131,6 +139,13 @@ def _run(script: Script, primary: Node, *, replaces: bool) -> None:
                         dropped = _make_room([step], connection, by_hand)
                     for what in dropped:
                         notice(f"setup replaces {what}, which an earlier setup made")
+                if keeps := _KEEPS.match(step.sql, step.first):
+                    ((oid,),) = connection.execute("SELECT to_regclass(%s)::oid", [keeps[1]])
+                    if table := existing.pop(oid, ""):
+                        notice(
+                            f"setup: the earlier table {table} was kept with its rows because of IF NOT EXISTS; "
+                            "to start empty, drop it at the top of the file"
+                        )
                 if step.rows is None:
                     connection.execute(step.sql.encode())
                 else:
@@ -140,7 +155,10 @@ def _run(script: Script, primary: Node, *, replaces: bool) -> None:
                 said = " ".join(str(error.diag.message_primary or error).split())
                 place = f"{script.name}:{step.place(error.diag.statement_position)}"
                 kind = ClusterError if connection.broken else Declined
-                raise kind(f"setup: {place}: {said}", node=primary.name, remedy=_helps(step, error)) from error
+                remedies = _helps(step, error)
+                if missing := _NO_EXTENSION.search(said):
+                    said, remedies = _explain_missing(missing[1] or missing[2], embedded=embedded)
+                raise kind(f"setup: {place}: {said}", node=primary.name, remedy=remedies) from error
         if connection.info.transaction_status != psycopg.pq.TransactionStatus.IDLE:
             raise BadInput(f"setup: {script.name} ends within a transaction, which is undone; end it with COMMIT")
 
@@ -176,6 +194,20 @@ def _make_room(steps: Iterable[Statement], connection: sql.Connection, by_hand: 
             remedy=[advice("use what is there: give `setup` the value none"), advice("drop these yourself")],
         )
     return dropped
+
+
+def _explain_missing(extension: str, *, embedded: bool) -> tuple[str, list[Remedy]]:
+    """Return the cause and the remedies for an extension that is not installed."""
+    is_bundled = embedded and not os.environ.get("LABKIT_PG_BIN")
+    cause = f'{"the bundled" if is_bundled else "the installed"} PostgreSQL lacks the extension "{extension}"'
+    remedies = [
+        setting("LABKIT_PG_BIN", "the programs of a PostgreSQL that has it, and use a new cluster")
+        if embedded
+        else advice("install the extension's package on the servers, or in their image")
+    ]
+    if extension in ("uuid-ossp", "pgcrypto"):
+        remedies.insert(0, advice("for random UUIDs, remove CREATE EXTENSION and call the built-in gen_random_uuid()"))
+    return cause, remedies
 
 
 def _helps(step: Statement, error: psycopg.Error) -> list[Remedy]:
