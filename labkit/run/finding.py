@@ -11,7 +11,7 @@ from labkit import paths
 from labkit.errors import RunNotFound, RunUnreadable
 from labkit.progress import log
 from labkit.remedies import advice
-from labkit.run import labels, layout, run_names, store
+from labkit.run import labels, layout, run_names, store, unknown_run
 from labkit.run.store import Run, RunStore, read_run
 
 Given = Run | str | Path
@@ -57,7 +57,9 @@ def exactly(name: Given, experiment: str | None = None) -> Run:
     takes = "thresholds take a run's label, its name in the list of runs, its whole id or its directory"
     helps = advice("no sample is judged in its place" if is_latest else takes)
     of = f" of {experiment}" if experiment else ""
-    raise RunNotFound(f"there is no run {str(name)!r}{of} in {paths.runs()}", remedy=helps)
+    raise RunNotFound(
+        f"there is no run {str(name)!r}{of} in {paths.runs()}", remedy=[*unknown_run.as_text(str(name)), helps]
+    )
 
 
 def as_runs(given: Given | Sequence[Given], opened: Callable[[Given], Run] = open_run) -> list[Run]:

@@ -315,7 +315,8 @@ class RunStore:
     def create(self, experiment: str, parameters: Mapping[str, Any], **facts: Unpack[Facts]) -> Run:
         """A new run directory with status `started`; `latest` links to it."""
         wall, folder = dt.datetime.now(dt.UTC), self.root / experiment
-        path = folder / f"{wall:%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
+        # The leading letter keeps papermill and YAML from reading the short id as a number, as they do 230e76.
+        path = folder / f"{wall:%Y%m%dT%H%M%SZ}-{secrets.choice('abcdef')}{secrets.token_hex(3)[1:]}"
         folder.mkdir(parents=True, exist_ok=True)
         path.mkdir(mode=0o700)  # parameters, logs and rows are their owner's
         (path / layout.RESERVE).write_bytes(bytes(_RESERVE_BYTES))

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
 from labkit.errors import RunNotFound, RunUnreadable
-from labkit.remedies import Remedy
+from labkit.remedies import Remedy, advice
 from labkit.run import layout
 
 if TYPE_CHECKING:
@@ -34,12 +35,21 @@ def not_found(
     of = f" of {experiment}" if experiment else ""
     if own:
         said = f"there is no run {name!r} in {root}; the newest{of}:{listed(own[-_MOST_LISTED:])}"
-        return RunNotFound(said + (f"\nand among the samples:{listed(samples)}" if samples else ""))
-    makes = Remedy("run", "makes one", experiment=experiment or FIRST)
+        return RunNotFound(
+            said + (f"\nand among the samples:{listed(samples)}" if samples else ""), remedy=as_text(name)
+        )
+    makes = [*as_text(name), Remedy("run", "makes one", experiment=experiment or FIRST)]
     if not samples:
         return RunNotFound(f"there is no run {name!r} in {root}, nor any other{of}", remedy=makes)
     said = f"there is no run {name!r}; among the samples{of}:{listed(samples)}"
     return RunNotFound(f"{said}\nand in {root} there is none{of}", remedy=makes)
+
+
+def as_text(name: str) -> list[Remedy]:
+    """Return the remedy for a name that may be a run id converted to a number, as 230e76 is to 2.3e+78."""
+    if not re.fullmatch(r"\d+(?:\.\d+)?(?:e\+\d+)?|inf", name):
+        return []
+    return [advice("if the id was read as a number, pass it as text: `-r run_id ID` in papermill, in quotes in YAML")]
 
 
 def no_table(folder: Path, table: str, record: RunRecord[Any] | None, *, was_noted: bool) -> RunUnreadable:
