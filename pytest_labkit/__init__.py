@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+import tomllib
 import warnings
 from collections.abc import Collection, Generator, Iterator
 from typing import TYPE_CHECKING
@@ -98,7 +99,11 @@ def _take_for(config: pytest.Config, taker: object) -> None:
 
 def _asked(config: pytest.Config) -> tuple[int, dict[str, str]]:
     """The replicas and settings of pytest's configuration. Fails the test with all that is wrong with their form."""
-    replicas, lines = str(config.getini("labkit_replicas")), config.getini("labkit_settings")
+    replicas, settings = str(_option(config, "labkit_replicas")), _option(config, "labkit_settings")
+    if isinstance(settings, dict):
+        settings = [f"{name} = {value}" for name, value in settings.items()]
+    listed = map(str, settings) if isinstance(settings, list) else str(settings).splitlines()
+    lines = [line for line in listed if line.strip()]
     problems = [f"labkit_settings: {line!r} is not NAME = VALUE" for line in lines if "=" not in line]
     if not replicas.isdecimal():
         problems.append(f"labkit_replicas: {replicas!r} is not a whole number")
@@ -106,6 +111,17 @@ def _asked(config: pytest.Config) -> tuple[int, dict[str, str]]:
         pytest.fail("\n".join(problems), pytrace=False)
     pairs = (line.split("=", 1) for line in lines)
     return int(replicas), {name.strip(): value.strip().strip("'") for name, value in pairs}
+
+
+def _option(config: pytest.Config, name: str) -> object:
+    """Return an option of any TOML type. In its native TOML tables, pytest 9 accepts only the one declared type."""
+    try:
+        return config.getini(name)
+    except TypeError:
+        assert config.inipath is not None
+        document = tomllib.loads(config.inipath.read_text(encoding="utf-8"))
+        is_own_file = config.inipath.name in ("pytest.toml", ".pytest.toml")
+        return (document if is_own_file else document["tool"])["pytest"][name]
 
 
 @pytest.hookimpl(hookwrapper=True)  # the form that pytest 7 knows too

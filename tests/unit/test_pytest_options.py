@@ -1,0 +1,34 @@
+"""The plugin's options, in each form of pytest's configuration."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+TEST = """
+from pytest_labkit import _asked
+def test_it(pytestconfig):
+    assert _asked(pytestconfig) == (1, {"work_mem": "5MB"})
+"""
+
+
+@pytest.mark.parametrize(
+    ("file", "table", "replicas", "settings"),
+    [
+        ("pytest.ini", "pytest", "1", "work_mem = 5MB"),
+        ("pyproject.toml", "tool.pytest.ini_options", "1", '["work_mem = 5MB"]'),
+        ("pyproject.toml", "tool.pytest", "1", '"work_mem = 5MB"'),
+        ("pyproject.toml", "tool.pytest", '"1"', '["work_mem = 5MB"]'),
+        ("pytest.toml", "pytest", "1", '{ work_mem = "5MB" }'),
+    ],
+)
+def test_options_may_be_strings_or_native(file: str, table: str, replicas: str, settings: str, tmp_path: Path) -> None:
+    if file.endswith(".toml") and table.endswith("pytest") and pytest.version_tuple < (9,):
+        pytest.skip("native TOML needs pytest 9")
+    (tmp_path / file).write_text(f"[{table}]\nlabkit_replicas = {replicas}\nlabkit_settings = {settings}\n")
+    (tmp_path / "test_it.py").write_text(TEST)
+    done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stdout
