@@ -272,7 +272,9 @@ def _hanging_commits(cluster: Cluster, primary: Node) -> list[ClusterError]:
         stalls.check_commits(primary, deadline_s=0.0)
     except ClusterError as error:
         if not isinstance(cluster, ManagedCluster):
-            replaced = [n for n in cluster.nodes if n is not primary and offline_state.has_standby_signal(n) is False]
+            current = offline_state.timeline(primary) or 0
+            older = [node for node in cluster.nodes if 0 < (offline_state.timeline(node) or 0) < current]
+            replaced = [node for node in older if offline_state.has_standby_signal(node) is False]
             finish = [cluster.remedy("failover", "makes the replicas follow it", old=node.name) for node in replaced]
             error.remedies = tuple(finish) or error.remedies
         return [error]

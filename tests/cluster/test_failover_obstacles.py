@@ -7,10 +7,11 @@ import json
 import shutil
 import subprocess
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from fix_cli import on_own
-from fix_cluster import break_promotion, commits, insert, lose_disk, rows, write_wal
+from fix_cluster import break_promotion, commits, insert, lose_disk, restart, rows, write_wal
 
 from labkit.errors import WaitTimeout
 from labkit.lab.cluster import sql
@@ -108,9 +109,13 @@ def test_a_setting_that_was_changed_during_a_restart_does_not_cover_earlier_comm
     assert pair.lost_commits == 5
 
 
-def test_a_loss_of_unknown_size_after_a_lowered_setting_is_refused(pair):
+@pytest.mark.parametrize("restarts", [0, 1])
+def test_a_loss_of_unknown_size_after_a_lowered_setting_is_refused(pair, restarts):
     pg1, pg2 = pair.nodes
     commit_while_lowered(pair)
+    for _ in range(restarts):
+        restart(pg1)
+    pg1.kill()
     lose_disk(pg1)
     pg2.start()
     with contextlib.closing(FailoverSteps(pair, pg1)) as steps:
@@ -150,11 +155,21 @@ def test_a_commit_that_still_waited_for_its_replica_is_not_reported_as_lost(pair
     assert (result["lost"], result["unconfirmed"]["commits"]) == (None, 1)
 
 
+def test_a_statement_that_keeps_the_lower_level_gets_a_warning(own_cluster, caplog):
+    primary = own_cluster.primary()
+    configure(primary, "synchronous_commit", "off")
+    with contextlib.closing(primary.connect()) as slow:
+        slow.pgconn.send_query(b"SELECT pg_sleep(60)")
+        wait_until(lambda: len(primary.sql("SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'")), 20, "it")
+        own_cluster.synchronous("ANY 1")
+    assert "1 statement" in caplog.text
+
+
 # --- a reader blocks replay -------------------------------------------------------------------------------------------
 
 
 @contextlib.contextmanager
-def blocking_reader(cluster, replica):
+def blocking_reader(cluster, replica, fault="kill"):
     """Hold a lock on a replica that its replay needs, until the block ends; yield the session's process id."""
     primary = cluster.primary()
     configure(replica, "max_standby_streaming_delay", "-1")
@@ -166,18 +181,32 @@ def blocking_reader(cluster, replica):
         with primary.session() as connection:
             end = sql.flush_wal(connection)
         wait_until(lambda: all(node.lsn().received >= end for node in cluster.replicas()), 20, "all WAL to arrive")
-        primary.kill()
+        faults.inject(primary, fault)
         yield reader.info.backend_pid
 
 
-def test_the_replica_that_has_replayed_more_is_promoted_and_commits_do_not_wait_for_the_blocked_one(own_cluster):
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_the_replica_that_has_replayed_more_is_promoted_and_commits_do_not_wait_for_the_blocked_one(own_cluster, fault):
     own_cluster.synchronous("ANY 1")
-    with blocking_reader(own_cluster, own_cluster.node("pg2")) as pid:
+    with blocking_reader(own_cluster, own_cluster.node("pg2"), fault) as pid:
         result = as_json("failover")
         assert (result["primary"], result["lost"]) == ("pg3", None)
         assert f"pg_terminate_backend({pid})" in result["left_behind"]["pg2"]
         assert commits(own_cluster.node("pg3"))
     own_cluster.node("pg2").repoint(own_cluster.node("pg3"))
+
+
+def test_the_choice_stands_when_the_other_replica_catches_up_before_the_fence(own_cluster):
+    pg1, pg2, pg3 = own_cluster.nodes
+    with contextlib.ExitStack() as stack:
+        with blocking_reader(own_cluster, pg2, "pause"):
+            steps = stack.enter_context(contextlib.closing(FailoverSteps(own_cluster, pg1)))
+            steps.survey()
+            assert steps.decide().chosen.name == "pg3"
+        wait_until(lambda: pg2.lsn().replayed == pg3.lsn().replayed, 20, "pg2 to catch up")
+        steps.preflight()
+        steps.fence()
+        assert steps.promote() is pg3
 
 
 def test_the_session_that_blocks_the_only_candidate_is_named(make_cluster, caplog):
@@ -243,6 +272,23 @@ def test_a_candidate_that_crashed_stays_a_replica_and_can_rejoin(own_cluster):
     assert {lag.name: lag.state for lag in own_cluster.lag()}["pg2"] == "streaming"
 
 
+def test_a_failover_that_is_interrupted_after_the_crash_goes_on_with_the_next_replica(own_cluster):
+    pg1, pg2, pg3 = own_cluster.nodes
+    break_promotion(pg2)
+    pg1.stop()
+    interrupted = mock.patch("labkit.lab.failover.fencing.withdraw_crashed_candidate", side_effect=KeyboardInterrupt)
+    with interrupted, pytest.raises(KeyboardInterrupt):
+        own_cluster.failover()
+    wait_until(lambda: not pg2.control.running(), 20, "pg2 to end")
+    assert own_cluster.failover() is pg3
+
+
+def test_a_switchover_warns_of_a_candidate_that_crashed(own_cluster, caplog):
+    break_promotion(own_cluster.node("pg2"))
+    assert own_cluster.switchover().name == "pg3"
+    assert "pg2: the promotion failed" in caplog.text
+
+
 def test_after_a_crash_no_replica_is_promoted_that_would_lose_commits(own_cluster):
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY 1")
@@ -286,6 +332,13 @@ def test_status_says_that_commits_hang_after_a_manual_promotion(own_cluster):
     assert "labkit failover --old pg1" in status["problem"]
     as_json("failover", "--old", "pg1")
     assert "commits hang" not in as_json("status")[0]["problem"]
+
+
+def test_status_advises_no_failover_for_a_replica_that_lost_its_data(pair):
+    pair.node("pg2").kill()
+    lose_disk(pair.node("pg2"))
+    wait_until(lambda: not pair.replication(), 20, "pg2 to disconnect")
+    assert "labkit failover" not in as_json("status")[0]["problem"]
 
 
 def test_a_cascading_replica_is_streaming(own_cluster):

@@ -19,7 +19,7 @@ def names(value):
 def is_proven(messages, commit_second, needed=1):
     """The n-th message is logged at second 10 n."""
     log = "\n".join(f"{at(10 * n)} [7]  00000 LOG:  {message}" for n, message in enumerate(messages))
-    return not parse(log, ["pg1", "pg2"], needed).why_unproven(time_in(at(commit_second)))
+    return not parse(log, ["pg1", "pg2"], needed).why_unproven(time_in(at(commit_second)), None)
 
 
 RESET = 'parameter "synchronous_standby_names" removed from configuration file, reset to default'
@@ -32,8 +32,10 @@ RESET = 'parameter "synchronous_standby_names" removed from configuration file, 
         ([START], 5, False),
         ([SYNC], 5, False),
         ([START, SYNC, START, SYNC], 15, False),
-        ([START, SYNC, RESET, names("ANY 1 (pg2)")], 25, False),
-        ([START, SYNC, RESET, names("ANY 1 (pg2)")], 35, True),
+        ([START, SYNC, RESET, names("ANY 1 (pg2)"), SYNC], 25, False),
+        ([START, SYNC, RESET, names("ANY 1 (pg2)"), SYNC], 35, True),
+        ([START, SYNC, RESET, names("ANY 1 (pg2)")], 35, False),
+        ([START, SYNC, names("ANY 1 (pg2)")], 15, True),
         ([START, SYNC, names("")], 55, False),
         ([START, names("ANY 2 (pg2, pg3)"), SYNC, names("ANY 1 (pg2, pg3)")], 15, True),
         ([START, SYNC, SYNC.replace("pg2", "archiver")], 55, False),
@@ -50,4 +52,4 @@ def test_raising_the_number_of_replicas_does_not_cover_earlier_commits():
 
 def test_a_change_without_a_time_proves_nothing():
     log = f"{at(0)} LOG:  {START}\n{at(1)} LOG:  {SYNC}\nLOG:  {names('')}\nLOG:  {names('pg2')}"
-    assert parse(log, ["pg2"], 1).why_unproven(time_in(at(59)))
+    assert parse(log, ["pg2"], 1).why_unproven(time_in(at(59)), time_in(at(58)))

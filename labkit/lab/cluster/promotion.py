@@ -90,12 +90,12 @@ def promote(node: Waited, connection: sql.Connection, deadline_s: float = 30.0) 
         _wait_for_end_of_recovery(node, connection, deadline_s)
     except psycopg.OperationalError as error:
         log_tail = node.control.log_tail()
-        reason, helps = f"{str(error).strip().splitlines()[0]}; the reason is in the log", []
+        reason, remedies = f"{str(error).strip().splitlines()[0]}; the reason is in the log", []
         if full := _DISK_FULL.search(log_tail):
             reason = f"its disk is full ({full[1]})"
-            helps.append(advice(f"free some space on {node.name} before it starts"))
+            remedies.append(advice(f"free some space on {node.name} before it starts"))
         raise ClusterError(
-            f"the promotion failed: {reason}", node=node.name, remedy=helps, log_tail=log_tail
+            f"the promotion failed: {reason}", node=node.name, remedy=remedies, log_tail=log_tail
         ) from error
 
 

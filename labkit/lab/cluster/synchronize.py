@@ -12,9 +12,11 @@ from labkit.lab.cluster import sql
 from labkit.lab.cluster.node import Node, role_or_none
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lsn import parse_lsn
-from labkit.replication import Replication
+from labkit.progress import log
+from labkit.replication import REMOTE_LEVELS, Replication
 from labkit.units import count
 
+_SHORT_STATEMENT_S = 1.0
 ANNOUNCED = re.compile(r'standby "([^"]+)" is now a (?:synchronous standby with priority \d+|candidate for quorum.*)')
 
 
@@ -51,6 +53,8 @@ def apply(
             if previous[node.name].promises > kept.promises:
                 tell(node, kept)
         tell(primary, wanted)
+        if wanted.promises and previous[primary.name].level not in REMOTE_LEVELS:
+            _warn_of_older_statements(primary, connection)
 
         def agreed() -> bool:
             following = sql.followers(connection, since) & expected.keys()
@@ -75,6 +79,25 @@ def apply(
             interval_s=0.05,
         )
     return expected
+
+
+def _warn_of_older_statements(primary: Node, connection: sql.Connection) -> None:
+    """A backend reloads its settings between statements, so one that is running keeps the lower synchronous_commit."""
+    ((changed_at,),) = connection.execute("SELECT clock_timestamp()")
+    query = (
+        "SELECT FROM pg_stat_activity WHERE backend_type = 'client backend' AND state = 'active' AND query_start < %s"
+    )
+
+    def running() -> int:
+        return connection.execute(query, (changed_at,)).rowcount
+
+    try:
+        wait_until(lambda: not running(), _SHORT_STATEMENT_S, "running statements to end")
+    except WaitTimeout:
+        older = count(running(), "statement")
+        log.warning(
+            "%s: %s began before synchronous_commit was raised, and will wait for no replica", primary.name, older
+        )
 
 
 def tell_at_once(nodes: Sequence[Node], wanted: Replication) -> set[str]:

@@ -154,6 +154,14 @@ def decide(
     )
 
 
+def keeping_choice(decision: Decision, name: str) -> Decision:
+    """Keep an earlier choice that differs from the new one only in how much it has replayed by now."""
+    earlier, chosen = next((s for s in decision.survivors if s.name == name), None), decision.chosen
+    if earlier and chosen and rules.may_be_promoted(earlier) and rules.rank(earlier) == rules.rank(chosen):
+        return replace(decision, chosen=earlier)
+    return decision
+
+
 def as_begun(decision: Decision, promoting: str | None) -> Decision:
     """Choose the replica that an earlier failover told to become primary: a second one would split the cluster."""
     begun = next((s for s in decision.survivors if s.name == promoting), None)

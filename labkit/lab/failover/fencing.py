@@ -45,7 +45,7 @@ def withdraw_crashed_candidate(node: Node) -> bool:
     """
     with contextlib.suppress(WaitTimeout):  # the postmaster exits a moment after its startup process
         wait_until(lambda: not node.control.running(), _SHUTDOWN_S, "the server to end")
-    if not offline_state.died_before_promotion_ended(node):
+    if node.control.running() or not (offline_state.has_standby_signal(node) or offline_state.promotion_crashed(node)):
         return False
     end(node)
     call_off_promotion(node)

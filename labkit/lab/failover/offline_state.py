@@ -180,14 +180,15 @@ def has_begun_promotion(node: Node) -> bool:
     return False
 
 
-def died_before_promotion_ended(node: Node) -> bool:
-    """Return whether a server has ended while it was still in recovery, so that it cannot have accepted a write."""
+def promotion_crashed(node: Node) -> bool:
+    """Return whether a server has ended because its startup process failed during a promotion.
+
+    It has accepted no write, though it may have deleted standby.signal: the history file is written after that.
+    """
     if node.control.running():
         return False
-    # The startup process deletes standby.signal a moment before it writes the timeline's history file.
-    after_request = node.control.log_tail(_LOG_LINES).rpartition("LOG:  received promote request")[2]
-    failed_late = _STARTUP_FAILED.search(after_request) and "ready to accept connections" not in after_request
-    return bool(has_standby_signal(node) or failed_late)
+    _, was_told, since = node.control.log_tail(_LOG_LINES).rpartition("LOG:  received promote request")
+    return bool(was_told and _STARTUP_FAILED.search(since)) and "ready to accept connections" not in since
 
 
 def waldump(control: Repairable, timeline: int, start: int, end: int, *options: str) -> str:

@@ -85,7 +85,7 @@ class OldPrimary:
         if (
             self.watched
             and rules.is_on_one_of(survivors, rules.weakest(found))
-            and not _sync_history(cluster, self.node, found).why_unproven(replayed_until)
+            and not _sync_history(cluster, self.node, found).why_unproven(replayed_until, replayed_until)
         ):
             self._evidence = Evidence(found, self._timeline, is_end=False)
             return
@@ -173,4 +173,4 @@ def _why_unproven(log: SyncHistory, replayed_until: float | None, wal_was_read: 
         return log.evidence_against(replayed_until)
     if loss is None or loss.commits == 0:
         return ""
-    return log.why_unproven(loss.oldest_commit_at or replayed_until)
+    return log.why_unproven(loss.oldest_commit_at or replayed_until, replayed_until)

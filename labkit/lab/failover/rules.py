@@ -112,11 +112,13 @@ def best(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica | None:
     Ties are broken by priority, then by having no apply delay, then by the most WAL replayed, then by name. A promotion
     must finish replay first, and a reader may be blocking the replica that has replayed less.
     """
+    able = sorted(filter(may_be_promoted, survivors), key=lambda s: s.name)
+    return max(able, key=lambda s: (rank(s), s.replayed or 0), default=None)
 
-    def rank(s: SurveyedReplica) -> tuple[int, ...]:
-        return not s.stray, s.timeline or 0, s.has, s.priority, not s.delayed, s.replayed or 0
 
-    return max(sorted(filter(may_be_promoted, survivors), key=lambda s: s.name), key=rank, default=None)
+def rank(survivor: SurveyedReplica) -> tuple[int, ...]:
+    """Order replicas by what their replay does not change."""
+    return not survivor.stray, survivor.timeline or 0, survivor.has, survivor.priority, not survivor.delayed
 
 
 def outdated(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica], primary_timeline: int | None) -> list[str]:

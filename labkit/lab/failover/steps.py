@@ -114,6 +114,10 @@ class FailoverSteps:
             fenced, certain = self._note_on_disk.fenced, self.policy.accept_data_loss
             failed_primary.check(self.old, fenced=fenced, certain=certain, others=self._others)
         with self._step(steps.SURVEY) as details:
+            told = self._note_on_disk.promoting
+            if told and offline_state.promotion_crashed(self.cluster.node(told)):
+                fencing.withdraw_crashed_candidate(self.cluster.node(told))
+                self._write_note(new=None, promoting=None)
             self._look()
             self._promoted = self._primary_among(self._survivors)
             details["primary_lsn"] = self.primary_lsn
@@ -348,7 +352,7 @@ class FailoverSteps:
     def _judge_again(self) -> Decision:
         """Something of the old primary ran until now: what it did since the survey counts as well."""
         self._look()
-        self.decision = decision = self._judge()
+        self.decision = decision = candidates.keeping_choice(self._judge(), self._chosen().name)
         if decision.chosen is None or decision.chosen.name != self._chosen().name:
             reason = f"{self._chosen().name} no longer has the most WAL"
             self._refuse([Rule.PROMOTED.refuses(reason)], overridable=False, remedies=[advice("begin again")])

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Mapping, Sequence
 
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.lab.cluster import sql, standstill
+from labkit.lab.cluster import conflicts, sql, standstill
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.waiting import wait_until
@@ -117,8 +117,8 @@ def look_at_all(
 
 
 def _stands_still(session: sql.Connection) -> bool:
-    """Whether its replay is paused, or may wait before it applies a commit."""
-    return sql.replay_paused(session) or is_delayed(session)
+    """Return whether its replay is paused, is blocked by a reader, or may wait before it applies a commit."""
+    return sql.replay_paused(session) or is_delayed(session) or conflicts.blocked_replay(session, "") is not None
 
 
 def is_delayed(session: sql.Connection) -> bool:

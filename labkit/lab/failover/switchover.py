@@ -37,6 +37,6 @@ def switch_over(cluster: Cluster, old: Node, to: str, deadline_s: float, log: Lo
     policy = Policy(priorities=only(cluster, to), deadline_s=deadline_s, old_returns=True)
     with contextlib.closing(FailoverSteps(cluster, old, policy, log=log)) as steps:
         new = steps.run()
-    if steps.weakened:
-        logger.warning("%s", steps.weakened)
+    for warning in filter(None, (*steps.left_behind.values(), steps.weakened)):
+        logger.warning("%s", warning)
     return new

@@ -10,8 +10,8 @@ from __future__ import annotations
 import datetime as dt
 import math
 import re
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
 
 from labkit.errors import BadInput
 from labkit.lab.cluster.synchronize import ANNOUNCED
@@ -21,72 +21,81 @@ from labkit.units import all_of
 STARTED = "starting PostgreSQL"
 _TIME = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+) UTC")
 _CHANGED = re.compile(r'parameter "(synchronous_standby_names|synchronous_commit)" (?:changed to "(.*)"$|removed)')
-_SQLSTATE = re.compile(r"^00000: ")  # with log_error_verbosity = verbose
-_DEFAULTS = {"synchronous_standby_names": "", "synchronous_commit": "on"}
+_NAMES = "synchronous_standby_names"
+_DEFAULTS = {_NAMES: "", "synchronous_commit": "on"}
 
 
-@dataclass(frozen=True)
+@dataclass
 class SyncHistory:
     """What a primary's log shows of synchronous replication. Times are seconds since the epoch, on its own clock.
 
     Attributes:
-        in_force_since: from then on every commit waited for the replicas; infinite if the log does not show that.
-        raised_at: when a setting was last raised or found too low; None if it was not since the server started.
-        outsiders: synchronous standbys that are not nodes of the cluster.
+        in_force_since: the last start, or change that may have raised a setting; infinite if the log shows neither.
+        was_announced: a standby has become synchronous since then.
+        lower_until: when commits last waited for fewer replicas, or for outsiders; None if the log does not show that.
+        outsiders: synchronous standbys since the last start that are not nodes of the cluster.
     """
 
     in_force_since: float = math.inf
-    raised_at: float | None = None
-    outsiders: tuple[str, ...] = ()
+    was_announced: bool = False
+    lower_until: float | None = None
+    outsiders: set[str] = field(default_factory=set)
 
-    def why_unproven(self, missing_since: float | None) -> str:
+    def why_unproven(self, missing_since: float | None, replayed_until: float | None) -> str:
         """Explain why commits that no replica has may have been acknowledged; return "" if they cannot have been.
 
-        None of these commits is older than `missing_since`; None if their age is unknown.
+        None of these commits is older than `missing_since`, and a replica has replayed up to `replayed_until`.
         """
-        if missing_since is not None and missing_since > self.in_force_since and not self.outsiders:
+        if reason := self.evidence_against(missing_since):
+            return reason
+        # The postmaster logs a change before the other processes act on it, so its line alone is not enough.
+        had_replica = self.was_announced or (replayed_until or 0) > self.in_force_since
+        if had_replica and (missing_since or 0) > self.in_force_since:
             return ""
-        return self.evidence_against(missing_since) or "the primary's log does not show that they waited for a replica"
+        return "the primary's log does not show that they waited for synchronous_standby_names"
 
     def evidence_against(self, missing_since: float | None) -> str:
         """Like `why_unproven`, but return "" if the log merely shows too little."""
         if self.outsiders:
-            return f"{all_of(self.outsiders)}, outside this cluster, could acknowledge commits"
-        if self.raised_at is not None and (missing_since is None or missing_since <= self.raised_at):
+            return f"{all_of(sorted(self.outsiders))}, outside this cluster, could acknowledge commits"
+        if self.lower_until is not None and (missing_since or 0) <= self.lower_until:
             return "commits may have been made while synchronous_standby_names or synchronous_commit was lower"
         return ""
 
 
 def parse(log: str, nodes: Collection[str], replicas_needed: int) -> SyncHistory:
-    """Read the part of a server's log since its last start. `replicas_needed` is what its last setting asks for."""
-    started_at: float | None = None
-    raised_at: float | None = None
-    has_times = True
-    strengths: dict[str, int] = {}
-    standbys: set[str] = set()
-    for line in log.splitlines():
-        prefix, _, message = line.partition(":  ")
-        if not prefix.endswith("LOG") or prefix.startswith("\t"):
-            continue
-        message = _SQLSTATE.sub("", message)
+    """Read a server's log. `replicas_needed` is what its last setting asks for."""
+    history, has_start = SyncHistory(), False
+    strengths: dict[str, int] = {}  # setting -> for how many replicas it lets a commit wait, where the log shows that
+    for prefix, message in _entries(log):
         if message.startswith(STARTED):
-            started_at, raised_at, has_times = time_in(prefix), None, True
-            strengths, standbys = {}, set()
+            was_lower = history.outsiders or min(strengths.values(), default=math.inf) < replicas_needed
+            lower_until = time_in(prefix) if was_lower else history.lower_until
+            history, has_start, strengths = SyncHistory(time_in(prefix) or math.inf, False, lower_until), True, {}
         elif announced := ANNOUNCED.match(message):
-            standbys.add(announced[1].lower())  # PostgreSQL compares standby names case-insensitively
+            history.was_announced = True
+            history.outsiders |= {announced[1].lower()} - set(nodes)  # standby names are case-insensitive
         elif changed := _CHANGED.match(message):
             name, value = changed[1], _DEFAULTS[changed[1]] if changed[2] is None else changed[2]
-            was_enough = strengths.get(name, 0) >= replicas_needed
+            # The value at the start is not logged, but only a list of names makes a standby synchronous.
+            at_start = name == _NAMES and history.was_announced
+            if strengths.get(name, at_start) < replicas_needed:
+                history.in_force_since, history.was_announced = time_in(prefix) or math.inf, False
+                history.lower_until = time_in(prefix) or history.lower_until
             strengths[name] = _strength(name, value, replicas_needed)
-            if not was_enough:
-                has_times = has_times and time_in(prefix) is not None
-                raised_at = time_in(prefix)
-    outsiders = tuple(sorted(standbys - set(nodes)))
-    if any(strength < replicas_needed for strength in strengths.values()):  # the files were changed without a reload
-        return SyncHistory(raised_at=math.inf, outsiders=outsiders)
-    if started_at is None or not has_times or not standbys:
-        return SyncHistory(raised_at=raised_at, outsiders=outsiders)
-    return SyncHistory(raised_at or started_at, raised_at, outsiders)
+    if min(strengths.values(), default=math.inf) < replicas_needed:  # the files were changed without a reload
+        history.lower_until = math.inf
+    if not has_start:  # an outsider may have been announced earlier
+        history.in_force_since = math.inf
+    return history
+
+
+def _entries(log: str) -> Iterator[tuple[str, str]]:
+    """Yield the prefix and the message of each line with the severity LOG. A statement's further lines are indented."""
+    for line in log.splitlines():
+        prefix, _, message = line.partition(":  ")
+        if prefix.endswith("LOG") and not prefix.startswith("\t"):
+            yield prefix, message.removeprefix("00000: ")  # the SQLSTATE, with log_error_verbosity = verbose
 
 
 def time_in(text: str) -> float | None:
@@ -97,7 +106,7 @@ def time_in(text: str) -> float | None:
 
 def _strength(name: str, value: str, replicas_needed: int) -> int:
     """Return how many replicas a commit can wait for with this value of one of the two settings."""
-    if name == "synchronous_commit":
+    if name != _NAMES:
         return replicas_needed if value.lower() in (*REMOTE_LEVELS, "true", "yes", "1") else 0
     try:
         return Replication.from_setting(value).promises
