@@ -19,6 +19,7 @@ from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.room import most_connections
 from labkit.experiments.rounds import drive
 from labkit.experiments.run_sampling import note_host_cpu
+from labkit.lab.cluster.node import role_or_none
 from labkit.lab.load.arrivals import Arrivals, Closed
 from labkit.lab.load.blocks import Planned
 from labkit.lab.load.shards import Generators
@@ -39,8 +40,8 @@ def intervene(reads: ReadLoad, plan: Sequence[Planned[Serving]], p: InRounds) ->
     """Drive short rounds of what a plan asked, for about `interventions_s` in all, with one thing changed in each.
 
     The workloads have their turn on the plan's first arm, then on the others, as far as time suffices; in a sweep with
-    the most users. Where the load that was offered was the limit, requests failed, or other programs used the machine,
-    there is nothing to find out. Raises LoadInterrupted.
+    the most users. Where the load that was offered was the limit, requests failed, a node is down, or other programs used
+    the machine, there is nothing to find out. Raises LoadInterrupted.
     """
     cells = _cells(reads, plan)[: max(1, int(p.interventions_s // LEAST_S))]
     if not p.interventions_s or not cells:
@@ -60,7 +61,8 @@ def _cells(reads: ReadLoad, plan: Sequence[Planned[Serving]]) -> list[Planned[Se
             most[key] = planned
     arms = list(dict.fromkeys(planned.cell.arm for planned in plan))
     chosen = sorted(most.values(), key=lambda planned: arms.index(planned.cell.arm))
-    return [planned for planned in chosen if _open_question(_measured(reads, planned))]
+    unexplained = [planned for planned in chosen if _open_question(_measured(reads, planned))]
+    return [planned for planned in unexplained if all(map(role_or_none, planned.serving.nodes))]
 
 
 def _open_question(blocks: Sequence[LoadBlock]) -> bool:

@@ -326,7 +326,8 @@ def _allow_files(connections: int) -> None:
 
 def _refusal(pool: NodePool) -> str:
     why = pool.problem or f"no answer within {_OPENED_WITHIN_S:g} s"
-    return f"{pool.name}: connection {pool.live + 1} of {len(pool.slots)} could not be opened: {why}"
+    name = f"{pool.name} is down" if "Connection refused" in why and pool.name != "service" else pool.name
+    return f"{name}: connection {pool.live + 1} of {len(pool.slots)} could not be opened: {why}"
 
 
 def _remedies(pools: Sequence[NodePool]) -> list[Remedy]:
