@@ -117,14 +117,30 @@ def _of_loads(threshold: Threshold, runs: Side, against: Side) -> Iterator[Figur
     for subject in (each for each in mine if each.is_meant(threshold)):
         title, blocks = subject.title(list(mine)), mine[subject]
         if threshold.of != "change":
-            yield title, measures.of_load(threshold, _units(blocks)), ""
+            found = measures.of_load(threshold, _units(blocks))
+            if threshold.metric != "errors" and found.is_too_wide and decision(threshold, found) != "held":
+                found = found._replace(high=math.inf, why="the rounds differ too much for an upper limit")
+            yield title, _as_far_as_proven(threshold, found, blocks), ""
         elif against and subject in others:
-            yield title, measures.between_runs(threshold, theirs[others[subject]], blocks), ""
+            found = measures.between_runs(threshold, theirs[others[subject]], blocks)
+            yield title, _as_far_as_proven(threshold, found, [*theirs[others[subject]], *blocks]), ""
         elif against:
             yield title, Ranged(math.nan, -1.0, math.inf, "the other side has not measured it"), ""
         elif subject in others:
             found = measures.between_arms(threshold, mine[others[subject]][0], blocks[0], runs[0])
+            found = _as_far_as_proven(threshold, found, [*mine[others[subject]], *blocks])
             yield title, found, f"against {arm_words(others[subject].names[1])}"
+
+
+def _as_far_as_proven(threshold: Threshold, found: Ranged, of_runs: Sequence[Blocks]) -> Ranged:
+    """Open the interval of a figure that an imported log leaves in doubt. Logged errors still break a limit."""
+    figure = threshold.metric if threshold.metric in ("errors", "requests/s") else "latency"
+    why = next(filter(None, (block.facts.why_undecided(figure) for run in of_runs for block in run)), "")
+    if not why:
+        return found
+    if figure == "errors":
+        return found._replace(high=math.inf if threshold.is_counted else 1.0, why=why)
+    return found._replace(low=-1.0 if threshold.of == "change" else 0.0, high=math.inf, why=why)
 
 
 def _units(of_runs: Sequence[Blocks]) -> Sequence[Blocks]:

@@ -33,6 +33,11 @@ class Ranged(NamedTuple):
     high: float
     why: str = ""
 
+    @property
+    def is_too_wide(self) -> bool:
+        """Whether the interval of a rate or a latency reaches so far above the figure that it says nothing."""
+        return math.isfinite(self.high) and self.high > 10 * self.value > 0
+
 
 def exact(value: float) -> Ranged:
     return Ranged(value, value, value)

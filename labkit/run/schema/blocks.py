@@ -151,6 +151,11 @@ class LoadBlock(Block, Cell, Asked, LoadFigures):
     def knows_errors(self) -> bool:
         return True
 
+    def why_undecided(self, figure: str) -> str:
+        """Explain why the record cannot prove a threshold on `errors`, `latency` or `requests/s`; "" if it can."""
+        del figure
+        return ""
+
     def came(self, start_ns: Any, latency_ns: Any) -> Any:
         """Which requests were answered in the measured part. Both arguments are arrays of ns."""
         done_ns = start_ns + latency_ns

@@ -27,6 +27,7 @@ class ImportedBlock(LoadBlock):
     paced: bool = False  # the log shows that requests were sent at a rate
     waits_recorded: bool = False  # if not, wait_ns is -1
     errors_recorded: bool = True  # if not, nobody said which requests failed
+    undecided: dict[str, str] = {}  # errors, latency or requests/s -> why the log cannot prove a threshold on it
     doubts: list[str] = []  # what the log shows that speaks against its figures
     remarks: list[str] = []  # how it was read, and what was left out
 
@@ -41,6 +42,9 @@ class ImportedBlock(LoadBlock):
     @property
     def knows_errors(self) -> bool:
         return self.errors_recorded
+
+    def why_undecided(self, figure: str) -> str:
+        return self.undecided.get(figure, "")
 
     def shares(self, start_ns: Any, latency_ns: Any) -> Any:
         return self.came(start_ns, latency_ns) * self.one_in
