@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from labkit import paths
+from labkit import paths, text_files
 from labkit.analysis.report import imported
 from labkit.analysis.report.findings import records
 from labkit.checkers import evidence
@@ -18,7 +18,8 @@ from labkit.cli import expecting, showing
 from labkit.cli.options import as_json_option, full_option, label_options, no_report_option
 from labkit.errors import BadInput
 from labkit.experiments import catalogue
-from labkit.experiments.imported import findings, keeping, logs, texts
+from labkit.experiments.imported import findings, keeping, logs
+from labkit.experiments.imported.k6 import is_json_log
 from labkit.lab.workloads import SERVED
 from labkit.names import GET_USER
 from labkit.run import k6, labels
@@ -33,6 +34,7 @@ _OF_SUMMARIES = ("workload", "run_names")
 @click.argument("files", metavar="[SIDE=]FILES...", nargs=-1, required=True)
 @click.option("--by", default="", metavar="COLUMN", help="Tell kinds of requests apart: script, name, label, …")
 @click.option("--warmup-s", type=float, default=0.0, metavar="SECONDS", help="Leave out the beginning of each round.")
+@click.option("--encoding", default="", metavar="NAME", help="Of the logs, such as cp1251.  [default: detected]")
 @click.option(
     "--workload",
     type=click.Choice(list(SERVED)),
@@ -57,6 +59,7 @@ def import_command(
     files: tuple[str, ...],
     by: str,
     warmup_s: float,
+    encoding: str,
     workload: str,
     run_names: tuple[str, ...],
     label: str,
@@ -70,7 +73,7 @@ def import_command(
 
     \b
     labkit import pgbench before='a.*' after='b.*'    logs of pgbench -l
-    labkit import k6 old=1.csv new=2.csv              k6 run --out csv=FILE
+    labkit import k6 old=1.csv new=2.csv              k6 run --out csv=FILE or json=FILE
     labkit import jmeter results.jtl                  CSV or XML
 
     Each file is a round, and files of the same time are one. Each side is compared with the first. With fewer than
@@ -87,7 +90,7 @@ def import_command(
     if problems := [*demands.problems, *labels.problems(label, note)]:
         raise BadInput(problems, subject="command")
     with labels.given(label, note):
-        run = logs.from_logs(tool, files, by=by, warmup_s=warmup_s)
+        run = logs.from_logs(tool, files, by=by, warmup_s=warmup_s, encoding=encoding)
     try:
         demands.checked([run])
     except BadInput:
@@ -106,8 +109,10 @@ def _is_log(word: str) -> bool:
     file = paths.from_here(Path(name))
     with contextlib.suppress(BadInput, OSError):
         if side is None and file.is_file():
-            with texts.opened(file) as text:
-                head = text.read(4096).lstrip()
+            with text_files.opened(file) as opened:
+                head = opened.stream.read(4096).lstrip()
+            if is_json_log(head):
+                return True
             return not head.startswith("{") and ("metric_name" in head.lower() or ".csv" in file.suffixes)
     return side is not None or ".csv" in file.suffixes or "*" in name or file.is_dir()
 

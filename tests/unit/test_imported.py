@@ -24,8 +24,7 @@ from labkit.analysis.export import export
 from labkit.analysis.frames import recorded
 from labkit.analysis.statistics import intervals
 from labkit.cli import main
-from labkit.experiments.imported import pgbench
-from labkit.experiments.imported.logs import from_logs
+from labkit.experiments.imported.logs import from_logs, read
 
 EPOCH = 1_800_000_000
 
@@ -271,7 +270,7 @@ def test_failed_and_skipped_transactions_are_errors_without_latency_and_retries_
     assert sorted(labkit.frames.errors(run)["sqlstate"]) == ["40P01", "LK002", "LK007"]
     assert run.requests()["latency_ms"].isna().sum() == 3
     assert not run.passed
-    assert not pgbench.read(log("retried", more=" 1")).paced
+    assert not read("pgbench", log("retried", more=" 1")).tests[0].paced
 
 
 def test_wrong_logs_are_refused_together_each_by_its_cause() -> None:
@@ -280,7 +279,7 @@ def test_wrong_logs_are_refused_together_each_by_its_cause() -> None:
     for name, content in {"twice": text + text, "copy": text, "torn": text.replace("\n0 7 ", "\n0 x ")}.items():
         Path(name).write_text(content, encoding="utf-8")
     refused = invoke("import", "pgbench", "a=good", "sums", "twice", "torn", "b=copy", "c=none.*")
-    causes = ("--aggregate-interval", "several runs", "torn, line 7", "same requests as", "no file matches")
+    causes = ("--aggregate-interval", "twice holds the same", "torn, line 7", "same requests as", "no file matches")
     assert refused.exit_code == 2
     assert all(cause in refused.stderr for cause in causes)
     assert not labkit.runs()
@@ -294,7 +293,7 @@ def test_a_log_that_is_cut_anywhere_or_has_any_character_changed_is_read_or_refu
     def check(place: int, other: str, cut: bool) -> None:
         Path("changed").write_text(text[:place] + ("" if cut else other + text[place + 1 :]), encoding="utf-8")
         try:
-            assert 1 <= len(pgbench.read(Path("changed")).rows) <= 4
+            assert 1 <= len(read("pgbench", Path("changed")).tests[0].rows) <= 4
         except labkit.BadInput as error:
             assert "changed" in error.reason  # noqa: PT017
 

@@ -95,7 +95,10 @@ def _changes(run: Run) -> Iterator[tuple[str, Row]]:
         for found in each(compare.arms(run, [metric])):
             pairs = changes.pairs(matching(rounds, workload=found.workload), found.arm, found.against, metric)
             row = changes.paired(_label(run, found.workload, found.arm, sides_from=3), measure, better, *pairs)
-            yield found.arm, row.changed(low=digits.known(found.relative_low), high=digits.known(found.relative_high))
+            low, high = found.relative_low, found.relative_high
+            if low < -0.9 and high > 9:  # from a tenth to ten times as much
+                low = high = math.nan
+            yield found.arm, row.changed(low=digits.known(low), high=digits.known(high))
 
 
 def _figures(run: Run) -> Iterator[Row]:
@@ -104,7 +107,9 @@ def _figures(run: Run) -> Iterator[Row]:
     for limit, (measure, _) in zip(limits, _MEASURES.values(), strict=True):
         for workload, _, mine in groups(run):
             found = measures.of_load(limit, [[block] for block in mine])
-            low, high = (None, None) if found.why else map(digits.known, (found.low, found.high))
+            slowest_ms = max((block.slowest_ms for block in mine if block.right), default=math.inf)
+            is_useful = not found.why and not found.is_too_wide and (measure == _RATE or found.high <= slowest_ms)
+            low, high = map(digits.known, (found.low, found.high)) if is_useful else (None, None)
             yield Row(label=workload, measure=measure, value=digits.known(found.value), low=low, high=high)
 
 
@@ -126,11 +131,9 @@ def _differences(rows: Sequence[Row], first: str, given: Sequence[Row], other_lo
     usual = _P50 if any(row.measure == _P50 for row in ranged) else _MEAN
     deciding = [row for row in ranged if row.measure in (_RATE, usual)]
     if not deciding:
-        return (
-            "Cannot tell.",
-            changes.no_range(min(len(row.rounds) for row in rows if row.measure == _RATE)),
-            "cannot tell",
-        )
+        rounds = min(len(row.rounds) for row in rows if row.measure == _RATE)
+        unequal = "The rounds differ too much, or not at all: there is no useful confidence interval."
+        return "Cannot tell.", changes.no_range(rounds) if rounds < intervals.FEWEST else unequal, "cannot tell"
     moved = sorted(
         (row for row in deciding if row.shows != "nothing"), key=lambda row: -abs(math.log1p(row.change or 0))
     )
@@ -195,7 +198,9 @@ def _how_sure(every: Sequence[ImportedBlock]) -> Next:
     said = "Each round counts as one value, so the ranges include the noise between rounds."
     if factors := [block.widened_by for block in every if block.cut]:
         times = digits.span(factors, digits.rough)
-        said = f"Pieces may resemble their neighbours, so the ranges were made {times} times as wide."
+        said = f"Pieces may resemble their neighbours, so the confidence intervals were made {times} times as wide."
+        if times == "1":
+            said = "The pieces do not resemble their neighbours, so the confidence intervals were hardly widened."
         said += " Three tests a side, in turns, tell more."
     elif len({block.round for block in every}) < intervals.FEWEST:
         said = "There are too few requests, or seconds, to cut rounds out of them."

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import shutil
+from collections import Counter
 from collections.abc import Mapping
 
 import numpy as np
@@ -19,6 +20,7 @@ from labkit.experiments.imported.recording import ONLY_SIDE, SECOND_NS, UNKNOWN_
 from labkit.run import layout
 from labkit.run.schema import DROPPED, IMPORTED, Comparison, Difference, ImportedBlock
 from labkit.run.store import Run, RunStore
+from labkit.units import count
 
 MOST_SIDES, MOST_WORKLOADS, MOST_BLOCKS = 12, 30, 2000
 _ROW_GROUP = 250_000
@@ -27,9 +29,14 @@ _PAUSE = 0.1  # of a recording's time
 _PAUSE_GAPS = 50  # mean distances between requests: chance does not make a pause so long
 
 
-def keep(sides: Mapping[str, Rounds], tool: str, warmup_s: float = 0.0) -> Run:
-    """A complete run of these sides; the others are compared with the first. Raises BadInput, and then leaves none."""
+def keep(sides: Mapping[str, Rounds], tool: str, warmup_s: float = 0.0, left_out: Counter[str] | None = None) -> Run:
+    """Store a complete run of these sides; the others are compared with the first.
+
+    `left_out` counts the rows of the logs that are no request, by reason. Raises BadInput, and then leaves no run.
+    """
+    given = _requests(sides)
     sides = _checked(sides, warmup_s)
+    left_out = (left_out or Counter[str]()) + Counter({"in the warm-up": given - _requests(sides)})
     stretches = cutting.stretches(sides)
     zero_ns = min(each.from_ns for each in stretches)
     first, *others = sides
@@ -45,12 +52,23 @@ def keep(sides: Mapping[str, Rounds], tool: str, warmup_s: float = 0.0) -> Run:
             blocks = [_block(number, each, zero_ns, pauses[id(each.of)]) for number, each in enumerate(stretches)]
             for block, each in zip(blocks, stretches, strict=True):
                 _write(run, block.block, each.rows, zero_ns)
+            blocks[0].remarks.insert(0, _row_counts(_requests(sides), left_out))
             run.update(blocks=blocks)
             run.mark("complete")
     except BaseException:
         discard(run)  # the source is still there, and half of it is of no use
         raise
     return run
+
+
+def _requests(sides: Mapping[str, Rounds]) -> int:
+    return sum(len(each.rows) for rounds in sides.values() for each in rounds.values())
+
+
+def _row_counts(counted: int, left_out: Counter[str]) -> str:
+    reasons = "; ".join(f"{number:,}: {reason}" for reason, number in left_out.most_common())
+    rows = f"{count(counted + left_out.total(), 'row')} read, {counted:,} counted, {left_out.total():,} left out"
+    return f"{rows} ({reasons})." if reasons else f"{rows}."
 
 
 def discard(run: Run) -> None:
@@ -77,7 +95,7 @@ def _checked(sides: Mapping[str, Rounds], warmup_s: float) -> dict[str, Rounds]:
         raise BadInput(f"the warm-up is {warmup_s!r}; give 0 or more seconds")
     every = [each for rounds in sides.values() for each in rounds.values()]
     workloads = list({str(name): None for each in every for name in each.rows["workload"].unique()})
-    check_size(sum(len(each.rows) for each in every), "all sides together")
+    check_size(_requests(sides), "all sides together")
     check_counts(len(sides), len(workloads), len(every))
     problems, warm = too_long([*sides, *workloads]), {}
     for side, rounds in sides.items():
@@ -120,7 +138,7 @@ def _pause(side: str, recording: Recording) -> list[str]:
     """A doubt, if nothing happened for long: an outage looks the same as two tests in one file."""
     gaps = np.diff(np.sort(recording.rows["end_ns"].to_numpy()))
     least = max(_PAUSE * gaps.sum(), _PAUSE_GAPS * gaps.sum() / max(len(gaps), 1), SECOND_NS, recording.tick_ns)
-    if not len(gaps) or gaps.max() <= least:
+    if not len(gaps) or gaps.max() <= least or "requests/s" in recording.undecided:
         return []
     of = "" if side == ONLY_SIDE else f" of {side}"
     return [f"No request{of} ended for {math.floor(gaps.max() / SECOND_NS):,} s: that counts as measured time"]
@@ -151,6 +169,7 @@ def _block(number: int, stretch: Stretch, zero_ns: int, pause: list[str]) -> Imp
         paced=of.paced,
         waits_recorded=bool(len(rows) and rows["wait_ns"].max() != UNKNOWN_NS),
         errors_recorded=of.errors_recorded,
+        undecided=dict(of.undecided),
         doubts=[*of.doubts, *pause],
         remarks=[*of.remarks, *_clock(of)],
     )

@@ -4,59 +4,76 @@ from __future__ import annotations
 
 import glob
 import hashlib
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import TextIO
 
-from labkit import paths
+from labkit import paths, text_files
 from labkit.errors import BadInput
-from labkit.experiments.imported import keeping, over_http, pgbench, recording, texts
-from labkit.experiments.imported.recording import ONLY_SIDE, Recording, as_name
+from labkit.experiments.imported import jmeter, k6, keeping, pgbench, recording
+from labkit.experiments.imported.other_files import NotALog
+from labkit.experiments.imported.recording import ONLY_SIDE, Log, Recording, as_name
 from labkit.run.store import Run
 
-READERS: dict[str, Callable[[Path, str], Recording]] = {
+READERS: dict[str, Callable[[Path, TextIO, str], Log]] = {
     "pgbench": pgbench.read,
-    "k6": over_http.k6,
-    "jmeter": over_http.jmeter,
+    "k6": k6.read,
+    "jmeter": jmeter.read,
 }
 _MOST_PROBLEMS = 10
 
 
-def from_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: float = 0.0) -> Run:
+def from_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: float = 0.0, encoding: str = "") -> Run:
     """`words` are `SIDE=FILES`, or further files of the side before; FILES may be a pattern. Raises BadInput."""
     problems: list[str] = []
     sides: dict[str, dict[int, Recording]] = {}
     seen: dict[bytes, Path] = {}
+    left_out: Counter[str] = Counter()
     requests = 0
     for side, files in _files(words, problems).items():
-        read, others = [], {}
+        tests, others = [], {}
         for file, by_pattern in files.items():
             try:
-                found = READERS[tool](file, by.strip().lower())
+                log = read(tool, file, by.strip().lower(), encoding)
             except BadInput as error:
                 # A shell that has expanded `a.*` does not say so, and the script lies beside its logs.
-                if isinstance(error, texts.NotALog) and (by_pattern or file.suffix in (".sql", ".js", ".jmx")):
+                if isinstance(error, NotALog) and (by_pattern or file.suffix in (".sql", ".js", ".jmx")):
                     others[as_name(file.name)] = error.reason
                 else:
                     problems += error.problems
                 continue
-            recording.check_size(requests := requests + len(found.rows), "all files together")
-            digest = hashlib.sha256(found.rows[["end_ns", "latency_ns"]].to_numpy().tobytes()).digest()
-            if digest in seen:
-                problems.append(f"{file} holds the same requests as {seen[digest]}; name each log once")
-            seen[digest] = file
-            read.append(found)
-        if not read:
+            left_out += log.left_out
+            for test in log.tests:
+                recording.check_size(requests := requests + len(test.rows), "all files together")
+                digest = hashlib.sha256(test.rows["end_ns"].to_numpy().tobytes())
+                digest.update(test.rows["latency_ns"].to_numpy().tobytes())
+                if earlier := seen.get(digest.digest()):
+                    problems.append(f"{file} holds the same requests as {earlier}; name each log once")
+                seen[digest.digest()] = file
+                tests.append(replace(test, remarks=(*test.remarks, *log.remarks)))
+        if not tests:
             problems += others.values()
             continue
         if others:
             said = f"Left out of {side}, as no log of {tool}: {', '.join(list(others)[:5])}{', …' * (len(others) > 5)}."
-            read[0] = replace(read[0], remarks=(said, *read[0].remarks))
-        sides[side] = dict(enumerate(_rounds(read)))
+            tests[0] = replace(tests[0], remarks=(said, *tests[0].remarks))
+        sides[side] = dict(enumerate(map(pgbench.with_aborted_clients, _rounds(tests))))
     if problems := list(dict.fromkeys(problems)):
         more = [f"and {len(problems) - _MOST_PROBLEMS} more"] * (len(problems) > _MOST_PROBLEMS)
         raise BadInput([*problems[:_MOST_PROBLEMS], *more], subject="logs")
-    return keeping.keep(sides, tool, warmup_s)
+    return keeping.keep(sides, tool, warmup_s, left_out)
+
+
+def read(tool: str, file: Path, by: str = "", encoding: str = "") -> Log:
+    """Read one file. Raises BadInput."""
+    with text_files.opened(file, encoding) as opened:
+        log = READERS[tool](file, opened.stream, by)
+    if not opened.guessed_encoding:
+        return log
+    guessed = f"Warning: the encoding of {as_name(file.name)} was guessed as {opened.guessed_encoding}"
+    return replace(log, remarks=(*log.remarks, f"{guessed}; if names look wrong, give --encoding."))
 
 
 def split(word: str) -> tuple[str | None, str]:
@@ -97,12 +114,14 @@ def _files(words: Sequence[str], problems: list[str]) -> dict[str, dict[Path, bo
 def _rounds(recordings: Sequence[Recording]) -> list[Recording]:
     """In the order of time. Files that share most of their time are one round: threads of pgbench, or machines."""
     rounds: list[list[Recording]] = []
-    until_ns = 0
+    since_ns = until_ns = 0
     for each in sorted(recordings, key=lambda each: each.span_ns):
         from_ns, to_ns = each.span_ns
-        if rounds and (from_ns + to_ns) // 2 < until_ns:
+        # The shorter of the two decides: a thread's log may end early.
+        if rounds and 2 * (min(to_ns, until_ns) - from_ns) > min(to_ns - from_ns, until_ns - since_ns):
             rounds[-1].append(each)
         else:
             rounds.append([each])
+            since_ns = from_ns
         until_ns = max(until_ns, to_ns)
     return [recording.joined(together) for together in rounds]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import re
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TextIO
@@ -17,9 +18,19 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit.errors import BadInput
-from labkit.experiments.imported import texts
-from labkit.experiments.imported.recording import SECOND_NS, UNKNOWN_NS, WHOLE, Recording, as_name, check_size, requests
+from labkit.experiments.imported import other_files, texts
+from labkit.experiments.imported.recording import (
+    SECOND_NS,
+    UNKNOWN_NS,
+    WHOLE,
+    Log,
+    Recording,
+    as_name,
+    check_size,
+    requests,
+)
 from labkit.run.schema import DROPPED, UNEXPLAINED
+from labkit.units import count
 
 Numbers = npt.NDArray[np.int64]
 _FAILURES = {
@@ -34,18 +45,36 @@ _MORE = r" +-?\d{1,14}"
 _AGGREGATED = re.compile(r" *\d{10}(?: +[\d.]+){5,} *$")
 _AT_ONCE = 1 << 22
 _LEAST_LAG_US = 10
+_MAX_RUNS = 200
+_MIN_EARLY_NS = 100_000_000
+_UNLIKELY_GAPS = 15
+"""With -R or --sampling-rate the gaps in a client's log are exponential: three in ten million are so much longer."""
 
 
-def read(file: Path, by: str = "") -> Recording:
-    """One thread's log. `by`: "script" tells the scripts apart. Raises BadInput."""
+def read(file: Path, text: TextIO, by: str = "") -> Log:
+    """Read one thread's log, or several in one file. `by`: "script" tells the scripts apart. Raises BadInput."""
     if by not in ("", "script"):
         raise BadInput(f"--by: pgbench's log tells only `script` apart, not {by!r}")
-    remarks: list[str] = []
-    with texts.opened(file) as text:
-        parts = list(_parts(file, text, remarks))
+    left_out: Counter[str] = Counter()
+    parts = list(_parts(file, text, left_out))
     if not parts:
-        raise texts.NotALog(f"{file} holds no transaction")
-    client, number, latency_us, script, second, us, *more = np.concatenate(parts).T
+        raise other_files.NotALog(f"{file} holds no transaction")
+    lines = np.concatenate(parts)
+    parts.clear()
+    client, number, was_sent = lines[:, 0], lines[:, 1], lines[:, 2] != -1
+    # Each client numbers its transactions. Only a skipped one may have the number of the one before.
+    if not pd.DataFrame({"client": client, "number": number})[was_sent].duplicated().any():
+        return Log([_recording(file, lines, by)], left_out)
+    run_of_line = (pd.Series(number).groupby(client).diff() < 0).groupby(client).cumsum().to_numpy()
+    if not 0 < run_of_line.max() < _MAX_RUNS:
+        raise BadInput(f"{file} has a client's transaction twice; give each run as a file of its own")
+    runs = [_recording(file, lines[run_of_line == run], by) for run in range(run_of_line.max() + 1)]
+    return Log(runs, left_out, (f"{as_name(file.name)} holds {len(runs)} runs; the time between them is not counted.",))
+
+
+def _recording(file: Path, lines: Numbers, by: str) -> Recording:
+    remarks: list[str] = []
+    client, number, latency_us, script, second, us, *more = lines.T
     failure = (-latency_us).clip(min=0)
     right, skipped = failure == 0, failure == 1
     # The log does not say which of the two a seventh column is. Retries are mostly 0; to wake up takes microseconds.
@@ -66,23 +95,51 @@ def read(file: Path, by: str = "") -> Recording:
         error=errors[failure],
     )
     one_in = _one_in(file, client, number, skipped)
-    return Recording(rows, (as_name(file.name),), one_in=one_in, paced=paced, remarks=tuple(remarks))
+    clients = _clients(rows, client, number)
+    return Recording(rows, (as_name(file.name),), one_in=one_in, paced=paced, remarks=tuple(remarks), clients=clients)
 
 
-def _parts(file: Path, text: TextIO, remarks: list[str]) -> Iterator[Numbers]:
+def _clients(rows: pd.DataFrame, client: Numbers, number: Numbers) -> pd.DataFrame:
+    """One row per client: its last transaction, and for how long it was idle between two on average."""
+    busy_ns = (rows["latency_ns"] - rows["wait_ns"].clip(lower=0)).clip(lower=0)
+    lines = pd.DataFrame({"number": number, "start": rows["end_ns"] - busy_ns, "end": rows["end_ns"], "busy": busy_ns})
+    each = lines.groupby(client)
+    idle_ns = (each["end"].max() - each["start"].min() - each["busy"].sum()) / (each.size() - 1)
+    return each[["number", "start", "end"]].max().assign(idle_ns=idle_ns.where(each.size() > 1))
+
+
+def with_aborted_clients(recording: Recording) -> Recording:
+    """Warn about the clients of a round that ended early: pgbench does not log the SQL error that aborts one.
+
+    With -T all clients go on until the end, and with -t all reach the same number. An aborted client does neither.
+    """
+    if (clients := recording.clients) is None:
+        return recording
+    slack_ns = max(_MIN_EARLY_NS, _UNLIKELY_GAPS * np.nan_to_num(clients["idle_ns"].dropna().median()))
+    stopped_early = clients["end"] < clients["start"].max() - slack_ns
+    has_fewer = clients["number"] < clients["number"].max() - _UNLIKELY_GAPS * (recording.one_in - 1)
+    numbered = int(clients.index.max() - clients.index.min()) + 1
+    unlogged = numbered - clients.index.nunique() if recording.one_in == 1 else 0
+    if not (aborted := int((stopped_early & has_fewer).sum()) + unlogged):
+        return recording
+    ended = f"{aborted} of {count(len(clients) + unlogged, 'client')} ended early in {recording.files[0]}"
+    return recording.with_doubt(f"{ended}: pgbench does not log an error that aborts a client", ("errors",))
+
+
+def _parts(file: Path, text: TextIO, left_out: Counter[str]) -> Iterator[Numbers]:
     """Its lines as numbers, many at a time; the words of `_FAILURES` become −1, −2 and so on."""
     wrong, before = None, 0
     while part := text.read(_AT_ONCE):
         part = (part + text.readline(texts.LONGEST_LINE)).replace("\t", " ")
         if wrong is None and part.strip():
-            more = _columns(file, part.lstrip().partition("\n")[0]) - 6
+            more = _columns(file, part.lstrip()) - 6
             wrong = re.compile(rf"^(?! *(?:{_SIX}(?:{_MORE}){{{more}}} *)?$).+", re.MULTILINE)
         if wrong and (found := wrong.search(part)):
             if found.end() < len(part) or text.read(1):
                 line = before + part.count("\n", 0, found.start()) + 1
                 raise BadInput(f"{file}, line {line}: {found[0]!r:.60} is not a transaction like the first line's")
             part = part[: found.start()]
-            remarks.append(f"{as_name(file.name)} {texts.CUT_OFF}")
+            left_out[texts.CUT_OFF] += 1
         check_size(before := before + part.count("\n"), file)
         for code, word in enumerate(_FAILURES, 1):
             part = part.replace(word, f"-{code}")
@@ -90,13 +147,14 @@ def _parts(file: Path, text: TextIO, remarks: list[str]) -> Iterator[Numbers]:
             yield np.loadtxt(io.StringIO(part), np.int64, ndmin=2)
 
 
-def _columns(file: Path, first: str) -> int:
+def _columns(file: Path, head: str) -> int:
+    first = head.partition("\n")[0]
     if _AGGREGATED.match(first):
         raise BadInput(
             f"{file} is an aggregated log, without single transactions; run pgbench -l without --aggregate-interval"
         )
     if not re.fullmatch(rf"{_SIX}(?:{_MORE}){{0,2}} *", first):
-        raise texts.NotALog(f"{file} is not a log of pgbench -l: it begins with {first!r:.60}")
+        raise other_files.refusal(file, head, f"is not a log of pgbench -l: it begins with {first!r:.60}")
     return len(first.split())
 
 
@@ -104,9 +162,7 @@ def _one_in(file: Path, client: Numbers, number: Numbers, skipped: npt.NDArray[n
     """Each client numbers all its transactions, so the gaps show --sampling-rate."""
     lines = pd.DataFrame({"client": client, "number": number})
     if lines[~skipped].duplicated().any():
-        raise BadInput(
-            f"{file} has a client's transaction twice: it holds several runs; give each as a file of its own"
-        )
+        raise BadInput(f"{file} has a client's transaction twice; give each run as a file of its own")
     of_client = lines.groupby("client")["number"]
     steps = len(lines) - of_client.ngroups
     return max(1.0, float((of_client.max() - of_client.min()).sum()) / steps) if steps else 1.0

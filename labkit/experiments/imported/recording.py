@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import pandas as pd
@@ -37,6 +38,14 @@ class Recording:
     doubts: tuple[str, ...] = ()
     remarks: tuple[str, ...] = ()
     from_ns: int | None = None  # where a warm-up ended
+    undecided: Mapping[str, str] = field(default_factory=dict)
+    clients: pd.DataFrame | None = None  # of pgbench: how each client ended
+
+    def with_doubt(self, doubt: str, undecided: Sequence[str] = ()) -> Recording:
+        """Add a warning. Thresholds on the `undecided` figures, `errors`, `latency` or `requests/s`, cannot pass."""
+        return replace(
+            self, doubts=(*self.doubts, doubt), undecided=dict.fromkeys(undecided, doubt) | {**self.undecided}
+        )
 
     @property
     def span_ns(self) -> tuple[int, int]:
@@ -55,6 +64,19 @@ class Recording:
         tick_ns = self.tick_ns or 1
         from_ns = self.span_ns[0] - round(-warmup_s * SECOND_NS) // tick_ns * tick_ns  # rounded up to whole steps
         return replace(self, rows=self.rows[self.rows["end_ns"] >= from_ns], from_ns=from_ns)
+
+
+@dataclass(frozen=True)
+class Log:
+    """What one file holds: a recording for each test, and the number of rows that were left out for each reason."""
+
+    tests: list[Recording]
+    left_out: Counter[str] = field(default_factory=Counter)
+    remarks: tuple[str, ...] = ()
+
+    def with_doubt(self, doubt: str, undecided: Sequence[str] = ()) -> Log:
+        """Add a warning to every test."""
+        return replace(self, tests=[test.with_doubt(doubt, undecided) for test in self.tests])
 
 
 def requests(
@@ -104,6 +126,7 @@ def joined(recordings: Sequence[Recording]) -> Recording:
     if len(recordings) == 1:
         return recordings[0]
     rows = pd.concat([each.rows for each in recordings], ignore_index=True)
+    clients = [each.clients for each in recordings if each.clients is not None]
     return Recording(
         rows.astype(dict.fromkeys(("workload", "state", "error"), "category")),
         files=tuple(name for each in recordings for name in each.files),
@@ -113,4 +136,6 @@ def joined(recordings: Sequence[Recording]) -> Recording:
         errors_recorded=all(each.errors_recorded for each in recordings),
         doubts=tuple(dict.fromkeys(said for each in recordings for said in each.doubts)),
         remarks=tuple(dict.fromkeys(said for each in recordings for said in each.remarks)),
+        undecided={figure: why for each in recordings for figure, why in each.undecided.items()},
+        clients=pd.concat(clients) if clients else None,
     )
