@@ -24,6 +24,7 @@ _REQUEST, _DROPPED = "http_req_duration", "dropped_iterations"
 _NEEDED = ["metric_name", "timestamp", "metric_value"]
 _OTHER_METRICS = "other metrics than a request's duration"
 _JSON_LINE = re.compile(r'^\s*\{(?=.*"metric"\s*:\s*").*"type"\s*:\s*"(Metric|Point)"', re.MULTILINE)
+_WANTED = re.compile(f"{_REQUEST}|{_DROPPED}", re.IGNORECASE)
 _HEAD_LINES = 40  # on standard output, k6's banner comes first
 
 
@@ -72,17 +73,17 @@ def _from_json(file: Path, lines: Iterable[str], tags: list[str]) -> LogColumns:
         if not (line := text.strip()):
             continue
         if broken:
-            raise BadInput(f"{file}, line {broken}: it is not a point of k6 in JSON")
+            break
         if not line.startswith("{"):
             columns.left_out["lines that are not JSON"] += 1
         elif not line.endswith("}"):
             broken = number
-        elif _REQUEST not in line and _DROPPED not in line:  # parsing the other metrics would take ten times as long
+        elif not _WANTED.search(line):  # parsing the other metrics would take ten times as long
             columns.left_out[_OTHER_METRICS] += 1
         else:
             try:
                 entry = json.loads(line)
-                if entry["type"] != "Point" or entry["metric"] not in (_REQUEST, _DROPPED):
+                if entry["type"].strip().lower() == "metric" or not _WANTED.fullmatch(entry["metric"].strip()):
                     columns.left_out[_OTHER_METRICS] += 1
                     continue
                 point = entry["data"]
@@ -93,5 +94,7 @@ def _from_json(file: Path, lines: Iterable[str], tags: list[str]) -> LogColumns:
                 continue
             seen_tags.update(own)
             columns.add(row, number)
+    if broken and (broken < number or text.endswith("\n")):
+        raise BadInput(f"{file}, line {broken}: it is not a point of k6 in JSON")
     columns.left_out[texts.CUT_OFF] += bool(broken)
     return columns.finish([*_NEEDED, *seen_tags])
