@@ -217,3 +217,13 @@ def test_a_guessed_encoding_is_reported() -> None:
     Path("log").write_bytes("LOG:  statement: SELECT * FROM t WHERE a = 'Поиск анкеты'\n".encode("cp1251"))
     assert "cp1251" in invoke("capture", "log").output
     assert "Поиск" in Path("captured/01_select_t.sql").read_text(encoding="utf-8")
+
+
+def test_markup_of_a_copied_log_is_removed_but_values_are_kept() -> None:
+    Path("log").write_text(
+        "\x1b[36m[1] LOG:\x1b[0m\xa0 statement:\xa0SELECT * FROM t WHERE a = 'x'\n"
+        "[1] LOG:  statement: SELECT * FROM t WHERE a = 'y\xa0z'\n",
+        encoding="utf-8",
+    )
+    assert [script["calls"] for script in json.loads(invoke("capture", "log", "--json").stdout)["scripts"]] == [2]
+    assert "y\xa0z" in Path("captured/01_select_t.sql").read_text(encoding="utf-8")

@@ -21,15 +21,16 @@ _LABEL: Final = re.compile(rf"(?<![A-Z])({SEVERITIES}|{FIELDS}):(  | (?={_SQLSTA
 _COLLAPSED_LABEL: Final = re.compile(rf"(?<![A-Z])({SEVERITIES}|{FIELDS}):( ){_SQLSTATE}")
 """Web consoles collapse the two spaces after the severity."""
 _DATABASES: Final = [
-    re.compile(pattern)
-    for pattern in (
-        r'\b(?:db|database|dbname|datname) ?= ?"([^"]*)"',  # Heroku
-        r"\bdb=([^,=]*),user=",  # Cloud SQL, pgBadger
-        r"\b(?:db|database|dbname|datname)=[\[']?([^\s,;\]']*)",
-        r"\S@(?![\d.]+\s)([^\s:,@/\[\]()]+)(?::\[\d+\]:| +)$",  # Debian, Amazon RDS
-        r"[\w\]]@\[?(?![\d.]+(?![\w-])|local\])([\w$.-]++)(?!@)",  # %u@%d anywhere, but not %u@%h
+    (sign, re.compile(pattern))
+    for sign, pattern in (
+        ('"', r'\b(?:db|database|dbname|datname) ?= ?"([^"]*)"'),  # Heroku
+        ("=", r"\bdb=([^,=]*),user="),  # Cloud SQL, pgBadger
+        ("=", r"\b(?:db|database|dbname|datname)=[\[']?([^\s,;\]']*)"),
+        ("@", r"\S@(?![\d.]+\s)([^\s:,@/\[\]()]+)(?::\[\d+\]:| +)$"),  # Debian, Amazon RDS
+        ("@", r"[\w\]]@\[?(?![\d.]+(?![\w-])|local\])([\w$.-]++)(?!@)"),  # %u@%d anywhere, but not %u@%h
     )
 ]
+"""The ways to write %d in log_line_prefix, each with a character that is quicker to look for."""
 _PLAIN_PID: Final = re.compile(r"\[(\d+)\]")
 _SESSION_ID: Final = re.compile(
     r'\[(\d+)-\d+\]|\b(?:pid|proc|process|p) ?[=:] ?"?(\d+)|\b([0-9a-f]{8}\.[0-9a-f]+)\b|\s\((\d+)\)'
@@ -132,7 +133,8 @@ def _of_stderr(items: Iterable[Item], skipped: Counter[str]) -> Iterator[LogEntr
 
 
 def _database(prefix: str) -> str:
-    name = next((found[1] for pattern in _DATABASES if (found := pattern.search(prefix))), "")
+    patterns = (pattern for sign, pattern in _DATABASES if sign in prefix)
+    name = next((found[1] for pattern in patterns if (found := pattern.search(prefix))), "")
     return "" if name in ("unknown", "[unknown]") else name
 
 

@@ -20,6 +20,7 @@ from labkit.lab.capture.calls import AUDIT, DURATIONS, OTHER, STATEMENTS, UNMATC
 from labkit.lab.capture.entries import parse_entries
 from labkit.lab.capture.json_records import LONGEST_LINE
 from labkit.lab.capture.shapes import NO_TEXT, StatementCounts
+from labkit.lab.capture.wrappers import without_markup
 from labkit.units import count
 
 _PARAMETER: Final = re.compile(r"(\$\d+) = (NULL|'(?:[^']++|'')*+')")
@@ -129,5 +130,8 @@ def _lines(file: Path, stream: TextIO) -> Iterator[str]:
     if re.search(r'(?:^|,)"?textPayload"?(?:,|\r?$)', first):
         raise BadInput(f"{file} is a CSV export of Cloud Logging; download the entries as JSON")
     lines = itertools.chain([first], iter(lambda: stream.readline(LONGEST_LINE), ""))
-    # Only where all lines end so is the carriage return no part of a value.
-    return (line.replace("\r\n", "\n") for line in lines) if first.endswith("\r\n") else lines
+    if first.endswith("\r"):
+        raise BadInput(f"{file} has carriage returns as line ends; convert it with tr '\\r' '\\n'")
+    if first.endswith("\r\n"):  # only where all lines end so is the carriage return no part of a value
+        return (without_markup(line.replace("\r\n", "\n")) for line in lines)
+    return map(without_markup, lines)

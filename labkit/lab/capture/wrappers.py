@@ -19,7 +19,9 @@ CSVLOG: Final = re.compile(r'"?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ [^ ,]+,(?:[^,
 _LOOKED_AT: Final = 1000
 _MOST_WRAPPERS: Final = 4
 _JSON_LINE: Final = re.compile(r'\{\s*"')
-_JSON_DOCUMENT: Final = re.compile(r'\s*(?:\[\s*\{|\{\s*\n| \{)\s*"')
+_JSON_DOCUMENT: Final = re.compile(r'(?:[`#/$].*\n)*\s*(?:\[\s*\{|\{\s*\n| \{)\s*"')
+"""An array or indented objects, possibly after a comment, a code fence or a shell prompt."""
+_COLOUR: Final = re.compile(r"\x1b\[[\d;]*m")
 _TEXT_KEYS: Final = ("log", "textPayload", "MESSAGE", "message")
 _CLOUD_SQL_PREFIX: Final = re.compile(r"(?:\S+ \S+ \S+ )?\[\d+\]: \[\d+-1\] ")
 _SYSLOG: Final = re.compile(
@@ -52,6 +54,15 @@ def peek(items: Iterator[Item]) -> tuple[list[str], Iterator[Item]]:
         if (characters := characters + len(item)) > json_records.LONGEST_LINE:
             break
     return [item for item in head if isinstance(item, str)], itertools.chain(head, items)
+
+
+def without_markup(line: str) -> str:
+    """Remove a terminal's colours and a web page's no-break spaces from an entry that has them before any quote."""
+    if ("\xa0" not in line and "\x1b" not in line) or "LOG:" not in line or line.startswith("\t"):
+        return line
+    unquoted = re.split("['\"$]", line, maxsplit=1)[0]
+    line = _COLOUR.sub("", line) if "\x1b" in unquoted else line
+    return line.replace("\xa0", " ") if "\xa0" in unquoted else line
 
 
 def unwrap(items: Iterator[Item], skipped: Counter[str]) -> Iterator[Item]:
@@ -121,7 +132,7 @@ def _payloads(
             is_terminal = record.get("stream") == "stdout"
             yield Fragment(origin, record[key].replace("\r\n", "\n") if is_terminal else record[key])
         else:  # one record is one message, whose further lines may have lost their tab
-            first, *rest = record[key].removesuffix("\n").split("\n")
+            first, *rest = without_markup(record[key]).removesuffix("\n").split("\n")
             rest = [line if line.startswith("\t") or _CLOUD_SQL_PREFIX.match(line) else f"\t{line}" for line in rest]
             yield Fragment(origin, "\n".join([first, *rest, ""]))
 
