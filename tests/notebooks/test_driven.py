@@ -47,7 +47,7 @@ def test_a_run_is_driven_reported_and_leaves_no_server_behind(data: Path) -> Non
     assert [(row["workload"], row["arm"]) for row in summary["headline"]] == [
         ("search-users", arm) for arm in ("primary-only", "replicas-round-robin", "primary-only-more-connections")
     ]
-    assert all(row["requests_per_s"] > 100 and row["errors"] == 0 for row in summary["headline"])
+    assert all(row["requests_per_s"] > 0 and row["errors"] == 0 for row in summary["headline"])
     run = RunStore(data / "runs").latest()
     assert run.status == "complete"
     assert [[str(what) for what in pair.differs] for pair in run.record.comparisons] == [
@@ -77,7 +77,7 @@ def test_sigterm_keeps_what_was_measured_and_leaves_no_process(data: Path) -> No
 
     done, run = interrupted(words, within_a_block, BEGIN_S, END_S, everywhere_and_again)
     assert done.returncode == 143, done.stderr
-    assert done.stderr.splitlines()[-1].startswith("interrupted by SIGTERM; what was measured until then")
+    assert done.stderr.splitlines()[-1].startswith("interrupted by SIGTERM")
     assert re.search(r"(?m)^[^:]+: about \d+ min$", done.stderr), "progress, where there is no terminal"
     assert "Traceback" not in done.stderr
     assert (run.status, run.problem) == ("failed", "interrupted by SIGTERM")

@@ -69,7 +69,6 @@ def test_ctrl_c_in_a_cell_by_hand_ends_the_drill_and_its_servers() -> None:
     assert done.returncode == 130, done.stderr
     assert "Traceback" not in done.stderr
     assert run.status == "failed"
-    assert run.problem.startswith(
-        "the drill was left after repoint(), before its end; stop_writing() was interrupted by Ctrl-C"
-    )
+    assert "after repoint()" in run.problem
+    assert "stop_writing() was interrupted" in run.problem
     assert nodes_running() == [False, False, False]

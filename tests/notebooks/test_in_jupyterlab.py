@@ -14,8 +14,7 @@ from benchmarks.jupyterlab import jupyterlab
 from labkit import paths
 from labkit.lab.cluster.waiting import wait_until
 
-# Beside other tests, JupyterLab, a browser, a kernel and three servers may take over a minute to the first click.
-pytestmark = [pytest.mark.long, pytest.mark.alone, needs("chromium")]
+pytestmark = [pytest.mark.long, needs("chromium")]
 CELLS = (
     "import labkit\nlabkit.playground()",
     'labkit.exercises("01", labkit.open_run("bda1f1"))',

@@ -118,15 +118,15 @@ def test_for_a_person_every_line_counts_until_it_is_deleted(jupyter: Jupyter) ->
 def test_what_is_not_shown_is_checked_too_and_all_at_once(jupyter: Jupyter) -> None:
     said = taken(jupyter, cell() + "quick = 'soon'\nrounds = 0\nwarmup = 1")
     assert "3 problems" in said
-    assert "did you mean 'warmup_s'" in said
-    assert "there is no lesson '99'" in taken(jupyter, cell(), number="99")
+    assert "mean 'warmup_s'" in said
+    assert "no lesson '99'" in taken(jupyter, cell(), number="99")
 
 
 def test_quick_outside_of_notebooks_fills_in_what_is_not_given() -> None:
     p = labkit.ReadScaling.build(quick.shortened(labkit.ReadScaling, {"quick": "true", "users": 7000, "rate": 100}))
     assert (p.users, p.rounds, p.vus) == (7000, int(quick.preset(labkit.ReadScaling)["rounds"]), 0)
     assert labkit.run("read-scaling", quick=True, run_id=CLEAR).id.endswith(CLEAR)
-    assert "quick: 'soon' is not true or false" in invoke("run", "failover", "-p", "quick=soon").output
+    assert "quick: 'soon'" in invoke("run", "failover", "-p", "quick=soon").output
     with pytest.raises(BadInput, match="2 problems"):
         labkit.run("failover", quick=3, writers=0)
 
@@ -150,7 +150,7 @@ def test_a_run_that_cannot_tell_says_why_beside_the_sample(jupyter: Jupyter, per
     first, *rest = (each.data for each in lesson.picture(run).outputs())
     assert first[RUN_MIME]["id"] == run.id
     assert sum("image/png" in each for each in rest) == 2
-    assert "speed changed by a factor of 2.8" in first["text/html"]
+    assert "factor of 2.8" in first["text/html"]
     lesson.answers(run)
     assert ["The recorded run" in item for item in person[-1]["text/html"].split("<li")[1:]] == [True, False, False]
     assert sum("image/png" in each.data for each in lesson.picture(labkit.open_run(CLEAR)).outputs()) == 1

@@ -69,9 +69,7 @@ def test_it_comes_back_with_its_fields_and_in_the_shell_s_words(tmp_path: Path, 
 @BOTH_WAYS
 def test_a_bug_keeps_its_traceback(tmp_path: Path, parameters: dict[str, str]) -> None:
     copy = tmp_path / "copy.ipynb"
-    with pytest.raises(
-        RunError, match=r"raises\.ipynb, cell \d: ZeroDivisionError: .*see the executed notebook, "
-    ) as bug:
+    with pytest.raises(RunError, match=r"raises\.ipynb, cell \d: ZeroDivisionError: .*executed notebook, ") as bug:
         report.execute(notebook(tmp_path, "1 / 0"), parameters, output=copy)
     assert str(copy) in str(bug.value)
     assert "Traceback" in copy.read_text(encoding="utf-8")

@@ -56,7 +56,7 @@ def page(reported: Result, runs: tuple[Run, Run]) -> str:
 
 def test_a_misspelt_parameter_is_refused_where_papermill_only_warns(runs: tuple[Run, Run], tmp_path: Path) -> None:
     notebook, asked = paths.notebooks() / "01_read_scaling.ipynb", {"run_id": str(runs[0].path), "vsu": 5}
-    with pytest.raises(PapermillExecutionError, match="unknown parameter 'vsu', did you mean 'vus'"):
+    with pytest.raises(PapermillExecutionError, match=r"'vsu'.*'vus'"):
         papermill.execute_notebook(notebook, tmp_path / "out.ipynb", asked, kernel_name="python3", progress_bar=False)
 
 

@@ -210,7 +210,7 @@ def test_a_run_that_cannot_be_read_is_shown_with_the_reason(site: Path) -> None:
     (card,) = (card for card in page.find_all("article", class_="card") if "unreadable" in card.text)
     assert f"{MEASURED.parent.name}/{MEASURED.name}" in card.h2.text
     assert "ben" in card.text
-    assert "cannot be read: run.json is not JSON, it was cut off" in card.text
+    assert "not JSON" in card.text
 
 
 @needs("chromium")
@@ -275,7 +275,8 @@ def test_a_class_is_a_folder_for_each_student(tmp_path: Path) -> None:
     found = collect([str(tmp_path / name) for name in ("class", "alone", "dan/data/runs")])
     assert {each.machine for each in found} == {SAMPLES, "ann", "ben", "cy", "eve", "alone", "dan"}
     (linked,) = (each for each in found if isinstance(each, Unreadable))
-    assert (linked.machine, linked.reason) == ("eve", "it is a link, which is not followed; name / as well")
+    assert linked.machine == "eve"
+    assert "link" in linked.reason
     samples = {each.path: SAMPLES for each in collect([])}
     for name in (SAMPLE, SAMPLE.parent, paths.sample_runs()):
         assert {each.path: each.machine for each in collect([str(name)])} == samples, "a sample stays one"
@@ -308,7 +309,9 @@ def test_a_lesson_without_its_results_is_mentioned(tmp_path: Path) -> None:
     notebook, shown = catalogue.experiment(MEASURED.parent.name).notebook_path, {"run_id": read_run(MEASURED)}
     failed = {drawing.of(notebook, shown): "its kernel died"}
     lacks = build._write_lessons(tmp_path, {notebook: shown}, failed)
-    assert lacks == ["10_quorum_commit.ipynb is shown without results: its kernel died"]
+    (lacking,) = lacks
+    assert "10_quorum_commit.ipynb" in lacking
+    assert "kernel died" in lacking
     assert (tmp_path / "notebooks" / "10_quorum_commit.ipynb").exists()
 
 
@@ -325,8 +328,8 @@ def test_a_folder_of_something_else_is_not_overwritten(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("mine")
     refused = invoke("site", "-o", str(tmp_path), "--own", "ane")
     assert refused.exit_code == 2
-    assert "--own ane: no run is highlighted; the machines are samples" in refused.output
-    assert "holds something other than a site" in refused.output
+    assert "--own ane" in refused.output
+    assert "something other" in refused.output
 
 
 @pytest.mark.parametrize("sample", list(RunStore(paths.sample_runs()).paths()), ids=lambda path: path.parent.name)

@@ -1,0 +1,44 @@
+"""The CPU that the live view takes."""
+
+import time
+from pathlib import Path
+
+import numpy as np
+
+from labkit.lab.load import live_view as live
+from labkit.lab.load.arrivals import Closed
+from labkit.lab.load.live import LiveWriter
+from labkit.lab.load.records import OK, Recorder
+from labkit.run.parts import PartWriter
+from labkit.run.schema import Cell
+
+
+def test_the_live_view_costs_less_than_two_percent_of_a_core(tmp_path: Path) -> None:
+    """A second of 40,000 requests, written by the generator, read and drawn by the kernel: under 20 ms of CPU."""
+    rng = np.random.default_rng(0)
+    path = tmp_path / "live.jsonl"
+    shown: list[object] = []
+    view = live.LiveView(tmp_path, lambda picture, **_: shown.append(picture) or Updated(shown))
+    spent = []
+    with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
+        recorder = Recorder(writer, 0, ["pg1"], keep_fresh=True)
+        writes = LiveWriter(path, recorder)
+        view.begin(Cell(workload="get-user", arm="primary-only", round=0), Closed(1000), [path])
+        for second in range(1, 121):
+            for latency in rng.gamma(20, 1e6, 400).astype(int).tolist() * 10:
+                recorder.add(second * 10**9, 0, latency, 1, "", 0, OK)
+            copies = recorder.fresh()
+            recorder._unseen = [np.tile(copies, 10)]
+            began = time.process_time()
+            writes.tick(second * 10**9)
+            view._shown_at = 0.0
+            view.update()
+            str(shown[-1]._repr_html_())  # type: ignore[attr-defined]
+            spent.append(time.process_time() - began)
+    assert len(view._blocks[-1].seconds) >= 118
+    assert np.median(spent[60:]) < 0.02
+
+
+class Updated:
+    def __init__(self, shown: list[object]) -> None:
+        self.update = shown.append
