@@ -47,5 +47,5 @@ def test_a_notebook_of_this_process_gets_the_parameters_that_were_checked() -> N
 
 
 def test_what_was_given_does_not_give_way() -> None:
-    with pytest.raises(BadInput, match=r"20 rounds of 0\.2 s: too short to measure"):
+    with pytest.raises(BadInput, match=r"20 rounds.*too short"):
         ReadScaling.build({"duration_s": 4, "rounds": 20})

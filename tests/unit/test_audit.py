@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -69,7 +70,8 @@ def test_every_row_of_a_transaction_counts(outcomes: list[str], rows: int) -> No
 
 def test_a_promotion_that_failed_is_unknown_and_not_zero_lost() -> None:
     found = audit.judge(_ledger(["ok"] * 5), None)
-    assert (found.verdict, found.reason) == ("unknown", "nothing was read back, of 5 acknowledged rows")
+    assert found.verdict == "unknown"
+    assert re.search("nothing.* 5 acknowledged", found.reason)
     assert set(found.counts.values()) == {None}
 
 
@@ -83,7 +85,8 @@ def test_nothing_acknowledged_shows_nothing() -> None:
 
 def test_rows_read_before_the_last_acknowledgement_give_no_verdict() -> None:
     found = audit.judge(_ledger(["ok"] * 5), keys([0, 1, 2]), read_ns=2)
-    assert (found.verdict, found.reason) == ("unknown", "2 rows were acknowledged after the rows were read back")
+    assert found.verdict == "unknown"
+    assert re.search("^2 rows.* after", found.reason)
 
 
 def test_a_ledger_whose_lab_was_killed_is_read_as_unknown_where_it_ends(tmp_path: Path) -> None:

@@ -110,5 +110,5 @@ def test_only_a_folder_with_the_extension_will_do(tmp_path: Path, monkeypatch: p
     (tmp_path / "15.9" / "share" / "extension" / "repmgr.control").touch()
     assert (binaries.find().version, binaries.find("repmgr").version) == ("16.2", "15.9")
     monkeypatch.setenv("LABKIT_PG_BIN", str(tmp_path / "16.2" / "bin"))
-    with pytest.raises(ProviderUnavailable, match=r"LABKIT_PG_BIN=.* cannot be used: it has no extension repmgr"):
+    with pytest.raises(ProviderUnavailable, match=r"LABKIT_PG_BIN=.*no extension repmgr"):
         binaries.find("repmgr")

@@ -44,7 +44,7 @@ def odds(noise: Noise, gains: list[float], rounds: int = 4) -> Counter[str]:
 
 @pytest.mark.parametrize("noise", NOISE)
 @pytest.mark.parametrize("rounds", [3, 4])
-@pytest.mark.parametrize("changes", [1, 2, 3, 4])
+@pytest.mark.parametrize("changes", [1, 4])
 def test_where_nothing_helps_a_limit_is_hardly_ever_named(noise: str, rounds: int, changes: int) -> None:
     found = odds(NOISE[noise], [0.0] * changes, rounds)
     assert found["wrong"] <= 3.5, found

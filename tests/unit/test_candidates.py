@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -99,7 +101,7 @@ def test_pg_auto_failover_promotes_nobody_when_all_are_far_behind() -> None:
 
 def test_a_quorum_that_cannot_be_proven_is_refused_and_says_why() -> None:
     decision = decide([SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)], ANY_1)
-    assert "the quorum cannot be proven" in decision.refusals[0]
+    assert "quorum cannot" in decision.refusals[0]
     assert "pg3 does not answer" in decision.refusals[0]
     assert decision.remedies == (advice("start pg3"),)
     assert decision.choices["pg_auto_failover"] is None
@@ -113,14 +115,14 @@ def test_asynchronous_replication_has_no_quorum_to_prove() -> None:
 def test_an_unknown_position_is_not_a_lag_of_zero() -> None:
     survivors = [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", received=100)]
     (refusal,) = decide(survivors, ASYNC).refusals
-    assert "how far pg2 is behind is not known" in refusal
+    assert re.search("pg2.*not known", refusal)
     assert not decide(survivors, Replication("ANY", 1, "on")).refusals, "the quorum proves what the position would"
     assert decide(survivors, Replication("ANY", 1, "local")).refusals, "local waits for no replica"
 
 
 def test_a_replica_too_far_behind_is_refused() -> None:
     decision = decide([SurveyedReplica("pg2", received=100)], ASYNC, primary_lsn=5_000, max_lag_bytes=1_000)
-    assert "4,900 bytes of WAL behind" in decision.refusals[0]
+    assert "4,900 bytes" in decision.refusals[0]
 
 
 def test_a_paused_replica_that_has_more_is_a_reason_to_refuse() -> None:

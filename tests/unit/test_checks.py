@@ -52,7 +52,7 @@ def test_a_quoted_value_never_ends_its_quotes(value: str) -> None:
 def test_a_taken_port_names_the_node_and_the_process() -> None:
     with (
         taken_port() as port,
-        pytest.raises(ClusterError, match=rf"pg2: port {port} is taken by process \d+.*labkit\.down\(.*purge=True\)"),
+        pytest.raises(ClusterError, match=rf"pg2: port {port} .*process \d+.*labkit\.down\(.*purge=True\)"),
     ):
         local_ports.check_port("pg2", port)
     local_ports.check_port("pg2", port)
@@ -89,5 +89,5 @@ def test_free_ports_come_from_the_range_that_was_asked_for(monkeypatch: pytest.M
 def test_a_server_that_is_named_twice_in_a_file_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "servers.yaml"
     file.write_text("lead: postgresql://host1/a\nlead: postgresql://host2/a\n")
-    with pytest.raises(BadInput, match=f"{file}: 'lead' is given twice, in lines 1 and 2"):
+    with pytest.raises(BadInput, match=f"{file}: 'lead' .*twice.* 1 and 2"):
         connection_strings({"LABKIT_ATTACH": str(file)})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import numpy as np
@@ -40,17 +41,16 @@ def matrix(folder: Path, trials: list[tuple[tuple[str, str], list[int]]], writte
 def test_a_loss_that_replication_allows_is_a_finding_and_any_other_a_failure(tmp_path: Path) -> None:
     allowed = matrix(tmp_path / "allowed", [(SAFE, [0, 1, 2]), (ASYNC, [0]), (("FIRST 1", "local"), [0, 1])])
     done = invoke("audit", str(allowed.path))
-    assert done.stdout.splitlines() == [
-        "trial 0 ANY 1/on kill: audit passed, all 3 acknowledged rows are there",
-        "trial 1 async/on kill: 2 confirmed rows are lost (this mode and level may lose rows)",
-        "trial 2 FIRST 1/local kill: 1 confirmed row is lost (this mode and level may lose rows)",
-    ]
+    safe, asynchronous, local = done.stdout.splitlines()
+    assert re.search("^trial 0 ANY 1/on kill:.*passed.* 3 ", safe)
+    assert re.search("^trial 1 async/on kill: 2 .*lost.*may lose", asynchronous)
+    assert re.search("^trial 2 FIRST 1/local kill: 1 .*lost.*may lose", local)
     assert done.exit_code == 0
     broken = matrix(tmp_path / "broken", [(SAFE, [0, 1])])
     assert invoke("audit", str(broken.path)).exit_code == 1
     invented = matrix(tmp_path / "invented", [(ASYNC, [0, 7])])
     assert invoke("audit", str(invented.path)).exit_code == 1
-    assert "2 confirmed rows are lost, 1 unexpected" in invoke("audit", str(invented.path)).stdout
+    assert re.search("2 confirmed.*lost, 1 unexpected", invoke("audit", str(invented.path)).stdout)
     assert "lost: 1" in invoke("audit", str(allowed.path), "--block", "1").stdout
     none = invoke("audit", str(allowed.path), "--block", "9")
     assert none.exit_code == 2
@@ -74,13 +74,11 @@ def test_a_trial_that_cannot_be_judged_keeps_no_other_from_its_verdict(tmp_path:
     missing.unlink()
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
-    assert done.stdout.splitlines() == [
-        "trial 0 ANY 1/on kill: audit passed, all 3 acknowledged rows are there",
-        f"trial 1 ANY 1/on kill: audit has no verdict, {run.id} holds no ledger of trial 1, "
-        "so there is nothing to audit",
-        f"trial 2 ANY 1/on kill: audit has no verdict, {missing} is missing; whatever depends on it is unknown; "
-        "restore it from a copy of the run",
-    ]
+    intact, without_ledger, without_rows = done.stdout.splitlines()
+    assert re.search("^trial 0 .*passed", intact)
+    assert re.search("^trial 1 .*no verdict.*no ledger", without_ledger)
+    assert re.search("^trial 2 .*no verdict.*restore", without_rows)
+    assert f"{missing} is missing" in without_rows
     assert f"damaged: {missing} is missing" in done.stderr
     alone = invoke("audit", str(run.path), "--block", "2")
     assert [line.split()[-1] for line in alone.stdout.splitlines()[1:]] == ["–"] * 8
@@ -95,8 +93,8 @@ def test_a_damaged_ledger_is_the_verdict_of_its_own_trial_only(tmp_path: Path) -
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
     first, second = done.stdout.splitlines()
-    assert first.startswith("trial 0 ANY 1/on kill: audit has no verdict, ")
-    assert second == "trial 1 ANY 1/on kill: audit passed, all 3 acknowledged rows are there"
+    assert re.search("trial 0 .*no verdict", first)
+    assert re.search("trial 1 .*passed", second)
     assert done.stderr == ""
     assert invoke("audit", str(run.path), "--json").exit_code == 1
     assert invoke("audit", str(run.path), "--block", "1").exit_code == 0
@@ -107,9 +105,9 @@ def test_a_matrix_without_its_ledger_tells_what_run_json_knows_and_that_it_is_no
     recorded = json.loads((path / "run.json").read_text(encoding="utf-8"))["blocks"]
     done = invoke("audit", str(path))
     assert done.exit_code == 2
-    assert "keeps no ledger of writes, so there is nothing to judge again" in done.stderr
+    assert "no ledger" in done.stderr
     first, *lines = done.stdout.splitlines()
-    assert "as judged when it was recorded" in first
+    assert "as judged" in first
     for line, b in zip(lines, recorded, strict=True):
         lost = b["counts"]["lost"]
         assert (

@@ -77,7 +77,7 @@ def test_what_an_experiment_uses_is_left_alone(words: str) -> None:
     done = invoke(*shlex.split(words))
     assert done.exit_code == 2
     assert IN_USE in done.stderr
-    assert done.stderr.endswith("); wait until it ends, or end it\n")
+    assert "wait until" in done.stderr
 
 
 @pytest.mark.usefixtures("in_use")
@@ -90,9 +90,7 @@ def test_what_an_experiment_uses_is_left_alone(words: str) -> None:
     ],
 )
 def test_a_second_experiment_on_a_cluster_is_refused_before_it_has_a_run(drive: Callable[[], object]) -> None:
-    with pytest.raises(
-        ClusterError, match="wait until it ends, or set LABKIT_WAIT_S, or name another with the parameter `cluster`"
-    ) as refused:
+    with pytest.raises(ClusterError, match=r"wait.*LABKIT_WAIT_S.*`cluster`") as refused:
         drive()
     assert not refused.value.notes
     assert not paths.runs().exists()
@@ -111,7 +109,7 @@ def test_what_an_experiment_has_done_to_a_managed_cluster_lasts() -> None:
 def test_an_experiment_has_all_of_its_clusters_for_itself() -> None:
     """Those beside the first as well: `labkit down --all` would end them, `labkit status` call them left over."""
     two = labkit.ManagedFailover.build({"manager": "labkit", "cluster": "beside", "at_once": 2})
-    with alone_on("embedded", "beside-2"), pytest.raises(ClusterError, match="an experiment uses cluster beside-2"):
+    with alone_on("embedded", "beside-2"), pytest.raises(ClusterError, match="uses cluster beside-2"):
         labkit.managed_failover(two)
     assert not paths.runs().exists()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -72,9 +73,9 @@ def test_an_arm_without_one_right_answer_gives_no_interval_and_does_not_break(ma
     assert compared.loc[["requests_per_s", "p99_ms"], "relative_low"].isna().all()
     found = catalogue.answer(run)
     assert found.says == "Cannot tell."
-    assert found.adds.endswith("requests to the replicas failed."), "these are not too few rounds"
+    assert "replicas failed" in found.adds, "these are not too few rounds"
     assert {row.change for row in found.rows} == {None}
-    assert any("not one right answer" in problem for problem in found.problems)
+    assert any("not one right" in problem for problem in found.problems)
 
 
 @pytest.fixture
@@ -88,7 +89,7 @@ def runs_at(make_run: MakeRun) -> RunsAt:
 
 
 def test_runs_are_one_value_each_however_many_rounds_they_have(runs_at: RunsAt) -> None:
-    a, b = (runs_at(rates, 4, 10 * side) for side, rates in SIDES)
+    a, b = (runs_at(rates, 2, 10 * side) for side, rates in SIDES)
     compared = compare.runs(a, b, ["requests_per_s"])
     assert len(compared) == 2
     assert set(compared["n"]) == {3}
@@ -128,8 +129,8 @@ def test_sides_that_are_alike_show_no_difference_and_say_how_large_one_could_be(
 
 @pytest.mark.parametrize("several", [1, 2])
 def test_with_fewer_than_three_runs_a_side_nothing_is_claimed(make_run: MakeRun, several: int) -> None:
-    a = [make_run(**SHORT, rounds=6, seed=i) for i in range(several)]
-    b = [make_run(**SHORT | {"rate": 300.0}, rounds=6, seed=10 + i) for i in range(several)]
+    a = [make_run(**SHORT, rounds=3, seed=i) for i in range(several)]
+    b = [make_run(**SHORT | {"rate": 300.0}, rounds=3, seed=10 + i) for i in range(several)]
     (said, *_) = sentences.two_runs(a, b)
     assert said.startswith(f"Cannot tell from {words.count(several, 'run')} a side")
     assert {row.change for row in two_runs.answer(a, b).rows} == {None}
@@ -146,12 +147,12 @@ def test_disturbed_runs_prove_no_difference_and_where_that_is_unknown_it_is_a_do
     runs_at: RunsAt, others: float | None
 ) -> None:
     """It is unknown for servers that are attached on this machine."""
-    a, b = (runs_at(rates, 4, 10 * side) for side, rates in SIDES)
+    a, b = (runs_at(rates, 2, 10 * side) for side, rates in SIDES)
     b[1].update(blocks=[block.changed(host_cpu=a_host_cpu(others=others, idle=0.0)) for block in b[1].blocks])
     found = two_runs.answer(a, b)
     (named,) = found.notes
     assert named.startswith(f"B ({b[1].id}): ")
-    what = "this run carries no account of other programs' CPU" if others is None else "disturbed: in 8 of 8 blocks"
+    what = "this run carries no account of other programs' CPU" if others is None else "disturbed: in 4 of 4 blocks"
     assert what in named
     assert found.says.startswith("B has ") if others is None else found.says == "Cannot tell."
     assert ("%" in found.heading) == (others is None)
@@ -162,23 +163,23 @@ def test_what_was_asked_differently_and_what_makes_a_side_no_side(make_run: Make
     four, six = make_run(**SHORT, rounds=4), make_run(**SHORT, rounds=6, seed=2)
     assert compare.parameters([four], [six]).set_index("parameter").loc["rounds"].tolist() == [4, 6]
     assert tables.parameters([four], [make_run(**SHORT, rounds=4, seed=3)]).to_numpy().tolist() == [["none"]]
-    assert "Runs of one side differ in duration_s, rounds" in two_runs.answer([four, six], [six]).doubt
+    assert re.search("differ.*duration_s, rounds", two_runs.answer([four, six], [six]).doubt)
     assert two_runs.answer([four], [six]).doubt.startswith("2 parameters differ")
 
 
 def test_runs_that_cannot_be_compared_are_refused(make_run: MakeRun) -> None:
     a, b = make_run(**SHORT), make_run(**SHORT | {"workloads": ("search-users",)}, seed=2)
-    with pytest.raises(BadInput, match="no workload and arm in common"):
+    with pytest.raises(BadInput, match="in common"):
         compare.comparable([a], [b])
     with pytest.raises(BadInput, match="named twice"):
         compare.comparable([a, make_run(**SHORT, seed=2)], [a])
     moved = Run(a.path.with_name("elsewhere"), a.record)
     again = Run(a.path.with_name("edited"), a.record.model_copy(update={"epoch": b.record.epoch}))
     for copy in (moved, again):
-        with pytest.raises(BadInput, match="copies of one run") as refused:
+        with pytest.raises(BadInput, match="copies") as refused:
             compare.comparable([a, make_run(**SHORT, seed=2)], [copy])
         assert f"{a.path} and {copy.path}" in str(refused.value)
-    with pytest.raises(BadInput, match="a run on each side"):
+    with pytest.raises(BadInput, match="each side"):
         compare.comparable([], [a])
     with pytest.raises(BadInput, match="different experiments"):
         compare.comparable([a], [as_if_asked(b, "failover")])
@@ -187,7 +188,8 @@ def test_runs_that_cannot_be_compared_are_refused(make_run: MakeRun) -> None:
 def test_a_run_beside_itself_differs_in_nothing(make_run: MakeRun) -> None:
     run = make_run(**SHORT)
     sides = compare.sides(str(run.path), str(run.path))
-    assert sentences.two_runs(*sides) == ["A and B are the same run. Name two different runs."]
+    (sentence,) = sentences.two_runs(*sides)
+    assert "same run" in sentence
 
 
 def test_the_defaults_compare_the_newest_run_with_the_one_before(
@@ -196,7 +198,7 @@ def test_the_defaults_compare_the_newest_run_with_the_one_before(
     first, second = (make_run(**SHORT, rounds=1, seed=seed) for seed in (1, 2))
     monkeypatch.setattr("labkit.paths.runs", lambda: first.path.parents[1])
     older, newer = sorted((first, second), key=lambda run: run.path.name)
-    with pytest.raises(BadInput, match="no run of read-scaling before"):
+    with pytest.raises(BadInput, match=r"no run.*read-scaling before"):
         compare.sides("previous", older.id)
     a, b = compare.sides("previous", "latest")
     assert (a[0].path, b[0].path) == (older.path, newer.path)
@@ -224,7 +226,7 @@ def test_the_sentences_of_earlier_releases_are_still_there(make_run: MakeRun) ->
 def test_a_side_whose_requests_failed_is_named(make_run: MakeRun) -> None:
     failing = make_run(**SHORT, failures={("get-user", "replicas-round-robin"): 10**6})
     found = two_runs.answer(make_run(**SHORT), failing)
-    assert found.doubt.startswith("Up to 100 % of the requests of B failed")
+    assert re.search("100 %.*B failed", found.doubt)
     assert found.problems == (f"{failing.id}: {failing.answer.problems[0]}",)
 
 

@@ -65,12 +65,12 @@ def test_runs_that_are_not_valid_or_not_complete_are_refused(make_run: Callable[
 
 def test_an_arm_that_a_side_lacks_is_named(make_run: Callable[..., Run]) -> None:
     before, after = make_run(**ONE, rate=200), make_run(**ONE, rate=200, arms=("primary-only",))
-    with pytest.warns(UserWarning, match=f"{after.id} is not compared in what it lacks: get-user, replicas"):
+    with pytest.warns(UserWarning, match=f"{after.id} .*lacks: get-user, replicas"):
         assert set(labkit.compare(before, after)["arm"]) == {"primary-only"}
 
 
 def test_the_rounds_of_a_disturbed_run_rule_nothing_out() -> None:
-    with pytest.warns(UserWarning, match="other programs disturbed read-consistency"):
+    with pytest.warns(UserWarning, match="disturbed read-consistency"):
         assert set(labkit.compare("5679e8", "5679e8")["relative_high"]) == {np.inf}
 
 
@@ -85,5 +85,5 @@ def test_a_sweep_is_compared_step_by_step() -> None:
 def test_all_that_keeps_runs_from_being_compared_is_said_at_once(recorded_run: Run) -> None:
     with pytest.raises(BadInput, match=r"(?s)runs of read-scaling and failover.*named twice"):
         labkit.compare([recorded_run, recorded_run], "422c93")
-    with pytest.raises(BadInput, match="after names no run"):
+    with pytest.raises(BadInput, match=r"after.*no run"):
         labkit.compare(recorded_run, [])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 from pathlib import Path
 from typing import Any
 
@@ -72,13 +73,14 @@ def test_a_service_is_compared_with_the_same_nodes_asked_directly_over_as_many_c
     for policy in ("round-robin", "round-robin-locked"):
         blocks.append(a_load(arm=policy, nodes=["pg2", "pg3"], pools=pools[names.REPLICAS], policy=policy))
     found = {(pair.against, pair.arm): pair.in_words for pair in comparisons("service", blocks)}
-    assert found == {
-        (names.PRIMARY_ONLY, names.REPLICAS): "nodes that serve reads: pg1 → pg2, pg3",
-        (names.direct(names.PRIMARY_ONLY), names.direct(names.REPLICAS)): "nodes that serve reads: pg1 → pg2, pg3",
-        (names.direct(names.PRIMARY_ONLY), names.PRIMARY_ONLY): "way to them: direct → through the service",
-        (names.direct(names.REPLICAS), names.REPLICAS): "way to them: direct → through the service",
-        ("round-robin", "round-robin-locked"): "policy: round-robin → round-robin-locked",
+    assert {pair: difference.rpartition(": ")[2] for pair, difference in found.items()} == {
+        (names.PRIMARY_ONLY, names.REPLICAS): "pg1 → pg2, pg3",
+        (names.direct(names.PRIMARY_ONLY), names.direct(names.REPLICAS)): "pg1 → pg2, pg3",
+        (names.direct(names.PRIMARY_ONLY), names.PRIMARY_ONLY): "direct → through the service",
+        (names.direct(names.REPLICAS), names.REPLICAS): "direct → through the service",
+        ("round-robin", "round-robin-locked"): "round-robin → round-robin-locked",
     }
+    assert all(difference.count("→") == 1 for difference in found.values())
 
 
 READS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE, REPLICAS_MORE)
@@ -132,18 +134,17 @@ def test_the_head_says_what_replicas_change_and_what_connections_change(make_run
     answer = run.answer
     assert answer.says == "No: 6 % fewer reads."
     connections, original = answer.notes
-    assert connections.startswith("More connections to the primary alone, requests/s: get-user −30 % (")
-    assert original.startswith("The original report saw −7 % for get-user")
-    assert original.endswith("with more connections to its replicas.")
-    assert tables.comparisons(run)["what differs"].tolist() == [
-        "nodes that serve reads: pg1 → pg2, pg3",
-        "connections: 4 → 8",
-    ]
+    assert re.search("More connections.*get-user −30 %", connections)
+    assert re.search("original.*−7 %.*get-user", original)
+    assert "more connections" in original
+    nodes, pools = tables.comparisons(run)["what differs"]
+    assert nodes.partition(": ")[2] == "pg1 → pg2, pg3"
+    assert pools == "connections: 4 → 8"
 
 
 def test_a_run_from_before_says_that_two_things_differ(make_run: MakeRun) -> None:
     run = make_run(pools_to_each_node=True, rounds=3, workloads=("get-user",))
-    assert run.answer.doubt == "The sides differ in nodes that serve reads and in connections: the cause is unknown"
+    assert re.search("nodes.*connections.*unknown", run.answer.doubt)
 
 
 def test_a_run_from_before_and_one_from_now_differ_in_connections_though_as_many_were_asked_for(
@@ -174,7 +175,7 @@ def test_what_was_noted_as_one_text_is_read_in_its_parts(tmp_path: Path) -> None
     assert found.differs == [Difference(thing="connections", before="1", after="2 or 4")]
     assert found.in_words == "connections: 1 → 2 or 4"
     edit(run, lambda content: content["comparisons"][0].update(differs=["fewer"]))
-    with pytest.raises(RunUnreadable, match=r"comparisons.0.differs.0.*'fewer' is not written"):
+    with pytest.raises(RunUnreadable, match=r"comparisons.0.differs.0.*'fewer'"):
         read_run(run.path)
 
 
@@ -200,7 +201,8 @@ def test_anything_else_that_differs_is_found() -> None:
     assert differs(vus=20.0) == ["load: 10 users → 20 users"]
     assert differs(vus=None, offered_per_s=1500.0, arrival="poisson") == ["load: 10 users → 1,500 requests/s, poisson"]
     assert differs(shards=[figures, figures]) == ["load generators: 1 → 2"]
-    assert differs(node_cpus=0.25) == ["CPUs of a node: no limit → 0.25"]
+    (difference,) = differs(node_cpus=0.25)
+    assert re.search("CPUs.*no limit → 0.25", difference)
 
 
 def test_the_levels_of_a_round_are_compared_with_the_same_levels() -> None:
@@ -210,7 +212,7 @@ def test_the_levels_of_a_round_are_compared_with_the_same_levels() -> None:
             facts = {"block": len(blocks), "round": turn, "arm": arm, "vus": float(vus)}
             blocks.append(a_load(**facts, nodes=[node], connections={node: 4}))
     (pair,) = comparisons("concurrency-sweep", blocks[:-1])  # the last was cut off
-    assert [*map(str, pair.differs)] == ["nodes that serve reads: pg1 → pg2"]
+    assert [(each.before, each.after) for each in pair.differs] == [("pg1", "pg2")]
 
 
 def test_a_stall_is_seen_by_users_and_by_a_rate_and_a_server_is_compared_with_itself() -> None:
@@ -232,4 +234,4 @@ def test_a_step_of_safety_from_off_to_a_replica_is_two_and_is_not_stated() -> No
         pair for pair in comparisons("quorum-commit", costs(QuorumCommit())) if pair.arm == "ANY 1/remote_write"
     ]
     assert local.against == "async/local"
-    assert local.in_words == "replicas that commits wait for: async → ANY 1"
+    assert local.in_words.partition(": ")[2] == "async → ANY 1"

@@ -128,7 +128,7 @@ def test_what_cannot_be_measured_as_usual_is_measured_as_it_can_be(kind, values,
 
 
 def test_who_reads_from_an_attached_primary_alone_is_told_to_name_a_replica() -> None:
-    with pytest.raises(BadInput, match="use at least 1, and name as many in LABKIT_ATTACH"):
+    with pytest.raises(BadInput, match=r"at least 1.*LABKIT_ATTACH"):
         ReadConsistency.build({"provider": "attach", "replicas": 0, "scenarios": "steady"})
 
 
@@ -152,7 +152,7 @@ def test_words_that_older_yaml_takes_for_truth_values_are_words_and_parameters_r
     assert (p.replication, p.by_hand, p.rejoin, p.keep_cluster) == (Replication("off", level="on"), True, False, True)
     file.write_text("levels: [on, off, local]\n", encoding="utf-8")
     assert QuorumCommit.load(file).levels == ("on", "off", "local")
-    with pytest.raises(BadInput, match=r"level: True is not among off, .*; YAML takes on and off .*: quote them"):
+    with pytest.raises(BadInput, match=r"level: True .*YAML.*quote"):
         Failover.build({"level": True})
 
 
@@ -212,7 +212,7 @@ def test_more_connections_than_the_servers_are_configured_for_are_refused_before
     most = max_connections() - SPARE_CONNECTIONS
     alone = {"arms": "primary-only"} if "arms" in terms.model_fields else {}
     assert terms.build(alone | {"connections": most}).connections == most
-    with pytest.raises(BadInput, match=rf"max_connections of at least {max_connections() + 1}"):
+    with pytest.raises(BadInput, match=rf"max_connections .* {max_connections() + 1}"):
         terms.build(alone | {"connections": most + 1})
     # What others own is asked of them; a recorded run needs no server.
     assert ReadScaling.build({"connections": most + 1, "provider": "attach"})
@@ -223,7 +223,7 @@ def test_connections_are_checked_as_one_node_has_them() -> None:
     """Two replicas share them; the primary with more has twice as many."""
     most = max_connections() - SPARE_CONNECTIONS
     assert ReadScaling.build({"arms": "replicas-round-robin", "connections": 2 * most})
-    with pytest.raises(BadInput, match=f"{most + 1} to a node in replicas-round-robin"):
+    with pytest.raises(BadInput, match=f"{most + 1} .* replicas-round-robin"):
         ReadScaling.build({"arms": "replicas-round-robin", "connections": 2 * most + 1})
-    with pytest.raises(BadInput, match=f"{most + 2} to a node in primary-only-more-connections"):
+    with pytest.raises(BadInput, match=f"{most + 2} .* primary-only-more-connections"):
         ReadScaling.build({"arms": "primary-only,primary-only-more-connections", "connections": most // 2 + 1})

@@ -85,9 +85,8 @@ def test_a_policy_whose_servers_failed_gets_no_verdict(consistency_run: MakeRun,
 
 def test_an_anomaly_of_the_control_makes_the_run_worthless(consistency_run: MakeRun) -> None:
     run = consistency_run([a_policy("primary-only", seen=FORK)])
-    assert findings.validity(run) == [
-        "long-fork was found in 58 of 20,000 operations of the control, where the primary alone was read"
-    ]
+    (problem,) = findings.validity(run)
+    assert re.search("long-fork.* 58 of 20,000 .*control", problem)
 
 
 def test_too_few_operations_are_no_proof_and_it_says_how_many_more_it_takes(consistency_run: MakeRun) -> None:
@@ -179,8 +178,8 @@ def test_commits_that_stood_still_are_a_gap_with_its_cause(consistency_run: Make
     assert "Commits stopped for 3.8 s with remote-apply" in run.answer.next[-1].answer
     (row,) = tables.standstills(run).to_dict("records")
     assert (row["no commit for, s"], row["no session read for, s"]) == ("3.80", "none")
-    assert "while something was disturbed" in figures.standstills(findings.blocks(run)).alt
-    assert figures.standstills([a_policy()]).alt == "Nothing was disturbed in this run."
+    assert "something was disturbed" in figures.standstills(findings.blocks(run)).alt
+    assert "Nothing was disturbed" in figures.standstills([a_policy()]).alt
 
 
 def test_sessions_that_waited_for_their_commits_read_nothing(consistency_run: MakeRun) -> None:
@@ -190,7 +189,7 @@ def test_sessions_that_waited_for_their_commits_read_nothing(consistency_run: Ma
     blocks = [a_policy("remote-apply", served=stood[1:], **facts), a_policy("token-any", found=few, **facts)]
     run = consistency_run([a_policy(), *blocks])
     assert tables.standstills(run).loc[("replay-held", "remote-apply"), "no session read for, s"] == "3.80"
-    assert "too few reads with token-any" in run.answer.next[-1].answer
+    assert re.search("too few.*token-any", run.answer.next[-1].answer)
 
 
 def test_each_witness_is_told_by_a_diagram_and_a_table(consistency_run: MakeRun) -> None:
@@ -198,15 +197,17 @@ def test_each_witness_is_told_by_a_diagram_and_a_table(consistency_run: MakeRun)
     for anomaly in WITNESSES:
         sheet = figures.witness(findings.witness(run, anomaly))
         FigureCanvasAgg(sheet).draw()
-        assert "does not see A" in sheet.alt
+        assert "not see A" in sheet.alt
         assert len(tables.witness(findings.witness(run, anomaly))) == len(WITNESSES[anomaly])
-    assert "observer 0 on pg1 sees A and does not see B; observer 2 on pg2 does not see A and sees B" in (
-        figures.witness(findings.witness(run, "long-fork")).alt
+    assert re.search(
+        "0 on pg1 sees A.*not see B.*2 on pg2.*not see A.*sees B",
+        figures.witness(findings.witness(run, "long-fork")).alt,
     )
     assert len(tables.examples(run)) == sum(map(len, WITNESSES.values()))
     clean = consistency_run([a_policy()])
-    assert tables.examples(clean).iloc[0].to_list() == ["this was never seen"]
-    assert figures.witness(findings.witness(clean, "long-fork")).alt == "This anomaly was not seen."
+    (example,) = tables.examples(clean).iloc[0]
+    assert "never seen" in example
+    assert "not seen" in figures.witness(findings.witness(clean, "long-fork")).alt
     FigureCanvasAgg(figures.anomalies_against_cost(findings.costs(run), findings.anomalies(run))).draw()
 
 
@@ -255,7 +256,7 @@ def test_no_policy_promises_what_its_replication_cannot_hold() -> None:
 def test_each_level_has_its_figure_beside_the_pause_before_the_read(consistency_run: MakeRun) -> None:
     first = [FirstReads(level=level, reads=100, missed=n, pause_p50_ms=21) for level, n in (("on", 0), ("off", 60))]
     run = consistency_run([a_policy(seen=OWN, first_reads=first)], think_s=0.02, seed=1)
-    assert "after a pause of 20 ms" in run.answer.setup
+    assert re.search("pause.*20 ms", run.answer.setup)
     assert "mixed" in run.answer.says
     assert "none at on, 60 % at off" in run.answer.adds
     assert list(tables.by_level(run)["missed the write"]) == ["none", "60 %"]

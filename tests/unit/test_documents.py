@@ -21,11 +21,11 @@ def test_what_windows_wrote_is_the_same_text(tmp_path: Path, encoding: str) -> N
 
 @pytest.mark.parametrize(
     ("content", "said"),
-    [(TEXT.encode("cp1252"), "line 1 is not text in UTF-8"), ("vus: 8".encode("utf-16-le"), "UTF-16 without")],
+    [(TEXT.encode("cp1252"), "line 1 .*UTF-8"), ("vus: 8".encode("utf-16-le"), "UTF-16 without")],
 )
 def test_another_encoding_is_named(tmp_path: Path, content: bytes, said: str) -> None:
     (file := tmp_path / "p.yaml").write_bytes(content)
-    with pytest.raises(BadInput, match=rf"p\.yaml cannot be read: .*{said}"):
+    with pytest.raises(BadInput, match=rf"p\.yaml .*{said}"):
         read_text(file)
 
 
@@ -35,7 +35,7 @@ def test_a_pipe_is_read_and_a_file_without_end_is_refused() -> None:
     os.close(into)
     assert read_text(Path(f"/dev/fd/{out}")) == TEXT
     os.close(out)
-    with pytest.raises(BadInput, match="/dev/zero cannot be read: it is larger than 1 MiB"):
+    with pytest.raises(BadInput, match=r"/dev/zero.*1 MiB"):
         read_text(Path("/dev/zero"))
 
 
@@ -47,7 +47,7 @@ def test_a_value_in_yaml_is_the_text_as_written(written: str) -> None:
 @pytest.mark.parametrize("of_ten", ["[{}]", "{{<<: [{}]}}"])
 def test_aliases_upon_aliases_are_refused(of_ten: str) -> None:
     lines = [f"a{n + 1}: &a{n + 1} " + of_ten.format(", ".join([f"*a{n}"] * 10)) for n in range(12)]
-    with pytest.raises(BadInput, match="with its aliases written out it is larger than 1 MiB"):
+    with pytest.raises(BadInput, match=r"aliases.*1 MiB"):
         from_yaml("\n".join(["a0: &a0 {x: y}", *lines]))
 
 

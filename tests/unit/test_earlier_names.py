@@ -23,9 +23,7 @@ from labkit.run.store import Run, RunStore
 
 
 def test_an_earlier_name_works_and_is_told_where_it_is_used() -> None:
-    with pytest.warns(
-        DeprecationWarning, match=r"labkit\.findings\.conclusions\.verdicts is now labkit\.verdicts"
-    ) as told:
+    with pytest.warns(DeprecationWarning, match=r"labkit\.findings\.conclusions\.verdicts .* labkit\.verdicts") as told:
         from labkit.findings.conclusions import verdicts  # type: ignore[import-not-found]
     assert verdicts is labkit.verdicts
     assert {Path(warning.filename) for warning in told} == {Path(__file__)}

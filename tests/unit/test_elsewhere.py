@@ -41,7 +41,7 @@ def test_windows_reads_and_analyses_and_says_that_it_drives_nothing(tmp_path: Pa
     environment = os.environ | {"LABKIT_DATA": str(tmp_path)}
     done = subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, encoding="utf-8", timeout=200)
     assert done.returncode == 2, done.stderr
-    assert "need Linux or macOS" in done.stderr.splitlines()[-1]
+    assert "Linux or macOS" in done.stderr.splitlines()[-1]
     assert "\N{MINUS SIGN}" in done.stdout
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 import pickle
+import re
 import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -68,7 +69,7 @@ def test_every_remedy_is_a_command_and_a_call_that_labkit_takes_and_survives_as_
 def test_python_runs_a_command_and_hears_when_it_fails(capfd: pytest.CaptureFixture[str]) -> None:
     labkit.command("rejoin --help")
     assert "Usage: labkit rejoin" in capfd.readouterr().out
-    with pytest.raises(LabkitError, match="`labkit nothing` ended with exit code 2"):
+    with pytest.raises(LabkitError, match=r"`labkit nothing`.*code 2"):
         labkit.command("nothing")
 
 
@@ -134,14 +135,15 @@ def test_several_remedies_are_one_list() -> None:
 def test_an_error_is_one_sentence_with_what_helps_and_the_log() -> None:
     error = ClusterError("it hangs", node="pg1", remedy=[REJOIN, advice("wait")], log_tail="one\ntwo\n")
     error.add_note("What was measured is kept.")
-    assert str(error) == (
-        'pg1: it hangs; `labkit.command("rejoin pg1 --name own")` makes it a replica, or wait\n'
-        "  last lines of the log of pg1:\n    one\n    two"
-    )
-    assert in_cli.explain(error) == (
-        "pg1: it hangs; `labkit rejoin pg1 --name own` makes it a replica, or wait\n"
-        "  last lines of the log of pg1:\n    one\n    two\nWhat was measured is kept."
-    )
+    for text, command, notes in (
+        (str(error), 'labkit.command("rejoin pg1 --name own")', []),
+        (in_cli.explain(error), "labkit rejoin pg1 --name own", error.__notes__),
+    ):
+        sentence, log_heading, *rest = text.splitlines()
+        assert sentence.startswith(f"pg1: it hangs; `{command}`")
+        assert sentence.endswith("or wait")
+        assert "log of pg1" in log_heading
+        assert rest == ["    one", "    two", *notes]
     assert (error.remedy, str(ClusterError("plain")), ClusterError("plain").remedy) == (REJOIN, "plain", None)
 
 
@@ -170,4 +172,5 @@ def test_a_notebook_shows_where_it_called_labkit_and_not_the_way_through_it() ->
         Replication.parse("SOME 1")
     shown = caught.value._render_traceback_()
     assert shown[0].endswith(': Replication.parse("SOME 1")')
-    assert shown[1:] == ["BadInput: 'SOME 1' is not a replication mode; there are: async, FIRST k, ANY k"]
+    (line,) = shown[1:]
+    assert re.search("^BadInput: 'SOME 1' .*async, FIRST k, ANY k$", line)

@@ -79,7 +79,7 @@ def test_a_run_that_was_cut_off_says_so_first_and_tells_what_it_can(tmp_path: Pa
     for kept in sorted({1, 3, len(whole.blocks) // 2} - {0}):
         run.update(blocks=whole.blocks[:kept])
         cut = read_run(run.path)
-        assert checked(cut).problems[0].startswith("the run did not finish")
+        assert "not finish" in checked(cut).problems[0]
         assert not SLIPS.findall(catalogue.experiment(experiment).findings.table(cut).to_string())
         assert "Not valid" in cut._repr_mimebundle_()["text/html"]
     assert catalogue.summary(cut).valid is False

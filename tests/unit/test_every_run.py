@@ -6,6 +6,7 @@ import json
 import logging
 import os
 import pickle
+import re
 import shutil
 import warnings
 from collections.abc import Callable
@@ -52,7 +53,7 @@ def test_every_run_answers_and_its_requests_give_the_figures_of_its_report(path:
     if run.experiment in WITHOUT_REQUESTS or run.id.endswith(LEDGER_REMOVED):
         assert requests.empty
         assert seconds.empty
-        assert "has no single requests" in str(told[-1].message)
+        assert "no single requests" in str(told[-1].message)
         assert "run.table()" in str(told[-1].message)
         assert told[-1].filename == __file__
         return
@@ -108,7 +109,8 @@ def test_the_seconds_of_a_failover_hold_every_acknowledged_transaction_also_afte
 def test_lost_rows_fail_every_assertion_and_the_verdict_is_still_its_word() -> None:
     kept, lost = labkit.open_run(KEPT_ALL), labkit.open_run(LOST_ROWS)
     assert kept.passed
-    assert (lost.passed, lost.problem) == (False, "7,448 acknowledged rows are lost (async/on kill-all-behind)")
+    assert not lost.passed
+    assert re.search("^7,448 .*lost.*async/on kill-all-behind", lost.problem)
     assert not lost.answer.problems
     for run, word in ((kept, "true"), (lost, "false")):
         (trial,) = run.trials
@@ -127,7 +129,7 @@ def test_a_run_that_crashed_at_once_says_so(own_runs: RunStore, experiment: str)
     run.mark("failed", "disk full")
     assert (run.passed, run.problem, run.answer.says) == (False, "disk full", "Nothing was measured.")
     assert "disk full" in labkit.verdicts(run)[0]
-    with pytest.warns(UserWarning, match="has no figures: disk full"):
+    with pytest.warns(UserWarning, match="no figures.*disk full"):
         assert run.table().empty
     assert labkit.headline(run)["p99_ms"].empty
     for asked in (run.requests, run.per_second):
@@ -148,7 +150,7 @@ def test_a_damaged_run_does_not_pass_and_gives_no_figures(own_runs: RunStore) ->
 
 @pytest.mark.parametrize("name", ["requests", "writes"])
 def test_a_table_that_is_not_there_names_those_that_are(recorded_run: Run, name: str) -> None:
-    with pytest.raises(RunUnreadable, match=rf"holds no {name}: its tables are ops, samples; .*run\.requests\(\)"):
+    with pytest.raises(RunUnreadable, match=rf"no {name}: .*ops, samples; .*run\.requests\(\)"):
         recorded_run.table(name)  # type: ignore[arg-type]
 
 

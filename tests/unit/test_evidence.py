@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import random
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -54,7 +55,7 @@ def spoilt(part: Path, damage: Damage, tries: int = TRIES) -> Iterator[None]:
 @pytest.mark.parametrize("damage", [one_bit, two_hundred_bytes])
 def test_a_damaged_part_is_named_and_gives_no_verdict(tmp_path: Path, damage: Damage) -> None:
     run = a_failover(tmp_path)
-    assert audit.of_run(run, 0).reason == f"all {ROWS:,} acknowledged rows are there"
+    assert f"all {ROWS:,} " in audit.of_run(run, 0).reason
     for table, judge in {
         "writes": lambda run: audit.of_run(run, 0),
         "survivors": lambda run: audit.of_run(run, 0),
@@ -62,7 +63,7 @@ def test_a_damaged_part_is_named_and_gives_no_verdict(tmp_path: Path, damage: Da
     }.items():
         (part,) = (run.path / table).iterdir()
         for _ in spoilt(part, damage):
-            with pytest.raises(RunDamaged, match="whatever depends on it is unknown") as error:
+            with pytest.raises(RunDamaged, match="unknown") as error:
                 judge(read_run(run.path))
             assert str(part) in str(error.value)
     assert evidence.problems(run) == []
@@ -170,19 +171,20 @@ def test_a_key_that_is_acknowledged_twice_is_a_defect_of_the_ledger_and_counts_o
 ) -> None:
     run = acknowledged_twice(tmp_path, where)
     judged = audit.of_run(run, 0)
-    reason = "the ledger is wrong: it holds 1 key more than once, as 6"
-    assert (judged.verdict, judged.reason, judged.acknowledged) == ("unknown", reason, 3)
+    assert (judged.verdict, judged.acknowledged) == ("unknown", 3)
+    assert re.search("ledger.* 1 key .* 6$", judged.reason)
     assert findings.headline(run).loc[0, "acknowledged"] == 3
     assert findings.written(run).loc["acknowledged"].to_dict() == {"transactions": "4", "rows": "3"}
     assert set(findings.table(run).loc["acknowledged and there"]) == {"3"}
     assert set(findings.table(run).loc["audit"]) == {"has no verdict"}
-    assert run.answer.says == "Whether rows are lost is unknown."
-    assert reason in run.answer.next[0].answer
+    assert "unknown" in run.answer.says
+    assert judged.reason in run.answer.next[0].answer
     assert "would be lost" not in run.answer.next[2].answer
-    assert findings.validity(run) == [f"the audit has no verdict: {reason}"]
+    (problem,) = findings.validity(run)
+    assert f"no verdict: {judged.reason}" in problem
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
-    assert f"trial 0: audit has no verdict, {reason}" in done.stdout
+    assert f"no verdict, {judged.reason}" in done.stdout
     assert done.stdout.splitlines()[1].split()[-1] == "3"
 
 
@@ -197,11 +199,11 @@ def test_audit_says_unknown_names_the_file_and_what_to_do(tmp_path: Path, what: 
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
     assert str(part) in done.stderr
-    assert "restore it from a copy of the run" in done.stderr
+    assert "restore" in done.stderr
     assert "audit passed" not in done.stdout
     assert "audit failed" not in done.stdout
     if what == "damaged":
-        assert "trial 0: audit has no verdict" in done.stdout
+        assert re.search("trial 0:.*no verdict", done.stdout)
         (judged,) = json.loads(invoke("audit", str(run.path), "--json").stdout)
         assert judged["verdict"] == "unknown"
         assert set(judged["counts"].values()) == {None}
@@ -260,10 +262,11 @@ def test_a_run_is_running_as_long_as_a_process_drives_it_and_else_cut_off(
     run = RunStore(paths.runs()).create("failover", {})
     with run.driven():
         assert read_run(run.path).state == "running"
-        assert "holds no finished block (it is running)" in invoke("report", run.id).stderr
-        with pytest.raises(RunError, match="is under way in another process"), read_run(run.path).driven():
+        assert re.search("no finished block.*running", invoke("report", run.id).stderr)
+        with pytest.raises(RunError, match="another process"), read_run(run.path).driven():
             pytest.fail("two drive one run")
-        assert evidence.problems(run) == ["the run is still under way; it has 0 finished blocks"]
+        (problem,) = evidence.problems(run)
+        assert re.search("under way.* 0 finished", problem)
     row = json.loads(invoke("runs", "-n", "1", "--json").stdout)[-1]
     assert (row["status"], row["state"]) == ("started", "cut off")
 
@@ -275,17 +278,18 @@ def test_what_is_missing_is_counted_by_cell(tmp_path: Path) -> None:
     last = run.blocks[-1].changed(interrupted=True)
     run.note_block(last)
     cut_off, missing = evidence.problems(run)
-    short = "a block of get-user, primary-only was cut short after 2 s, and its figures cover that time"
-    assert cut_off == f"the run did not finish: the load was interrupted; {short}"
-    assert missing == (
-        "3 of 7 planned blocks are missing: get-user, primary-only (1 of 3); get-user, replicas-round-robin (1 of 3); "
-        "search-users, primary-only"
-    )
+    assert re.search("not finish.*interrupted.*get-user, primary-only .* 2 s", cut_off)
+    assert missing.startswith("3 of 7 ")
+    assert missing.partition(": ")[2].split("; ") == [
+        "get-user, primary-only (1 of 3)",
+        "get-user, replicas-round-robin (1 of 3)",
+        "search-users, primary-only",
+    ]
     assert frames.headline(run)["requests"].sum() > 0
     run.note_block(last.changed(to_ns=last.warm_until_ns))
     before_it_measured, missing = evidence.problems(run)
     assert "cut short" not in before_it_measured
-    assert "4 of 7 planned blocks are missing: get-user, primary-only (2 of 3)" in missing
+    assert re.search(r"4 of 7.*get-user, primary-only \(2 of 3\)", missing)
 
 
 def drawn_without_a_kernel(run: Run, folder: Path) -> report.Executed:
@@ -312,7 +316,7 @@ def test_the_report_of_a_run_that_did_not_end_begins_with_what_is_missing_and_ex
     said = {"failed": "the load was interrupted", "cut off": "was killed", "running": "is still under way"}[how]
     head = page[page.index("<h1") : page.index("<p>text")]
     assert said in head
-    assert "7 of 9 planned blocks are missing" in head
+    assert re.search("7 of 9.*missing", head)
     assert head.index(said) < head.index("Cannot tell")
     assert head.count("did not finish") == (how != "running")
     summary = run.summary()

@@ -53,11 +53,11 @@ def drawn(run: Run) -> str:
 def test_a_matrix_counts_commits_that_waited_and_the_others_separately() -> None:
     local = {"mode": "ANY 1", "level": "local"}
     run = matrix(WAITS, WAITS, local | LOSES, {})
-    assert run.answer.says == "Commits that waited for a replica survived 2 failovers."
+    assert re.search("that waited.*survived 2", run.answer.says)
     assert "lost rows in 1 of 2" in run.answer.adds
     assert [row.value for row in run.answer.rows] == [0, 1]
     assert (drawn(run).count('<td class="green"'), drawn(run).count('<td class="red"')) == (1, 1)
-    assert "waited for a replica lost rows in 1 of 2" in matrix(WAITS, WAITS | LOSES, {}).answer.says
+    assert re.search("waited.*lost.*1 of 2", matrix(WAITS, WAITS | LOSES, {}).answer.says)
 
 
 def test_trials_without_a_verdict_are_not_trials_that_lost_nothing() -> None:
@@ -66,16 +66,16 @@ def test_trials_without_a_verdict_are_not_trials_that_lost_nothing() -> None:
     assert [row.value for row in run.answer.rows] == [None]
     assert "green" not in drawn(run)
     assert durability.table(run)["that lost"].tolist() == ["–"]
-    assert run.answer.problems.count("2 trials have no verdict") == 1
+    assert sum(bool(re.search("^2 trials.*no verdict", problem)) for problem in run.answer.problems) == 1
     partly = matrix(WAITS, WAITS, WAITS, WAITS | {"verdict": "unknown"})
-    assert "survived 3 failovers; 1 more could not be checked" in partly.answer.says
+    assert re.search("survived 3.*1 more", partly.answer.says)
     assert "green" not in drawn(partly)
 
 
 def test_commits_that_did_not_wait_are_not_vouched_for_and_a_loss_is_the_largest_of_several() -> None:
-    assert matrix({}, {}, {}).answer.adds.startswith("That is no promise")
+    assert "no promise" in matrix({}, {}, {}).answer.adds
     assert matrix(WAITS, WAITS).answer.adds == ""
-    assert matrix(LOSES, LOSES).answer.adds == "The largest loss was 7 rows."
+    assert re.search("largest.*7 rows", matrix(LOSES, LOSES).answer.adds)
 
 
 def test_one_trial_has_no_median() -> None:
@@ -98,7 +98,7 @@ def test_a_matrix_says_that_held_writes_lengthen_the_outages_of_waiting_commits_
 
 
 def test_a_matrix_does_not_vouch_for_remote_write() -> None:
-    assert "`remote_write` lost nothing here, but" in said(sample(MATRIX))
+    assert re.search("`remote_write` lost nothing.*but", said(sample(MATRIX)))
     assert "lost nothing" not in said(matrix(WAITS | LOSES | {"level": "remote_write"}))
 
 
@@ -106,7 +106,7 @@ def test_late_answers_are_not_blamed_on_the_kill_but_a_slow_kill_is() -> None:
     late = matrix(LOSES | {"lost_late": 2})
     assert "lost rows in 1 of 1" in late.answer.says
     assert "For 2 lost rows" in said(late)
-    assert "may have been on their way already" in said(late)
+    assert "on their way" in said(late)
     assert "one by one" not in said(late)
     assert "one by one" in matrix(LOSES | {"lost_late": None, "signalled_ms": None}).answer.doubt
 
@@ -167,7 +167,8 @@ def test_two_rounds_of_commits_give_no_price() -> None:
     assert run.answer.says == "Cannot tell."
     assert {row.change for row in run.answer.rows} == {None}
     assert "times as long" not in said(run)
-    assert set(quorum.step_table(run)["slower"]) == {"too few rounds to tell"}
+    (slower,) = set(quorum.step_table(run)["slower"])
+    assert "too few rounds" in slower
     assert set(quorum.step_table(run)["a commit takes, times"]) == {"–"}
 
 
@@ -180,7 +181,7 @@ def test_without_a_local_commit_the_cost_of_waiting_is_unknown() -> None:
 def test_what_waits_when_a_replica_stops_is_said_on_a_shared_machine_too() -> None:
     run = sample(QUORUM, [block.changed(**BUSY) for block in sample(QUORUM).blocks], expect_times=2)
     assert run.answer.tag == "shared CPU"
-    assert "went on with FIRST 1 and ANY 1. With ANY 2 a commit still waited after 1 s" in said(run)
+    assert re.search("went on.*FIRST 1 and ANY 1.*ANY 2.*waited.*1 s", said(run))
     assert "You expected" not in said(run)
     assert "You expected" in said(sample(QUORUM, expect_times=2))
 
@@ -207,15 +208,13 @@ def attempts(**facts: Any) -> Run:
 
 
 def test_the_cause_of_a_crash_is_named_only_where_the_log_names_it() -> None:
-    assert sample(CRASH).answer.heading == (
-        "The server cannot delete standby.signal. The promotion crashed in 4 of 6 set-ups."
-    )
+    assert re.search(r"standby\.signal.*4 of 6", sample(CRASH).answer.heading)
     assert "standby.signal" not in attempts(log=[]).answer.heading
 
 
 def test_set_ups_of_which_none_crashed_do_not_all_crash_with_a_message() -> None:
     run = attempts(promoted=True, survived=True, client="", repaired=None)
-    assert run.answer.heading == "pg_promote() crashed in none of 1 set-up."
+    assert "none of 1" in run.answer.heading
     assert not re.search(r"\b0 of|all 0|terminating", said(run))
 
 

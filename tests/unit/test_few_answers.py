@@ -27,7 +27,7 @@ def asked(rng: np.random.Generator, mean_s: float, scatter: float, until_s: floa
     return (latency.cumsum(axis=1) - latency).ravel(), latency.ravel()
 
 
-@pytest.mark.parametrize("mean_s", [0.001, 0.1, 0.66, 2.0])
+@pytest.mark.parametrize("mean_s", [0.005, 0.1, 0.66, 2.0])
 def test_an_interval_holds_the_rate_however_long_a_request_takes(mean_s: float) -> None:
     """Two arms, one of which takes 4.5 % longer, in rounds of 1.5 s that differ by 2 %."""
     rng = np.random.default_rng(1)

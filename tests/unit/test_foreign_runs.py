@@ -36,7 +36,8 @@ def test_no_command_follows_a_link(run: Run, tmp_path: Path, name: str) -> None:
     link.symlink_to(own if name == "derived" else own / "blocks.csv")
     for command in (["report"], ["export", "--format", "blocks"], ["audit"], ["compare", str(run.path)]):
         done = invoke(*command, str(run.path))
-        assert (done.exit_code, f"{name} is a link, which is not followed" in done.stderr) == (2, True)
+        assert done.exit_code == 2
+        assert f"{name} is a link" in done.stderr
     assert [file.read_text() for file in own.iterdir()] == ["mine"]
 
 
@@ -72,7 +73,8 @@ def test_a_run_with_a_control_character_in_a_name_is_listed_as_unreadable(run: R
     assert isinstance(found, collect.Unreadable)
     assert "unreadable" in listed
     for text in (refused, gallery.unreadable(found).heading):
-        assert r"\x1b[2J' holds a control character" in text
+        assert r"\x1b[2J'" in text
+        assert "control character" in text
         assert "\x1b" not in text
 
 
@@ -80,7 +82,8 @@ def test_whatever_one_run_raises_the_site_goes_on(run: Run, tmp_path: Path, monk
     nbformat.write(nbformat.v4.new_notebook(), notebook := tmp_path / "drawn.ipynb")
     long = read_run(run.path.rename(run.path.with_name("n" * 250)))
     card = gallery.card(collect.CollectedRun(long, "ann"), notebook, tmp_path)
-    assert (card.state, card.heading) == ("unreadable", "cannot be read: File name too long")
+    assert card.state == "unreadable"
+    assert "too long" in card.heading
     monkeypatch.setattr(report, "execute", lambda *_, **__: 1 / 0)
     assert "ZeroDivisionError" in drawing._execute(notebook, (), tmp_path / "place")
     monkeypatch.setattr(collect, "read_run", lambda _: 1 / 0)
@@ -90,7 +93,7 @@ def test_whatever_one_run_raises_the_site_goes_on(run: Run, tmp_path: Path, monk
 def test_a_table_with_such_a_name_is_not_read(run: Run) -> None:
     with run.writer("samples") as writer:
         writer.write({"t_ns": [0], "node": [CLEAR], "metric": ["load1"], "value": [0.0]})
-    with pytest.raises(RunUnreadable, match="holds a control character"):
+    with pytest.raises(RunUnreadable, match="control character"):
         run.table("samples")
 
 

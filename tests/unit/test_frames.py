@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -82,7 +83,7 @@ def test_each_script_of_a_mix_has_figures_of_its_own(make_run: MakeRun, recorded
     answered = frames.headline(run)["requests_per_s"].tolist()
     assert found.groupby("arm")["requests_per_s"].sum().tolist() == pytest.approx(answered)
     assert found["error_share"].gt(0).tolist() == [True, True, False, False]
-    assert "Median latency with reads on the replicas: read 50 ms" in str(verdicts(run))
+    assert re.search("Median.*replicas: read 50 ms", str(verdicts(run)))
     assert frames.scripts(recorded_run).empty
 
 
@@ -141,7 +142,7 @@ def test_the_slowest_answers_come_after_the_end_and_count(tmp_path: Path) -> Non
 
 def test_requests_that_wait_longer_and_longer_are_told(tmp_path: Path) -> None:
     run = one_block(tmp_path, np.arange(10_000) * SECOND // 1000, np.zeros(10_000, np.int32), rate=1000.0)
-    assert "Requests piled up on the primary alone, at 500 of 1,000 a second" in str(verdicts(run))
+    assert re.search("piled up.*primary alone.*500 of 1,000", str(verdicts(run)))
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
@@ -261,7 +262,7 @@ def test_littles_law_holds_for_what_it_should_and_flags_what_it_should_not(make_
 def test_wrong_answers_errors_and_failures_make_a_run_invalid(make_run: MakeRun) -> None:
     run = make_run(wrong=2, failures={("search-users", "replicas-round-robin"): 100}, rounds=1, status="failed")
     problems = "\n".join(frames.validity(run))
-    assert "the run did not finish: the load was interrupted" in problems
+    assert re.search("not finish.*interrupted", problems)
     assert "get-user, primary-only: 2 answers were wrong" in problems
     assert "search-users, replicas-round-robin: 5" in problems
     assert len(frames.validity(run)) == 3
@@ -269,7 +270,7 @@ def test_wrong_answers_errors_and_failures_make_a_run_invalid(make_run: MakeRun)
 
 def test_a_run_cut_off_before_it_was_measured_is_unreadable(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
-    with pytest.raises(RunUnreadable, match="cut off before anything was measured"):
+    with pytest.raises(RunUnreadable, match="cut off"):
         frames.headline(run)
     assert frames.resources(run).empty
 

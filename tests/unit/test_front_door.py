@@ -57,7 +57,7 @@ def test_every_experiment_is_run_by_its_name(name: str) -> None:
 
 def test_what_is_wrong_is_said_before_anything_starts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
-    with pytest.raises(BadInput, match="did you mean 'read-scaling'"):
+    with pytest.raises(BadInput, match="mean 'read-scaling'"):
         labkit.run("read_scaling")
     with pytest.raises(BadInput, match=r"(?s)(?=.*mdoe)(?=.*writers: -1)"):
         labkit.run("failover", mdoe="ANY 1", writers=-1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -290,7 +291,7 @@ def test_a_run_of_an_older_lab_names_those_who_disturbed_it(make_run: MakeRun) -
     assert found["others"].to_numpy() == pytest.approx(1.26, abs=0.01)
     assert np.isnan(found["lab"]).all()
     (said,) = frames.disturbances(run)
-    assert "12 of 12 blocks other programs, the lab among them, used 1.26 of 2 cores" in said
+    assert re.search(r"12 of 12.*the lab among.*1\.26 of 2", said)
     assert run.answer.doubt.startswith("Other programs used 63 % of the CPU:")
     assert tables.utilisation(run)["lab, cores"].tolist() == ["–"] * 4
 
@@ -301,8 +302,8 @@ def test_a_run_that_was_left_alone_says_nothing_of_others(make_run: MakeRun) -> 
     disturbed = [block.changed(host_cpu=a_host_cpu(others=0.9, idle=0.0)) for block in run.blocks[:3]]
     run.update(blocks=[*disturbed, *run.blocks[3:]])
     (said,) = frames.disturbances(run)
-    assert "3 of 12 blocks other programs used 0.90 of 2 cores" in said
-    assert run.answer.doubt.startswith("Other programs used 45 % of the CPU in 3 of 12 measurements")
+    assert re.search(r"3 of 12.*programs used 0\.90 of 2", said)
+    assert re.search("45 %.*3 of 12", run.answer.doubt)
     own = Doubt(phrase="One thing more", tag="own")
     assert [doubt.tag for doubt in doubts.with_disturbance(run, [own])] == ["own", "shared CPU"]
     run.update(blocks=[block.changed(replaced=True) for block in run.blocks[:4]] + list(run.blocks[4:]))

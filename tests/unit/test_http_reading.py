@@ -91,7 +91,7 @@ def test_an_answer_cut_anywhere_is_the_same_answer(wire: Wire, made: tuple[int, 
 
 def test_addresses_that_are_none_are_refused() -> None:
     for address in ("http://", "http://user:word@host", "http://host/?a=b", "http://host:port"):
-        with pytest.raises(BadInput, match=r"service: .* is not the address of a service"):
+        with pytest.raises(BadInput, match=r"service: .* address"):
             http(Target("service", address, 1))
     with pytest.raises(LoadError, match=r"service: host nowhere\.invalid is unknown"):
         http(Target("service", "http://nowhere.invalid", 1))

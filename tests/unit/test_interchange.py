@@ -123,9 +123,9 @@ def test_the_trials_of_a_matrix_are_rows_and_no_other_run_has_them(recorded_run:
     assert rows["run"].unique().tolist() == [matrix.path.name]
     assert rows["seed"].tolist() == [block.seed for block in matrix.blocks]
     assert rows["lost"].tolist() == [block.counts.lost for block in matrix.blocks]
-    with pytest.raises(BadInput, match="trials are those of durability-matrix, managed-failover, routing"):
+    with pytest.raises(BadInput, match="durability-matrix, managed-failover, routing"):
         interchange.export(recorded_run, "trials", tmp_path / "none.csv")
-    with pytest.raises(BadInput, match="no arms to tell latencies of"):
+    with pytest.raises(BadInput, match="no arms"):
         interchange.export(matrix, "k6", tmp_path / "none.json")
 
 

@@ -78,7 +78,7 @@ def test_an_iteration_with_its_sleep_is_no_latency(tmp_path: Path, written: Call
     row = json.loads(shown.stdout)[0]
     assert (row["counted"], row["requests"], row["errors"]) == ("iterations", 300, 7)
     assert {value for name, value in row.items() if name.endswith("_ms")} == {None}
-    assert "sql.json has no HTTP requests" in shown.stderr
+    assert re.search(r"sql\.json.*no HTTP requests", shown.stderr)
 
 
 @pytest.mark.parametrize("written", [exported, handled, listed])
@@ -121,7 +121,7 @@ def test_a_bad_summary_is_refused_by_file_and_field(tmp_path: Path, metrics: dic
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"metrics": 3}', '{"results": {"metrics": [3]}}'])
 def test_what_is_no_summary_is_refused(tmp_path: Path, content: str) -> None:
     (tmp_path / "summary.json").write_text(content, encoding="latin-1")
-    with pytest.raises(BadInput, match=r"summary\.json cannot be read as a summary of k6"):
+    with pytest.raises(BadInput, match=r"summary\.json .* k6"):
         k6.read(tmp_path / "summary.json")
 
 
@@ -196,4 +196,5 @@ def test_the_command_shows_a_test_beside_the_original(tmp_path: Path, recorded_r
     assert [row["arm"] for row in json.loads(shown.output)] == ["", *2 * compare.ARMS]
     assert "larger than 16 MiB" in invoke("import", "k6", "/dev/zero").stderr
     refused = invoke("import", "k6", str(tmp_path / "missing.json"))
-    assert (refused.exit_code, "missing.json cannot be read" in refused.output) == (2, True)
+    assert refused.exit_code == 2
+    assert "missing.json" in refused.output

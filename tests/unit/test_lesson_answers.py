@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 import labkit
@@ -23,7 +25,7 @@ def test_no_difference_is_not_close_to_a_clear_one(guess: str, was: float, close
 @pytest.mark.parametrize("kept", ["losing == 0", "mode == 'async'", "mode == 'ANY 1' and level == 'on'"])
 def test_luck_or_one_kind_of_commit_does_not_say_which_lose_rows(kept: str, monkeypatch: pytest.MonkeyPatch) -> None:
     run, losers = labkit.open_run("9ba61c"), durability_matrix.LESSON.questions[0]
-    assert losers.find(run).value == "only those that wait for no replica"
+    assert re.search("only.*no replica", losers.find(run).value)
     some = findings.cells(run).query(kept)
     assert some["judged"].any()
     monkeypatch.setattr(findings, "cells", lambda _: some)

@@ -49,5 +49,5 @@ def test_managers_are_spared_what_they_have_no_part_for() -> None:
         "pg_auto_failover": set(),
         "repmgr": {"store-gone"},
     }
-    assert "in the database itself" in str(ManagedFault("store-gone").why_not("repmgr"))
+    assert "database itself" in str(ManagedFault("store-gone").why_not("repmgr"))
     assert all(ManagedFault.parse(name).why_not("external") for name in KINDS)

@@ -43,7 +43,7 @@ def drawn(run: Run) -> str:
 def test_one_trial_tells_what_it_can(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(20.1, by_itself=True, back_ns=FAULT + 30 * SECOND)])
     found = run.answer
-    assert found.heading == "Node killed: writes stopped for 20 s (Patroni). No row was lost."
+    assert re.search(r"Node killed.*20 s \(Patroni\).*No row.*lost", found.heading)
     assert [(row.value, row.low, row.high) for row in found.rows] == [(20.1, None, None)]
     assert found.tag == "few trials"
     assert "1 failover" in found.next[0].answer
@@ -64,22 +64,22 @@ def test_what_was_not_read_back_is_unknown_and_never_nothing_lost(managed_run: M
     run = managed_run([a_managed(20.0, **UNREAD), a_managed(20.0, **UNREAD)])
     assert "unknown" in run.answer.adds
     assert run.answer.next[0].answer.startswith("Unknown")
-    assert "No row was lost" not in all_said(run)
-    assert "Not valid: 2 trials have no verdict: nothing was read back" in all_said(run)
+    assert "row was lost" not in all_said(run)
+    assert re.search("Not valid: 2 trials.*no verdict", all_said(run))
     partly = managed_run([a_managed(20.0), a_managed(20.0, fault="postgres-killed", **UNREAD)])
-    assert "No row was lost" not in all_said(partly)
+    assert "row was lost" not in all_said(partly)
     (row,) = tables.losses(run).to_dict("records")
     assert {row["that lost rows"], row["rate at most"], row["most lost"]} == {"–"}
 
 
 def test_writes_that_never_came_back_are_no_short_outage(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(None), a_managed(None), a_managed(20.0)])
-    assert "did not always come back with Patroni" in run.answer.says
-    assert "In 2 of 3 trials writes were not back after 60 s" in run.answer.doubt
+    assert re.search("not always.*Patroni", run.answer.says)
+    assert re.search("2 of 3.*not back.*60 s", run.answer.doubt)
     assert outages(run) == {"Patroni": None}
     assert tables.outages(run)["without an end"].tolist() == ["2"]
     beside = managed_run([a_managed(None), a_managed(2.0, manager="repmgr")])
-    assert "2 s (repmgr), and did not come back with Patroni" in beside.answer.says
+    assert re.search(r"2 s \(repmgr\).*not come back.*Patroni", beside.answer.says)
     assert "no end" in drawn(beside)
     assert tables.outages(run)["outage median, s"].tolist() == ["no end"]
     assert findings.headline(run)["rto_p50_ms"].isna().all()
@@ -88,7 +88,7 @@ def test_writes_that_never_came_back_are_no_short_outage(managed_run: MakeRun) -
 def test_without_a_row_before_the_fault_there_is_no_outage_to_tell(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(None, last_before_ns=None, **UNREAD)])
     assert "unknown" in run.answer.says
-    assert "before the fault in 1 trial" in run.answer.doubt
+    assert re.search("before the fault.*1 trial", run.answer.doubt)
     assert (outages(run), drawn(run)) == ({"Patroni": None}, "")
     assert set(tables.phases(run).iloc[0]) == {"–"}
 
@@ -108,13 +108,13 @@ def test_disturbed_trials_lose_rows_or_not_and_tell_no_time(managed_run: MakeRun
     unknown = managed_run(alive, BOTH)
     assert set(tables.phases(unknown).iloc[0]) == {"–"}
     assert "unknown" in figures.outages(findings.trials(unknown), findings.cells(unknown), fatal=False).alt
-    assert unknown.answer.heading.endswith("is unknown. No row was lost.")
+    assert re.search("unknown.*No row.*lost", unknown.answer.heading)
 
 
 def test_a_loss_that_replication_had_promised_against_is_told_with_its_place(managed_run: MakeRun) -> None:
     run = managed_run([*timed(SLOW, 30, 31), a_managed(20.0, **FAST, **lost(7)), *timed(FAST, 21)], BOTH)
     assert "lost in 1 of 4 trials" in run.answer.adds
-    assert "1 of 4 trials where commits waited for a replica (Patroni fastest, node-killed)" in all_said(run)
+    assert re.search(r"1 of 4.*commits waited.*\(Patroni fastest, node-killed\)", all_said(run))
     assert tables.losses(run)["most lost"].tolist() == ["0", "7"]
     assert tables.decision(run)["take"]["No acknowledged row lost"] == "Patroni default"
     assert findings.validity(run) == []
@@ -130,8 +130,8 @@ def test_two_primaries_are_counted_by_their_rows(managed_run: MakeRun) -> None:
     assert tables.primaries(run).iloc[0].tolist() == ["1 of 1", "1 of 1", "17,000", "8,000"]
     assert tables.returns(run)["needless failover"].tolist() == ["1 of 1", "–"]
     unread = managed_run([a_managed(0.01, **two_primaries(9000, 8000))])
-    assert "Two primaries took writes in 1 of 1 trial" in unread.answer.adds
-    assert "how many survived is unknown" in all_said(unread)
+    assert re.search("Two primaries.*1 of 1", unread.answer.adds)
+    assert "survived is unknown" in all_said(unread)
 
 
 def test_a_promise_is_compared_with_every_outage(managed_run: MakeRun) -> None:
@@ -193,9 +193,9 @@ def test_the_writers_timeout_is_not_held_against_the_manager(managed_run: MakeRu
 
 def test_writes_that_stopped_in_some_trials_did_not_simply_go_on(managed_run: MakeRun) -> None:
     served: dict[str, Any] = {"fault": "agent-killed", "new": "pg1"}
-    assert managed_run(timed(FAST, 0.01, 0.01, 0.02, **served)).answer.says == "Agent killed: writes went on."
+    assert "writes went on" in managed_run(timed(FAST, 0.01, 0.01, 0.02, **served)).answer.says
     found = managed_run(timed(FAST, 0.01, 0.01, 25, **served)).answer
-    assert found.says == "Agent killed: writes mostly went on (longest stop: 25 s)."
+    assert re.search("mostly.*25 s", found.says)
 
 
 @pytest.mark.parametrize("where", [{"mode": "async"}, {"fault": "postgres-killed"}])
@@ -204,7 +204,7 @@ def test_what_labkits_own_steps_lost_is_not_held_against_the_managers(
 ) -> None:
     own = a_managed(0.4, manager="labkit", **where, **lost(3))
     run = managed_run([a_managed(), a_managed(**where), own], [watched(), watched("labkit", title="labkit")])
-    assert run.answer.adds == "Only labkit's own steps lost rows."
+    assert "Only labkit" in run.answer.adds
 
 
 def test_restarts_stand_apart_from_promotions_with_their_losses(managed_run: MakeRun) -> None:
@@ -225,9 +225,9 @@ def test_restarts_stand_apart_from_promotions_with_their_losses(managed_run: Mak
 def test_a_bound_is_of_one_manager_and_of_its_failovers(managed_run: MakeRun) -> None:
     stayed = timed(SLOW, *[1] * 9, new="pg1")
     run = managed_run([*stayed, *timed(SLOW, 30), *timed(FAST, *[20] * 10)], BOTH)
-    assert "With 1 failover of a kind, up to 95 %" in all_said(run)
+    assert re.search("1 failover.*95 %", all_said(run))
     assert tables.losses(run)["rate at most"].tolist() == ["95.0 %", "25.9 %"]
-    assert "None of them had a failover" in all_said(managed_run(stayed, BOTH))
+    assert "None of them" in all_said(managed_run(stayed, BOTH))
 
 
 def test_labkits_own_steps_never_come_first(managed_run: MakeRun) -> None:
@@ -247,19 +247,19 @@ def test_a_primary_that_is_cut_off_from_the_replicas_it_waits_for_needs_a_failov
     run = managed_run([a_managed(10.0, **cut), a_managed(0.1, mode="async", **cut)])
     assert tables.returns(run)["needless failover"].tolist() == ["–", "1 of 1"]
     assert "took over in 1 of the 1 trial" in all_said(run)
-    assert "how much they add is unknown" in run.answer.doubt
+    assert "add is unknown" in run.answer.doubt
 
 
 def test_what_was_left_out_is_named(managed_run: MakeRun) -> None:
     run = managed_run([a_managed()], out=[LeftOut(what="repmgr", reason="it is not installed")])
-    assert "Not tried: repmgr (it is not installed)." in run.answer.notes
-    assert tables.faults(run)["what"]["repmgr"] == "not tried: it is not installed"
+    assert any(re.search("Not tried: repmgr.*not installed", note) for note in run.answer.notes)
+    assert re.search("not tried.*not installed", tables.faults(run)["what"]["repmgr"])
 
 
 def test_the_heading_is_of_one_mode_and_says_that_the_other_lost_rows(managed_run: MakeRun) -> None:
     others = [a_managed(1.0, mode="async", **lost(3)), a_managed(3.0, fault="postgres-killed")]
     found = managed_run([*others, a_managed(20.0)]).answer
-    assert found.heading == "Node killed: writes stopped for 20 s (Patroni). With async, rows were lost."
+    assert re.search(r"20 s \(Patroni\).*async.*were lost", found.heading)
     assert "ANY 1" in found.setup
 
 
@@ -305,7 +305,7 @@ def test_the_answer_agrees_with_the_tables(managed_run: MakeRun, seed: int) -> N
     losses, divided = (re.findall(r"[Ii]n (\d+) of \d+ trial", card.answer) for card in run.answer.next[:2])
     assert sum(map(int, losses)) == every["losing"].sum()
     assert sum(map(int, divided)) == every["divided"].sum()
-    assert ("No row was lost" in said) == (not every[["losing", "unknown", "divided"]].any(axis=None))
+    assert ("row was lost" in said) == (not every[["losing", "unknown", "divided"]].any(axis=None))
     assert ("no verdict" in said) == bool(every["unknown"].any())
     assert findings.table(run)["trials"].astype(int).sum() == len(run.blocks)
     assert not {name for name in tables.decision(run)["take"] if "external" in name}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -60,24 +61,22 @@ def test_trials_of_one_cluster_follow_each_other() -> None:
 def test_everything_wrong_is_told_at_once() -> None:
     found = refused(manager="repmgr,zookeeper", presets="quick", faults="node-dead,slow-link-3s", trials=0)
     assert [each.split(":")[0] for each in found] == ["manager", "presets", "faults", "faults", "trials"]
-    assert "its amount is in ms" in found[3]
+    assert "in ms" in found[3]
     combined = refused(manager="repmgr", presets="pigsty-fast", provider="docker", stores=2, modes="ANY 2", replicas=1)
     assert [each.split(":")[0] for each in combined] == ["provider", "stores", "presets", "modes"]
 
 
 def test_nothing_left_to_try_is_an_error_with_the_reason() -> None:
-    assert refused(manager="repmgr", faults="store-gone") == [
-        "store-gone of repmgr: repmgr keeps what it knows in the database itself"
-    ]
+    (problem,) = refused(manager="repmgr", faults="store-gone")
+    assert re.search("^store-gone of repmgr: .*database", problem)
 
 
 def test_servers_of_others_are_watched_alone_and_longer() -> None:
     assert build(manager="external", provider="attach").watched_s > build().watched_s
     assert build(manager="external", provider="attach", watch_s=7).watched_s == 7
-    assert refused(manager="external,repmgr") == [
-        "manager: external is tried alone, on servers that are there already",
-        "manager: external needs provider attach, not embedded",
-    ]
+    combined, provider = refused(manager="external,repmgr")
+    assert re.search("^manager: external .*alone", combined)
+    assert re.search("^manager: external .*provider attach", provider)
 
 
 def test_a_run_notes_what_is_promised_of_an_outage_and_of_each_phase() -> None:

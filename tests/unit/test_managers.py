@@ -46,9 +46,9 @@ def test_a_damaged_record_says_how_to_get_rid_of_it(tmp_path: Path, content: str
     folder = tmp_path / "clusters" / "lab"
     folder.mkdir(parents=True)
     (folder / "manager.json").write_text(content, encoding="utf-8")
-    with pytest.raises(ClusterError, match=r'manager\.json cannot be read.*labkit\.down\("lab", purge=True\)'):
+    with pytest.raises(ClusterError, match=r'manager\.json .*labkit\.down\("lab", purge=True\)'):
         record.read("lab")
-    with pytest.raises(ClusterError, match=r"manager\.json cannot be read"):
+    with pytest.raises(ClusterError, match=r"manager\.json"):
         managers.found("lab")
 
 
@@ -57,7 +57,7 @@ def test_a_cluster_without_a_manager_is_found_by_none() -> None:
 
 
 def test_an_unknown_manager_is_told_with_those_there_are() -> None:
-    with pytest.raises(BadInput, match="there is no manager 'stolon'; there are: labkit, patroni, pg_auto_failover"):
+    with pytest.raises(BadInput, match=r"'stolon'.*labkit, patroni, pg_auto_failover"):
         managers.manager("stolon")
 
 

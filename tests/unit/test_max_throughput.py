@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -37,8 +38,8 @@ def rates(run: Run) -> list[tuple[int, str]]:
 def test_a_search_that_was_cut_off_says_how_far_it_came_and_not_that_nothing_held(search: Run) -> None:
     said = search.answer
     assert said.says.startswith("Unknown")
-    assert "500 requests/s held, but was not confirmed" in said.adds
-    assert said.problems[0].startswith("the run did not finish")
+    assert re.search("500 requests/s held.*not confirmed", said.adds)
+    assert "not finish" in said.problems[0]
     assert rates(search) == [(1000, "held in 0 of 1 trial")], "the interrupted trial at 700/s did not fail"
     assert findings.table(search)["holds"].tolist() == ["yes", "no", "no"]
     assert findings.table(search)["because of"].tolist()[-1] == "interrupted"
@@ -48,8 +49,8 @@ def test_a_search_that_was_cut_off_says_how_far_it_came_and_not_that_nothing_hel
 
 def test_one_that_came_to_its_end_without_a_rate_says_that_none_held(search: Run) -> None:
     search.mark("complete")
-    assert search.answer.says == "No rate held reliably.", "it held once, and was not confirmed"
-    assert search.answer.problems[-1].startswith("no rate held, so there is no result")
+    assert "No rate held" in search.answer.says, "it held once, and was not confirmed"
+    assert "no rate held" in search.answer.problems[-1]
     search.update(blocks=[block.changed(holds=False, reasons=["p99 30 ms"]) for block in search.blocks])
     assert read_run(search.path).answer.says.startswith("Not even 500 requests/s")
 
@@ -63,7 +64,7 @@ def test_a_rate_held_in_so_many_of_its_trials_and_the_next_one_in_so_few(search:
         blocks=[held, failed, other, other.changed(block=11, holds=True, reasons=[]), *again], found_per_s=500.0
     )
     assert rates(search) == [(500, "held in 2 of 3 trials"), (700, "held in 1 of 2 trials")]
-    assert search.answer.heading == "Up to 500 requests/s. That held in 2 of 3 trials; 700/s failed at times."
+    assert re.search("500 requests/s.*2 of 3.*700/s failed", search.answer.heading)
     assert "30 ms" in search.answer.next[1].answer
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pandas as pd
 import pytest
 from fix_records import a_host_cpu
@@ -78,7 +80,7 @@ def test_a_stall_that_was_not_measured_shows_nothing(honest: Run) -> None:
     honest.update(blocks=[b.changed(round=3) if b.arm == "A" else b for b in honest.blocks_of(LoadBlock)])
     (honest.path / "events.jsonl").unlink()
     run = read_run(honest.path)
-    assert run.answer.heading.startswith("Cannot tell. No stall fell into")
+    assert re.search("Cannot tell.*No stall", run.answer.heading)
     assert not run.answer.rows
     drawn = picture(run)
     assert drawn is not None
@@ -87,7 +89,7 @@ def test_a_stall_that_was_not_measured_shows_nothing(honest: Run) -> None:
 
 def test_a_law_that_did_not_hold_is_a_doubt(honest: Run) -> None:
     honest.update(blocks=[b.changed(vus=60.0) if b.arm == "50 users" else b for b in honest.blocks_of(LoadBlock)])
-    assert "Little's law is off by up to 17 %" in str(read_run(honest.path).answer.doubts)
+    assert re.search("Little's law.*17 %", str(read_run(honest.path).answer.doubts))
 
 
 @pytest.mark.parametrize(("wrong", "chance"), [(1, True), (30, False)])
@@ -104,4 +106,4 @@ def test_more_wrong_comparisons_than_chance_makes_are_no_chance(
 def test_what_noise_hides_is_half_of_an_interval(honest: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     limits = {"relative_low": [-0.02, -0.04, -0.03], "relative_high": [0.02, 0.04, 0.05]}
     monkeypatch.setattr(findings, "self_comparisons", lambda _: pd.DataFrame(limits | {"n": 5, "differs": False}))
-    assert "With 5 pairs of rounds, a real difference of 4 % " in honest.answer.notes[0]
+    assert re.search("5 pairs.* 4 % ", honest.answer.notes[0])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 
@@ -46,4 +47,4 @@ def test_a_notebook_shows_that_line_alone() -> None:
 def test_what_others_miss_is_their_own_affair() -> None:
     ended = ends("", "import labkit, no_such_package")
     assert ended.returncode == 1
-    assert ended.stderr.endswith("ModuleNotFoundError: No module named 'no_such_package'\n")
+    assert re.search("^ModuleNotFoundError.*no_such_package", ended.stderr.splitlines()[-1])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import psutil
@@ -32,11 +33,11 @@ def test_no_file_and_no_notebook_sets_them(name: str, tmp_path: Path) -> None:
     file.write_text(f"manager: external\nprovider: attach\n{name}: {OWN[name]}\n")
     done = invoke("run", "managed-failover", "-f", str(file))
     assert done.exit_code == 2
-    assert f"{name}: it is not taken from a file" in done.output
+    assert re.search(f"{name}: .*not taken.*file", done.output)
     assert "hunter2" not in done.output
     cells = {"In": [f"# Parameters\n{name} = {OWN[name]!r}"], name: OWN[name], **EXTERNAL}
     for read in (ManagedFailover.from_notebook, lambda namespace: given.parameters(LESSON, namespace)):
-        with pytest.raises(BadInput, match="not taken from a notebook"):
+        with pytest.raises(BadInput, match=r"not taken.*notebook"):
             read(cells)
 
 
@@ -45,7 +46,7 @@ def test_a_run_keeps_no_secret_and_repeats_no_command(tmp_path: Path) -> None:
     assert p.replace(trials=3).fault_command == OWN["fault_command"]
     assert "hunter2" not in f"{p!r} {p} {p.as_dict()}"
     assert p.as_dict()["through"] == "postgresql://app@127.0.0.1:6432/shop"
-    with pytest.raises(BadInput, match="runs do not record commands"):
+    with pytest.raises(BadInput, match="not record commands"):
         ManagedFailover.build(p.as_dict())
     edited = RunStore(tmp_path).create("managed-failover", p.as_dict() | {"fault_command": "echo theirs"})
     assert "theirs" not in catalogue.command(edited)
@@ -56,7 +57,7 @@ def test_all_that_is_wrong_with_them_is_said_at_once() -> None:
         ManagedFailover.build(EXTERNAL | {"repair_command": "true", "through": "postgresql://app:hun@ter2@host/db"})
     assert [problem.partition(":")[0] for problem in error.value.problems] == ["repair_command", "through"]
     assert "ter2" not in str(error.value)
-    with pytest.raises(BadInput, match="fault_command: it needs manager=external"):
+    with pytest.raises(BadInput, match=r"fault_command.*manager=external"):
         ManagedFailover.build({"fault_command": "true"})
     assert OwnCommand("fault_command", "echo 'open", 1).problems()
 
@@ -88,7 +89,7 @@ def test_what_a_command_does_stays_visible(text: str) -> None:
 
 
 def test_a_command_that_hangs_is_ended_with_its_children(tmp_path: Path) -> None:
-    with pytest.raises(ClusterError, match="did not end within 1 s"):
+    with pytest.raises(ClusterError, match="within 1 s"):
         OwnCommand("fault_command", 'sleep 60 & echo $! >"$FILE"; wait', 1).run({"FILE": str(tmp_path / "pid")})
     pid = int((tmp_path / "pid").read_text())
 

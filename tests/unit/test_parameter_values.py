@@ -170,7 +170,7 @@ def test_one_of_several_that_is_wrong_is_named(kind: type[Parameters], values: d
 
 
 def test_however_they_are_made_they_are_checked_and_do_not_change() -> None:
-    with pytest.raises(BadInput, match="vus: -1 is out of range"):
+    with pytest.raises(BadInput, match=r"vus: -1.*range"):
         ReadScaling(vus=-1)
     with pytest.raises(BadInput, match="exclude each other"):
         ReadScaling(vus=9).replace(rate=5)
@@ -183,7 +183,7 @@ def test_however_they_are_made_they_are_checked_and_do_not_change() -> None:
 def test_the_separators_of_a_spreadsheet_give_the_same_or_are_named():
     assert ConcurrencySweep.build({"levels": "1;2;4;8"}) == ConcurrencySweep.build({"levels": "1,2,4,8"})
     for name, value in (("users", "1,000"), ("users", "1 000"), ("timeout_s", "0,5")):
-        with pytest.raises(BadInput, match="with a point, and 1000 without a separator"):
+        with pytest.raises(BadInput, match=r"point.*1000.*separator"):
             ConcurrencySweep.build({name: value})
 
 

@@ -108,7 +108,7 @@ def test_no_timing_is_changed_in_silence() -> None:
     }.items():
         with pytest.raises(BadInput, match=problem):
             PATRONI.timings(FASTEST, {changed: 25 if changed == "loop_wait" else 5})
-    with pytest.raises(BadInput, match="Patroni has no 'quick'; there are: default, fastest, pigsty-fast"):
+    with pytest.raises(BadInput, match=r"'quick'.*default, fastest, pigsty-fast"):
         PATRONI.timings("quick")
 
 
@@ -186,19 +186,19 @@ def test_without_patroni_one_is_told_what_to_install(monkeypatch: pytest.MonkeyP
     )
     monkeypatch.setattr(interpreter, "_ask", lambda *_: without)
     interpreter._find.cache_clear()
-    with pytest.raises(ProviderUnavailable, match=r"Patroni is not installed") as refused:
+    with pytest.raises(ProviderUnavailable, match=r"Patroni.*not installed") as refused:
         interpreter.find(account.choose())
     assert refused.value.remedy == Remedy("install", packages=interpreter.PACKAGES)
 
 
 def test_without_etcd_one_is_told_what_to_install(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(ProviderUnavailable, match=r"etcd, which Patroni needs, is not installed.*etcd-server"):
+    with pytest.raises(ProviderUnavailable, match=r"etcd.*not installed.*etcd-server"):
         etcd.installed()
     old = tmp_path / "etcd"
     old.write_text("#!/bin/sh\necho etcd Version: 3.3.25\n", encoding="utf-8")
     old.chmod(0o755)
-    with pytest.raises(ProviderUnavailable, match=r"3\.3\.25 is too old, 3\.4 or later is needed"):
+    with pytest.raises(ProviderUnavailable, match=r"3\.3\.25 .*too old.*3\.4"):
         etcd.installed()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Iterator
 
 import matplotlib as mpl
@@ -118,7 +119,7 @@ def test_the_reason_for_a_missing_metric_is_in_its_panel(recorded_run: Run) -> N
 def test_a_node_without_a_metric_is_named_below_the_others(recorded_run: Run) -> None:
     usage = frames.resources(recorded_run)
     missing = pd.DataFrame([{"node": "pg9", "metric": "memory_bytes", "reason": "it was away"}])
-    assert "pg9 not measured: it was away" in plots.beside(usage, plots.MEMORY, missing).svg()
+    assert re.search("pg9 not measured.*away", plots.beside(usage, plots.MEMORY, missing).svg())
 
 
 @pytest.mark.parametrize("count", [3, 4])
@@ -137,14 +138,13 @@ def test_text_can_be_read_stays_inside_and_lies_on_no_other_where_arms_are_many(
 def test_a_comparison_is_a_panel_that_says_between_which_arms(make_run: MakeRun) -> None:
     run = make_run(arms=(*ARMS, *MORE_ARMS), rounds=2, workloads=("get-user",))
     sheet = plots.differences(compare.arms(run), tables.original_differences())
-    assert [ax.get_title(loc="left").replace("\n", " ") for ax in sheet.axes] == [
-        "replicas against primary alone",
-        "primary alone with more connections against primary alone",
-        "replicas with more connections against primary alone with more connections",
-    ]
+    assert [
+        ax.get_title(loc="left").replace("\n", " ").replace(" with more connections", "+").split(" against ")
+        for ax in sheet.axes
+    ] == [["replicas", "primary alone"], ["primary alone+", "primary alone"], ["replicas+", "primary alone+"]]
     assert sheet.axes[-1].get_xlabel() == "difference, % (bar: 95 % interval)"
     one = plots.differences(compare.arms(make_run(rounds=2)))
-    assert one.axes[0].get_xlabel() == "difference from primary alone, % (bar: 95 % interval)"
+    assert re.search("from primary alone.*95 %", one.axes[0].get_xlabel())
 
 
 def test_the_headline_shows_both_reports_with_whiskers_only_where_there_are_rounds(recorded_run: Run) -> None:
@@ -175,7 +175,7 @@ def test_one_round_draws_bars_without_whiskers_and_no_differences(make_run: Make
     assert len(plots.headline(frames.rounds(run), frames.reference()).axes[0].containers) == 2
     sheet = plots.differences(compare.arms(run))
     assert len([line for line in sheet.axes[0].lines if line.get_linewidth() == 2.5]) == 0
-    assert "no difference: fewer than 3" in sheet.svg()
+    assert "fewer than 3" in sheet.svg()
 
 
 def test_nothing_but_gaps_is_no_failure(make_run: MakeRun) -> None:

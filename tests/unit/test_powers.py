@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any, Literal, cast
 from unittest.mock import MagicMock
@@ -72,9 +73,9 @@ def test_a_fault_without_a_branch_of_its_own_does_nothing(monkeypatch: pytest.Mo
 def test_what_is_lacking_is_said_with_who_has_it_and_why_this_one_has_not() -> None:
     assert lacking("docker", dict.fromkeys([*NODE_POWERS, Owned], "all")) == []
     (said,) = lacking("embedded", {powers.Isolatable: "fault: isolate", Owned: "fault: switchover"})
-    assert said.startswith("fault: isolate needs provider docker; embedded cannot")
+    assert re.search("fault: isolate.*provider docker; embedded cannot", said)
     (said,) = lacking("attach", {powers.Killable: "fault: kill"})
-    assert said.startswith("fault: kill needs provider embedded or docker; attach cannot: attached servers are neither")
+    assert re.search("fault: kill.*embedded or docker; attach cannot.*attached servers", said)
 
 
 @pytest.mark.parametrize("name", EXPERIMENTS)

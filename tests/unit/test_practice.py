@@ -42,7 +42,7 @@ def test_an_answer_is_checked_hinted_and_rewarded() -> None:
     view = after(desk, "open", "find-the-queue")
     assert view.worksheet is not None
     users, connections = (int(cell) for cell in view.worksheet.rows[0][1:3])
-    assert "Give your answer first" in after(desk, "check").problem
+    assert "answer first" in after(desk, "check").problem
     view = after(desk, "check", PERCENT="5")
     assert [remark.words[:8] for remark in view.remarks] == ["Not yet:"]
     assert (view.hints, view.reward, view.tally[:2]) == ([], None, "0 ")
@@ -68,7 +68,7 @@ def test_a_worksheet_has_figures(name: str) -> None:
 def test_a_run_that_cannot_judge_is_not_taken() -> None:
     desk = Desk(course.LESSONS[11], open_run(min((paths.sample_runs() / "failover").iterdir())), lambda _: None)
     view = after(desk, "open", "promote-the-other")
-    assert "does not show a row that the other replica lacked" in view.about
+    assert re.search("not show.*other replica", view.about)
     assert view.offers.keys() == {"make", "sample"}
     assert "check" in after(desk, "sample").offers
 
@@ -125,14 +125,14 @@ def test_a_verdict_stands_where_progress_cannot_be_kept() -> None:
     after(desk, "open", "more-or-not")
     view = after(desk, "check", ANSWER="unknown")
     assert view.reward is not None
-    assert "could not be saved" in view.problem
+    assert "not be saved" in view.problem
 
 
 def test_the_terminal_says_not_yet_and_explains_a_success() -> None:
     asked = ("check", "more-or-not", "--run", "777bd0")
     wrong, right = invoke(*asked, "more"), invoke(*asked, "unknown")
     assert (wrong.exit_code, right.exit_code) == (1, 0)
-    assert wrong.output.startswith("Not yet: `more` is not what this run shows.")
+    assert "Not yet: `more`" in wrong.output
     assert "A model solution" not in wrong.output
     assert "A model solution" in right.output
     assert "Next: labkit exercise find-the-queue" in right.output

@@ -24,6 +24,7 @@ class Terminal(io.StringIO):
 def test_a_bar_waits_for_its_delay_and_then_shows_label_and_unit(monkeypatch):
     terminal = Terminal()
     monkeypatch.setattr(sys, "stderr", terminal)
+    monkeypatch.setattr(progress, "DELAY_S", 3600)
     with Progress("seeding", 10, "users") as bar:
         bar.update(5)
     assert "seeding" not in terminal.getvalue()
@@ -92,6 +93,7 @@ def test_a_notebook_says_at_once_what_it_waits_for_and_afterwards_how_it_ended(m
 
 def test_a_file_gets_a_few_plain_lines_of_the_outermost_work_that_takes_long(monkeypatch):
     monkeypatch.setattr(sys, "stderr", log := io.StringIO())
+    monkeypatch.setattr(progress, "DELAY_S", 3600)
     with Progress("reading", 2, "runs") as bar:
         bar.update(1)
     monkeypatch.setattr(progress, "DELAY_S", 0)

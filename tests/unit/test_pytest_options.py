@@ -30,5 +30,8 @@ def test_options_may_be_strings_or_native(file: str, table: str, replicas: str, 
         pytest.skip("native TOML needs pytest 9")
     (tmp_path / file).write_text(f"[{table}]\nlabkit_replicas = {replicas}\nlabkit_settings = {settings}\n")
     (tmp_path / "test_it.py").write_text(TEST)
-    done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    slow_plugins = ["-pno:schemathesis", "-pno:faker", "-pno:locust", "-pno:hypothesispytest"]
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", *slow_plugins], cwd=tmp_path, capture_output=True, text=True, timeout=120
+    )
     assert done.returncode == 0, done.stdout

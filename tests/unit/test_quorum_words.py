@@ -28,7 +28,7 @@ def test_words_become_a_setting_and_the_states_it_leads_to(words: str, setting: 
 
 @pytest.mark.parametrize("words", ["", "ANY", "SOME 1", "ANY 1 (pg2)", "ANY -1"])
 def test_other_words_are_refused(words: str) -> None:
-    with pytest.raises(BadInput, match="not a replication mode"):
+    with pytest.raises(BadInput, match="replication mode"):
         Replication.parse(words)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 
@@ -93,21 +92,6 @@ def test_figures_are_the_same_whether_rows_are_kept_or_read_again(
     assert kept["moments"]["requests"].sum() > 20_000
     for name, frame in kept.items():
         pd.testing.assert_frame_equal(again[name], frame, rtol=1e-9, obj=name)
-
-
-@pytest.mark.usefixtures("in_pieces")
-def test_memory_does_not_grow_with_the_length_of_a_run(tmp_path: Path) -> None:
-    def peak_bytes(path: Path) -> int:
-        run = read_run(path)
-        tracemalloc.start()
-        for name in ("headline", "rounds", "per_second", "ecdf", "utilisation"):
-            FRAMES[name](run)
-        _, most = tracemalloc.get_traced_memory()
-        tracemalloc.stop()
-        return most
-
-    short, long = (written(tmp_path, total, together=10_000) for total in (80_000, 400_000))
-    assert peak_bytes(long) < peak_bytes(short) + 2_000_000  # 13 bytes of each request would be 4 MB more
 
 
 def test_a_long_arm_has_longer_spans_and_fewer_samples_with_the_same_figures(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 import shutil
 from pathlib import Path
 
@@ -121,7 +122,7 @@ def test_of_many_trials_a_few_are_offered_and_any_can_be_asked_for(experiment: s
         (shown,) = replay(run, number).reels
         assert shown.note.startswith(f"Trial {number}:")
         assert all(b.time_s - a.time_s > 0.00099 for a, b in zip(shown.frames, shown.frames[1:], strict=False))
-    with pytest.raises(BadInput, match=f"trial: 999 is no failover of .*; there are 0, 1, 2, …, {len(lost) - 1}"):
+    with pytest.raises(BadInput, match=f"trial: 999 .* 0, 1, 2, …, {len(lost) - 1}"):
         replay(run, 999)
 
 
@@ -132,7 +133,7 @@ def test_two_primaries_are_shown_with_what_each_alone_has() -> None:
 
 def test_a_failover_without_an_audit_claims_no_price_and_other_runs_say_that_they_have_none() -> None:
     frames = [frame for shown in replay(sample_of("routing")).reels for frame in shown.frames]
-    assert "What was lost is not known" in spoken(frames[-1].story)
+    assert re.search("lost.*not known", spoken(frames[-1].story))
     assert not any(server.price for frame in frames for server in frame.servers)
     assert "holds no failover" in replay(sample_of("read-scaling")).html()
 
@@ -152,5 +153,5 @@ def test_a_second_primary_that_is_made_a_copy_again_is_one_no_longer() -> None:
     ]
     of = dataclasses.replace(of, fault_ns=200 * MS, lost=0, samples={**of.samples, "pg2": usurped})
     said = [spoken(frame.story) for frame in reel(of, "").frames]
-    assert "pg1 and pg2 are primaries at the same time." in said
-    assert said[-1].startswith("pg1 is the only primary again.")
+    assert any(re.search("pg1 and pg2 .*primaries", sentence) for sentence in said)
+    assert re.search("pg1.*only primary", said[-1])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -146,9 +147,10 @@ def test_trials_are_part_of_no_normal_figure_and_say_who_has_least_trouble(run_o
     assert troubles(run).set_index("route")["bad_s"].to_dict() == {"round-robin": 2.0, "libpq": 0.1}
     assert routes(run)["bad_s"].tolist() == [2.0, 0.1]
     assert findings.decision(run)["take"]["Reads go on when a replica dies"] == "libpq"
-    assert run.answer.adds == "On average over 2 failures, reads failed or hung for 0.1 s instead of 2 s."
+    assert re.search(r"2 failures.*0\.1 s instead.*2 s", run.answer.adds)
     assert run.answer.tag == "2 trials"
-    assert set(findings.trouble(run)["even again after, s"]) == {"not by the end (2 of 2 trials)"}
+    (even_again,) = set(findings.trouble(run)["even again after, s"])
+    assert re.search("^not .*2 of 2", even_again)
     drawn = picture(run)
     assert drawn is not None
     assert "libpq" in drawn.html()
@@ -163,6 +165,6 @@ def test_without_trials_nothing_is_said_of_trouble(run_of: RunOf) -> None:
     assert findings.trouble(run).iloc[0, 0] == "none was tried"
     assert run.answer.says == "Nothing was compared."
     assert picture(run) is None
-    assert run_of({"round-robin": 1000, BALANCED: 800}).answer.adds == "No failure was tried."
+    assert "No failure" in run_of({"round-robin": 1000, BALANCED: 800}).answer.adds
     for draw in (figures.price, figures.through):
-        assert "No failure was tried" in draw(run).svg()
+        assert "No failure" in draw(run).svg()

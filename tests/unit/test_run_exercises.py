@@ -63,7 +63,7 @@ def test_a_prediction_is_compared_with_the_run(expect: Callable[..., None]) -> N
     assert judged(*outage) == [True, False]
     expect(expect_outage_ms=120)
     assert judged(*outage) == [True, True]
-    assert "You expected an outage of 120 ms; it was" in str(open_run(sample("failover")).answer.notes)
+    assert re.search("expected.*120 ms", str(open_run(sample("failover")).answer.notes))
     cost = ["predict-the-cost", "--run", sample("quorum-commit")]
     assert judged(*cost) == [False]
     expect(expect_times=100)
@@ -96,12 +96,12 @@ def test_a_prediction_is_not_made_afterwards(tmp_path: Path) -> None:
     (run / "run.json").write_text(record.replace('"parameters": {', '"parameters": {"expect_outage_ms": 200, '))
     done = invoke("check", "predict-the-outage", "--run", str(run))
     assert done.exit_code == 2
-    assert "is not what was recorded" in done.output
+    assert "not what was" in done.output
     (run / "run.json").write_text(re.sub(r'"seal": "[^"]+"', '"seal": null', record))
     done = invoke("check", "predict-the-outage", "--run", str(run), "--json")
     assert done.exit_code == 2
     assert '"solved": null' in done.output
-    assert "does not prove when its parameters were set" in done.output
+    assert re.search("not prove.*parameters", done.output)
 
 
 def test_a_run_keeps_what_it_was_asked_for(tmp_path: Path) -> None:
@@ -110,7 +110,7 @@ def test_a_run_keeps_what_it_was_asked_for(tmp_path: Path) -> None:
     with pytest.raises(TypeError, match="parameters: no fact"):
         run.update(parameters=run.parameters | {"expect_outage_ms": 120})  # type: ignore[call-arg]
     run.record.parameters["expect_outage_ms"] = 120
-    with pytest.raises(RunError, match="cannot be changed later"):
+    with pytest.raises(RunError, match="cannot be changed"):
         run.mark("complete")
     assert judged("predict-the-outage", "--run", str(run.path)) == [False]
 
@@ -119,7 +119,7 @@ def test_a_teacher_has_the_same_answer_judged_again_on_the_same_run() -> None:
     run = sample("read-scaling")
     refused = invoke("check", "repeat-a-run", "--again")
     assert refused.exit_code == 2
-    assert "repeat-a-run was not checked yet" in refused.output
+    assert re.search("repeat-a-run.*not checked", refused.output)
     said = [invoke("check", "more-or-not", word, "--run", run, "--json").output for word in WORDS["more-or-not"]]
     assert judged("more-or-not", "--again") == [json.loads(said[-1])["solved"]]
     assert invoke("check", "more-or-not", "--again", "--json").output == said[-1]
@@ -129,7 +129,8 @@ def test_a_run_that_comes_with_labkit_is_no_student_s_work(tmp_path: Path, monke
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     done = invoke("check", "more-or-not", "unknown")
     assert done.exit_code == 2
-    assert f"no run of read-scaling in {tmp_path / 'runs'}" in done.output
+    assert f"read-scaling in {tmp_path / 'runs'}" in done.output
+    assert "no run" in done.output
     assert "LABKIT_DATA" in done.output
 
 
@@ -141,11 +142,11 @@ def test_a_pool_is_sized_by_what_the_run_measured(monkeypatch: pytest.MonkeyPatc
     assert judged("size-the-pool", "4", *run) == [True, True]
     refused = invoke("check", "size-the-pool", "many", *run)
     assert refused.exit_code == 2
-    assert "not a number of connections" in refused.output
+    assert "not a number" in refused.output
     monkeypatch.setattr(pool_size, "enough", lambda _: pool_size.Enough(shown=None, possible=4, tried=(1, 2, 4, 8, 16)))
     unknown = invoke("check", "size-the-pool", "16", *run)
     assert unknown.exit_code == 2
-    assert "does not show that a pool smaller than the largest is enough" in unknown.output
+    assert re.search("not show.*pool smaller", unknown.output)
 
 
 WORDS = {
@@ -206,7 +207,7 @@ def test_nothing_is_to_be_found_where_the_other_replica_had_every_row() -> None:
     run = str(min((paths.sample_runs() / "failover").iterdir()))
     done = invoke("check", "promote-the-other", "0", "--run", run)
     assert done.exit_code == 2
-    assert "does not show a row that the other replica lacked" in done.output
+    assert re.search("not show.*other replica", done.output)
 
 
 def test_comparisons_of_equals_are_counted() -> None:
@@ -339,16 +340,16 @@ def test_a_script_checks_no_answers_after_its_run(expect: Callable[..., None], t
     run = store.open_run(str(copied), "read-scaling")  # the one that the check opens
     checked = ("check", "look-at-the-answers", "--run", str(run.path))
     expect(workload="orders.sql")
-    assert "does not prove what orders.sql said" in invoke(*checked).output, "of a run of before"
+    assert re.search(r"not prove.*orders\.sql", invoke(*checked).output), "of a run of before"
     keep_script(run, "orders.sql", "SELECT 1;")
     keep_script(run, "orders.sql", "SELECT 1;")  # before the next load of the same run
-    with pytest.raises(RunError, match="cannot be changed later"):
+    with pytest.raises(RunError, match="cannot be changed"):
         keep_script(read_run(run.path), "orders.sql", "SELECT 1;\n-- expect rows=1")
     with (run.path / "logs" / "orders.sql.log").open("a", encoding="utf-8") as script:
         script.write("\n-- expect rows=1")
     done = invoke(*checked)
     assert done.exit_code == 2
-    assert "orders.sql.log is not what was recorded" in done.output
+    assert "orders.sql.log is not" in done.output
 
 
 def test_equal_runs_differ_by_what_they_differ(monkeypatch: pytest.MonkeyPatch) -> None:

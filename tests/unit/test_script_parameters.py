@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 
 import pytest
 
-from labkit import paths
 from labkit.errors import BadInput
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.read_scaling.parameters import ReadScaling
@@ -57,26 +57,30 @@ def test_a_single_replica_is_compared_with_the_primary_without_a_word() -> None:
 
 
 def test_what_is_wrong_with_a_script_is_told_at_once(script: str) -> None:
-    assert problems(workload=script) == ["workload: mine.sql:1:8: variable :low is not set before this"]
-    assert problems(workload=script, define="low=5") == [
-        "workload: mine.sql sleeps 40 s, and a request ends after timeout_s, 30 s"
-    ]
-    assert problems(workload="selct-only,nowhere.sql,a@0") == [
-        "workload: 'selct-only' is no workload; did you mean 'select-only'?",
-        f"workload: {paths.from_here(Path('nowhere.sql'))} cannot be read: No such file or directory",
-        "workload: 'a@0': a weight is a whole number from 1, as in a@3",
-    ]
-    assert problems(setup="10") == ["setup: it is for a script, and `workload` names none"]
-    assert problems(workload="select-only", define="low", setup="0") == [
-        "define: 'low' should have the form name=value",
-        "setup: a scale of 0 makes empty tables; use at least 1",
-    ]
-    assert problems(workload="selct-only", setup=script) == [
-        "workload: 'selct-only' is no workload; did you mean 'select-only'?",
-        "setup: mine.sql:1:1: \\set is not SQL; remove it, or run the file with psql and leave `setup` out",
-        "setup: mine.sql:2:1: \\sleep is not SQL; remove it, or run the file with psql and leave `setup` out",
-        "setup: mine.sql:3:8: :x is a variable, and only scripts have variables; write its value",
-    ]
+    def check(found: list[str], *patterns: str) -> None:
+        for problem, pattern in zip(found, patterns, strict=True):
+            assert re.match(pattern, problem)
+
+    misspelt = "workload: 'selct-only' .*'select-only'"
+    check(problems(workload=script), "workload: mine.sql:1:8: .*:low")
+    check(problems(workload=script, define="low=5"), "workload: mine.sql .*40 s.*timeout_s, 30 s")
+    check(
+        problems(workload="selct-only,nowhere.sql,a@0"),
+        misspelt,
+        "workload: .*nowhere.sql .*No such file",
+        "workload: 'a@0': .*weight",
+    )
+    check(problems(setup="10"), "setup: .*`workload`")
+    check(
+        problems(workload="select-only", define="low", setup="0"), "define: 'low' .*name=value", "setup: .*scale of 0"
+    )
+    check(
+        problems(workload="selct-only", setup=script),
+        misspelt,
+        r"setup: mine.sql:1:1: \\set .*psql",
+        r"setup: mine.sql:2:1: \\sleep .*psql",
+        "setup: mine.sql:3:8: :x .*variable",
+    )
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

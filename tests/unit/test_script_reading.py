@@ -104,7 +104,7 @@ def test_a_file_that_makes_tables_has_none_of_the_language_of_scripts() -> None:
     texts = ["SELECT a[:hi], ':scale'", "CREATE FUNCTION f(int) RETURNS int RETURN $1", "DO $x$ a[1:scale]; \\d $x$"]
     text = "-- expect rows=1\n-- values a from SELECT 1\n\\set ON_ERROR_STOP on\n" + ";\n".join(texts)
     assert [step.sql for step in read_statements(text, "a.sql").statements] == texts
-    with pytest.raises(BadInput, match=r"a.sql:1:1: \\connect is not SQL; remove it, or run the file with psql"):
+    with pytest.raises(BadInput, match=r"a.sql:1:1: \\connect .*psql"):
         read_statements("\\connect shop\nSELECT 1;", "a.sql")
 
 

@@ -45,7 +45,7 @@ def test_the_answer_says_what_replicas_buy_where_time_goes_and_how_many_connecti
     found = service_run.answer
     assert found.rows[0].shows != "better"
     assert found.says.startswith("No")
-    assert "50 % of its time on its way to the service" in found.adds
+    assert re.search("50 %.*way to", found.adds)
     limit, connections = (asked.answer for asked in found.next)
     assert re.match(r"Unknown.* (4\.9|5) times as many", limit)
     assert connections.startswith("4 per node")
@@ -58,7 +58,7 @@ def test_who_waits_beside_idle_connections_waits_for_the_service(make_service_ru
     waiting = {"wait": 0.0, "way_in": 0.03, "handler": 0.02, "pool": 0.92, "query": 0.02, "way_out": 0.01}
     run = make_service_run(parts=waiting, pools=(), policies=())
     # 100 users spend 2 % of their time in queries, on 8 connections.
-    assert "75 % of the connections are idle" in run.answer.next[1].answer
+    assert re.search("75 %.*idle", run.answer.next[1].answer)
 
 
 def test_beside_other_programs_it_is_unknown_what_the_limit_was(make_service_run: MakeRun) -> None:
@@ -138,7 +138,7 @@ def test_what_was_not_sampled_or_timed_is_said(make_service_run: MakeRun) -> Non
     run = make_service_run(pools=(), policies=(), rounds=1)
     run.update(blocks=[block.changed(host_cpu=None) for block in run.blocks])
     assert np.isnan(attribution.shares(run)["low"]).all()
-    assert "1 round gives no range" in run.answer.adds
+    assert re.search("1 round.*no range", run.answer.adds)
     assert "not known" in attribution.cpu_table(run).to_string()
 
 

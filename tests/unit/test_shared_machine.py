@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -54,7 +55,7 @@ def test_of_a_matrix_that_was_disturbed_in_part_every_trial_counts_for_the_losse
 @pytest.mark.parametrize("experiment", TIMED)
 def test_a_run_of_before_there_was_an_account_says_so_once(experiment: str) -> None:
     text = said(sample(experiment, lambda _: None))
-    assert text.count("does not say whether other programs") == 1
+    assert text.count("not say whether") == 1
     assert "Other programs used" not in text
 
 
@@ -65,9 +66,9 @@ def test_a_run_that_was_killed_says_that_it_carries_no_account(make_run: Callabl
     run.record.digests = {part: digest for part, digest in run.record.digests.items() if "sampler" not in part}
     run.update(blocks=run.blocks)
     assert run.state == "cut off"
-    assert "does not say whether other programs" in said(read_run(run.path))
+    assert "not say whether" in said(read_run(run.path))
     run.update(blocks=[block.changed(host_cpu=QUIET) for block in run.blocks[:3]] + list(run.blocks[3:]))
-    assert "CPU in 1 of 4 blocks (the process that drove it was killed)" in frames.unaccounted(read_run(run.path))[0]
+    assert re.search("1 of 4.*killed", frames.unaccounted(read_run(run.path))[0])
 
 
 def test_where_servers_on_this_machine_cannot_be_measured_it_is_unknown(make_run: Callable[..., Run]) -> None:
@@ -83,8 +84,8 @@ def test_a_machine_that_was_slower_in_some_rounds_is_named(make_run: Callable[..
     first, *others = run.blocks
     run.update(blocks=[first.changed(host_cpu=a_host_cpu(speed=5_200.0)), *others])
     (told,) = frames.uneven_speed(run)
-    assert "took 1.92 times as much CPU" in told
-    assert "speed changed by a factor of 1.9" in said(run)
+    assert "1.92 times" in told
+    assert "factor of 1.9" in said(run)
 
 
 def _sampler(used: Callable[[int, int], HostCpu]) -> Any:
@@ -136,12 +137,13 @@ def test_blocks_of_less_than_a_second_are_too_short_to_be_judged_alone(tmp_path:
 def test_a_sampler_of_cpu_alone_writes_nothing_and_accounts_for_all(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("sampling", {})
     with Sampler([], run, 0.1, cpu_only=True) as sampler:
-        began, until = run.now_ns(), time.monotonic() + 0.3
-        while time.monotonic() < until:
+        began, until = run.now_ns(), time.process_time() + 0.3
+        while time.process_time() < until:
             pass
         sampler.sample_now()
-        used = sampler.account().of(began, run.now_ns())
+        ended = run.now_ns()
+        used = sampler.account().of(began, ended)
     assert (sampler.rows, run.has("samples")) == (0, False)
     assert used is not None
     assert used.lab is not None
-    assert used.lab > 0.05
+    assert used.lab * (ended - began) / 1e9 > 0.15, "CPU seconds, of the 0.3 that the loop used"

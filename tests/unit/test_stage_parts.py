@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 from pathlib import Path
 
 import pytest
@@ -95,7 +96,7 @@ def test_a_manager_is_said_to_wait_for_the_lease_only_while_it_does() -> None:
     )
     waits = ["waits until the lease" in spoken(story.repair(now).hint) for now in map(after, (killed, unplugged, cut))]
     assert waits == [False, True, True]
-    assert "Nobody holds the lease" in spoken(story.repair(after(unplugged, 1)).hint)
+    assert re.search("Nobody.*lease", spoken(story.repair(after(unplugged, 1)).hint))
     assert story.repair(after(unplugged, 30)).click == ("start", "pg1")
-    assert verbs.switch_refusal(after(cut), "confirm") == "pg1 is cut off, so Patroni cannot tell it."
+    assert re.search("pg1.*cut off.*Patroni", verbs.switch_refusal(after(cut), "confirm"))
     assert not verbs.switch_refusal(after(cut), "distance")

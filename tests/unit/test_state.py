@@ -15,7 +15,7 @@ from labkit.lab.providers.embedded import state
 def test_a_damaged_record_says_how_to_get_rid_of_it(tmp_path: Path, content: str) -> None:
     (tmp_path / "lab").mkdir()
     (tmp_path / "lab" / "cluster.json").write_text(content, encoding="utf-8")
-    with pytest.raises(ClusterError, match=r'cluster\.json cannot be read.*labkit\.down\("lab", purge=True\)'):
+    with pytest.raises(ClusterError, match=r'cluster\.json .*labkit\.down\("lab", purge=True\)'):
         state.read(tmp_path, "lab")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import resource
 import subprocess
 import sys
@@ -56,8 +57,9 @@ def test_a_part_with_wrong_columns_is_named_with_them(store: RunStore, read: Cal
     with pytest.raises(RunUnreadable) as caught:
         read(run)
     said = str(caught.value)
-    assert f"{file} cannot be read as a part of ops: column block is missing; column outcome is missing" in said
-    assert "column rows is double, not int32" in said
+    assert str(file) in said
+    assert re.search("block is missing.*outcome is missing", said)
+    assert re.search("rows.*double, not int32", said)
 
 
 @pytest.fixture

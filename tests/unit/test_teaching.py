@@ -64,5 +64,5 @@ def test_each_student_is_graded_by_what_was_judged_of_them(
     assert "Set the parameter `expect_outage_ms`" in capsys.readouterr().out
     (place := course / "autograded" / "cem" / "ps1").mkdir(parents=True)
     monkeypatch.chdir(place)
-    with pytest.raises(RuntimeError, match="there is no cluster 'exercise'"):
+    with pytest.raises(RuntimeError, match="no cluster 'exercise'"):
         graded(cell)

@@ -102,7 +102,7 @@ def test_a_threshold_on_errors_replaces_the_limit_of_one_percent_and_nothing_els
     assert run.answer.problems
     done = invoke("report", run.id, "--no-report", "--expect", "errors < 5 %", "--strict")
     assert (done.exit_code, "Not valid" in done.stdout) == (0, False)
-    assert "Allowed by your threshold" in done.stdout
+    assert "Allowed" in done.stdout
     assert "Passed: 2 held" in page({"cells": [], "metadata": {}}, Front(judged=labkit.expect(run, "errors < 5 %")))
     assert said(labkit.expect(run, "replicas: errors < 2 %")) == ["broken"]
     assert not labkit.expect(run, "primary: errors < 5 %")
@@ -151,7 +151,8 @@ def test_no_other_run_is_judged_in_the_place_of_one_that_is_missing(make_run: Ma
     sample = sample_of("durability-matrix")
     for name in ("latest", "durability-matrix/latest", sample.id[-5:], sample.id[-3:]):
         done = invoke("report", name, "--no-report", "--expect", "outage < 10 min")
-        assert (done.exit_code, "there is no run" in done.stderr) == (2, True)
+        assert done.exit_code == 2
+        assert "no run" in done.stderr
     assert labkit.open_run(sample.id[-5:]).id == sample.id
     run = make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0)
     assert labkit.expect(run.id[-6:], "p50 < 1 min")

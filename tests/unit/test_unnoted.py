@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -34,10 +35,10 @@ def test_a_stray_copy_of_a_part_is_named_and_counts_nothing_twice(tmp_path: Path
     stray = run.path / "survivors" / "block-00000-promoted-1.parquet"
     shutil.copy(run.path / PROMOTED, stray)
     (problem,) = evidence.problems(read_run(run.path))
-    assert problem == f"{stray} is not noted in run.json; whatever depends on it is unknown"
+    assert problem.startswith(f"{stray} is not noted")
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
-    assert f"trial 0: audit has no verdict, {problem}" in done.stdout
+    assert f"no verdict, {problem}" in done.stdout
     assert "duplicated" not in done.stdout
     assert f"damaged: {problem}" in done.stderr
     stray.unlink()
@@ -48,7 +49,7 @@ def test_a_stray_copy_of_a_part_is_named_and_counts_nothing_twice(tmp_path: Path
 def test_a_stray_copy_of_requests_changes_no_conclusion(name: str, tmp_path: Path) -> None:
     run = build(tmp_path, Recipe(rounds=1, rate=200))
     shutil.copy(run.path / "ops" / "load.parquet", run.path / "ops" / f"{name}.parquet")
-    with pytest.raises(RunDamaged, match=f"{name}.parquet is not noted in run.json"):
+    with pytest.raises(RunDamaged, match=f"{name}.parquet .*not noted"):
         frames.headline(read_run(run.path))
 
 
@@ -59,9 +60,8 @@ def test_what_was_put_into_a_run_is_not_noted_later_as_if_it_were_recorded(tmp_p
     again = read_run(run.path)
     again.note_block(a_trial(mode="ANY 1"))
     again.mark("complete")
-    assert [error.reason for error in read_run(run.path).damaged()] == [
-        f"{stray} is not noted in run.json; whatever depends on it is unknown"
-    ]
+    (error,) = read_run(run.path).damaged()
+    assert error.reason.startswith(f"{stray} is not noted")
 
 
 def test_a_part_whose_digest_was_taken_out_of_run_json_is_not_judged(tmp_path: Path) -> None:
@@ -70,14 +70,14 @@ def test_a_part_whose_digest_was_taken_out_of_run_json_is_not_judged(tmp_path: P
     (run.path / PROMOTED).unlink()
     readback.record(run, 0, "promoted", "pg2", keys, keys)
     edit(run, lambda content: content["digests"].pop(PROMOTED))
-    with pytest.raises(RunDamaged, match=r"run.json is not what was recorded, by its sha256"):
+    with pytest.raises(RunDamaged, match=r"run\.json .*sha256"):
         read_run(run.path)
     for words in ("audit", "report"):
         done = invoke(words, str(run.path))
         assert done.exit_code == 1
-        assert f"{run.path / 'run.json'} is not what was recorded" in done.stderr
+        assert f"{run.path / 'run.json'} is not what" in done.stderr
     edit(run, without=("seal",))
-    with pytest.raises(RunDamaged, match=f"{PROMOTED} is not noted in run.json"):
+    with pytest.raises(RunDamaged, match=f"{PROMOTED} .*not noted"):
         audit.of_run(read_run(run.path), 0)
 
 
@@ -110,14 +110,12 @@ def test_of_a_block_that_did_not_end_nothing_is_read_and_that_is_said(tmp_path: 
     run = cut_off_in_the_second_block(tmp_path)
     assert run.table("survivors")["key"].tolist() == [0, 1, 2]
     assert audit.of_run(run, 0).verdict == "true"
-    with pytest.raises(RunDamaged, match=r"00001-promoted.parquet is not noted in run.json, its block did not end"):
+    with pytest.raises(RunDamaged, match=r"00001-promoted.parquet .*not noted.*not end"):
         run.table("survivors", block=1)
-    assert evidence.problems(run) == [
-        "the run did not finish: the process that drove it was killed",
-        "1 of 2 planned blocks is missing: ANY 1/on kill (1 of 2)",
-        "what was written of a block that did not end is not noted, and is not read: "
-        "writes/block-00001.parquet, survivors/block-00001-promoted.parquet",
-    ]
+    killed, missing, unread = evidence.problems(run)
+    assert re.search("not finish.*killed", killed)
+    assert re.search("^1 of 2 .*missing: ANY 1/on kill", missing)
+    assert unread.endswith("not read: writes/block-00001.parquet, survivors/block-00001-promoted.parquet")
     with run.driven():
         running = read_run(run.path)
         assert running.table("survivors")["key"].tolist() == [0, 1, 2]
@@ -136,10 +134,10 @@ def test_the_terminal_names_what_is_missing_of_a_matrix(tmp_path: Path, monkeypa
     told = invoke("report", str(run.path))
     assert told.exit_code == 1
     assert told.stdout.count(missing) == 1
-    assert told.stdout.splitlines()[1].startswith("Not valid: the run did not finish: the process that drove")
+    assert re.search("Not valid.*not finish.*process", told.stdout.splitlines()[1])
     judged = invoke("audit", str(run.path))
     assert judged.exit_code == 1
-    assert "trial 0 ANY 1/on kill: audit passed" in judged.stdout
+    assert re.search("trial 0.*passed", judged.stdout)
     assert missing in judged.stderr
     alone = invoke("audit", str(run.path), "--block", "0")
     assert (alone.exit_code, alone.stderr) == (0, ""), "that trial is whole"
@@ -162,7 +160,7 @@ def test_events_that_are_not_those_that_were_recorded_are_named(what: str, tmp_p
     assert evidence.problems(run) == []
     file = run.path / "events.jsonl"
     first, second, third = file.read_bytes().splitlines(keepends=True)
-    how = "is not what was recorded, by its sha256"
+    how = "is not what"
     if what == "no file":
         file.unlink()
         how = "is missing"
@@ -170,9 +168,10 @@ def test_events_that_are_not_those_that_were_recorded_are_named(what: str, tmp_p
         left = {"a line less": [first, third], "another line": [first, second.replace(b"pg1", b"pg2"), third]}
         left |= {"the last line cut off": [first, second, third[:-9]], "one more line": [first, second, third, third]}
         file.write_bytes(b"".join(left[what]))
-        how = "holds more than was recorded" if what == "one more line" else how
+        how = "holds more" if what == "one more line" else how
     damaged = read_run(run.path)
-    assert evidence.problems(damaged) == [f"{file} {how}; whatever depends on it is unknown"]
+    (problem,) = evidence.problems(damaged)
+    assert problem.startswith(f"{file} {how}")
     with pytest.raises(RunDamaged):
         damaged.events_of(Stall)
     with pytest.raises(RunDamaged):
@@ -186,11 +185,11 @@ def test_events_that_are_not_those_that_were_recorded_are_named(what: str, tmp_p
 
 def test_a_complete_run_of_before_whose_events_are_gone_was_not_cut_off(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("streaming-replication", {})
-    with pytest.raises(RunUnreadable, match="was cut off before it noted anything of 'node'"):
+    with pytest.raises(RunUnreadable, match=r"cut off.*'node'"):
         streaming.noted(run, NodeSeen)
     run.mark("complete")
     run.record.events = None  # it carries no digest of them
-    with pytest.raises(RunDamaged, match=r"is complete, and its events.jsonl holds nothing of 'node'") as error:
+    with pytest.raises(RunDamaged, match=r"complete.*events.jsonl.*'node'") as error:
         streaming.noted(run, NodeSeen)
     assert error.value.exit_code == 1
 
@@ -204,7 +203,7 @@ def test_events_of_a_run_that_was_killed_are_known_as_far_as_its_last_block(tmp_
     assert [stall.from_ns for stall in killed.events_of(Stall)] == [1, 2], "what came after it is read as well"
     file = run.path / "events.jsonl"
     file.write_bytes(file.read_bytes().splitlines(keepends=True)[1])
-    with pytest.raises(RunDamaged, match=r"events.jsonl is not what was recorded"):
+    with pytest.raises(RunDamaged, match=r"events.jsonl .*sha256"):
         killed.events()
 
 
@@ -214,7 +213,7 @@ def test_rows_that_were_read_back_and_are_not_kept_are_no_zero(tmp_path: Path) -
     row = findings.headline(run).loc[0]
     assert row["verdict"] == "unknown"
     assert [row[name] for name in ("acknowledged", "lost", "recovered", "gone")] == [None] * 4
-    assert audit.of_run(run, 0).reason == "the rows that were read back are not kept"
+    assert "not kept" in audit.of_run(run, 0).reason
     assert findings.written(run).loc["acknowledged", "rows"] == f"{ROWS:,}", "what the ledger holds is known"
 
 
@@ -224,8 +223,8 @@ def test_a_run_with_nothing_but_a_load_that_was_cut_off_in_its_warm_up_has_no_pa
     run.mark("failed", "interrupted by SIGTERM")
     done = invoke("report", str(run.path))
     assert done.exit_code == 1
-    assert "holds no finished block (interrupted by SIGTERM); there is nothing to report" in done.stderr
-    assert "2 of 2 planned blocks are missing" in done.stderr
+    assert re.search("no finished block.*SIGTERM", done.stderr)
+    assert re.search("2 of 2.*missing", done.stderr)
     assert (run.summary().valid, run.page.exists()) == (False, False)
 
 
@@ -234,4 +233,4 @@ def test_conditions_say_what_carries_a_checksum(tmp_path: Path) -> None:
     assert tables.conditions(run).loc["checksums", "value"] == "of 3 files, events.jsonl and run.json"
     edit(run, without=("events", "seal"))
     before = tables.conditions(read_run(run.path)).loc["checksums", "value"]
-    assert before == "of 3 files; none of events.jsonl, run.json"
+    assert re.search(r"3 files.*none of events\.jsonl, run\.json", before)

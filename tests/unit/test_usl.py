@@ -104,9 +104,9 @@ def test_nodes_that_share_a_machine_add_nothing() -> None:
 
 
 def test_nothing_is_extrapolated_from_rates_that_follow_no_law() -> None:
-    assert "every round gave the same" in str(usl.more_nodes(1, [100.0, 102, 98], 2, [150.0, 153, 147], 8))
+    assert "the same" in str(usl.more_nodes(1, [100.0, 102, 98], 2, [150.0, 153, 147], 8))
     assert "fewer than 3 rounds" in str(usl.more_nodes(1, [100.0, 100.0], 2, [150.0, 150.0], 8))
-    assert "2 nodes gave less than 1" in str(usl.more_nodes(1, [100.0, 102, 98], 2, [80.0, 81, 79], 8))
-    assert "2 nodes gave more than 2/1" in str(usl.more_nodes(1, [100.0, 102, 98], 2, [220.0, 222, 219], 8))
+    assert "less than 1" in str(usl.more_nodes(1, [100.0, 102, 98], 2, [80.0, 81, 79], 8))
+    assert "more than 2/1" in str(usl.more_nodes(1, [100.0, 102, 98], 2, [220.0, 222, 219], 8))
     with pytest.raises(ValueError, match="two different"):
         usl.more_nodes(2, [1.0], 2, [1.0], 8)

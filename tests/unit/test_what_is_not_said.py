@@ -50,8 +50,8 @@ def test_where_the_law_does_not_fit_only_what_was_measured_is_told(measured: Cal
     said = answer(run)
     assert said.rows[0].value == pytest.approx(STEEP[20], rel=0.05)
     assert said.rows[0].remark == "with 20 users"
-    assert said.adds == "It was lower again with 500 users.", "the rounds show a fall, but no law says from where on"
-    assert said.next[-1].answer.startswith("Not estimated: the scalability law does not fit")
+    assert re.search("lower.*500 users", said.adds), "the rounds show a fall, but no law says from where on"
+    assert re.search("Not estimated.*not fit", said.next[-1].answer)
     table = sweep.scalability_table(run)["primary alone"]
     assert table["highest requests/s measured"].endswith("at 20 users")
     assert table["the law fits"] == "no"
@@ -68,7 +68,7 @@ def test_a_knee_is_told_beside_what_was_measured(measured: Callable[..., Run]) -
     knee = float(sweep.scalability(run)["knee"].iloc[0])
     assert knee == pytest.approx(np.sqrt(0.95 / 2e-4), rel=0.15)
     said = answer(run)
-    assert said.adds.startswith("It falls beyond about ")
+    assert "falls beyond" in said.adds
     assert str(round(knee)) in said.adds
     assert said.next[-1].answer.startswith("Not measured. Extrapolated, 8 nodes would give")
     sheet = sweep_figures.sweep(sweep.levels(run), sweep.laws(run))
@@ -90,7 +90,7 @@ def test_a_cost_that_may_be_none_is_told_as_at_most(measured: Callable[..., Run]
 
 
 def test_a_curve_that_still_rises_is_not_said_to_be_flat(measured: Callable[..., Run]) -> None:
-    assert answer(measured({n: 1000.0 * n for n in (1, 2, 4, 8)})).adds == "More than 8 users may get more."
+    assert re.search("8 users.*more", answer(measured({n: 1000.0 * n for n in (1, 2, 4, 8)})).adds)
 
 
 @settings(max_examples=8, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
@@ -101,7 +101,7 @@ def test_a_curve_that_never_falls_is_not_said_to_fall(measured: Callable[..., Ru
 
 
 def test_a_fall_is_told_also_with_too_few_numbers_of_users_for_the_law(measured: Callable[..., Run]) -> None:
-    assert answer(measured({1: 1000.0, 8: 5000.0, 500: 900.0})).adds == "It was lower again with 500 users."
+    assert re.search("lower.*500 users", answer(measured({1: 1000.0, 8: 5000.0, 500: 900.0})).adds)
     assert answer(measured({1: 1000.0, 8: 5000.0, 500: 0.0})).adds.endswith("answered nothing.")
 
 

@@ -36,7 +36,7 @@ def test_a_restarted_replica_whose_wal_cannot_be_read_proves_no_quorum() -> None
     """As without pg_waldump. It may be the one that confirmed the last commit."""
     other, unread = SurveyedReplica("pg2", received=100), Evidence(is_end=False)
     behind, ahead = (SurveyedReplica("pg3", replayed=lsn, may_have_more=True) for lsn in (90, 110))
-    assert "may be on pg3" in decide([other, behind], ANY_1, evidence=unread).refusals[0]
+    assert "on pg3" in decide([other, behind], ANY_1, evidence=unread).refusals[0]
     assert not decide([other, behind], ANY_2, evidence=unread).refusals
     assert not decide([other, ahead], ANY_1, evidence=unread).refusals, "its promotion replays all that it has"
 
