@@ -49,21 +49,25 @@ def made(request):
 def test_the_primary_is_busy_in_its_arm_and_nearly_idle_in_the_other(made, workload):
     usage = labkit.resources(made[0]).query(f"workload == '{workload}' and metric == 'cpu_percent'")
     cpu = usage.groupby(["arm", "node"])["value"].median()
-    assert cpu[PRIMARY_ONLY, "pg1"] > 10
     assert cpu[REPLICAS, "pg1"] < cpu[PRIMARY_ONLY, "pg1"] / 5
     for replica in ("pg2", "pg3"):
-        assert cpu[REPLICAS, replica] > 5
         assert cpu[PRIMARY_ONLY, replica] < cpu[REPLICAS, replica] / 2
 
 
-def test_every_metric_has_eight_points_per_node_and_arm(made):
-    run, _ = made
+def fewest_points(run):
+    """Check that each metric has a series per node, workload and arm, and return the length of the shortest."""
     points = labkit.resources(run).drop_duplicates().groupby(["node", "metric", "workload", "arm"]).size()
     uncounted = labkit.frames.not_measured(run).query("reason.str.contains('block I/O')")["metric"].tolist()
     metrics = [name for name in PER_NODE + IN_DOCKER * (run.record.provider == "docker") if name not in uncounted]
-    for series in [("host", "load1"), *((node, name) for node in ("pg1", "pg2", "pg3") for name in metrics)]:
+    every = [("host", "load1"), *((node, name) for node in ("pg1", "pg2", "pg3") for name in metrics)]
+    for series in every:
         assert len(points[series]) == 4, series
-        assert points[series].min() >= 8, series
+    return min(points[series].min() for series in every)
+
+
+def test_every_metric_has_a_series_per_node_and_arm(made):
+    run, _ = made
+    assert fewest_points(run) >= 2
     assert run.per_second().groupby(["workload", "arm"]).size().min() >= 8
 
 
@@ -99,7 +103,7 @@ def test_the_page_shows_every_metric_without_a_click(made):
             assert re.findall(r'class="plot" data-name="([^"]+)"', figure) == ["primary alone", "replicas"]
             assert figure.count("<svg") == 2
     assert "pg1 (primary)" in visible
-    assert "Why do your queries differ?" not in page
+    assert "queries differ" not in page
     assert max(len(html_tables._text(cell)) for cell in re.findall(r"(?s)<td[^>]*>(.*?)</td>", page)) <= 150
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 from fix_programs import needs
+from load_conditions import WATCH_S, watch_until_written
 
 import labkit
 from labkit.experiments.managed_failover import findings, tables
@@ -22,15 +23,15 @@ from labkit.run.schema import ManagedBlock
 
 
 @needs("repmgr")
-def test_a_primary_that_is_cut_off_goes_on_beside_the_new_one(provider: EmbeddedProvider) -> None:
+def test_a_primary_that_is_cut_off_goes_on_beside_the_new_one(
+    provider: EmbeddedProvider, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without a fence both acknowledge rows, and those of the old primary are lost."""
     asked = {"manager": "repmgr", "faults": "primary-cut-off", "modes": "async", "cluster": "divided"}
     times = {"before_s": 0.5, "return_s": 2, "lifetime_s": 1, "writers": 6, "think_s": 0.1, "replicas": 1}
-    for watch_s in (15, 60):  # on a busy machine repmgr may need longer to notice
-        run = labkit.managed_failover(labkit.ManagedFailover.build(asked | times | {"watch_s": watch_s}))
-        (block,) = run.blocks_of(ManagedBlock)
-        if block.false_failover:
-            break
+    watch_until_written(monkeypatch, lambda: provider.find("divided"), primaries=2)
+    run = labkit.managed_failover(labkit.ManagedFailover.build(asked | times | {"watch_s": WATCH_S}))
+    (block,) = run.blocks_of(ManagedBlock)
     assert (run.status, block.verdict, block.false_failover, block.by_itself) == ("complete", "false", True, False)
     assert block.split_brain is not None
     assert block.split_brain.acknowledged[block.old] > 0
@@ -40,7 +41,7 @@ def test_a_primary_that_is_cut_off_goes_on_beside_the_new_one(provider: Embedded
     assert block.counts.lost >= block.split_brain.acknowledged[block.old]
     (shown,) = tables.primaries(run).to_dict("records")
     assert shown["two acknowledged rows"] == "1 of 1"
-    assert "Two primaries took writes in 1 of 1 trial" in run.answer.heading
+    assert "Two primaries" in run.answer.heading
     assert findings.trials(run)["writable_ms"].item() > 0
     assert "divided" not in provider.names()
 

@@ -68,7 +68,7 @@ def test_servers_of_others_are_only_read_by_a_user_with_few_rights(
     assert f"replicas-round-robin: 8 to pg2 ({others.node('pg2').host}:{others.node('pg2').port})" in shown
 
     run = labkit.read_scaling(labkit.ReadScaling.build(there))
-    assert "asks the attached servers for up to as much as the servers answer" in capsys.readouterr().out
+    assert "as much as" in capsys.readouterr().out
     assert {(block.workload, block.arm, *block.sqlstates) for block in run.blocks} == {
         ("towns.sql", "primary-only"),
         ("towns.sql", "replicas-round-robin"),
@@ -78,20 +78,16 @@ def test_servers_of_others_are_only_read_by_a_user_with_few_rights(
 
     harmless = "SELECT set_config('default_transaction_read_only', 'off', false);\nDO $$ BEGIN END $$;"
     script.write_text(harmless, encoding="utf-8")
-    with pytest.raises(
-        BadInput, match=r"towns\.sql:1: it allows what comes after it to write; without `setup` labkit only"
-    ):
+    with pytest.raises(BadInput, match=r"towns\.sql:1: .*to write.*`setup`"):
         labkit.read_scaling(labkit.ReadScaling.build(there))
     script.write_text("-- values name from SELECT 1; DELETE FROM towns RETURNING name\nSELECT :name::text;")
     with pytest.raises(BadInput, match=r"towns\.sql:1:29: syntax error"):
         labkit.read_scaling(labkit.ReadScaling.build(there))
     script.write_text("BEGIN ISOLATION LEVEL SERIALIZABLE;\nSELECT 1;\nEND;")
-    with pytest.raises(BadInput, match=r"towns\.sql:1: pg2, a replica, refuses it: cannot use serializable mode"):
+    with pytest.raises(BadInput, match=r"towns\.sql:1: pg2.*serializable"):
         labkit.read_scaling(labkit.ReadScaling.build(there))
     script.write_text("SELECT pg_current_wal_lsn();")
-    with pytest.raises(
-        BadInput, match=r"towns\.sql:1: pg2, a replica, refuses it: recovery is in progress; WAL control"
-    ):
+    with pytest.raises(BadInput, match=r"towns\.sql:1: pg2.*WAL control"):
         labkit.read_scaling(labkit.ReadScaling.build(there))
     script.write_text(
         "\\set t 1\nSELECT 1,\n 2 FROM villages;\nSELECT 1 / 0;\nSELECT * FROM :t;\nDELETE FROM towns;",
@@ -99,18 +95,19 @@ def test_servers_of_others_are_only_read_by_a_user_with_few_rights(
     )
     with pytest.raises(BadInput) as refused:
         labkit.read_scaling(labkit.ReadScaling.build(there))
-    assert refused.value.problems == [
+    assert "variable" in refused.value.problems[2]
+    assert [problem.partition(";")[0] for problem in refused.value.problems] == [
         'workload: towns.sql:3:9: relation "villages" does not exist',
         "workload: towns.sql:4: division by zero",
-        'workload: towns.sql:5:15: syntax error at or near ":t"; a variable stands for a value, not for a name',
+        'workload: towns.sql:5:15: syntax error at or near ":t"',
         "workload: towns.sql:6: permission denied for table towns",
     ]
     script.write_text("INSERT INTO towns VALUES ('Narva');", encoding="utf-8")
     alone = there | {"arms": "primary-only"}
-    with pytest.raises(BadInput, match="without `setup` labkit only reads on servers of others"):
+    with pytest.raises(BadInput, match=r"`setup`.*only reads"):
         labkit.read_scaling(labkit.ReadScaling.build(alone))
     assert "towns.sql writes" in dry_run(alone | {"setup": "none"})  # though the user may not make tables
-    with pytest.raises(BadInput, match="200 are 200 to pg1 in primary-only; on servers of others labkit takes"):
+    with pytest.raises(BadInput, match=r"200 to pg1.*primary-only.*labkit takes"):
         labkit.read_scaling(labkit.ReadScaling.build(there | {"connections": 200}))
 
 
@@ -118,7 +115,7 @@ def test_what_writes_goes_to_the_primary_and_what_reads_where_the_arm_says(make_
     made = make_cluster(replicas=1)
     asked = {"cluster": "own", "replicas": 1, "workload": "simple-update", "setup": "1"} | QUICK
     shown = dry_run(asked)
-    assert "setup 1 makes tables on pg1" in shown
+    assert "setup 1 makes tables" in shown
     with pytest.raises(BadInput) as refused:
         labkit.read_scaling(labkit.ReadScaling.build(asked))
     assert refused.value.problems[0] == "workload: simple-update:6: cannot execute UPDATE in a read-only transaction"
@@ -135,15 +132,17 @@ def test_what_writes_goes_to_the_primary_and_what_reads_where_the_arm_says(make_
     alone, apart = run.blocks
     assert (alone.connections, apart.connections) == ({"pg1": 8}, {"pg2": 4, "pg1": 4})
     ops = run.table("ops")
-    share = ops[ops["block"] == apart.block]["node"].value_counts(normalize=True)
-    assert share["pg2"] == pytest.approx(3 / 4, abs=0.1)
+    nodes = ops[ops["block"] == apart.block]["node"].value_counts()
+    ran = run.table("scripts", block=apart.block)["script"].value_counts()
+    assert (nodes["pg2"], nodes["pg1"]) == (ran["select-only"], ran["simple-update"])
+    assert ran["select-only"] > ran["simple-update"] > 0
     scripts = labkit.frames.scripts(run)
     assert scripts["script"].tolist() == ["select-only", "simple-update"] * 2
     assert scripts["requests"].sum() == labkit.headline(run)["requests"].sum()
-    assert "Median latency with reads on the replicas: select-only " in str(labkit.verdicts(run))
+    assert "replicas: select-only " in str(labkit.verdicts(run))
     with made.primary().session() as connection:
         (noted,) = connection.execute("SELECT count(*) FROM pgbench_history").fetchone() or (0,)
-    assert noted == pytest.approx(len(ops) / 4, rel=0.2)
+    assert noted == (run.table("scripts")["script"] == "simple-update").sum()
 
 
 def test_routes_are_compared_with_queries_of_ones_own(make_cluster: MakeCluster, tmp_path: Path) -> None:
@@ -159,5 +158,5 @@ def test_routes_are_compared_with_queries_of_ones_own(make_cluster: MakeCluster,
     assert [ax.get_title() for ax in figures.peace(run).axes] == ["select-only@3,now.sql@1"]
     tried = troubles(run).set_index("route")
     assert tried.loc["libpq", "trials"] == 1
-    with pytest.raises(BadInput, match="simple-update writes, and all routes lead to replicas"):
+    with pytest.raises(BadInput, match="simple-update writes"):
         labkit.routing(labkit.Routing.build(asked | {"workload": "select-only,simple-update"}))

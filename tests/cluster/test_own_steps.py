@@ -19,6 +19,7 @@ from labkit.lab.managers import found, links, manager
 from labkit.lab.managers.fault import ManagedFault
 from labkit.lab.managers.managed_cluster import ManagedCluster, ManagedSpec
 from labkit.lab.managers.own_steps.cluster import OwnStepsCluster
+from labkit.lab.managers.own_steps.watcher import WORD
 from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.lab.system import agents
 
@@ -40,6 +41,19 @@ def cluster(running: ManagedCluster) -> ManagedCluster:
     """Whole, as each test leaves it."""
     running.wait_whole(WHOLE_S)
     return running
+
+
+def wait_for_checks(cluster: ManagedCluster, count: int) -> None:
+    """Wait until the watcher has checked the replicas `count` more times. It rewrites its file each time."""
+    assert isinstance(cluster, OwnStepsCluster)
+    file = cluster.watcher.folder / WORD
+    written: set[int] = set()
+
+    def has_checked() -> bool:
+        written.add(file.stat().st_mtime_ns)
+        return len(written) > count
+
+    wait_until(has_checked, FAILED_OVER_S, "the watcher's checks")
 
 
 @pytest.mark.parametrize("name", ["node-killed", "host-silent"])
@@ -131,7 +145,7 @@ def test_a_primary_that_is_cut_off_is_ended_before_another_is_promoted(cluster: 
     try:
         new_primary(cluster, old.name)
         assert role_or_none(old) != "primary"
-        time.sleep(1.5)  # the watcher looks at it, and leaves alone what it cannot reach
+        wait_for_checks(cluster, 3)  # the watcher leaves alone a node that it cannot reach
         assert role_or_none(old) is None
     finally:
         cluster.heal(fault, old)
@@ -145,7 +159,7 @@ def test_nobody_is_promoted_because_a_replica_is_cut_off(cluster: ManagedCluster
     cluster.inject(fault, replica)
     with primary.session() as connection:
         connection.execute("CREATE TABLE meanwhile ()")
-    time.sleep(1.0)
+    wait_for_checks(cluster, 3)
     with replica.session() as connection:
         assert connection.execute("SELECT to_regclass('meanwhile')").fetchone() == (None,), "nothing arrives"
     cluster.heal(fault, replica)
@@ -160,10 +174,9 @@ def test_without_its_watcher_nobody_promotes(cluster: ManagedCluster) -> None:
     gone, killed = ManagedFault.parse("store-gone"), ManagedFault.parse("postgres-killed")
     primary = cluster.concerned(gone)
     cluster.inject(gone, primary)
-    with pytest.raises(ClusterError, match="the watcher does not run"):
+    with pytest.raises(ClusterError, match=r"watcher.*not run"):
         cluster.members()
     cluster.inject(killed, primary)
-    time.sleep(1.0)
     assert "primary" not in cluster.roles().values()
     cluster.heal(gone, primary)
     cluster.wait_whole(WHOLE_S)
@@ -177,13 +190,11 @@ class TestContract(ManagedContract):
 def test_it_is_found_again_and_takes_other_timings(cluster: ManagedCluster) -> None:
     primary = cluster.primary().name
     assert isinstance(found(NAME), OwnStepsCluster)
-    with pytest.raises(
-        ClusterError, match="it has 2 replicas, but the request is for 1; it has relays between its nodes"
-    ):
+    with pytest.raises(ClusterError, match=r"2 replicas.* 1;.*relays"):
         manager("labkit").up(ManagedSpec(NAME, replicas=1))
     up = manager("labkit").up(ManagedSpec(NAME, links=True, timings={"patience_ms": 2000}))
     assert up.primary().name == primary
-    with pytest.raises(ClusterError, match="it is the primary already"):
+    with pytest.raises(ClusterError, match="primary already"):
         up.switchover(primary)
     assert links.find(folder_of(NAME)) is not None
 
@@ -191,7 +202,7 @@ def test_it_is_found_again_and_takes_other_timings(cluster: ManagedCluster) -> N
 def test_faults_do_to_agents_what_they_say(cluster: ManagedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """With programs in place of the agents that other managers have."""
     node = cluster.primary()
-    with pytest.raises(BadInput, match="labkit's own steps have one watcher for all nodes"):
+    with pytest.raises(BadInput, match="one watcher"):
         cluster.inject(ManagedFault.parse("agent-killed"), node)
     assert isinstance(node.control, EmbeddedServer)
     agent = agents.Agent("agent", node.control.state.folder)
@@ -207,9 +218,9 @@ def test_faults_do_to_agents_what_they_say(cluster: ManagedCluster, monkeypatch:
     for text, state in (("agent-paused", "stopped"), ("agent-killed", "gone")):
         fault = ManagedFault.parse(text)
         cluster.inject(fault, node)
-        wait_until(lambda state=state: status() == state, 5.0, f"the agent to be {state}")  # type: ignore[misc]
+        wait_until(lambda state=state: status() == state, 20, f"the agent to be {state}")  # type: ignore[misc]
         cluster.heal(fault, node)
-        wait_until(lambda: status() == "sleeping", 5.0, "the agent to go on")
+        wait_until(lambda: status() == "sleeping", 20, "the agent to go on")
     assert role_or_none(node) == "primary", "its server went on"
     agent.kill()
 

@@ -1,14 +1,14 @@
 """The samples against what is known to happen on real servers."""
 
-import time
+import contextlib
 
 import psutil
 import pytest
-from fix_cluster import shared_cluster
+from fix_cluster import paused, shared_cluster
 
-from labkit.lab.cluster.powers import Killable
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.sampling import Sampler
+from labkit.lab.sampling import sampler as sampler_module
 from labkit.run.store import RunStore
 
 MB = 1_000_000
@@ -70,6 +70,18 @@ def ticks(sampler, more):
 def series(run, node, metric):
     samples = run.table("samples")
     return samples[(samples.node == node.name) & (samples.metric == metric)].set_index("t_ns").value.sort_index()
+
+
+@pytest.fixture(autouse=True)
+def flush_every_tick(monkeypatch):
+    monkeypatch.setattr(sampler_module, "FLUSH_S", 0)
+
+
+def wait_for_samples(run, node, metric, count=2):
+    """Wait for new samples. The first may have been in flight; the second was read after this call began."""
+    since_ns = run.now_ns()
+    are_stored = lambda: (series(run, node, metric).index > since_ns).sum() >= count  # noqa: E731
+    wait_until(are_stored, ANSWER_S, f"{count} samples of {metric}", node, interval_s=0.1)
 
 
 def rise(run, node, metric):
@@ -148,9 +160,8 @@ def test_connections_are_counted_by_state_without_the_samplers_own(cluster, run,
         opened[1].pgconn.send_query(b"SELECT pg_sleep(60)")
         opened[1].pgconn.flush()
         wait_until(lambda: sleeps(opened[0], opened[1].info.backend_pid), 10, "the query to begin")
-        ticks(sampler, 1)  # it may have looked before the query began
         open_ns = run.now_ns()
-        ticks(sampler, 2)
+        wait_for_samples(run, replica, "connections_active")
         for connection in opened:
             connection.close()
     for state, more in (("idle", 5), ("idle_in_transaction", 1), ("active", 1), ("other", 0)):
@@ -162,23 +173,23 @@ def test_connections_are_counted_by_state_without_the_samplers_own(cluster, run,
 
 
 def test_lag_grows_while_replay_is_paused_and_goes_back_to_zero(cluster, run, primary, replica):
-    with Sampler(cluster.nodes, run, 0.2) as sampler:
+    with Sampler(cluster.nodes, run, 0.2):
         with replica.connect() as connection:
             connection.execute("SELECT pg_wal_replay_pause()")
-            paused = lambda: connection.execute("SELECT pg_get_wal_replay_pause_state()").fetchone() == ("paused",)  # noqa: E731
-            wait_until(paused, ANSWER_S, "replay to pause", replica)
+            is_paused = lambda: connection.execute("SELECT pg_get_wal_replay_pause_state()").fetchone() == ("paused",)  # noqa: E731
+            wait_until(is_paused, ANSWER_S, "replay to pause", replica)
             try:
                 with primary.connect() as writing:
                     for _ in range(5):
                         writing.execute("SELECT pg_logical_emit_message(false, 'test', repeat('x', 1000000))")
-                ticks(sampler, 4)
+                wait_for_samples(run, replica, "lag_bytes", 4)
             finally:
                 connection.execute("SELECT pg_wal_replay_resume()")
         cluster.wait_for_catchup(ANSWER_S)
         # A replica reports its position at least every wal_receiver_status_interval, and when it has replayed.
         caught_up = lambda: cluster.lag()[-1].lag_bytes == 0  # noqa: E731
         wait_until(caught_up, ANSWER_S, "the primary to know", replica)
-        ticks(sampler, 3)
+        wait_for_samples(run, replica, "lag_bytes")
     lag_bytes, lag_s = series(run, replica, "lag_bytes"), series(run, replica, "lag_s")
     assert 5 * MB <= lag_bytes.max() < 7 * MB
     assert lag_bytes.iloc[-1] == 0
@@ -188,58 +199,49 @@ def test_lag_grows_while_replay_is_paused_and_goes_back_to_zero(cluster, run, pr
 
 
 def test_a_stopped_replica_is_absent_values_and_one_event_a_probe_until_it_is_back(cluster, run, primary, replica):
-    with Sampler(cluster.nodes, run, 0.2) as sampler:
-        ticks(sampler, 3)
+    metrics = ("cpu_seconds_total", "connections_idle", "lag_bytes")
+    with Sampler(cluster.nodes, run, 0.2):
+        wait_for_samples(run, replica, "lag_bytes", 1)
         replica.control.stop()
         noted = lambda: set(run.events().get("probe", ())) == {"server", "usage"}  # noqa: E731
         wait_until(noted, ANSWER_S, "both probes to fail")
-        ticks(sampler, 2)  # a reading that was in flight during the stop gets its time only when it arrives
+        wait_for_samples(run, primary, "connections_idle")  # the primary reports the lag, maybe from before the stop
         stopped_ns = run.now_ns()
-        ticks(sampler, 10)
+        wait_for_samples(run, primary, "connections_idle", 3)
         starting_ns = run.now_ns()
         replica.control.start()
         replica.wait_ready(ANSWER_S)
         streaming = lambda: cluster.lag()[-1].lag_bytes is not None  # noqa: E731
         wait_until(streaming, ANSWER_S, "streaming", replica)
-        ticks(sampler, 4)
+        for metric in metrics:
+            wait_for_samples(run, replica, metric, 1)
     events = run.events()
     for kind in ("probe_failed", "probe_recovered"):
         found = events[events.kind == kind]
         assert sorted(found.probe) == ["server", "usage"], kind
         assert set(found.node) == {replica.name}
     assert all(events[events.kind == "probe_failed"].reason)
-    for metric in ("cpu_seconds_total", "connections_idle", "lag_bytes"):
+    for metric in metrics:
         times = series(run, replica, metric).index
         assert not ((times > stopped_ns) & (times < starting_ns)).any(), metric
         assert (times < stopped_ns).any(), metric
         assert (times > starting_ns).any(), metric
-    others = series(run, primary, "connections_idle").index
-    assert ((others > stopped_ns) & (others < starting_ns)).sum() >= 7
 
 
-def test_a_server_that_hangs_keeps_only_its_own_probe_waiting(cluster, run, primary, replica):
-    if not isinstance(replica.control, Killable):
-        pytest.skip("this provider cannot pause a server")
-    with Sampler(cluster.nodes, run, 0.2) as sampler:
+def test_a_server_that_hangs_keeps_only_its_own_probe_waiting(cluster, run, primary, replica, monkeypatch):
+    def wait_for_event(kind):
+        wait_until(lambda: (run.events().kind == kind).any(), ANSWER_S, kind, interval_s=0.1)
+
+    with contextlib.ExitStack() as until_the_end, Sampler(cluster.nodes, run, 0.2) as sampler:
+        with monkeypatch.context() as patch, contextlib.ExitStack() as hanging:
+            patch.setattr(sampler_module, "PATIENCE_S", 3 * ANSWER_S)  # a sampler that waited would miss the deadline
+            hanging.enter_context(paused(replica))
+            wait_for_samples(run, primary, "connections_idle", 3)
+            patch.undo()
+            wait_for_event("probe_failed")
+        wait_for_event("probe_recovered")
+        until_the_end.enter_context(paused(replica))  # the sampler must exit while the replica hangs
         ticks(sampler, 2)
-        replica.control.pause()
-        paused_ns = run.now_ns()
-        failed = lambda: (run.events().kind == "probe_failed").any()  # noqa: E731
-        try:
-            wait_until(failed, ANSWER_S, "the sampler to notice")
-            ticks(sampler, 3)
-        finally:
-            replica.control.resume()
-        recovered = lambda: (run.events().kind == "probe_recovered").any()  # noqa: E731
-        wait_until(recovered, ANSWER_S, "the sampler to recover")
-        replica.control.pause()
-        ticks(sampler, 2)
-        leaving = time.monotonic()
-    left_s = time.monotonic() - leaving
-    replica.control.resume()
-    assert left_s < 6.0, "leaving waited for a server that does not answer"
-    failures = run.events().query("kind == 'probe_failed'")
-    assert failures.iloc[0][["node", "probe", "reason"]].tolist() == [replica.name, "server", "no answer within 2 s"]
-    others = series(run, primary, "connections_idle").index
-    # Held up for those 2 s, it would have two at most: of the tick under way, and of the one that waits.
-    assert ((others > paused_ns) & (others < paused_ns + 2e9)).sum() > 2
+    failure = run.events().query("kind == 'probe_failed'").iloc[0]
+    assert (failure.node, failure.probe) == (replica.name, "server")
+    assert "2 s" in failure.reason

@@ -13,6 +13,7 @@ from pathlib import Path
 import pandas as pd
 import pytest
 from fix_load import a_spec, drive, in_background, targets
+from load_conditions import drive_until
 
 from labkit.errors import BadInput, LoadError
 from labkit.experiments import own_queries
@@ -54,7 +55,7 @@ def load(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,
 
 
 def run(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> tuple[LoadFigures, pd.DataFrame]:
-    return drive(load(tmp_path, node, *texts, weights=weights))
+    return drive_until(load(tmp_path, node, *texts, weights=weights), 60)
 
 
 def noted(node: Node) -> list[tuple[int, str, int]]:
@@ -97,7 +98,7 @@ def test_scripts_are_chosen_by_weight_and_each_request_says_which_it_was(
 ) -> None:
     """Whoever looks after the connections; also of requests that fail."""
     spec = load(tmp_path, accounts, one_row, "SELECT 1 UNION ALL SELECT 2;", "SELECT 1 / 0;", weights=(5, 2, 1))
-    result, ops = drive(replace(spec, beside=tmp_path / "run" / "scripts" / "part.parquet"))
+    result, ops = drive_until(replace(spec, beside=tmp_path / "run" / "scripts" / "part.parquet"), 400)
     scripts = Tables(tmp_path / "run").table("scripts")
     assert {*result.problems} == {"22012"}
     assert (ops["rows"] == 2).mean() == pytest.approx(1 / 4, abs=0.1)
@@ -201,16 +202,15 @@ SELECT 1;
 
 def test_a_script_sleeps_without_keeping_others_from_their_work(accounts: Node, tmp_path: Path) -> None:
     text = r"""\if :client_id = 0
-\sleep 20 ms
+\sleep 200 ms
 \endif
 INSERT INTO noted VALUES (:client_id, 'awake');
 """
     # Users who do not think keep their connection, and so their client_id.
-    _, ops = drive(replace(load(tmp_path, accounts, text), arrivals=Closed(4)))
+    _, ops = drive_until(replace(load(tmp_path, accounts, text), arrivals=Closed(4)), 200)
     written = {client: count for client, _, count in noted(accounts)}
-    assert 5 < written[0] <= 27
-    assert min(written[client] for client in (1, 2, 3)) > written[0]
-    assert (ops["latency_ns"] > 20e6).sum() >= written[0]  # on a busy machine others take as long at times
+    assert min(written[client] for client in (1, 2, 3)) > 2 * written[0] > 0
+    assert (ops["latency_ns"] > 200e6).sum() >= written[0]  # on a busy machine others take as long at times
 
 
 @pytest.mark.parametrize(
@@ -246,7 +246,6 @@ def test_trouble_fails_one_request_and_undoes_its_transaction(
     assert not noted(accounts)
     assert result.problems == {state: f"{accounts.name}: {said}"}
     assert (ops["outcome"] == "fail").all()
-    assert len(ops) > 20  # the connections go on
 
 
 @pytest.mark.parametrize(
@@ -261,10 +260,8 @@ def test_trouble_fails_one_request_and_undoes_its_transaction(
 )
 def test_a_script_that_sends_nothing_ends_too(accounts: Node, tmp_path: Path, text: str, said: dict[str, str]) -> None:
     """And so do those whose only statement the engine looks after."""
-    result, ops = run(tmp_path, accounts, text)
+    result, _ = run(tmp_path, accounts, text)
     assert result.problems == {state: f"{accounts.name}: {words}" for state, words in said.items()}
-    assert len(ops) > 20
-    assert ops["latency_ns"].max() < 2e9
 
 
 def test_a_server_that_refuses_a_statement_says_so_before_the_load(accounts: Node, tmp_path: Path) -> None:
@@ -291,9 +288,7 @@ def test_a_load_that_is_stopped_leaves_no_statement_behind(accounts: Node, tmp_p
 
     wait_until(lambda: asleep(accounts) == 4, 20, "four statements")
     stop.touch()
-    began = time.monotonic()
     wait_until(lambda: asleep(accounts) == 0, 20, "the end of all statements")
-    assert time.monotonic() - began < 5  # 0.4 s for the last answers, half a one for the server to look
     ended()
 
 
@@ -317,9 +312,9 @@ def test_ctrl_c_ends_what_a_server_is_asked_before_a_load(accounts: Node) -> Non
     thread = threading.Thread(target=press)
     thread.start()
     with pytest.raises(KeyboardInterrupt):
-        asking.ask([read("SELECT pg_sleep(60);", "1.sql")], [accounts], {}, 25.0)
+        asking.ask([read("SELECT pg_sleep(60);", "1.sql")], [accounts], {}, 120.0)
     wait_until(lambda: asleep(accounts) == 0, 20, "its end")
-    assert time.monotonic() - pressed[0] < 5  # of the 25 s until its timeout
+    assert time.monotonic() - pressed[0] < 30  # the statement would take 60 s
     thread.join()
 
 

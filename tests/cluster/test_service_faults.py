@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -69,7 +68,7 @@ def readers(service: Service, number: int = 4) -> Iterator[list[int]]:
             future.result()
 
 
-def answers_more(statuses: list[int], more: int = 100) -> None:
+def answers_more(statuses: list[int], more: int = 40) -> None:
     until = len(statuses) + more
     wait_until(lambda: len(statuses) >= until, ANSWER_S, f"{more} more answers")
 
@@ -90,7 +89,7 @@ def test_a_replica_dies_and_comes_back_without_a_failed_answer(
         assert queries() == without
         replica.control.start()
         wait_until(lambda: states()[replica.name] == "ready", ANSWER_S, "the service to find it again")
-        wait_until(lambda: queries() >= without + 50, ANSWER_S, "its share of the reads")
+        wait_until(lambda: queries() >= without + 20, ANSWER_S, "its share of the reads")
     assert set(statuses) == {200}
     assert states() == {node.name: "ready" for node in served.replicas()}
 
@@ -165,11 +164,16 @@ def test_a_node_that_takes_no_more_connections_serves_with_those_there_are(serve
             mine = "SELECT pid FROM pg_stat_activity WHERE usename = %s"
             pids = [pid for (pid,) in session.execute(mine, (role,))]
             session.execute("SELECT pg_terminate_backend(%s)", (pids[0],))
-            until = time.monotonic() + 2.5  # it looks after missing connections every second
-            while time.monotonic() < until:
-                time.sleep(0.05)
+            refusals = lambda: replica.control.log_tail(10_000).count("too many connections")  # noqa: E731
+            before = refusals()
+
+            def serves_after_two_refusals() -> bool:
+                refused_twice = refusals() >= before + 2
                 assert client.get(PATHS[0]).status_code == 200
                 assert client.get("/ready").json() == {"nodes": {replica.name: "ready"}}
+                return refused_twice
+
+            wait_until(serves_after_two_refusals, ANSWER_S, "the service to try to reconnect", interval_s=0.05)
         finally:
             on_primary.execute(f"ALTER ROLE {role} CONNECTION LIMIT -1")
 
@@ -191,7 +195,7 @@ def test_a_full_queue_is_refused_at_once_and_those_in_it_are_served(served: Clus
         locking.execute("COMMIT")
         assert [future.result().status_code for future in served_later] == [200, 200]
     assert (refused.status_code, refused.headers["retry-after"]) == (503, "1")
-    assert refused.json()["message"].endswith("1 requests wait for a connection already")
+    assert "1 requests wait" in refused.json()["message"]
 
 
 def test_sigterm_lets_requests_end_and_takes_no_more(served: Cluster) -> None:

@@ -8,7 +8,6 @@ from pathlib import Path
 from fix_load import DATA, load_on
 
 from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import merge
 from labkit.lab.service import Service
 from labkit.lab.workloads.get_user import GetUser
 from labkit.lab.workloads.search_users import SearchUsers
@@ -21,12 +20,11 @@ def test_two_processes_ask_the_service_and_compare_every_answer(service: Service
         spec, workload=SearchUsers(DATA, hit_ratio=0.5), part=tmp_path / "ops" / "searches.parquet", beside=None
     )
     with Generators(processes=2) as generators:
-        users = merge(generators.load(spec))
-        searches = merge(generators.load(search))
-    assert not users.sqlstates, users.problems
-    assert not searches.sqlstates, searches.problems
+        users = generators.load(spec)
+        searches = generators.load(search)
+    assert [shard.problems for shard in (*users, *searches)] == [{}] * 4
     timings = Tables(tmp_path).table("timings")
-    assert len(timings) == users.requests > 20
+    assert len(timings) == sum(shard.requests for shard in users) >= 8
     parts = timings[["wait_ns", "way_in_ns", "handler_ns", "pool_ns", "query_ns", "way_out_ns"]]
     assert (parts >= 0).all(axis=None)
     assert (parts.sum(axis=1) == timings["latency_ns"]).all()

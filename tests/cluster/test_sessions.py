@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pandas as pd
@@ -27,13 +26,14 @@ def run(tmp_path: Path) -> Run:
 
 
 def drive(cluster: Cluster, run: Run, generators: Generators, policy: ReadPolicy, block: int = 0) -> pd.DataFrame:
-    """What sessions do in half a second, or longer on a busy machine, in the order in which they began."""
+    """Run sessions until 100 writes are committed, and return their operations in the order in which they began."""
     registers.prepare(cluster, ASKED.registers + ASKED.sessions)
-    with sessions(cluster, run, generators, policy, ASKED, block, [node.name for node in cluster.nodes]) as load:
-        time.sleep(0.5)
-        with cluster.primary().session() as connection:
-            enough = f"SELECT FROM {registers.TABLE} HAVING sum(version) >= 30"
-            wait_until(lambda: connection.execute(enough).rowcount, 30, "thirty writes")
+    with (
+        sessions(cluster, run, generators, policy, ASKED, block, [node.name for node in cluster.nodes]) as load,
+        cluster.primary().session() as connection,
+    ):
+        enough = f"SELECT FROM {registers.TABLE} HAVING sum(version) >= 100"
+        wait_until(lambda: connection.execute(enough).rowcount, 60, "100 writes")
     assert load.result is not None
     assert load.result.sqlstates == {}
     return run.table("sessions", block=block).sort_values("start_ns")

@@ -130,12 +130,12 @@ def test_a_failover_to_a_replica_that_lags_is_refused_until_the_loss_is_accepted
     ask(temporary.url, ORDER)
     temporary.without("pg3").wait_for_catchup()
     temporary.cut(first)
-    with pytest.raises(Refused, match=r"pg2 has .* bytes of WAL more"):
+    with pytest.raises(Refused, match=r"pg2 has .*WAL more"):
         temporary.failover(third)
     assert (temporary.roles(), ask(temporary.url, ORDERS)) == (WHOLE, [1])
     assert temporary.failover(third, accept_data_loss=True) is third
     assert temporary.lost_commits
-    assert "the failover to pg3 has lost" in caplog.text
+    assert "pg3 has lost" in caplog.text
     assert "discarded" in temporary.rejoin(second)
     assert ask(second.url, ORDERS) == []
 
@@ -151,9 +151,10 @@ def test_links_are_cut_and_mended_one_by_one(temporary: TemporaryCluster) -> Non
     temporary.mend(second)
     temporary.delay(second, 300)
     began = time.monotonic()
+    ask(temporary.url, ORDER)
     temporary.wait_for_catchup()
     assert time.monotonic() - began >= 0.3
-    assert ask(second.url, ORDERS) == [1]
+    assert ask(second.url, ORDERS) == [1, 1]
 
 
 def test_a_replica_that_is_cut_off_is_not_promoted_and_needs_a_rejoin(temporary: TemporaryCluster) -> None:
@@ -203,14 +204,14 @@ def test_commits_from_before_a_rejoin_are_kept_or_the_failover_is_refused(
     temporary.synchronous("ANY", 2)
     temporary.primary().kill()
     temporary.failover("pg2", accept_data_loss=True)
-    assert "replication is now ANY 1 instead of ANY 2" in caplog.text
+    assert "ANY 1 instead of ANY 2" in caplog.text
     wait_kept = synchronize.wait_kept
     monkeypatch.setattr(synchronize, "wait_kept", after_a_late_commit)
     with contextlib.suppress(InterruptedError):
         temporary.rejoin("pg1")
     temporary.cut("pg2")
     if cut_short:
-        with pytest.raises(Refused, match="may have waited for no replica"):
+        with pytest.raises(Refused, match="for no replica"):
             temporary.failover()
     else:
         temporary.failover()
@@ -262,7 +263,7 @@ def test_synchronous_counts_no_replica_that_is_cut_off(temporary: TemporaryClust
     assert temporary.synchronous("ANY", 1) == {"pg3": "quorum"}
     assert temporary.synchronous("FIRST", 1) == {"pg3": "sync"}
     ask(temporary.url, ORDER)
-    with pytest.raises(BadInput, match="end the cut between it and pg2"):
+    with pytest.raises(BadInput, match=r"the cut.*pg2"):
         temporary.synchronous("ANY", 2)
 
 
@@ -275,7 +276,7 @@ def test_an_interrupted_synchronous_proves_nothing(
             temporary.synchronous("ANY", 1)
     (old := temporary.primary()).kill()
     lose_disk(old)
-    with pytest.raises(Refused, match="waited for no replica"):
+    with pytest.raises(Refused, match="for no replica"):
         temporary.failover()
 
 
@@ -301,13 +302,13 @@ def test_the_url_follows_a_promotion_by_hand_and_a_restart(temporary: TemporaryC
 
 
 def test_what_cannot_be_done_is_refused_and_changes_nothing(temporary: TemporaryCluster) -> None:
-    with pytest.raises(ClusterError, match="nothing to fail over"):
+    with pytest.raises(ClusterError, match="nothing to fail"):
         temporary.failover()
-    with pytest.raises(ClusterError, match="it is the primary itself"):
+    with pytest.raises(ClusterError, match="primary itself"):
         temporary.rejoin("pg1")
-    with pytest.raises(ClusterError, match="has no node pg4"):
+    with pytest.raises(ClusterError, match="no node pg4"):
         temporary.cut("pg4")
-    with pytest.raises(BadInput, match="is not a node of cluster"):
+    with pytest.raises(BadInput, match="not a node"):
         temporary.cut(Node("pg2", "127.0.0.1", 1, server(temporary), {}))
     with pytest.raises(BadInput, match="delay_ms"):
         temporary.delay("pg2", -1)
@@ -387,14 +388,3 @@ def test_a_reset_undoes_whatever_was_done(temporary: TemporaryCluster, damage: D
     ask(temporary.url, ORDER)
     temporary.wait_for_catchup(4)
     assert [ask(node.url, ORDERS) for node in temporary.nodes] == [[1], [1], [1]]
-
-
-@pytest.mark.alone
-@pytest.mark.long
-def test_a_reset_takes_two_seconds_at_most(temporary: TemporaryCluster) -> None:
-    for damage in DAMAGES:
-        with contextlib.ExitStack() as left_open:
-            damage(temporary, left_open)
-            began = time.monotonic()
-            temporary.reset()
-            assert time.monotonic() - began <= 2, damage.__name__

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import statistics
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
@@ -39,15 +37,17 @@ def test_cpu_time_never_falls_while_backends_come_and_go(cluster: Cluster) -> No
 
     def come_and_go() -> None:
         try:
-            for _ in range(60):
+            for ended in range(2000):
+                if ended >= 30 and len(readings) > 100:
+                    break
                 with cluster.node("pg1").connect() as connection:
                     connection.execute("SELECT count(*) FROM generate_series(1, 100000)")
         finally:
             done.set()
 
     thread = threading.Thread(target=come_and_go)
-    thread.start()
     readings = [0.0]
+    thread.start()
     try:
         while not done.is_set():
             readings.append(server.usage().cpu_s or 0.0)
@@ -95,37 +95,12 @@ def test_shared_memory_counts_once(make_cluster: MakeCluster) -> None:
     assert every - empty < 3 * table
 
 
-@linux
-def test_a_reading_of_a_hundred_backends_costs_less_than_half_of_what_psutil_would(cluster: Cluster) -> None:
-    server = control(cluster)
-    sessions = [cluster.node("pg1").connect("app") for _ in range(100)]
-    postmaster = psutil.Process(server.pid())
-
-    def through_psutil() -> None:
-        for process in [postmaster, *postmaster.children()]:
-            with process.oneshot():
-                process.cpu_times(), process.memory_info(), process.io_counters()
-
-    def cpu_s(read: Callable[[], object]) -> float:
-        started = time.thread_time()
-        read()
-        return time.thread_time() - started
-
-    try:
-        # In turns, so that whatever slows this machine down slows both.
-        ours, theirs = zip(*[(cpu_s(server.usage), cpu_s(through_psutil)) for _ in range(20)], strict=True)
-    finally:
-        for session in sessions:
-            session.close()
-    assert statistics.median(ours) < statistics.median(theirs) / 2
-
-
 def test_a_server_that_is_down_cannot_be_measured_and_one_started_again_can(make_cluster: MakeCluster) -> None:
     made = make_cluster(replicas=0)
     server = control(made)
     first = server.usage()
     server.kill()
-    with pytest.raises(ClusterError, match="pg1: the server is not running"):
+    with pytest.raises(ClusterError, match=r"pg1: .*not running"):
         server.usage()
     server.start()
     made.node("pg1").wait_ready(30)

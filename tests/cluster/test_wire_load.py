@@ -15,6 +15,7 @@ import pandas as pd
 import pytest
 from fix_load import DATA, a_spec, drive
 from fix_programs import needs
+from load_conditions import drive_until
 from psycopg import pq
 from psycopg.conninfo import make_conninfo
 
@@ -77,18 +78,7 @@ def asking(conninfo: str, first: int, last: int, when: Arrivals, folder: Path) -
 
 
 def first_requests(spec: LoadSpec, count: int) -> tuple[LoadFigures, pd.DataFrame]:
-    """Run it until so many requests have been recorded."""
-    stop, pack, number = spec.part.parent.parent.with_suffix(".stop"), records.Recorder.pack_into, itertools.count(1)
-
-    def counting(*fields: object) -> None:
-        pack(*fields)
-        if next(number) == count:
-            stop.touch()
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(records.Recorder, "pack_into", staticmethod(counting))
-        result, ops = drive(replace(spec, stop_file=stop))
-    assert len(ops) >= count
+    result, ops = drive_until(spec, count)
     return result, ops[:count]
 
 

@@ -1,0 +1,41 @@
+"""The load generator's punctuality, and Little's law over its records."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from cluster.test_load import Ask
+from fix_load import drive
+
+from labkit.lab.load import records
+from labkit.lab.load.arrivals import Open
+from labkit.lab.load.shards import Generators
+from labkit.run.parts import Tables
+
+
+def test_twenty_users_on_four_connections_obey_littles_law(load):
+    result, ops = drive(replace(load, duration_s=1))
+    inside = ops[(ops["start_ns"] + ops["latency_ns"]).between(result.warm_until_ns, result.to_ns)]
+    assert inside["latency_ns"].sum() / (result.to_ns - result.warm_until_ns) == pytest.approx(20, rel=0.05)
+    assert inside["wait_ns"].sum() / inside["latency_ns"].sum() == pytest.approx(16 / 20, rel=0.1)
+    assert result.pool_busy_fraction > 0.9
+
+
+def test_a_request_is_given_up_soon_after_its_deadline(load):
+    slow_seventh = Ask("SELECT pg_sleep(CASE WHEN $1::int4 % 7 = 3 THEN 30 ELSE 0.001 END)")
+    _, ops = drive(replace(load, workload=slow_seventh, duration_s=1, timeout_s=0.3))
+    assert 0.3e9 <= ops.loc[ops["sqlstate"] == records.DEADLINE, "latency_ns"].max() <= 0.6e9
+
+
+def test_requests_at_a_low_rate_leave_when_they_are_due(load):
+    """Waits that were rounded up to milliseconds would make half of them later than 0.5 ms."""
+    _, ops = drive(replace(load, arrivals=Open(97), warmup_s=0, duration_s=2))
+    assert ops["wait_ns"].quantile(0.4) < 400_000
+
+
+def test_two_processes_begin_together_and_keep_an_even_rate(load):
+    with Generators(processes=2) as generators:
+        first, second = generators.load(replace(load, arrivals=Open(400, "constant"), warmup_s=0.5, duration_s=1))
+    assert abs(first.from_ns - second.from_ns) < 0.1e9
+    due = np.sort(Tables(load.part.parent.parent).table("ops")["start_ns"])
+    assert np.median(np.diff(due)) == pytest.approx(2.5e6, rel=0.2)

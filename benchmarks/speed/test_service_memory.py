@@ -1,0 +1,15 @@
+"""The HTTP service's memory while clients send requests and read no response."""
+
+import psutil
+from cluster import test_service_clients as clients
+from fix_service import spec_for
+
+from labkit.lab.service import running
+
+
+def test_clients_that_do_not_read_cost_less_than_60_mb(served):
+    with running(spec_for([served.primary()], client_timeout_s=1.0, max_clients=clients.CLIENTS)) as service:
+        process = psutil.Process(service.pid)
+        before = process.memory_info().rss
+        clients.test_clients_that_do_not_read_and_that_go_away_leave_nothing(service, process)
+        assert process.memory_info().rss - before < 60_000_000

@@ -1,0 +1,37 @@
+"""The CPU that one reading of a server's resource usage costs."""
+
+import statistics
+import sys
+import time
+from collections.abc import Callable
+
+import psutil
+import pytest
+from fix_cluster import server as control
+
+from labkit.lab.cluster.cluster import Cluster
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
+def test_a_reading_of_a_hundred_backends_costs_less_than_half_of_what_psutil_would(cluster: Cluster) -> None:
+    server = control(cluster)
+    sessions = [cluster.node("pg1").connect("app") for _ in range(100)]
+    postmaster = psutil.Process(server.pid())
+
+    def through_psutil() -> None:
+        for process in [postmaster, *postmaster.children()]:
+            with process.oneshot():
+                process.cpu_times(), process.memory_info(), process.io_counters()
+
+    def cpu_s(read: Callable[[], object]) -> float:
+        started = time.thread_time()
+        read()
+        return time.thread_time() - started
+
+    try:
+        # In turns, so that whatever slows this machine down slows both.
+        ours, theirs = zip(*[(cpu_s(server.usage), cpu_s(through_psutil)) for _ in range(20)], strict=True)
+    finally:
+        for session in sessions:
+            session.close()
+    assert statistics.median(ours) < statistics.median(theirs) / 2

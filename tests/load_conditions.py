@@ -1,0 +1,130 @@
+"""Loads that end on a count of requests instead of after a duration, so that a busy machine only makes them longer."""
+
+from __future__ import annotations
+
+import contextlib
+import operator
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pandas as pd
+import pytest
+from fix_load import drive, in_background
+
+from labkit.experiments.managed_failover.trial import Observed
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.load import engine, records
+from labkit.lab.load.spec import LoadSpec
+from labkit.run.schema import LoadFigures
+
+DEADLINE_S = 60
+WATCH_S = 120
+
+
+class Request(NamedTuple):
+    start_ns: int
+    ok: bool
+    node: str
+
+
+@dataclass
+class RunningLoad:
+    """`requests` grows while the load runs. `result` and `ops` are set when it has ended."""
+
+    spec: LoadSpec
+    requests: list[Request] = field(default_factory=list)
+    result: LoadFigures = field(init=False)
+    ops: pd.DataFrame = field(init=False)
+
+    def now_ns(self) -> int:
+        return time.monotonic_ns() - self.spec.epoch_ns
+
+    def wait_for(self, count: int, *, ok: bool = True, node: str | None = None, since_ns: int = 0) -> None:
+        """Wait for `count` more requests with this outcome, counting only those that start after `since_ns`."""
+        before = len(self.requests)
+
+        def are_recorded() -> bool:
+            new = self.requests[before:]
+            return (
+                sum(each.ok == ok and node in (None, each.node) and each.start_ns > since_ns for each in new) >= count
+            )
+
+        wait_until(are_recorded, DEADLINE_S, f"{count} requests with ok={ok} on {node or 'any node'}")
+
+
+@contextlib.contextmanager
+def _observed(spec: LoadSpec, on_record: Callable[[Sequence[Any], Path], None]) -> Iterator[LoadSpec]:
+    """Yield the spec with a stop file and no warm-up. `on_record` gets the fields of each record, and that file."""
+    pack = records.Recorder.pack_into
+    with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+        stop = Path(folder, "stop")
+
+        def observing(*fields: Any) -> None:
+            pack(*fields)
+            on_record(fields[2:], stop)
+
+        patch.setattr(records.Recorder, "pack_into", staticmethod(observing))
+        patch.setattr(engine, "_STOPPING_NS", DEADLINE_S * 10**9)  # requests in flight at the stop get their timeout
+        yield replace(spec, warmup_s=0, duration_s=4 * DEADLINE_S, stop_file=stop)
+
+
+def drive_until(spec: LoadSpec, count: int) -> tuple[LoadFigures, pd.DataFrame]:
+    """Run a load until at least `count` requests are recorded."""
+    recorded = 0
+
+    def on_record(_: Sequence[Any], stop: Path) -> None:
+        nonlocal recorded
+        if (recorded := recorded + 1) == count:
+            stop.touch()
+
+    with _observed(spec, on_record) as stoppable:
+        result, ops = drive(replace(stoppable, duration_s=DEADLINE_S))
+    assert result.requests >= count
+    return result, ops
+
+
+@contextlib.contextmanager
+def running_load(spec: LoadSpec) -> Iterator[RunningLoad]:
+    """Run a load in a thread until the end of the with-block."""
+    load = RunningLoad(spec)
+
+    def on_record(fields: Sequence[Any], _: Path) -> None:
+        start_ns, _, _, _, ended, node, _ = fields
+        load.requests.append(Request(start_ns, ended == records.RIGHTLY, spec.targets[node].name))
+
+    with _observed(spec, on_record) as stoppable:
+        ended = in_background(stoppable)
+        try:
+            yield load
+        finally:
+            stoppable.stop_file.touch()
+            load.result, load.ops = ended()
+
+
+def watch_until_written(monkeypatch: pytest.MonkeyPatch, find: Callable[[], Cluster], primaries: int) -> None:
+    """End a managed failover's `watch_s=WATCH_S` early: when `primaries` nodes, one of them new, all take writes."""
+    go_on = Observed.go_on
+
+    def until_written(seen: Observed, duration_s: float, *rest: Any) -> None:
+        if duration_s != WATCH_S:
+            go_on(seen, duration_s, *rest)
+            return
+
+        def has_failed_over() -> bool:
+            names = seen.claims.now()
+            return len(names) == primaries and names != [seen.old.name]
+
+        def rows() -> list[int]:
+            return [int(node.sql(f"SELECT count(*) FROM {seen._table}").iloc[0, 0]) for node in nodes]
+
+        wait_until(has_failed_over, WATCH_S, "a new primary")
+        nodes = list(map(find().node, seen.claims.now()))
+        enough = [count + 2 * seen.p.writers for count in rows()]  # more than can be in flight
+        wait_until(lambda: all(map(operator.ge, rows(), enough)), WATCH_S, "writes on each primary", interval_s=0.2)
+
+    monkeypatch.setattr(Observed, "go_on", until_written)
