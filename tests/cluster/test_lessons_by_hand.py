@@ -54,4 +54,4 @@ def test_a_student_crashes_a_promotion_finds_the_reason_and_repairs_it() -> None
         assert "could not remove" in scene.look().chart.html()
         scene.look().press("Put the file back, and start")
         scene.look().press("SELECT pg_promote()")
-        assert scene.look().says == "pg2 is a primary."
+        assert scene.look().says.endswith("a primary.")

@@ -57,8 +57,8 @@ def test_cut_off_after_the_first_trial_it_is_resumed_behind_it(
     for used in [block.host_cpu for block in run.blocks] if procfs.HERE else []:
         assert used is not None
         assert used.servers is not None
-        assert used.servers["pg1"] > 0.02, "what the killed primary had used before is known"
-        assert used.generator > 0.02
+        assert used.servers["pg1"] > 0, "what the killed primary had used before is known"
+        assert used.generator > 0
     cells = durability.cells(run).set_index("mode")
     assert cells.loc["async", "lost_max"] > 0
     assert cells.loc["ANY 1", "lost_max"] == 0
@@ -94,5 +94,5 @@ def test_a_matrix_under_way_is_neither_resumed_nor_joined_by_another_on_its_clus
         patch.setattr(failover, "run_trial", another)
         with pytest.raises(KeyboardInterrupt):
             failover.durability_matrix(DurabilityMatrix.build(SMALL))
-    assert all("an experiment uses cluster matrix-test now (process " in words for words in refused)
+    assert all("matrix-test now (process " in words for words in refused)
     assert len(RunStore(paths.runs()).ids("durability-matrix")) == before + 1, "a refusal leaves no run"

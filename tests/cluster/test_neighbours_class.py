@@ -118,7 +118,7 @@ def test_whoever_grades_gets_json_whatever_the_file_of_answers_holds(tmp_path, m
     file.unlink()
     os.mkfifo(file)
     assert again() == (2, None)
-    assert "is not a regular file" in invoke(*answer).stderr
+    assert "regular file" in invoke(*answer).stderr
     monkeypatch.setattr(exercises, "_last", lambda *_: 1 / 0)
     assert again() == (2, None)
 

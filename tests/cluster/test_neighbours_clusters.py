@@ -112,7 +112,7 @@ def test_a_user_id_without_a_name_has_servers_or_is_told_why_not(student: User) 
             assert done.returncode == 0, done.stderr
             assert json.loads(done.stdout)[0]["nodes"][0]["role"] == "primary"
         else:
-            assert "user id 54321 has no name" in done.stderr
+            assert "54321" in done.stderr
             assert "libnss-wrapper" in done.stderr
     finally:
         nameless.labkit("down", "--purge")

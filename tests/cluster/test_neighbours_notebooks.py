@@ -62,7 +62,7 @@ def test_a_kernel_works_and_the_neighbour_cannot_connect_to_it(kernel: Path, stu
     client.start_channels()
     try:
         too_early = client.execute("labkit.verdicts(run)", reply=True, timeout=START_S)
-        assert "Run the cells above" in too_early["content"]["traceback"][-1]
+        assert "cells above" in too_early["content"]["traceback"][-1]
     finally:
         client.stop_channels()
     output = f"{client.ip}-{client.iopub_port}"

@@ -12,7 +12,7 @@ def test_endless_files_and_crafted_names_are_refused_before_anything_starts(stud
     workload = ",".join(str(neighbour.home / name) for name in ("zero.sql", "pipe.sql", red))
     done = student.labkit("run", "read-scaling", "-p", f"workload={workload}")
     assert done.returncode == 2
-    for reason in ("larger than 16 MiB", "it is a pipe", "holds a control character"):
+    for reason in ("16 MiB", "a pipe", "control character"):
         assert reason in done.stderr
     assert "\x1b" not in done.stdout + done.stderr
     assert not (student.data / "runs").exists()

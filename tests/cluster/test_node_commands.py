@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 import pytest
@@ -40,17 +41,17 @@ def test_replicas_stop_leaves_the_primary_alone_and_up_brings_them_back(labkit: 
 
 def test_a_rebuilt_replica_streams_again_from_a_fresh_slot(labkit: Command, each_cluster: Cluster) -> None:
     done = labkit("replicas", "rebuild", "pg3")
-    assert done.stdout == "pg3 is a new replica of pg1\n", done.stderr
+    assert (done.exit_code, re.findall(r"pg\d", done.stdout)) == (0, ["pg3", "pg1"]), done.stderr
     each_cluster.wait_streaming(30)
     refused = labkit("replicas", "rebuild", "pg1")
     assert refused.exit_code == 2
-    assert "it is the primary itself" in refused.stderr
+    assert "primary itself" in refused.stderr
 
 
 def test_clean_deletes_nothing_unless_told_to(labkit: Command, each_cluster: Cluster) -> None:
     refused = labkit("replicas", "clean")
     assert refused.exit_code == 2
-    assert "this deletes the data of pg2, pg3; say so with --purge" in refused.stderr
+    assert re.search("pg2, pg3.*--purge", refused.stderr)
     each_cluster.wait_streaming(5)
 
 

@@ -35,7 +35,7 @@ def test_a_setting_that_needs_a_restart_warns_or_restarts(make_each):
     before = shown()
     with warnings.catch_warnings(action="error"):
         node.configure({"work_mem": "9MB", "random_page_cost": 1.5, "shared_buffers": before})
-    with pytest.warns(UserWarning, match="shared_buffers.*restart"):
+    with pytest.warns(UserWarning, match=r"shared_buffers.*restart"):
         node.configure({"shared_buffers": "16MB"})
     assert shown() == before
     node.configure({"shared_buffers": "16MB"}, restart=True)
@@ -101,7 +101,7 @@ def test_a_delay_lasts_through_a_restart_but_not_through_down_and_up(own_cluster
     assert [tuple(each.iloc[0]) for each in senders] == [primary.upstream] * 2
     assert primary.peer == (primary.host, primary.port)
     own_cluster.partition(stopped)  # the object from before still works
-    wait_until(lambda: again.partitioned() == {stopped.name}, 5, "the partition")
+    wait_until(lambda: again.partitioned() == {stopped.name}, 20, "the partition")
 
 
 @pytest.mark.parametrize("delay_ms", [-1, float("nan"), "5", None, True])

@@ -124,7 +124,8 @@ def test_trials_follow_each_other_and_each_row_is_told_to_its_server(
         assert list(dict.fromkeys(span.node for span in block.acknowledged)) == [block.old, block.new]
         assert block.back_ns is not None
     assert [row.value for row in run.answer.rows] == pytest.approx([(first.rto_ms + second.rto_ms) / 2e3])  # type: ignore[operator]
-    assert run.answer.adds == "No row was lost."
+    assert [block.counts.lost for block in blocks] == [0, 0]
+    assert run.answer.adds.startswith("No row")
     shown = capsys.readouterr()
     assert 'fault_command: TOKEN=***; echo "kill' in shown.err
     kept = shown.out.encode() + b"".join(file.read_bytes() for file in run.path.rglob("*") if file.is_file())
@@ -135,8 +136,8 @@ def test_trials_follow_each_other_and_each_row_is_told_to_its_server(
 @pytest.mark.parametrize(
     ("command", "error", "said"),
     [
-        ("echo hunter2; exit 3", ClusterError, "fault_command ended with exit status 3"),
-        ("true", ClusterError, "fault_command did nothing that shows"),
+        ("echo hunter2; exit 3", ClusterError, "fault_command .*status 3"),
+        ("true", ClusterError, "fault_command did nothing"),
         ("kill -INT $PPID; sleep 60", KeyboardInterrupt, None),
     ],
 )
@@ -181,7 +182,7 @@ def test_an_address_that_leads_elsewhere_is_refused_before_any_command(
 ) -> None:
     attach(cluster, monkeypatch)
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(BadInput, match="through: it leads to another server than"):
+    with pytest.raises(BadInput, match=r"through: .*another server"):
         drive(fault_command="touch ran", through=uri(cluster.replicas()[0]))
     assert not (tmp_path / "ran").exists()
 

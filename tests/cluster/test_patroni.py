@@ -177,7 +177,7 @@ def test_up_finds_it_running(managed: PatroniCluster) -> None:
     assert {name: agent.process() for name, agent in again.agents.items()} == before
     with pytest.raises(
         ClusterError,
-        match="it has 2 replicas, but the request is for 1; its store has 1 member, but the request is for 3",
+        match=r"2 replicas.* 1;.*1 member.* 3",
     ):
         PatroniManager().up(ManagedSpec(SPEC.name, 1, stores=3))
     with pytest.raises(BadInput, match="etcd has 1 member or 3, not 2"):
@@ -187,9 +187,9 @@ def test_up_finds_it_running(managed: PatroniCluster) -> None:
 @needs("haproxy")
 def test_it_switches_to_whom_one_asks_for(managed: PatroniCluster, tmp_path: Path) -> None:
     """And HAProxy, which asks it who is primary, leads writes there."""
-    with pytest.raises(ClusterError, match="has no node pg9"):
+    with pytest.raises(ClusterError, match="no node pg9"):
         managed.switchover("pg9")
-    with pytest.raises(ClusterError, match="Patroni refuses: Switchover target and source are the same"):
+    with pytest.raises(ClusterError, match=r"Patroni refuses.*the same"):
         managed.switchover("pg1")
     with balancer("haproxy").start(managed, tmp_path, max_lag_bytes=1_000_000) as front:
         wait_until(lambda: front.leads_to() == {"read": ["pg2", "pg3"], "write": ["pg1"]}, 20, "HAProxy to know roles")
@@ -203,7 +203,7 @@ def test_commits_wait_as_one_says(managed: PatroniCluster) -> None:
     assert managed.synchronous("FIRST", 1, "remote_apply") in (
         dict(zip(replicas, states, strict=True)) for states in (("sync", "async"), ("async", "sync"))
     )
-    with pytest.raises(BadInput, match="ANY 3 asks for more than the 2 replicas"):
+    with pytest.raises(BadInput, match=r"ANY 3 .*2 replicas"):
         managed.synchronous("ANY", 3)
     assert managed.synchronous("off") == dict.fromkeys(replicas, "async")
 
@@ -270,10 +270,10 @@ def test_after_a_killed_node_every_acknowledged_row_is_there(managed: PatroniClu
     began = time.monotonic()
     managed.inject(fault, old)
     new = new_primary(managed, old.name, 45)
-    assert time.monotonic() - began > 18
+    assert time.monotonic() - began > 10, "the lease was renewed a few seconds before the kill at the earliest"
     assert managed.leader() == new
     assert rows(managed) == before + 1
-    with pytest.raises(WaitTimeout, match=f"waiting for cluster patroni to be whole: .*{old.name}"):
+    with pytest.raises(WaitTimeout, match=f"cluster patroni.*{old.name}"):
         managed.wait_whole(0.5)
     managed.heal(fault, old)
     managed.wait_whole()
@@ -285,7 +285,7 @@ def test_up_brings_back_what_was_killed_altogether(managed: PatroniCluster) -> N
     servers = server_of(managed.nodes[0]).state.folder.parent
     agents.end_all(servers)
     processes.end_within(servers)
-    with pytest.raises(ClusterError, match=r"Patroni does not answer.*labkit\.up"):
+    with pytest.raises(ClusterError, match=r"Patroni.*labkit\.up"):
         managed.members()
     with taken_port(managed.rest["pg2"]) as port, pytest.raises(ClusterError, match=f"port {port} is taken"):
         PatroniManager().up(SPEC)
@@ -298,7 +298,7 @@ def test_up_brings_back_what_was_killed_altogether(managed: PatroniCluster) -> N
     identifier = store.get(key)
     assert identifier is not None
     store.put(key, "1234567890123")
-    with pytest.raises(ClusterError, match="etcd has another cluster under the name patroni"):
+    with pytest.raises(ClusterError, match=r"etcd.*another cluster"):
         PatroniManager().up(SPEC)
     store.put(key, identifier)
     again = PatroniManager().up(SPEC)

@@ -107,7 +107,7 @@ def test_it_is_found_again_and_up_changes_nothing(cluster: PgAutoFailoverCluster
     found = MANAGER.find(NAME)
     assert found is not None
     assert found.members() == cluster.members()
-    with pytest.raises(ClusterError, match="it is the primary already"):
+    with pytest.raises(ClusterError, match="primary already"):
         found.switchover(found.primary().name)
 
 
@@ -211,6 +211,6 @@ def test_a_taken_port_is_named_before_anything_starts(taken_over: PgAutoFailover
 def test_a_cluster_of_another_version_is_refused(own_cluster: Cluster) -> None:
     if binaries.has_extension(Path(own_cluster.binaries), EXTENSION):
         pytest.skip("every PostgreSQL that labkit would take here has the extension")
-    with pytest.raises(ClusterError, match=r"the binaries with the extension pgautofailover .* are 15"):
+    with pytest.raises(ClusterError, match=r"pgautofailover .* 15"):
         MANAGER.up(ManagedSpec(own_cluster.name))
     assert own_cluster.primary().name == "pg1"

@@ -242,7 +242,7 @@ def test_a_failover_keeps_what_was_confirmed_and_the_old_primary_comes_back(nine
     faults.inject(old, "kill")
     if lacks("pg_waldump"):
         with (
-            pytest.raises(LabkitError, match="the primary's WAL cannot be read"),
+            pytest.raises(LabkitError, match="WAL cannot"),
             closing(FailoverSteps(nineteen)) as steps,
         ):
             steps.run()

@@ -50,5 +50,5 @@ def test_a_replica_is_promoted_without_leaving_the_page(desk: Desk) -> None:
 def test_psql_is_bounded_in_time_and_in_what_it_prints(cluster: Cluster) -> None:
     primary = cluster.primary()
     assert "Cancelled after 0.5 s" in console.psql(primary, "SELECT pg_sleep(60)", patience_s=0.5)
-    assert console.psql(primary, "SELECT generate_series(1, 100000000)").endswith("The rest is left out.")
+    assert console.psql(primary, "SELECT generate_series(1, 100000000)").endswith("left out.")
     assert "syntax error" in console.psql(primary, "SELEC 1")

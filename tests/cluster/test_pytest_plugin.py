@@ -122,8 +122,8 @@ def test_a_project_that_uses_no_fixture_loads_nothing_of_labkit(tmp_path: Path) 
     )
     said = run_pytest(tmp_path, "-o", "labkit_replicas=two", "-o", "labkit_settings=work_mem")
     assert "1 passed, 1 error" in said, said
-    assert "'two' is not a whole number" in said
-    assert "'work_mem' is not NAME = VALUE" in said
+    assert "whole number" in said
+    assert "NAME = VALUE" in said
 
 
 def test_failures_show_no_password_and_nothing_stays(tmp_path: Path, empty_data: Path) -> None:

@@ -57,7 +57,7 @@ def test_every_route_in_normal_operation_and_through_each_failure(lab_data: Path
     assert (by_own_steps["errors"] < by_own_steps["requests"]).all(), "there is a primary again"
     for draw in (figures.price, figures.peace, figures.through):
         assert draw(run).svg().startswith("<?xml")
-    assert "reads failed or hung for" in run.answer.adds
+    assert "failed or hung" in run.answer.adds
     assert "failover by Patroni, writes" in findings.trouble(run).index
     assert len(findings.decision(run)) >= 3
     assert findings.validity(run) == []
@@ -69,7 +69,7 @@ def test_the_cluster_for_patroni_takes_the_place_of_none_of_yours(lab_data: Path
     assert patroni.missing(Routing.build({"cluster": "mine"})) == []
     prepared.copy(paths.clusters(), "mine-patroni")
     (left_out,) = patroni.missing(Routing.build({"cluster": "mine"}))
-    assert left_out.reason == "it would take the name of your cluster mine-patroni"
+    assert "mine-patroni" in left_out.reason
     EmbeddedProvider().down("mine-patroni", purge=True)
 
 

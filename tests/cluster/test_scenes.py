@@ -45,7 +45,7 @@ def test_users_beyond_the_pool_wait_and_a_scene_that_is_left_alone_ends() -> Non
     finally:
         playing.stop()
         playing.wait()
-    assert "no button was pressed" in student.why
+    assert "no button" in student.why
     assert scene.steps[16, 4].wait_ms > 2 * scene.steps[16, 4].query_ms
     assert set(paths.clusters().glob("*")) <= before
 

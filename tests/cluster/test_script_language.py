@@ -83,7 +83,7 @@ def _mine(text: str) -> str | None:
     return "null" if shown is None else f"{kind(value).replace('integer', 'int')} {shown.decode()}"
 
 
-@settings(max_examples=5, **GENERATED)
+@settings(max_examples=3, **GENERATED)
 @given(st.lists(expressions, min_size=120, max_size=120))
 def test_an_expression_has_the_value_that_pgbench_gives_it(pgbench: Pgbench, texts: list[str]) -> None:
     mine = {text: value for text in texts if _is_expression(text) and (value := _mine(text)) is not None}

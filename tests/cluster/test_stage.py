@@ -26,7 +26,7 @@ def stage() -> Iterator[LiveStage]:
             yield live
             live.act("kill", "pg2")  # the end comes in the middle of a verb
         assert not live.machines.links.folder.exists()
-        assert live.act("start", "pg2") == "The playground does not run."
+        assert "not run" in live.act("start", "pg2")
 
 
 def missing_on(stage: LiveStage, name: str) -> set[int]:
@@ -54,15 +54,15 @@ def test_a_promotion_loses_what_its_button_said(stage: LiveStage) -> None:
     click(stage, "cut", "pg3")
     until(stage, lambda frame: (shown(frame, "pg3").lacks or 0) > (shown(frame, "pg2").lacks or 0) + 30)
     click(stage, "unplug", "pg1")
-    assert stage.act("kill", "pg1") == "pg1 is dead already."
-    assert stage.act("promote", "pg3") == "pg3 is cut off, so it cannot take over."
-    assert stage.act("rm -rf", "pg1") == "There is no such button."
-    assert stage.act("kill", "pg9") == "That takes one of pg1, pg2, pg3."
+    assert "dead" in stage.act("kill", "pg1")
+    assert "cut off" in stage.act("promote", "pg3")
+    assert "no such button" in stage.act("rm -rf", "pg1")
+    assert "pg1, pg2, pg3" in stage.act("kill", "pg9")
     click(stage, "reconnect", "pg3")
     price = settled_price(stage, "pg3")
 
     assert stage.act("promote", "pg3") == ""
-    assert stage.act("promote", "pg2").startswith("One thing at a time.")
+    assert stage.act("promote", "pg2").startswith("One thing")
     assert audited(stage) == price > 0
     frame, missing = idle(stage), missing_on(stage, "pg3")
     (gone,) = frame.audit

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 
 import pytest
 from fix_cli import on_own
@@ -65,7 +66,7 @@ def test_a_twin_with_more_wal_is_not_promoted(own_cluster: Cluster, same_lsn: bo
     start(pg2)
     insert(pg3, 5)
     faults.inject(pg3, "kill")
-    assert "pg2 is on a timeline that the primary was never on" in on_own("failover").stderr
+    assert re.search("pg2 .*timeline.*never on", on_own("failover").stderr)
     assert told("failover", "--accept-data-loss")["lost"] == {"wal_bytes": 0, "commits": None, "node": "pg3"}
     back = told("rejoin", "pg3")
     assert (back["how"], back["discarded_commits"], rows(pg3)) == ("pg_basebackup", None, 21)
@@ -93,7 +94,7 @@ def test_naming_the_wrong_one_of_two_dead_primaries_hides_no_loss(make_cluster: 
     twins(cluster)
     insert(cluster.node("pg3"), 5)
     faults.inject(cluster.node("pg3"), "kill")
-    assert "what it committed is only on pg3" in on_own("failover", "--old", "pg2").stderr
+    assert "only on pg3" in on_own("failover", "--old", "pg2").stderr
 
 
 def test_a_primary_that_went_on_beside_a_newer_timeline_counts(own_cluster: Cluster) -> None:
@@ -106,9 +107,9 @@ def test_a_primary_that_went_on_beside_a_newer_timeline_counts(own_cluster: Clus
     insert(pg1, 5)
     faults.inject(pg1, "kill")
     for old in ("pg1", "pg2"):
-        assert "what it committed is only on pg1" in on_own("failover", "--old", old).stderr
+        assert "only on pg1" in on_own("failover", "--old", old).stderr
     watched = FailoverSteps(own_cluster, pg1, replication=Replication("off"), timeline=1)
-    with contextlib.closing(watched), pytest.raises(Refused, match="the primary was never on"):
+    with contextlib.closing(watched), pytest.raises(Refused, match="never on"):
         watched.run()
     assert "pg1" in told("failover", "--old", "pg1", "--accept-data-loss")["lost"]["node"]
 

@@ -36,7 +36,7 @@ def test_modes_and_levels_follow_one_another_and_the_primary_shows_them(replicat
 
 @pytest.mark.parametrize("k", [True, 1.5, "2"])
 def test_k_is_a_whole_number(replicated: Cluster, k: object) -> None:
-    with pytest.raises(BadInput, match="is not a whole number"):
+    with pytest.raises(BadInput, match="whole number"):
         replicated.synchronous("ANY", k)  # type: ignore[arg-type]
 
 
@@ -44,7 +44,7 @@ def test_a_stopped_replica_is_left_out_and_what_needs_it_is_refused(own_cluster:
     cluster = own_cluster
     cluster.node("pg3").control.stop("fast")
     assert cluster.synchronous("ANY", 1, "on", deadline_s=15) == {"pg2": "quorum"}
-    with pytest.raises(BadInput, match=r"ANY 2 asks for more than the 1 replica that runs.*start pg3"):
+    with pytest.raises(BadInput, match=r"ANY 2 .*1 replica.*start pg3"):
         cluster.synchronous("ANY", 2)
     assert standby_names(cluster) == "ANY 1 (pg2, pg3)"
     with cluster.primary().session() as connection:
@@ -57,6 +57,6 @@ def test_a_stopped_replica_is_left_out_and_what_needs_it_is_refused(own_cluster:
 
 def test_where_a_replica_does_not_stream_nothing_is_left_waiting_for_it(own_cluster: Cluster) -> None:
     faults.stop_receiving(own_cluster.node("pg3"))
-    with pytest.raises(WaitTimeout, match=r"replicas to stream with sync_state.*the previous settings were restored"):
+    with pytest.raises(WaitTimeout, match=r"sync_state.*restored"):
         own_cluster.synchronous("ANY", 2, "on", deadline_s=1)
     assert standby_names(own_cluster) == ""

@@ -44,5 +44,5 @@ def test_a_cluster_of_that_version_streams_fails_over_and_is_not_mixed_up(
 
     monkeypatch.delenv("LABKIT_PG_BIN")
     if binaries.find().major != int(version.split(".")[0]):
-        with pytest.raises(ClusterError, match="its data directory is of PostgreSQL"):
+        with pytest.raises(ClusterError, match=r"data directory.*PostgreSQL"):
             make_cluster()

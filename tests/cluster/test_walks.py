@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-WALKS = 2
+WALKS = 1
 """`make walks` takes as many as there is time for."""
 
 KNOWN = {

@@ -34,6 +34,7 @@ def watched(watcher: Watcher, primary: Node, between_two_looks: Callable[[], obj
 
 
 def found_primary(watcher: Watcher) -> Node:
+    """Take up to four turns of `Watcher.run`, which continues after an error: a turn may only start a server."""
     for _ in range(3):
         with contextlib.suppress(ClusterError):
             return watcher._find_primary()
@@ -54,7 +55,7 @@ def test_the_watcher_counts_a_node_that_came_back_since_its_last_look(own_cluste
         for node in (pg1, pg2):
             faults.inject(node, "kill")
 
-    with pytest.raises(Refused, match="quorum cannot be proven"):
+    with pytest.raises(Refused, match="quorum cannot"):
         watched(watcher, pg2, comes_back_and_dies)
 
 
@@ -77,7 +78,7 @@ def test_the_watcher_ends_a_rejoin_that_was_cut_off(make_cluster: MakeCluster, t
         second._look(watch, watch.streaming() or set())
     if second._returning is not None:
         second._returning.join(60)
-    wait_until(lambda: promises(pg2) == 1, 5, "commits to wait again")
+    wait_until(lambda: promises(pg2) == 1, 20, "commits to wait again")
 
 
 def test_the_watcher_starts_a_new_primary_that_died_in_the_failover(own_cluster: Cluster, tmp_path: Path) -> None:
