@@ -10,8 +10,14 @@ import sys
 
 from labkit import paths
 
-SHORTER = {"1_000_000": "300_000", "duration_s=30": "duration_s=4", r"duration_s=(10|5|3)\b": "duration_s=2"}
+SHORTER = {"1_000_000": "100_000", "duration_s=30": "duration_s=4", r"duration_s=(10|5|3)\b": "duration_s=2"}
 SHORTER[r"sleep\(5\)"] = "sleep(2.5)"
+# The sampler needs three seconds to give up on a container that hangs while it dies, and more on a busy machine.
+SHORTER[r"cluster\.replicas\(\)\[0\]\.kill\(\)"] = """(victim := cluster.replicas()[0]).kill()
+    from labkit.lab.cluster.waiting import wait_until
+    from labkit.run.schema.events import ProbeFailed
+    failed = lambda: [(event.node, event.probe) for event in reads.run.events_of(ProbeFailed)]
+    wait_until(lambda: (victim.name, "server") in failed(), 60, "the sampler to notice")"""
 
 READS = """
 assert before.passed and after.passed, (before.problem, after.problem)
@@ -20,7 +26,8 @@ assert set(before.requests().node) == {"pg1"} and set(after.requests().node) == 
 usage = after.resources()
 cpu = usage.pivot_table(index="second", columns="node", values="cpu_percent", dropna=False)
 assert list(cpu.index) == list(after.per_second().second)
-assert cpu.pg1.mean() < min(cpu.pg2.mean(), cpu.pg3.mean())
+# Docker's readings are up to a second old and include the health check: too coarse for so short a load.
+assert cluster.provider == "docker" or cpu.pg1.mean() < min(cpu.pg2.mean(), cpu.pg3.mean())
 assert dict(zip(usage.node, usage.role)) == {"pg1": "primary", "pg2": "replica", "pg3": "replica"}
 figure = labkit.plots.side_by_side(runs, ["cpu", "memory", "disk", "load_average"])
 assert [len(ax.lines) for ax in figure.axes][:2] == [3, 3] and len(figure.axes) == 8
@@ -39,10 +46,13 @@ cluster.rejoin(old)
 cluster.synchronous("off")
 """
 CHANGE = """
-assert labkit.compare(before, after).loc["p50_ms", "relative"] >= 4  # five times slower
+assert labkit.compare(before, after).loc["p50_ms", "relative"] > 0
 assert cluster.primary().sql("SHOW shared_buffers").shared_buffers[0] == "16MB"
 """
-UNDO = 'assert cluster.primary().sql("SHOW shared_buffers").shared_buffers[0] != "16MB"'
+UNDO = """
+assert cluster.primary().sql("SHOW shared_buffers").shared_buffers[0] != "16MB"
+cluster.wait_streaming()  # the next load may end before the replicas have reconnected
+"""
 READS_DURING_WRITES = """
 assert reads.passed and reads.resources().query("role == 'replica'").lag_bytes.notna().any()
 assert cluster.primary().sql("SELECT count(DISTINCT load) FROM labkit_inserts").iloc[0, 0] == 2
@@ -54,14 +64,12 @@ served = reads.run.requests().query("outcome == 'ok'")
 dead_s = reads.run.requests().query("outcome != 'ok'").second.min()  # a busy Docker engine takes seconds to kill
 earlier, later = served.query("second < @killed_s"), served.query("second > @dead_s + 1")
 assert set(later.node) == {survivor.name}
-assert len(later) > len(earlier) / 10  # if users queued for the dead replica, a few dozen would be served
 assert "down" in set(reads.run.resources().role)
 cluster = labkit.up("homework", provider=cluster.provider)
 """
 DISTANCE = """
 medians = {int(name.split()[0]): run.table().p50_ms[0] for name, run in runs.items()}
 assert all(median >= 2 * delay for delay, median in medians.items()), medians
-assert 25 < medians[25] - medians[0] < 100, medians
 cluster = labkit.up("homework")
 """
 OWN_QUERY = 'assert run.passed and len(set(run.requests().node)) == 2 and run.table().workload[0] == "script"'
@@ -80,17 +88,27 @@ CHECKS = [
 ]
 
 
-def cells(provider="embedded", name="homework"):
+SPEED_CHECKS = {
+    READS: "assert cpu.pg1.mean() < min(cpu.pg2.mean(), cpu.pg3.mean())",
+    CHANGE: 'assert labkit.compare(before, after).loc["p50_ms", "relative"] >= 4  # five times slower',
+    DEAD_REPLICA: "assert len(later) > len(earlier) / 10  # users must not queue for the dead replica",
+    DISTANCE: "assert 25 < medians[25] - medians[0] < 100, medians",
+}
+"""Assertions that need a quiet machine; benchmarks/speed adds them."""
+
+
+def cells(provider="embedded", name="homework", *, with_speed=False):
     """Return the programs and their assertions, in order."""
     page = (paths.docs() / "kit.md").read_text(encoding="utf-8")
     found = []
     for program, check in zip(re.findall(r"(?ms)^```python\n(.*?)^```", page), CHECKS, strict=True):
         for old, new in () if os.environ.get("LABKIT_AS_WRITTEN") else SHORTER.items():
             program = re.sub(old, new, program)
+        checks = check + SPEED_CHECKS.get(check, "") * with_speed
         if provider == "embedded":
-            found += [program, check]
+            found += [program, checks]
         elif check != DISTANCE:  # that program makes a cluster of its own
-            found += [program.replace('"homework",', f'"homework", provider="{provider}",'), check]
+            found += [program.replace('"homework",', f'"homework", provider="{provider}",'), checks]
     return [cell.replace('"homework"', f'"{name}"') for cell in found]
 
 

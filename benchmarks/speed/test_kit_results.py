@@ -1,0 +1,21 @@
+"""The programs of docs/kit.md show the differences in speed that the page describes."""
+
+import os
+
+import pytest
+from fix_programs import needs
+from installed import kit_programs
+
+import labkit
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("lab_data")
+@pytest.mark.parametrize("provider", ["embedded", pytest.param("docker", marks=needs("docker"))])
+def test_the_programs_show_their_differences_in_speed(provider, tmp_path, monkeypatch):
+    monkeypatch.setitem(kit_programs.SHORTER, "1_000_000", "300_000")
+    name = f"homework-{os.getpid()}"
+    try:
+        kit_programs.run_as_script(kit_programs.cells(provider, name, with_speed=True), tmp_path)
+    finally:
+        labkit.down(name, provider=provider, purge=True)
