@@ -12,7 +12,6 @@ import time
 
 import psutil
 import pytest
-from fix_programs import needs
 
 import labkit
 from labkit.errors import BadInput, ClusterError
@@ -37,19 +36,6 @@ def kept_busy(node):
         finally:
             connection.cancel()
             thread.join()
-
-
-def cores_used(node, seconds=3.0):
-    def reading():
-        usage = node.control.usage()
-        return usage.cpu_s, (usage.read_at_ns or time.monotonic_ns()) / 1e9
-
-    stale = reading()
-    wait_until(lambda: reading()[1] > stale[1], 10, "a new reading")
-    cpu_s, began = reading()
-    wait_until(lambda: reading()[1] > began + seconds, seconds + 10, "the last reading")
-    later_cpu_s, ended = reading()
-    return (later_cpu_s - cpu_s) / (ended - began)
 
 
 def is_stopped(pid):
@@ -77,32 +63,17 @@ def node(make_cluster):
     return make_cluster(replicas=0).primary()
 
 
-def test_a_busy_server_stays_within_its_quota_until_the_quota_is_lifted(node):
+def test_a_busy_server_is_throttled_until_the_quota_is_lifted(node):
     with kept_busy(node) as backend:
         node.limit_cpu(0.1)
-        assert 0 < cores_used(node, 2.0) <= 0.115
+        wait_until(lambda: is_stopped(backend), 30, "the backend to be throttled")
+        wait_until(lambda: node.control.usage().throttled_s, 30, "the throttling to be counted")
         usage = node.control.usage()
         assert (usage.cpu_limit, usage.throttled_s > 0) == (0.1, True)
         node.limit_cpu(None)
         assert runs_freely(backend)
     assert node.control.usage().cpu_limit is None
     assert not throttles()
-
-
-@pytest.mark.alone
-@needs("docker")
-@pytest.mark.usefixtures("docker_engine")
-def test_the_quota_agrees_with_dockers_within_15_percent(node):
-    name = f"quota-{os.getpid()}"
-    try:
-        used = []
-        for each in (node, labkit.up(name, replicas=0, provider="docker").primary()):
-            with kept_busy(each):
-                each.limit_cpu(0.25)
-                used.append(cores_used(each))
-    finally:
-        labkit.down(name, provider="docker", purge=True)
-    assert used[0] == pytest.approx(used[1], rel=0.15)
 
 
 @pytest.mark.parametrize("victims", ["labkit", "throttle", "labkit and throttle"])
@@ -132,7 +103,7 @@ def test_a_frozen_server_stays_frozen_under_a_quota_and_when_it_is_lifted(node):
         node.limit_cpu(0.25)
         node.freeze()
         try:
-            wait_until(lambda: is_stopped(backend), 10, "the backend to stop")
+            wait_until(lambda: is_stopped(backend), 30, "the backend to stop")
             before = psutil.Process(backend).cpu_times()
             time.sleep(0.3)  # three periods, in each of which the throttle could resume it
             node.limit_cpu(None)

@@ -5,13 +5,11 @@ from __future__ import annotations
 import json
 import os
 import signal
-import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 
 import psutil
@@ -23,18 +21,10 @@ from fix_cluster import server as control
 from labkit import paths
 from labkit.errors import ClusterError
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import faults
-from labkit.lab.load import writing
-from labkit.lab.load.shards import Generators
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.system import one_moment, processes
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.run.store import RunStore
 
 Labkit = Callable[..., subprocess.Popen[str]]
-
-COMMIT_NS = 50_000
-"""The quickest commit takes as long: within that, two things happen at one moment."""
 
 MOMENTS: dict[str, str] = {
     "the record is written": "cluster.json",
@@ -186,7 +176,7 @@ def test_kill_tree_ends_every_process_at_once_and_the_server_recovers(make_clust
     assert made.roles()["pg1"] is None
     for connection in idle:
         connection.close()
-    with pytest.raises(ClusterError, match="pg1: the server is not running"):
+    with pytest.raises(ClusterError, match=r"pg1: .*not running"):
         server.kill()
 
     server.start()
@@ -272,39 +262,6 @@ def test_up_wakes_a_paused_server_and_starts_a_killed_one_and_down_stops_paused_
         control(again, node.name).pause()
     provider.down("own")
     assert [node.control.running() for node in again.nodes] == [False, False]
-
-
-@pytest.mark.alone
-@pytest.mark.skipif(os.geteuid() != 0, reason="some kernels let other programs interrupt a kill that is not root's")
-@pytest.mark.parametrize("senders_first", [False, True])
-def test_no_order_of_signals_lets_a_killed_server_go_on_acknowledging(
-    make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, senders_first: bool
-) -> None:
-    """After the first signal a writer may read the one answer that was on its way to it. A second one would be of a
-    server that died bit by bit; whether it is lost would depend on which processes came last.
-
-    One kill of five is excused, since a virtual machine may stand still in the middle of a system call.
-    """
-    monkeypatch.setattr(one_moment, "balanced", partial(sorted, key=one_moment.sends_wal, reverse=senders_first))
-    made = make_cluster(replicas=1)
-    old, workload = made.primary(), AppendRows()
-    run = RunStore(tmp_path / "runs").create("failover", {})
-    went_on, took_ms = [], []
-    with Generators() as generators:
-        for kill in range(5):
-            old.control.start()
-            old.wait_ready(30)
-            writing.prepare(made, workload)
-            load = writing.begin(made, run, generators, workload, writers=8, timeout_s=5, block=kill)
-            load.wait_acknowledged(deadline_s=40)
-            killed = faults.inject(old, "kill")
-            load.stop()
-            writes = run.table("writes", block=kill)
-            sent_later = writes[writes["intent_ns"] > killed.first_ns - run.epoch_ns + COMMIT_NS]
-            went_on.append((sent_later["outcome"] == "ok").any())
-            took_ms.append(killed.took_ms)
-    assert sum(went_on) <= 1
-    assert statistics.median(took_ms) < 2, "22 processes in turn, with Python between them, took 15"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux can be told which signal a pipe sends")

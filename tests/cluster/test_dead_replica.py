@@ -4,7 +4,8 @@ import time
 from dataclasses import replace
 
 import pytest
-from fix_load import DATA, a_spec, in_background, targets
+from fix_load import DATA, a_spec, targets
+from load_progress import RunningLoad
 
 import labkit
 from labkit.analysis.frames.outages import outages
@@ -14,6 +15,7 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import records, route
 from labkit.lab.load.arrivals import Closed, Open
 from labkit.lab.workloads.get_user import GetUser
+from labkit.run.schema.events import ProbeFailed
 
 ONE_ROUND = {"cluster": "own", "users": 500, "vus": 20, "rounds": 1, "duration_s": 1.5, "warmup_s": 0.1}
 ONE_ROUND |= {"workloads": "get-user", "repeat_disturbed": 0, "sample_interval_s": 0.25}
@@ -28,6 +30,14 @@ def victim(seeded):
     seeded.wait_streaming(20)
 
 
+def wait_for_outage(run, *nodes):
+    def noticed():
+        return {event.node for event in run.events_of(ProbeFailed) if event.probe == "server"}
+
+    wait_until(lambda: noticed() >= {node.name for node in nodes}, 30, "the sampler to notice")
+    time.sleep(0.3)  # a gap of under 50 ms is no outage
+
+
 def refused_after(ops, victim):
     """Return the refused requests, and the others that began after the first refusal."""
     is_refused = ops["sqlstate"] == records.CANNOT_CONNECT
@@ -39,31 +49,29 @@ def refused_after(ops, victim):
     ("when", "how", "routed"), [(Closed(20), "kill", False), (Open(200), "stop", False), (Closed(20), "stop", True)]
 )
 def test_requests_for_a_dead_node_fail_at_once_and_the_other_node_serves(seeded, victim, tmp_path, when, how, routed):
-    spec = a_spec(GetUser(DATA), targets(seeded.replicas()), when, tmp_path / "run", duration_s=2)
+    spec = a_spec(GetUser(DATA), targets(seeded.replicas()), when, tmp_path / "run")
     if routed:
         route.point(tmp_path / "route", *(target.name for target in spec.targets))
         spec = replace(spec, route=tmp_path / "route")
-    ended = in_background(spec)
-    getattr(victim.control, how)()
-    refused, served = refused_after(ended()[1], victim)
+    with RunningLoad(spec) as load:
+        getattr(victim.control, how)()
+        load.wait_for(100, records.CANNOT_CONNECT)
+    refused, served = refused_after(load.ops, victim)
     assert len(refused) == pytest.approx(len(served), rel=0.05, abs=25)  # round-robin
     # Requests that wait for an attempt to connect would all end together, at a few moments.
     assert (refused["start_ns"] + refused["latency_ns"]).nunique() > 50
 
 
 def test_users_pause_when_every_request_is_refused_and_go_on_when_the_node_is_back(victim, tmp_path):
-    stop = tmp_path / "stop"
-    spec = a_spec(GetUser(DATA), targets([victim]), Closed(20), tmp_path / "run", duration_s=50, stop_file=stop)
-    ended = in_background(spec)
-    victim.control.kill()
-    time.sleep(1)  # the length of the outage
-    victim.control.start()
-    victim.wait_ready(20)
-    query = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'labkit_app' AND query LIKE '%%users%%'"
-    wait_until(lambda: victim.sql(query).iloc[0, 0] == 4, 20, "the load to reconnect")
-    time.sleep(0.5)  # longer than the users' pause
-    stop.touch()
-    result, ops = ended()
+    with RunningLoad(a_spec(GetUser(DATA), targets([victim]), Closed(20), tmp_path / "run")) as load:
+        victim.control.kill()
+        load.wait_for(160, records.CANNOT_CONNECT)  # the first 100 cause no pause
+        victim.control.start()
+        victim.wait_ready(20)
+        query = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'labkit_app' AND query LIKE '%%users%%'"
+        wait_until(lambda: victim.sql(query).iloc[0, 0] == 4, 20, "the load to reconnect")
+        load.wait_for(100)
+    result, ops = load.result, load.ops
     refused, served = refused_after(ops, victim)
     outage_s = (refused["start_ns"].max() - refused["start_ns"].min()) / 1e9
     assert 100 < len(refused) <= 100 + 20 * (2 + 10 * outage_s)
@@ -96,7 +104,7 @@ def test_a_run_fails_although_its_requests_avoid_the_dead_replica(own_cluster, m
     run = labkit.run(experiment, **ONE_ROUND | options)
     (outage,) = outages(run)
     assert (outage.node, outage.is_injected) == ("pg3", False)
-    assert 0.5 < outage.down_s <= outage.load_s
+    assert 0 < outage.down_s <= outage.load_s
     assert not run.passed
     assert run.answer.problems[0].startswith(str(outage))
     assert run.answer.says.startswith("pg3")
@@ -111,7 +119,7 @@ def test_only_an_injected_outage_passes(own_cluster, tmp_path):
     pg2, pg3 = own_cluster.node("pg2"), own_cluster.node("pg3")
     with load() as injected:
         pg3.kill()
-        time.sleep(1)  # the length of the outage
+        wait_for_outage(injected.run, pg3)
         pg3.start()
     assert [(each.node, each.is_injected) for each in outages(injected.run)] == [("pg3", True)]
     assert injected.run.passed, injected.run.problem
@@ -119,7 +127,7 @@ def test_only_an_injected_outage_passes(own_cluster, tmp_path):
     with load() as both:
         pg3.kill()
         pg2.control.kill()  # not announced, like a crash
-        time.sleep(1)
+        wait_for_outage(both.run, pg2, pg3)
     assert {each.node: each.is_injected for each in outages(both.run)} == {"pg2": False, "pg3": True}
     assert [problem.split()[0] for problem in both.run.answer.problems] == ["pg2"]
     page = both.run.report(tmp_path / "report.html").read_text(encoding="utf-8")

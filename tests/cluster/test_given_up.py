@@ -13,6 +13,7 @@ from pathlib import Path
 import psycopg
 import pytest
 from fix_load import in_background, targets
+from load_progress import RunningLoad
 
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
@@ -107,7 +108,7 @@ def test_commits_that_wait_do_not_pile_up_and_none_is_acknowledged(
             assert writes.stop_file
             writes.stop_file.touch()
             _, ops = ended()
-        wait_until(lambda: not backends(primary), 10, "nothing to be left")
+        wait_until(lambda: not backends(primary), 30, "nothing to be left")
     assert "unknown" in set(ops["outcome"])
     assert "ok" not in set(ops["outcome"])
 
@@ -124,16 +125,16 @@ def test_no_more_connections_are_opened_where_a_cancel_request_ends_nothing(prim
         return len(stuck & set(waiting(primary))) >= 2
 
     with commits_wait(primary):
-        ended = in_background(replace(writes, targets=targets([primary], 1), timeout_s=0.7, duration_s=3.5))
         try:
-            wait_until(both_stuck, 30, "two backends that do not end")
-            result, _ = ended()
+            with RunningLoad(replace(writes, targets=targets([primary], 1), timeout_s=0.7)) as load:
+                wait_until(both_stuck, 30, "two backends that do not end")
+                load.wait_for(1, records.CANNOT_CONNECT)
             assert len(backends(primary)) == 2
         finally:
             for pid in stuck:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGCONT)
-    assert "has not ended the statements that were given up" in result.problems[records.CANNOT_CONNECT]
+    assert "has not ended" in load.result.problems[records.CANNOT_CONNECT]
 
 
 def test_sessions_leave_no_commit_waiting_and_a_cancelled_wait_is_no_acknowledgement(
@@ -149,7 +150,7 @@ def test_sessions_leave_no_commit_waiting_and_a_cancelled_wait_is_no_acknowledge
             operator.execute("SELECT pg_cancel_backend(%s)", [first])
             done = f"SELECT sum(version) FROM {registers.TABLE}"
             wait_until(lambda: operator.execute(done).fetchone() == (1,) and first in waiting(primary), 20, "the next")
-        wait_until(lambda: not backends(primary), 10, "nothing to be left")
+        wait_until(lambda: not backends(primary), 30, "nothing to be left")
     registers.drop(cluster)
     assert load.result is not None
     assert load.result.sqlstates == {records.WARNED: 1}

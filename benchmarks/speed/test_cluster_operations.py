@@ -1,0 +1,107 @@
+"""How long it takes to create a cluster, to kill a server and to fail over."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import statistics
+import time
+from functools import partial
+from pathlib import Path
+
+import pytest
+from fix_cli import on_own
+from fix_cluster import MakeCluster, insert, paused
+
+from labkit.lab.failover import FailoverSteps, faults
+from labkit.lab.failover.watching import Watch
+from labkit.lab.load import writing
+from labkit.lab.load.shards import Generators
+from labkit.lab.system import one_moment
+from labkit.lab.workloads.append_rows import AppendRows
+from labkit.run.store import RunStore
+
+COMMIT_NS = 50_000
+"""The quickest commit takes as long: within that, two things happen at one moment."""
+
+
+def test_up_takes_no_longer_than_three_seconds(initdb_cluster: MakeCluster) -> None:
+    began = time.monotonic()
+    made = initdb_cluster()
+    assert time.monotonic() - began < 3
+    assert len(made.replicas()) == 2
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="some kernels let other programs interrupt a kill that is not root's")
+@pytest.mark.parametrize("senders_first", [False, True])
+def test_no_order_of_signals_lets_a_killed_server_go_on_acknowledging(
+    make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, senders_first: bool
+) -> None:
+    """After the first signal a writer may read the one answer that was on its way to it. A second one would be of a
+    server that died bit by bit; whether it is lost would depend on which processes came last.
+    """
+    monkeypatch.setattr(one_moment, "balanced", partial(sorted, key=one_moment.sends_wal, reverse=senders_first))
+    made = make_cluster(replicas=1)
+    old, workload = made.primary(), AppendRows()
+    run = RunStore(tmp_path / "runs").create("failover", {})
+    went_on, took_ms = [], []
+    with Generators() as generators:
+        for kill in range(5):
+            old.control.start()
+            old.wait_ready(30)
+            writing.prepare(made, workload)
+            load = writing.begin(made, run, generators, workload, writers=8, timeout_s=5, block=kill)
+            load.wait_acknowledged(deadline_s=40)
+            killed = faults.inject(old, "kill")
+            load.stop()
+            writes = run.table("writes", block=kill)
+            sent_later = writes[writes["intent_ns"] > killed.first_ns - run.epoch_ns + COMMIT_NS]
+            went_on.append((sent_later["outcome"] == "ok").any())
+            took_ms.append(killed.took_ms)
+    assert not any(went_on)
+    assert statistics.median(took_ms) < 2, "22 processes in turn, with Python between them, took 15"
+
+
+def test_up_does_not_wait_for_an_old_primary_to_stream(own_cluster):
+    faults.inject(own_cluster.node("pg1"), "kill")
+    assert on_own("failover").exit_code == 0
+    began = time.monotonic()
+    assert on_own("up").exit_code == 2
+    assert time.monotonic() - began < 20
+
+
+def test_the_survey_does_not_wait_for_the_segment_after_the_primary_s_last(make_cluster):
+    cluster = make_cluster(replicas=1)
+    faults.inject(cluster.node("pg1"), "kill")
+    with contextlib.closing(FailoverSteps(cluster, cluster.node("pg1"))) as steps:
+        for step in (steps.survey, steps.decide, steps.preflight, steps.fence):
+            step()
+    on_own("up", "--replicas", "1")
+    assert json.loads(on_own("failover", "--json").stdout)["took_ms"]["survey"] < 3_000
+
+
+def test_the_survey_gives_up_on_an_open_session_to_a_frozen_replica(own_cluster):
+    pg1, pg2, pg3 = own_cluster.nodes
+    with Watch(pg1, [pg2, pg3]) as watch:
+        faults.inject(pg1, "kill")
+        watch.wait_for_failure(20)
+        known = {"sessions": watch.take_sessions(), "primary_lsn": watch.primary_lsn, "replication": watch.replication}
+    with paused(pg3), contextlib.closing(FailoverSteps(own_cluster, pg1, **known)) as steps:
+        began = time.monotonic()
+        steps.survey()
+        assert time.monotonic() - began < 15
+
+
+def test_a_failover_does_not_wait_for_a_delayed_replica(own_cluster):
+    pg1, _, pg3 = own_cluster.nodes
+    own_cluster.synchronous("ANY", 1, deadline_s=20)
+    insert(pg1)
+    own_cluster.wait_for_catchup(20)
+    pg3.configure({"recovery_min_apply_delay": "1h"})
+    insert(pg1, 5)
+    own_cluster.without("pg3").wait_for_catchup(20)
+    faults.inject(pg1, "pause")
+    began = time.monotonic()
+    assert on_own("failover").exit_code == 0
+    assert time.monotonic() - began < 15

@@ -1,0 +1,189 @@
+"""The accuracy of the load generators: stalls, percentiles beside pgbench's, false positives, the highest rate."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import threading
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import psycopg
+import pytest
+from fix_cluster import paused
+from fix_load import DATA, with_connections
+from fix_programs import needs
+
+from labkit.analysis.frames import headline, littles_law
+from labkit.analysis.frames.single_blocks import blocks
+from labkit.analysis.statistics.intervals import most_by_chance
+from labkit.experiments.max_throughput import findings as search_findings
+from labkit.experiments.max_throughput.drive import max_throughput
+from labkit.experiments.max_throughput.parameters import MaxThroughput
+from labkit.experiments.measuring_honestly import findings
+from labkit.experiments.measuring_honestly.drive import measuring_honestly
+from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.load import k6
+from labkit.lab.load.arrivals import Closed, Open
+from labkit.lab.load.blocks import Blocks, Planned
+from labkit.lab.load.engine import run_load
+from labkit.lab.load.shards import Generators
+from labkit.lab.load.spec import LoadSpec, merge
+from labkit.lab.routing import ThroughService
+from labkit.lab.service import Service
+from labkit.lab.workloads.get_user import GetUser, GetUserByNumber
+from labkit.progress import Progress
+from labkit.run.parts import Tables
+from labkit.run.schema import Cell
+from labkit.run.store import RunStore
+
+
+@pytest.fixture
+def load(load: LoadSpec) -> LoadSpec:
+    """pgbench's query by 8 users on 8 connections, for longer."""
+    return replace(
+        load,
+        workload=GetUserByNumber(DATA),
+        arrivals=Closed(8),
+        targets=with_connections(load, 8),
+        duration_s=4.0,
+        warmup_s=0.5,
+        timeout_s=10.0,
+    )
+
+
+def latencies_ms(spec: LoadSpec) -> np.ndarray:
+    result = run_load(spec)
+    assert not result.sqlstates
+    ops = Tables(spec.part.parent.parent).table("ops")
+    done = ops["start_ns"] + ops["latency_ns"]
+    inside = (done >= result.warm_until_ns) & (done < result.to_ns)
+    spec.part.unlink()
+    return ops["latency_ns"][inside].to_numpy() / 1e6
+
+
+def test_half_a_second_of_standstill_is_in_the_open_p99_and_not_in_the_closed(load: LoadSpec, cluster: Cluster) -> None:
+    """Both ask 500 times a second; the closed loop's users wait for their answers."""
+    lasted_ms = []
+
+    def stalled(arrivals: Open | Closed) -> np.ndarray:
+        def stall() -> None:
+            with paused(cluster.primary()):
+                since = time.monotonic()
+                time.sleep(0.5)  # the length of the stall is what is measured
+            lasted_ms.append((time.monotonic() - since) * 1000)  # longer than half a second on a busy machine
+
+        timer = threading.Timer(2.0, stall)
+        timer.start()
+        try:
+            return latencies_ms(replace(load, arrivals=arrivals))
+        finally:
+            timer.join()
+
+    opened, closed = stalled(Open(500, "constant")), stalled(Closed(4, think_s=4 / 500))
+    assert closed.max() > 450  # it was there
+    # 500 ms of 4 s: an eighth of the requests were due in it, the slowest hundredth waited for all of it but 40 ms
+    assert np.percentile(opened, 99) == pytest.approx(lasted_ms[0] - 0.01 * 4000, rel=0.1)
+    assert (opened > 50).mean() == pytest.approx((lasted_ms[0] - 50) / 4000, rel=0.25)
+    assert np.percentile(closed, 99) < 0.1 * np.percentile(opened, 99)
+
+
+def test_percentiles_agree_with_pgbench_s_own_log(load: LoadSpec, cluster: Cluster, tmp_path: Path) -> None:
+    """A statement that takes a known while, 8 connections each: the two see the same percentiles within 5 %.
+
+    It sleeps for 4 to 12 ms, so that the distribution has a shape and its tail is the server's own and not what the
+    machine's other work adds to a microsecond. pg_sleep waits for whole milliseconds, rounded up: with 4.4 rather than
+    4 none of the percentiles lies where one millisecond gives way to the next, and chance would decide which it is.
+    """
+    statement = "SELECT pg_sleep(0.0044 + 0.008 * random() ^ 3) WHERE {}::text IS NOT NULL"
+    script = tmp_path / "sleep.sql"
+    script.write_text("\\set number random(0, 4999)\n" + statement.format(":number") + ";\n", encoding="utf-8")
+    known = psycopg.conninfo.conninfo_to_dict(cluster.primary().conninfo("app"))
+    words = [Path(cluster.binaries) / "pgbench", "-n", "-M", "prepared", "-j", 1, "-c", 8, "-T", 4, "-l", "-f", script]
+    words += ["-h", known["host"], "-p", known["port"], "-U", known["user"], known["dbname"]]
+    secret = os.environ | {"PGPASSWORD": str(known.get("password", ""))}
+
+    with subprocess.Popen([str(w) for w in words], cwd=tmp_path, env=secret, stdout=subprocess.DEVNULL) as pgbench:
+        ours = latencies_ms(replace(load, workload=Sleeps(DATA)))
+    assert pgbench.returncode == 0
+    (log,) = tmp_path.glob("pgbench_log.*")
+    theirs, ranks = np.loadtxt(log, usecols=2) / 1e3, (50, 90, 95, 99)
+    assert np.percentile(ours, ranks) == pytest.approx(np.percentile(theirs, ranks), rel=0.05)
+
+
+class Sleeps(GetUserByNumber):
+    """The same statement, for our generator."""
+
+    statement = "SELECT pg_sleep(0.0044 + 0.008 * random() ^ 3) WHERE $1::text IS NOT NULL"  # type: ignore[assignment]
+
+    def checker(self):  # type: ignore[no-untyped-def]
+        return lambda result, _: result.ntuples == 1
+
+
+def test_a_server_rarely_differs_from_itself(lab_data: Path) -> None:
+    """8 comparisons of 5 short pairs each, by `compare.paired`: one of 20 is expected, many more are a fault."""
+    del lab_data
+    p = MeasuringHonestly.build(
+        {"cluster": "own-honest", "replicas": 0, "users": 2000, "connections": 8, "vus": 2, "rate": 500}
+        | {"comparisons": 8, "pairs": 5, "pair_block_s": 0.1, "warmup_s": 0.05, "block_s": 2, "little_levels": "1"}
+    )
+    run = measuring_honestly(p)
+    for metric in ("requests_per_s", "p50_ms"):
+        same = findings.self_comparisons(run, metric)
+        assert len(same) == 8
+        assert same["differs"].sum() <= most_by_chance(8, surprise=0.001)
+    figures = headline(run).set_index("arm")
+    assert figures.loc[findings.OPEN, "p99_ms"] > 350
+    assert figures.loc[findings.CLOSED, "p99_ms"] < 100
+
+
+def test_the_highest_rate_is_found_where_the_server_s_pace_is_known(
+    lab_data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """4 connections, 10 ms per request: 400 per second are possible, and just below that p99 grows beyond the limit.
+
+    No rate that the search tries lies between 390 and 427 per second: in a short trial a rate a little above the pace
+    makes no queue that is long enough to be seen.
+    """
+    del lab_data
+    monkeypatch.setattr("labkit.experiments.read_load.workload", lambda _, data, **__: Slow(data))
+    p = MaxThroughput.build(
+        {"cluster": "own-search", "replicas": 0, "users": 2000, "connections": 4, "rate_low": 180, "rate_high": 3000}
+        | {"p99_limit_ms": 60, "trial_s": 1.5, "arrival": "constant", "precision": 0.2, "confirm": 1}
+    )
+    run = max_throughput(p)
+    every = blocks(run)
+    assert run.record.found_per_s == pytest.approx(350, rel=0.25)
+    assert run.record.found_per_s < 400
+    assert every["holds"].nunique() == 2
+    assert not every[every["offered_per_s"] > 450]["holds"].any()
+    assert search_findings.headline(run)["p99_ms"].iloc[0] <= 60 * 1.05
+
+
+class Slow(Sleeps):
+    statement = "SELECT pg_sleep(0.01) WHERE $1::text IS NOT NULL"  # type: ignore[assignment]
+
+
+def test_shards_in_other_processes_begin_together_and_keep_every_user_busy(load: LoadSpec) -> None:
+    with Generators(2) as generators:
+        shards = generators.load(replace(load, arrivals=Closed(7), targets=with_connections(load, 5), duration_s=1))
+    ops, whole = Tables(load.part.parent.parent).table("ops"), merge(shards)
+    assert abs(shards[0].from_ns - shards[1].from_ns) < 0.2e9
+    done = ops["start_ns"] + ops["latency_ns"]
+    inside = ops[(done >= whole.warm_until_ns) & (done < whole.to_ns)]
+    assert inside["latency_ns"].sum() / (whole.to_ns - whole.warm_until_ns) == pytest.approx(7, rel=0.1)
+
+
+@needs("k6")
+def test_k6_keeps_every_user_busy(service: Service, tmp_path: Path) -> None:
+    run = RunStore(tmp_path).create("read-scaling", {})
+    through, workload = ThroughService(service.url, 10, behind=("pg2", "pg3")), GetUser(DATA)
+    with k6.generators() as generators, Progress("measuring", 1, "s") as bar:
+        driver = Blocks(run, generators, bar, warmup_s=0.3, timeout_s=5.0, seed=1, live=None)
+        driver.drive(Planned(Cell(workload=workload.name, arm="k6", round=0), workload, through, Closed(10), 0.7))
+    run.mark("complete")
+    assert headline(run)["requests_per_s"].iloc[0] > 50
+    assert littles_law(run)["in_flight"].iloc[0] == pytest.approx(10, rel=0.25)
