@@ -109,7 +109,7 @@ def test_other_binaries_that_cannot_be_reached_are_an_error(
     for program in binaries.PROGRAMS:
         (hidden / program).symlink_to(found.folder / program)
     monkeypatch.setenv("LABKIT_PG_BIN", str(hidden))
-    with pytest.raises(ProviderUnavailable, match=r"user \w+ cannot reach .*/bin; install PostgreSQL where"):
+    with pytest.raises(ProviderUnavailable, match=r"cannot reach .*/bin"):
         EmbeddedProvider().up(ClusterSpec("lab", 0))
 
 
@@ -121,7 +121,7 @@ def test_the_user_is_chosen_by_name_and_never_root(monkeypatch: pytest.MonkeyPat
     with pytest.raises(ProviderUnavailable, match="LABKIT_PG_USER=root is root"):
         account.choose()
     monkeypatch.setenv("LABKIT_PG_USER", "no-such-user")
-    with pytest.raises(ProviderUnavailable, match="there is no user no-such-user"):
+    with pytest.raises(ProviderUnavailable, match="no user no-such-user"):
         account.choose()
 
 
@@ -166,9 +166,9 @@ def test_a_place_aside_that_others_can_write_to_is_not_used(tmp_path: Path, monk
     folder = tmp_path / f"labkit-{os.geteuid()}"
     folder.mkdir()
     folder.chmod(0o777)
-    with pytest.raises(ClusterError, match="move it away and try again"):
+    with pytest.raises(ClusterError, match=folder.name):
         account.aside()
     folder.rmdir()
     folder.symlink_to(tmp_path)
-    with pytest.raises(ClusterError, match="move it away and try again"):
+    with pytest.raises(ClusterError, match=folder.name):
         account.aside()

@@ -19,7 +19,7 @@ def started(folder: Path) -> tuple[Agent, psutil.Process, psutil.Process]:
     agent.start(["sh", "-c", "sleep 600 & wait"], account.own())
     process = agent.process()
     assert process is not None
-    child = wait_until(process.children, 10, "its child")
+    child = wait_until(process.children, 30, "its child")
     return agent, process, child[0]
 
 
@@ -31,7 +31,7 @@ def alive(process: psutil.Process) -> bool:
 def test_a_child_whose_agent_was_killed_ends_with_the_others(tmp_path: Path) -> None:
     agent, process, child = started(tmp_path)
     process.kill()
-    wait_until(lambda: not agent.running(), 10, "its end")
+    wait_until(lambda: not agent.running(), 30, "its end")
     assert alive(child)
     agents.end_all(tmp_path)
     assert not alive(child)

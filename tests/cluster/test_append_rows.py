@@ -87,9 +87,9 @@ def test_a_commit_whose_wait_was_cancelled_is_no_plain_success(cluster: Cluster,
                 rows = connection.execute("SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'").fetchall()
                 return [int(row[0]) for row in rows] if len(rows) == 2 else []
 
-            pids = wait_until(waiting, 10, "both writers to wait for a replica")
+            pids = wait_until(waiting, 30, "both writers to wait for a replica")
             connection.execute("SELECT pg_cancel_backend(%s)", (pids[0],))
-            wait_until(lambda: WRITE_OUTCOMES.index("ok-with-warning") in _outcomes(load), 10, "the warned writer")
+            wait_until(lambda: WRITE_OUTCOMES.index("ok-with-warning") in _outcomes(load), 30, "the warned writer")
     finally:
         for node in replicas:
             node.control.resume()  # type: ignore[attr-defined]
@@ -114,13 +114,13 @@ def test_a_killed_lab_loses_no_intent_and_its_reader_says_what_it_does_not_know(
     load = begin(writers=4, timeout_s=5)
     assert load.spec.ledger is not None
     path = load.spec.ledger
-    wait_until(lambda: len(ledger.read(path)[0]["key"]) > 200, 10, "200 transactions")
+    wait_until(lambda: len(ledger.read(path)[0]["key"]) > 200, 30, "200 transactions")
     for pid in generators.pids:
         os.kill(pid, signal.SIGKILL)
-    with pytest.raises(LoadError, match="its ledger is kept"):
+    with pytest.raises(LoadError, match="ledger is kept"):
         load.stop()
     with cluster.primary().session() as connection:
-        wait_until(lambda: _no_writer(connection), 10, "the last transaction to end")
+        wait_until(lambda: _no_writer(connection), 30, "the last transaction to end")
     columns, open_ended = ledger.read(path)
     assert set(_keys(cluster)) <= set(columns["key"].tolist()), "a row without an intent"
     assert 0 <= open_ended <= 4
@@ -138,11 +138,11 @@ def test_a_change_of_route_is_followed_at_once(cluster: Cluster, run: Run, begin
     """A replica refuses writes: every refusal there is a plain `fail`, and back on the primary they succeed."""
     load = begin(writers=3, timeout_s=5)
     load.follow(cluster.replicas()[0])
-    wait_until(lambda: WRITE_OUTCOMES.index("fail") in _outcomes(load), 5, "a refusal by the replica")
-    with pytest.raises(WaitTimeout, match=r"1 more acknowledged transaction on pg2"):
+    wait_until(lambda: WRITE_OUTCOMES.index("fail") in _outcomes(load), 30, "a refusal by the replica")
+    with pytest.raises(WaitTimeout, match=r"acknowledged .*pg2"):
         load.wait_acknowledged(deadline_s=0.3)
     load.follow(cluster.primary())
-    load.wait_acknowledged(deadline_s=5)
+    load.wait_acknowledged(deadline_s=30)
     load.stop()
     writes = run.table("writes")
     assert set(writes.loc[writes["outcome"] == "fail", "sqlstate"]) == {"25006"}

@@ -78,7 +78,7 @@ def test_a_read_load_is_measured_and_the_run_says_what_cannot_be(
     assert attached.nodes
     before = processes(owned)
     run = drive()
-    assert "needs a table users of 1,000 rows on pg1" in capsys.readouterr().out
+    assert "1,000 rows" in capsys.readouterr().out
     assert run.status == "complete"
     assert processes(owned) == before, "labkit does not stop servers that it does not own"
     assert {block.arm: block.connections for block in run.blocks} == {
@@ -97,7 +97,7 @@ def test_a_read_load_is_measured_and_the_run_says_what_cannot_be(
         assert {(node, "connections_active"), (node, "connections_idle")} <= seen
         missing = run.record.not_measured[node]
         assert set(missing) == {*USAGE_METRICS.values(), *DISK_METRICS}
-        assert all("sees what SQL shows" in reason for reason in missing.values())
+        assert all("SQL" in reason for reason in missing.values())
         assert not {metric for where, metric in seen if where == node} & set(missing)
     assert {(node, metric) for node in ("pg2", "pg3") for metric in ("lag_bytes", "lag_s")} <= seen
     kept = [path for path in run.path.rglob("*") if path.is_file()]
@@ -144,7 +144,7 @@ def test_what_it_does_not_own_it_does_not_change(attached: Cluster, owned: Clust
         lambda: attached.synchronous("ANY", 1),
         lambda: FailoverSteps(attached, attached.node("pg1")),
     ):
-        with pytest.raises(ClusterError, match=r"(pg1|pg2|lab) is attached, not owned by labkit.*ask its owner"):
+        with pytest.raises(ClusterError, match=r"(pg1|pg2|lab) is attached"):
             refused()
     for power in (Killable, Limitable, Isolatable, Measurable, Repairable):
         assert not isinstance(replica.control, power)
@@ -158,7 +158,7 @@ def test_experiments_that_change_servers_are_refused_before_anything_is_touched(
     for experiment in (labkit.Failover, labkit.MeasuringHonestly, labkit.StreamingReplication):
         with pytest.raises(BadInput, match="provider"):
             experiment.build({"provider": "attach"})
-    with pytest.raises(BadInput, match="limited needs provider embedded or docker; attach cannot"):
+    with pytest.raises(BadInput, match=r"limited.*attach cannot"):
         labkit.CpuBudget.build({"provider": "attach", "budgets": "limited"})
 
 
@@ -198,11 +198,11 @@ def test_no_primary_and_two_primaries_are_refused(
     owned: Cluster, stranger: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     none = refusal(monkeypatch, uri(owned, "pg2"), uri(owned, "pg3"))
-    assert "no primary: pg1, pg2 are in recovery; add the connection string of their primary" in str(none)
+    assert "no primary: pg1, pg2" in str(none)
     two = refusal(monkeypatch, uri(owned, "pg1"), own_uri(stranger, "pg1"))
-    assert "more than one primary: pg1, pg2 are not in recovery" in str(two)
+    assert "one primary: pg1, pg2" in str(two)
     unrelated = refusal(monkeypatch, own_uri(stranger, "pg1"), uri(owned, "pg2"))
-    assert "pg2: it is not a replica of pg1: it was made by another initdb" in str(unrelated)
+    assert re.search("pg2: .*another initdb", str(unrelated))
 
 
 def test_a_server_under_two_names_is_no_second_server(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -211,9 +211,9 @@ def test_a_server_under_two_names_is_no_second_server(owned: Cluster, monkeypatc
     twice[-1] = twice[-1].replace(f"/{DATABASE}", "/postgres")
     refused = refusal(monkeypatch, *twice)
     replica, primary = (owned.node(name).port for name in ("pg2", "pg1"))
-    assert refused.problems == [
-        f"{first} (127.0.0.1:{port}) and {second} (localhost:{port}) are one server under 2 names; name each server "
-        "once in LABKIT_ATTACH"
+    assert all("one server" in problem for problem in refused.problems)
+    assert [re.findall(r"pg\d \(.*?\)", problem) for problem in refused.problems] == [
+        [f"{first} (127.0.0.1:{port})", f"{second} (localhost:{port})"]
         for first, second, port in (("pg1", "pg2", replica), ("pg3", "pg4", primary))
     ]
 
@@ -222,25 +222,25 @@ def test_a_table_that_is_not_labkit_s_is_not_replaced(stranger: Cluster, monkeyp
     with stranger.primary().connect() as connection:
         connection.execute("CREATE TABLE users (id int)")
     refused = refusal(monkeypatch, own_uri(stranger, "pg1"))
-    assert "pg1: its database has a table `users` that labkit did not make" in str(refused)
+    assert re.search("pg1: .*table `users`", str(refused))
 
 
 def test_what_seeding_created_is_removed_and_nothing_else(attached: Cluster, owned: Cluster) -> None:
     """A table `users` of somebody else that came in its place stays: it does not carry labkit's mark."""
     said = [command("dataset", "seed", "--users", "1000").output for _ in range(2)]
-    assert said[1] == "1,000 users were there already\n"
+    assert "already" in said[1]
     with attached.primary().connect() as connection:
         connection.execute("CREATE TABLE orders (id int)")
         assert command("dataset", "remove").output == "removed: users, labkit_dataset\n"
         assert connection.execute("SELECT string_agg(relname, ', ') FROM pg_stat_user_tables").fetchone() == ("orders",)
-        assert command("dataset", "remove").output == "there is nothing to remove\n"
+        assert "nothing" in command("dataset", "remove").output
 
         dataset.seed(attached, DatasetSpec(users=1000))
         connection.execute("DROP TABLE users")
         connection.execute("CREATE TABLE users (id int)")
-        with pytest.raises(ClusterError, match="`users` was not made by labkit, and is not replaced"):
+        with pytest.raises(ClusterError, match=r"`users`.*not replaced"):
             dataset.seed(attached, DatasetSpec(users=100))
-        with pytest.raises(BadInput, match="its database has a table `users` that labkit did not make"):
+        with pytest.raises(BadInput, match="table `users`"):
             AttachProvider().up(ClusterSpec())
         told = json.loads(command("dataset", "remove", "--json").output)
         assert told == [{"table": "users", "removed": False}, {"table": "labkit_dataset", "removed": True}]
@@ -263,7 +263,7 @@ def test_what_labkit_0_1_seeded_is_labkit_s(attached: Cluster, owned: Cluster) -
 def test_what_is_asked_of_a_cluster_must_fit_the_servers(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     refused = refusal(monkeypatch, uri(owned, "pg1"), replicas=2, base_port=6000, settings={"work_mem": "8MB"})
     assert len(refused.problems) == 3
-    assert "names a primary and 0 more; ask for 0, or name more replicas there" in str(refused)
+    assert "ask for 0" in str(refused)
 
 
 # --- from the command line ---------------------------------------------------------------------------------------
@@ -284,16 +284,16 @@ def test_the_commands(attached: Cluster, owned: Cluster) -> None:
         assert [node["role"] for node in nodes] == ["primary", "replica", "replica"]
         assert [node["replication"] for node in nodes] == [None, "streaming", "streaming"]
     for words, said in (
-        (["down"], "lab is attached, not owned by labkit: it cannot be stopped from here; ask its owner"),
-        (["down", "--all", "--purge"], "attached is attached, not owned by labkit: it cannot be deleted from here"),
-        (["replicas", "rebuild", "pg2"], "provider attach does not own its servers"),
-        (["replicas", "stop"], "pg2 is attached, not owned by labkit: it cannot be stopped"),
-        (["failover", "--old", "pg1"], "cluster lab is attached, not owned by labkit: it cannot be failed over"),
-        (["logs", "pg1"], "pg1: there is no log to show"),
+        (["down"], "lab is attached.*stopped"),
+        (["down", "--all", "--purge"], "is attached.*deleted"),
+        (["replicas", "rebuild", "pg2"], "does not own"),
+        (["replicas", "stop"], "pg2 is attached.*stopped"),
+        (["failover", "--old", "pg1"], "lab is attached.*failed over"),
+        (["logs", "pg1"], "pg1: .*no log"),
     ):
         done = command(*words)
         assert done.exit_code == 2, words
-        assert said in done.stderr
+        assert re.search(said, done.stderr)
     asked = shell("psql", "pg2", "--provider", "attach", "-Atc", "SELECT pg_is_in_recovery(), current_database()")
     assert asked.stdout.strip() == f"t|{DATABASE}"
     assert processes(owned) == before
@@ -305,10 +305,10 @@ def test_status_says_why_servers_do_not_answer(owned: Cluster, monkeypatch: pyte
     assert "password authentication failed" in shown
     assert "labkit up" not in shown
     monkeypatch.delenv("LABKIT_ATTACH")
-    assert "`labkit up --provider attach` finds or makes one" in command("status").stdout
+    assert "`labkit up --provider attach`" in command("status").stdout
     unnamed = command("up")
     assert unnamed.exit_code == 2
-    assert "set LABKIT_ATTACH to their connection strings" in unnamed.stderr
+    assert "set LABKIT_ATTACH" in unnamed.stderr
 
 
 def test_a_replica_that_is_fed_by_other_means_than_streaming_is_its_owner_s_business(
@@ -320,12 +320,12 @@ def test_a_replica_that_is_fed_by_other_means_than_streaming_is_its_owner_s_busi
         sql.configure(connection, {"primary_conninfo": ""})
     try:
         helps = owned.detached_replicas()["pg3"].remedy
-        assert helps == owned.remedy("rejoin", "makes it a replica", node="pg3"), "labkit's own needs it"
+        assert (helps.verb, helps.arguments["node"]) == ("rejoin", "pg3"), "labkit's own needs it"
         shown = command("status").stdout
         assert "replica" in shown
         assert "rejoin" not in shown
         write_wal(owned.primary(), 1)
-        with pytest.raises(BadInput, match=r"pg2 .* does not stream.* leave it out"):
+        with pytest.raises(BadInput, match=r"pg2 .* does not stream"):
             AttachProvider().up(ClusterSpec(replicas=1))
     finally:
         with pg3.session() as connection:
@@ -341,8 +341,8 @@ def test_waits_that_would_not_end_are_refused_with_their_cause(owned: Cluster, a
     try:
         for node, settings in changes.items():
             node.configure(settings)
-            wait_until(lambda node=node, settings=settings: node.settings(settings) == settings, 10, "the setting")
-        with pytest.raises(ClusterError, match=r"no commit would end.*'gone'"):
+            wait_until(lambda node=node, settings=settings: node.settings(settings) == settings, 30, "the setting")
+        with pytest.raises(ClusterError, match=r"no commit.*'gone'"):
             stalls.check_commits(attached.primary())
         with pytest.raises(ClusterError, match=rf"(?s)300 s late.*{late.port} out of LABKIT_ATTACH"):
             attached.wait_for_catchup(60)

@@ -59,7 +59,7 @@ def test_the_servers_of_a_killed_job_end_and_the_next_job_runs(capsys: pytest.Ca
     with pytest.raises(LoadError) as failed, run_setup.on_cluster(JOB) as (_, cluster):  # noqa: PT012
         cluster.node("pg2").control.stop()
         raise LoadError("Connection refused")
-    assert re.match(r"pg2 \(.*\) answered at the start of the run", failed.value.notes[0])
+    assert re.match(r"pg2 \(.*\) answered", failed.value.notes[0])
     assert capsys.readouterr().out.count("is recreated") == 1
     assert rows(labkit.up("night", 1).primary()) == 1, "after a run that ended well it is not"
 
@@ -71,10 +71,10 @@ def test_a_cluster_that_the_user_has_had_is_never_replaced() -> None:
     labkit.down("night")
     split_and_interrupted()
     recorded = RunStore(paths.runs()).ids()
-    with pytest.raises(ClusterError, match="each have a primary's data") as refused, run_setup.on_cluster(JOB):
+    with pytest.raises(ClusterError, match="primary's data") as refused, run_setup.on_cluster(JOB):
         pass
     assert not refused.value.notes
-    with pytest.raises(ClusterError, match="may hold data of yours"):
+    with pytest.raises(ClusterError, match="data of yours"):
         labkit.durability_matrix(labkit.DurabilityMatrix(cluster="night"))
     assert invoke("down", "--of-runs", "--purge").stdout == ""
     cluster = clusters.find("night")

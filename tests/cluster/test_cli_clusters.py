@@ -53,11 +53,11 @@ def test_a_cluster_s_life(provider: EmbeddedProvider) -> None:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (("up", "--name", "a/b", "--replicas", "50"), "2 problems in the cluster specification"),
-        (("up", "--set", "work_mem"), "'work_mem' is not of the form name=value"),
+        (("up", "--name", "a/b", "--replicas", "50"), "2 problems"),
+        (("up", "--set", "work_mem"), "name=value"),
         (("up", "--replicas", "many"), "Invalid value for '--replicas'"),
-        (("status", "--name", "absent"), "there is no cluster 'absent'"),
-        (("down", "--name", "x", "--all"), "give --name or --all, not both"),
+        (("status", "--name", "absent"), "no cluster 'absent'"),
+        (("down", "--name", "x", "--all"), "not both"),
         (("fly",), "No such command 'fly'"),
     ],
 )
@@ -73,7 +73,7 @@ def test_bad_usage_is_one_message_and_exit_code_2(words: tuple[str, ...], messag
 def test_no_binaries_is_exit_code_2_and_says_what_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     done = shell("up", "--name", "own", LABKIT_PG_BIN=str(tmp_path))
     assert done.returncode == 2
-    assert "it lacks postgres, initdb, pg_basebackup" in done.stderr
+    assert "postgres, initdb, pg_basebackup" in done.stderr
     monkeypatch.setenv("LABKIT_PG_BIN", str(tmp_path))
     doctor = invoke("doctor", "--json")
     assert doctor.exit_code == 2
@@ -109,7 +109,8 @@ def test_a_data_folder_that_cannot_be_used_is_one_message(tmp_path: Path, monkey
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "file"))
     done = invoke("up")
     assert done.exit_code == 2
-    assert "cannot be used (Not a directory); set LABKIT_DATA to a folder" in done.stderr
+    assert "Not a directory" in done.stderr
+    assert "LABKIT_DATA" in done.stderr
 
 
 def test_a_small_disk_is_one_message(lab_data: Path) -> None:
@@ -123,5 +124,5 @@ def test_a_small_disk_is_one_message(lab_data: Path) -> None:
     finally:
         subprocess.run(["umount", small], check=True)
     assert done.returncode == 2
-    assert f"not enough disk for 3 servers: about 600 MB needed, 8 MB free at {small}" in done.stderr
+    assert all(part in done.stderr for part in ("600 MB needed", "8 MB free", str(small))), done.stderr
     assert left == [".lab.lock"]

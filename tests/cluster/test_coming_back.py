@@ -65,7 +65,8 @@ def test_what_the_old_primary_alone_has_is_found_counted_and_kept(
 
     kept = tmp_path / "kept"
     done = on_own("rejoin", "pg1", "--keep", str(kept))
-    assert f"pg1: this throws away 3 commits that pg2 never had; a copy of its data stays in {kept}" in done.output
+    assert "away 3 commits" in done.output
+    assert str(kept) in done.output
     assert (kept / "PG_VERSION").exists()
     assert "(pg_rewind)" in done.output
     again = on_own("rejoin", "pg1", "--keep", str(kept))
@@ -88,7 +89,7 @@ def test_an_old_primary_with_wal_of_its_own_is_not_counted_on_after_the_next_fai
     faults.inject(cluster.node("pg2"), "kill")
     done = on_own("failover", "--old", "pg2")
     assert done.exit_code == 0, done.output
-    assert "bytes of WAL that pg3 never had; `labkit rejoin pg1 --name own` takes them back" in done.output
+    assert "never had; `labkit rejoin pg1 --name own`" in done.output
     commit(cluster.node("pg3"))
 
     for node in ("pg1", "pg2"):
@@ -122,7 +123,7 @@ def test_a_node_without_data_keeps_no_other_from_starting_and_a_rebuilt_one_rest
     assert isinstance(old.control, Repairable)
     old.control.clear()
     told = on_own("up", "--replicas", "1").output
-    assert "`labkit rejoin pg1 --name own` copies the primary's data to it" in told
+    assert "`labkit rejoin pg1 --name own` copies" in told
     assert new.role() == "primary"
     assert on_own("rejoin", "pg1").exit_code == 0
     commit(new)
@@ -136,9 +137,10 @@ def test_of_two_primaries_that_are_both_down_the_one_that_is_to_stay_is_started(
     write_wal(cluster.node("pg2"), 1)
     assert on_own("down").exit_code == 0
     refused = on_own("up", "--replicas", "1")
-    assert "pg1 and pg2 each have a primary's data" in refused.output
+    assert refused.exit_code == 2
+    assert "pg1 and pg2" in refused.output
     told = on_own("rejoin", "pg2").output
-    assert "pg2: this throws away 1 commit that pg1 never had" in told
+    assert "away 1 commit " in told
     assert cluster.roles() == {"pg1": "primary", "pg2": "replica"}
     commit(cluster.node("pg1"))
 

@@ -36,7 +36,7 @@ def test_up_gives_one_primary_and_replicas_that_stream(each_cluster: Cluster) ->
 def test_what_the_primary_commits_arrives_on_every_replica(each_cluster: Cluster) -> None:
     with each_cluster.primary().connect() as connection:
         connection.execute("CREATE TABLE arrives AS SELECT generate_series(1, 1000) AS number")
-        each_cluster.wait_for_catchup(10)
+        each_cluster.wait_for_catchup(30)
         for replica in each_cluster.replicas():
             with replica.connect("app") as reader, pytest.raises(Exception, match="read-only"):
                 reader.execute("INSERT INTO arrives VALUES (1)")
@@ -118,7 +118,7 @@ def test_a_paused_node_does_not_answer_until_it_is_resumed(each_cluster: Cluster
         assert node.control.running()
         with pytest.raises(ClusterError):
             node.connect(connect_timeout=2)
-    node.wait_ready(10)
+    node.wait_ready(30)
     each_cluster.wait_streaming(30)
 
 
@@ -147,7 +147,7 @@ def test_a_cluster_s_life(each_provider: Provider, make_each: Callable[..., Clus
         assert connection.execute("SELECT count(*) FROM kept").fetchone() == (0,)
 
     assert isinstance(each_provider, ReplicaKeeper)
-    with pytest.raises(ClusterError, match="it is the primary itself"):
+    with pytest.raises(ClusterError, match="primary itself"):
         each_provider.rebuild(cluster.name, "pg1")
     cluster.node("pg1").control.stop("immediate")
     cluster.node("pg2").promote(30)
@@ -181,7 +181,7 @@ def test_a_port_that_is_taken_is_named(make_each: Callable[..., Cluster], each_p
 
 
 def test_200_mb_written_are_200_mb_sampled(each_cluster: Cluster) -> None:
-    """Deadline for the sample that shows them: 10 s."""
+    """Deadline for the sample that shows them: 30 s."""
     node = each_cluster.primary()
     assert isinstance(node.control, Measurable)
     control: Measurable = node.control
@@ -207,7 +207,7 @@ def test_200_mb_written_are_200_mb_sampled(each_cluster: Cluster) -> None:
     assert after.written_bytes - before == pytest.approx(200e6, rel=0.05)
 
 
-def _when(control: Measurable, condition: Callable[..., bool], deadline_s: float = 10.0):  # type: ignore[no-untyped-def]
+def _when(control: Measurable, condition: Callable[..., bool], deadline_s: float = 30.0):  # type: ignore[no-untyped-def]
     """The first usage that fulfils a condition, or the last one before the deadline."""
     give_up = time.monotonic() + deadline_s
     while True:

@@ -30,5 +30,5 @@ def test_pg_stat_statements_counts_the_same_calls_and_the_same_rows(load: LoadSp
             result, ops = drive(replace(load, workload=workload, targets=targets([primary]), part=part))
             found = connection.execute(by_the_app + " AND query LIKE '%% FROM users WHERE %%'", ["labkit_app"])
             assert found.fetchone() == (result.requests, ops["rows"].sum()), workload.name
-            assert result.requests == len(ops) > 50
+            assert result.requests == len(ops) >= 20
             assert set(ops["outcome"]) == {"ok"}

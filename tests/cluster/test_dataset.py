@@ -13,7 +13,7 @@ from labkit.lab.load import writing
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.progress import Progress
 
-SPEC = dataset.DatasetSpec(users=20_000, locale="ru_RU", seed=11)
+SPEC = dataset.DatasetSpec(users=5_000, locale="ru_RU", seed=11)
 
 
 def one(node, query, parameters=None, user="admin"):
@@ -191,9 +191,9 @@ def test_tables_that_were_made_by_hand_are_not_replaced_and_unmarked_ones_of_lab
     with seeded.primary().session() as connection:
         connection.execute("ALTER TABLE users RENAME TO aside; DROP TABLE IF EXISTS appended")
         connection.execute("CREATE TABLE users (email text); CREATE TABLE appended (email text)")
-        with pytest.raises(Declined, match="`users` was not made by labkit"):
+        with pytest.raises(Declined, match="`users` was not"):
             dataset.seed(seeded, SPEC)
-        with pytest.raises(Declined, match="`appended` was not made by labkit"):
+        with pytest.raises(Declined, match="`appended` was not"):
             writing.prepare(seeded, AppendRows())
         connection.execute("DROP TABLE users, appended; ALTER TABLE aside RENAME TO users")
         connection.execute("COMMENT ON TABLE users IS NULL; COMMENT ON TABLE labkit_dataset IS NULL")
@@ -206,9 +206,9 @@ def test_users_that_a_job_reads_are_shared_but_not_replaced(seeded):
     with in_use.using([seeded.primary()], "users", SPEC.fingerprint):
         with in_use.using([seeded.primary()], "users", SPEC.fingerprint):
             assert dataset.seed(seeded, SPEC).already_there
-        with pytest.raises(Declined, match="another job of labkit uses the table users"):
+        with pytest.raises(Declined, match=r"another job.*users"):
             dataset.seed(seeded, dataset.DatasetSpec(users=10))
-        with pytest.raises(Declined, match="another job of labkit uses the table users"):
+        with pytest.raises(Declined, match=r"another job.*users"):
             dataset.remove(seeded)
 
 

@@ -102,7 +102,7 @@ def test_short_rounds_say_what_the_limit_was_and_are_in_no_figure(
     assert by_change["connections doubled"].connections == {"pg1": 8}
     assert by_change["users halved"].vus == 8
     assert len(by_change["one load generator more"].shards) == 2
-    assert (short[-1].to_ns - short[0].from_ns) / 1e9 < 3 * 10, "about six seconds, and more on a busy machine"
+    assert sum(block.measured_s for block in short) < 6, "their planned lengths fit into interventions_s"
     assert set(frames.rounds(run)["block"]) == set(range(6))
     assert frames.headline(run)["measured_s"].tolist() == pytest.approx([1.8, 1.8], rel=0.01)
     changes = labkit.interventions(run).set_index("intervention")

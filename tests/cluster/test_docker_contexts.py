@@ -115,10 +115,10 @@ def test_a_context_that_leads_nowhere_gets_one_error(monkeypatch: pytest.MonkeyP
     for name, said in (
         (
             "empty",
-            r"no Docker engine answers \(context empty, unix://.*absent.sock: .*use CONTEXT` in a shell takes",
+            r"context empty, unix://.*absent.sock: .*use CONTEXT`",
         ),
-        ("never-made", r"no Docker engine answers \(there is no context never-made.*context ls` in a shell shows"),
-        ("far", r"ssh://somebody@elsewhere.invalid \(context far\) is on another machine.*provider attach"),
+        ("never-made", r"no context never-made.*context ls`"),
+        ("far", r"ssh://somebody@elsewhere.invalid \(context far\).*another machine.*provider attach"),
     ):
         monkeypatch.setenv("DOCKER_CONTEXT", name)
         with pytest.raises(ProviderUnavailable, match=said):

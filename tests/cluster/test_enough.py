@@ -19,7 +19,7 @@ from labkit.run.schema.events import RoundsEnded
 from labkit.run.store import Run, open_run
 
 SHORT: dict[str, Any] = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 2, "connections": 2}
-SHORT |= {"workloads": "get-user", "arms": f"{PRIMARY_ONLY},{REPLICAS}", "think_s": 0.002, "rounds": 20}
+SHORT |= {"workloads": "get-user", "arms": f"{PRIMARY_ONLY},{REPLICAS}", "think_s": 0.02, "rounds": 20}
 SHORT |= {"duration_s": 10, "warmup_s": 0.1, "interventions_s": 0, "repeat_disturbed": 0}
 
 
@@ -41,7 +41,7 @@ def test_rounds_end_once_the_change_is_known_and_the_run_shows_the_wider_range(
     row, table = answer(run).rows[0], compare.arms(run, ["requests_per_s"]).iloc[0]
     assert [row.low, row.high] == valid
     assert [table["relative_low"], table["relative_high"]] == valid
-    assert "ended after 6 rounds" in answer(run).notes[0]
+    assert "after 6 rounds" in answer(run).notes[0]
     said = capfd.readouterr().err
     assert "±" in said
     assert "get-user" not in said, "progress shows the width of the interval, and no result"

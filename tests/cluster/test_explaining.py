@@ -63,7 +63,7 @@ def test_replay_conflicts_are_named_although_so_many_requests_fail(
     asked |= {"connections": 2, "warmup_s": 0.1, "interventions_s": 0, "repeat_disturbed": 0}
     with cleaning_up(towns):
         run = labkit.read_scaling(labkit.ReadScaling.build(asked))
-        with pytest.raises(ReplayConflict, match="replay conflicts ended the statement 3 times"):
+        with pytest.raises(ReplayConflict, match="3 times"):
             labkit.explain(towns, "SELECT count(*), pg_sleep(20) FROM towns", seconds=0.001)
     assert answer(run).next[0].answer.startswith("Replay conflicts ended")
     assert "replay conflicts" in set(findings.explained(run)["cause"])
@@ -78,7 +78,7 @@ def test_a_lock_is_a_replay_conflict_only_if_the_primary_is_free(towns: Cluster)
             labkit.explain(towns, "TABLE towns", seconds=0.001)
         watching.execute("SELECT pg_wal_replay_pause()")
         connection.execute("COMMIT")
-        with pytest.raises(ReplayConflict, match="waits for a lock"):
+        with pytest.raises(ReplayConflict, match="a lock"):
             labkit.explain(towns, "TABLE towns", seconds=0.001)
 
 

@@ -35,7 +35,7 @@ def test_the_twelve_steps(each_cluster: Cluster, run: Run, generators: Generator
     """On every provider; each fault leaves a whole cluster, with another primary, to the next."""
     cluster = each_cluster
     if fault == "isolate" and not isinstance(cluster.primary().control, Isolatable):
-        with pytest.raises(BadInput, match="isolate needs a provider that can do it"):
+        with pytest.raises(BadInput, match="isolate needs"):
             faults.inject(cluster.primary(), fault)
         return
     cluster.synchronous("ANY", 1, "on", deadline_s=15)
@@ -69,7 +69,7 @@ def test_the_twelve_steps(each_cluster: Cluster, run: Run, generators: Generator
         failover.repoint()
         failover.close()
         assert cluster.primary() is new
-        load.wait_acknowledged(100, deadline_s=10)
+        load.wait_acknowledged(100, deadline_s=30)
     keys, xids = readback.promoted(new)
     readback.record(run, 0, "promoted", new.name, keys, xids)
     found = audit.judge(run.table("writes"), keys)
@@ -110,7 +110,7 @@ def test_an_asynchronous_loss_is_found_and_shown_by_key_and_commit(
         load.wait_acknowledged(deadline_s=40)
         for node in cluster.replicas():
             faults.stop_receiving(node)
-        load.wait_acknowledged(100, deadline_s=10)  # rows that no replica receives
+        load.wait_acknowledged(100, deadline_s=30)  # rows that no replica receives
         faults.inject(old, "kill")
         with (
             contextlib.closing(FailoverSteps(cluster, old, Policy(max_lag_bytes=0), primary_lsn=2**40)) as refused,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import re
 import signal
 import subprocess
 import sys
@@ -61,11 +62,9 @@ def end_inside(lab_data: Path) -> Iterator[EndInside]:
         forking.stdin.close()
 
 
-LEFT_TO_DO = (
-    "pg1: it is stopped, and would follow no primary, as a failover leaves an old primary; "
-    "`labkit rejoin pg1 --name own` makes it a replica"
-)
-"""What status says after a failover that has ended, as the failover itself did."""
+def advised_commands() -> list[str]:
+    """Return the commands that `labkit status` advises."""
+    return re.findall(r"`(labkit .*?)`", problem())
 
 
 def primaries(cluster: Cluster) -> list[str]:
@@ -102,7 +101,7 @@ def test_interrupted_between_any_two_steps_the_next_one_goes_on(own_cluster: Clu
         ):
             failover.run(on_promoted=lambda _: None)
             pytest.fail(f"it was not interrupted at {last}")
-        assert "a failover from pg1" in problem()
+        assert "failover from pg1" in problem()
         assert len([role for role in cluster.roles().values() if role == "primary"]) <= 1
     told: dict[str, str] = {}
 
@@ -112,13 +111,13 @@ def test_interrupted_between_any_two_steps_the_next_one_goes_on(own_cluster: Clu
     with contextlib.closing(FailoverSteps(cluster, old, log=tell)) as failover:
         new = failover.run()
     assert cluster.primary() is new
-    assert problem() == LEFT_TO_DO
+    assert advised_commands() == ["labkit rejoin pg1 --name own"]
     with new.session() as connection:
         names = sql.settings(connection, ["synchronous_standby_names"])["synchronous_standby_names"]
     assert names == "ANY 1 (pg3, pg1)"
-    assert told["decide"] == "pg2, promoted before, is chosen"
-    assert told["preflight"] == "nothing to look for: pg2 is a primary already"
-    assert told["repair"] == f"nothing to repair: commits wait for {names}, synchronous_commit = on"
+    assert told["decide"].startswith("pg2, promoted before")
+    assert "primary already" in told["preflight"]
+    assert all(part in told["repair"] for part in ("nothing", names, "synchronous_commit = on"))
 
 
 def test_ended_inside_every_step_it_is_described_and_the_next_one_goes_on(
@@ -135,18 +134,16 @@ def test_ended_inside_every_step_it_is_described_and_the_next_one_goes_on(
         for by in (signal.SIGKILL,) if place == "promote, asked" else (next(interrupts), signal.SIGKILL):
             end_inside(place, by)
             said = problem()
-            assert (
-                f"a failover from pg1{', to pg2' if 'to pg2' in said else ''} is at, or was cut off in, step " in said
-            )
+            assert "failover from pg1" in said
             assert place.split(",")[0] in said.split("step ")[1], place
-            assert "`labkit failover --name own` goes on" in said
+            assert "`labkit failover --name own`" in said
             assert ("pg1 is fenced" in said) == (list(failover_cut_off.PLACES).index(place) >= 4), place
             assert len(primaries(cluster)) <= 1, place
             assert is_free(cluster)
     done = on_own("failover")
     assert done.exit_code == 0, done.output
     assert "pg2 is the primary" in done.stdout
-    assert problem() == LEFT_TO_DO
+    assert advised_commands() == ["labkit rejoin pg1 --name own"]
     assert primaries(cluster) == ["pg2"]
     cluster.wait_for_catchup(20)
     assert on_own("rejoin", "pg1").exit_code == 0
@@ -167,9 +164,8 @@ def test_a_rejoin_ended_anywhere_can_be_begun_again_and_forgets_no_promise(
     assert on_own("failover").exit_code == 0
     for place in failover_cut_off.RETURNING:
         end_inside(place, signal.SIGKILL)
-        assert problem() == (
-            "the rejoin of pg1 is under way, or was cut off; `labkit rejoin pg1 --name own` begins again"
-        ), place
+        assert "rejoin of pg1" in problem(), place
+        assert advised_commands() == ["labkit rejoin pg1 --name own"], place
         assert cluster.primary().name == "pg2"
     done = on_own("rejoin", "pg1")
     assert "replication is ANY 1, on" in done.output
@@ -207,7 +203,7 @@ def test_cut_off_while_the_primary_hung_its_replicas_follow_it_once_it_goes_on(
     control.resume()
     done = on_own("failover")
     assert done.exit_code == 0, done.output
-    assert "the failover is given up" in done.stdout
+    assert "given up" in done.stdout
     assert problem() == "None"
     cluster.wait_streaming(20)
     assert cluster.primary() is old
@@ -219,7 +215,7 @@ def test_cut_off_while_the_primary_hung_its_replicas_follow_it_once_it_goes_on(
             connection.execute("SELECT pg_wal_replay_pause()")
     done = on_own("failover")
     assert done.exit_code == 2
-    assert "its WAL replay is paused" in done.stderr
+    assert "replay is paused" in done.stderr
     for node in (cluster.node("pg2"), cluster.node("pg3")):
         with node.session() as connection:
             connection.execute("SELECT pg_wal_replay_resume()")

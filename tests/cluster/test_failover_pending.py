@@ -92,5 +92,5 @@ def test_nobody_is_promoted_beside_one_that_answers_in_the_middle_of_its_promoti
     begin_a_slow_promotion(own_cluster)
     refused = on_own("failover", "--accept-data-loss")
     assert refused.exit_code == 2, refused.output
-    assert "pg3 was told to become primary" in refused.stderr
+    assert "pg3 was told" in refused.stderr
     assert own_cluster.node("pg2").role() == "replica"

@@ -23,7 +23,7 @@ def test_one_failover_at_a_time(own_cluster: Cluster) -> None:
     cluster, old = own_cluster, own_cluster.node("pg1")
     with (
         contextlib.closing(FailoverSteps(cluster, old)),
-        pytest.raises(ClusterError, match="is under way already"),
+        pytest.raises(ClusterError, match="under way"),
     ):
         FailoverSteps(cluster, old)
 
@@ -38,7 +38,7 @@ def test_what_cannot_be_proven_is_refused_and_nothing_is_promoted_until_it_is_ov
     faults.inject(old, "kill")
     done = on_own("failover", "--old", "pg1")
     assert done.exit_code == 2
-    assert "the quorum cannot be proven" in done.stderr
+    assert "quorum cannot" in done.stderr
     assert "--accept-data-loss" in done.stderr
     assert cluster.node("pg2").role() == "replica"
 
@@ -57,7 +57,7 @@ def test_a_paused_replica_is_never_promoted(own_cluster: Cluster) -> None:
     faults.inject(old, "kill")
     with (
         contextlib.closing(FailoverSteps(cluster, old, Policy(accept_data_loss=True))) as failover,
-        pytest.raises(Refused, match="its WAL replay is paused"),
+        pytest.raises(Refused, match="replay is paused"),
     ):
         failover.run()
 
@@ -88,10 +88,10 @@ def test_rows_that_are_tampered_with_are_all_found(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("values", "said"),
     [
-        ({"mode": "ANY 3"}, "ANY 3 asks for more than the 2 replicas"),
-        ({"mode": "SOME 1"}, "is not a replication mode"),
-        ({"fault": "isolate"}, "isolate needs provider docker"),
-        ({"provider": "attach"}, "attached servers are neither killed nor damaged"),
+        ({"mode": "ANY 3"}, "ANY 3 .*2 replicas"),
+        ({"mode": "SOME 1"}, "not a .*mode"),
+        ({"fault": "isolate"}, "isolate .*docker"),
+        ({"provider": "attach"}, "attached servers"),
     ],
 )
 def test_what_cannot_be_is_refused_before_anything_starts(values: dict[str, str], said: str) -> None:
@@ -100,7 +100,7 @@ def test_what_cannot_be_is_refused_before_anything_starts(values: dict[str, str]
 
 
 def test_a_matrix_of_impossible_modes_is_refused_at_once() -> None:
-    with pytest.raises(BadInput, match="ANY 2 asks for more than the 1 replica"):
+    with pytest.raises(BadInput, match=r"ANY 2 .*1 replica"):
         DurabilityMatrix.build({"replicas": 1, "modes": "async,ANY 2"})
     assert len(DurabilityMatrix().cells) == 32
     assert Replication.parse("ANY 2").k == 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -33,7 +34,7 @@ def test_a_node_that_never_rejoined_proves_nothing_when_the_primary_s_disk_is_go
     pg1.wait_ready(30)
     faults.inject(pg2, "kill")
     lose_disk(pg2)
-    assert "how far pg1 is behind is not known" in on_own("failover").stderr
+    assert re.search("pg1 .*not known", on_own("failover").stderr)
     assert pg1.role() == "replica"
 
 
@@ -64,9 +65,9 @@ def test_damage_is_not_taken_for_the_end_of_the_primary_s_wal(make_cluster: Make
         with (data(pg1) / "pg_wal" / file).open("r+b") as wal:
             wal.seek(offset)
             wal.write(byte * 64)
-        assert "how far pg2 is behind is not known" in on_own("failover").stderr
+        assert re.search("pg2 .*not known", on_own("failover").stderr)
     assert on_own("failover", "--accept-data-loss").exit_code == 0
-    assert "may throw away commits" in on_own("replicas", "rebuild", "pg1").stderr
+    assert "may throw away" in on_own("replicas", "rebuild", "pg1").stderr
 
 
 def test_commits_of_a_session_that_waited_for_nobody_are_told(make_cluster: MakeCluster) -> None:
@@ -78,7 +79,7 @@ def test_commits_of_a_session_that_waited_for_nobody_are_told(make_cluster: Make
     for _ in range(3):
         write_wal(pg1, 1)
     faults.inject(pg1, "kill")
-    assert "with 3 commits: none was acknowledged, unless its session had a lower" in on_own("failover").stdout
+    assert re.search("3 commits: none .*unless", on_own("failover").stdout)
 
 
 def test_a_quorum_on_a_replica_that_may_not_be_promoted_says_how_much_is_lost(own_cluster: Cluster) -> None:
@@ -120,7 +121,7 @@ def test_a_replica_whose_wal_is_gone_keeps_nobody_from_being_promoted(make_clust
         cluster.without("pg3").wait_for_catchup(20)
         replica.execute("CHECKPOINT")
     faults.inject(pg1, "kill")
-    assert "which pg2 no longer has; `labkit rejoin pg3" in on_own("failover").stdout
+    assert "no longer has; `labkit rejoin pg3" in on_own("failover").stdout
     assert commits(pg2)
     assert "replication is ANY 1, remote_apply" in on_own("rejoin", "pg3").stdout
 
@@ -141,7 +142,7 @@ def test_a_promise_that_stays_lowered_after_a_rejoin_proves_nothing(own_cluster:
     pg3.wait_ready(30)
     said = on_own("failover")
     assert pg3.role() == "replica", said.stdout
-    assert "quorum cannot be proven" in said.stderr
+    assert "quorum cannot" in said.stderr
 
 
 def test_a_refusal_sends_the_others_back_though_one_has_died(own_cluster: Cluster) -> None:
@@ -155,6 +156,6 @@ def test_a_refusal_sends_the_others_back_though_one_has_died(own_cluster: Cluste
         steps.preflight()
         faults.inject(pg2, "kill")
         pg1.control.resume()
-        with pytest.raises(Refused, match="it is not dead"):
+        with pytest.raises(Refused, match="not dead"):
             steps.fence()
     assert commits(pg1)

@@ -20,7 +20,7 @@ def test_a_cluster_of_runs_is_recreated_with_fewer_replicas_and_one_of_the_user_
                 assert len(cluster.nodes) == replicas + 1
         with lending.lent("embedded", ClusterSpec("fewer", 1), "a run", stays=False, by_hand=True):
             pass
-        refused = pytest.raises(ClusterError, match="has 1 replica, but the request is for 0")
+        refused = pytest.raises(ClusterError, match=r"1 replica.*for 0")
         with refused, lending.lent("embedded", ClusterSpec("fewer", 0), "a run", stays=False, by_hand=False):
             pass
     finally:

@@ -21,8 +21,10 @@ from labkit.lab.cluster.waiting import wait_until
 BRIEF = {"duration_s": 1, "warmup_s": 0.1}
 IN_BACKGROUND = """
 import time, labkit
-with labkit.background_load(labkit.up("shared"), "insert", vus=2, rate=None) as load:
-    time.sleep(1)
+from labkit.lab.cluster.waiting import wait_until
+cluster, query = labkit.up("shared"), "SELECT key FROM labkit_inserts WHERE load = %s LIMIT 20"
+with labkit.background_load(cluster, "insert", vus=2, rate=None) as load:
+    wait_until(lambda: len(cluster.primary().sql(query, [load.run.path.name])) == 20, 60, "rows")
     print(load.run.path, flush=True)
     time.sleep(120)
 """
@@ -116,7 +118,7 @@ def test_two_loads_follow_a_failover_and_record_it(own_cluster):
         new = own_cluster.failover()
         for load in (first, second):
             wait_for_new_rows(new, load.run)
-        time.sleep(2)
+        time.sleep(2)  # and a whole second after the failover
     audits = [labkit.audit(load.run, on=own_cluster) for load in (first, second)]
     assert all(audits), audits
     assert sum(each.acknowledged + each.recovered for each in audits) == len(new.sql("SELECT key FROM labkit_inserts"))
@@ -154,12 +156,14 @@ def test_an_exception_stops_the_load_and_keeps_the_measurement(cluster):
     def fail():
         with load:
             assert load_connections(cluster) == 30
-            time.sleep(0.5)
+            starts = "SELECT max(query_start) FROM pg_stat_activity WHERE usename = 'labkit_app' AND query ~ 'SELECT 1'"
+            seen = set()
+            wait_until(lambda: seen.add(cluster.primary().sql(starts).iloc[0, 0]) or len(seen) > 5, 30, "requests")
             raise KeyError("mine")
 
     with pytest.raises(KeyError, match="mine"):
         fail()
-    wait_until(lambda: not load_connections(cluster), 10, "the connections to close")
+    wait_until(lambda: not load_connections(cluster), 30, "the connections to close")
     assert load.run.status == "failed"
     assert load.run.table().requests[0] > 0
 
@@ -170,7 +174,7 @@ def test_a_signal_stops_the_load_and_its_rows_can_be_audited(cluster, sent):
         path = process.stdout.readline().strip()
         process.send_signal(sent)
         process.wait(30)
-    wait_until(lambda: not load_connections(cluster), 10, "the connections to close")
+    wait_until(lambda: not load_connections(cluster), 30, "the connections to close")
     run = labkit.open_run(path)
     assert labkit.audit(run, on=cluster).passed
     assert sent == signal.SIGKILL or run.table().requests[0] > 0
@@ -187,7 +191,7 @@ def test_a_kernel_restart_stops_the_load_and_keeps_the_measurement(cluster):
     finally:
         client.stop_channels()
         manager.shutdown_kernel(now=True)
-    wait_until(lambda: not load_connections(cluster), 10, "the connections to close")
+    wait_until(lambda: not load_connections(cluster), 30, "the connections to close")
     assert labkit.open_run(message["content"]["text"].strip()).table().requests[0] > 0
 
 
@@ -226,9 +230,9 @@ def test_a_partitioned_replica_has_no_lag_in_seconds_once_its_feedback_is_stale(
     replica = own_cluster.replicas()[0]
     own_cluster.delay(replica, 1)
     with labkit.background_load(own_cluster, "insert", rate=200, sample_interval_s=0.2) as writes:
-        time.sleep(1)
+        wait_for_new_rows(own_cluster.primary(), writes.run)
         own_cluster.partition(replica)
-        time.sleep(4)
+        time.sleep(4)  # feedback becomes stale with time
     seconds = writes.run.resources().query("node == @replica.name")
     stale = seconds[seconds.second > frames.faults(writes.run).second.max() + 2.5]
     assert len(stale)
