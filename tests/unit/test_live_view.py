@@ -90,7 +90,7 @@ def test_the_axis_counts_seconds_since_the_load_began_and_rounds_stand_one_after
     for number, arm in enumerate(("primary-only", "replicas-round-robin", "primary-only")):
         picture = load.block([second(1000, 5.0)] * 9, arm=arm, round=number // 2)
     shown = texts(picture)
-    assert "seconds since" in shown
+    assert any("seconds since" in text for text in shown)
     assert shown[-7:-1] == ["0", "5", "10", "15", "20", "25"]
     first, second_, third = lines(picture)[:3]
     assert first[-1][0] < second_[0][0] < second_[-1][0] < third[0][0]

@@ -131,8 +131,10 @@ def test_two_primaries_are_shown_with_what_each_alone_has() -> None:
     assert [server.role for server in opening(shown).servers if server.alone] == ["primary", "primary"]
 
 
-def test_a_failover_without_an_audit_claims_no_price_and_other_runs_say_that_they_have_none() -> None:
-    frames = [frame for shown in replay(sample_of("routing")).reels for frame in shown.frames]
+def test_a_failover_without_audit_or_positions_claims_no_loss_and_a_read_run_has_no_replay(tmp_path) -> None:
+    sample = sample_of("routing").path
+    copy = shutil.copytree(sample, tmp_path / "routing" / sample.name, ignore=shutil.ignore_patterns("positions"))
+    frames = [frame for shown in replay(open_run(copy)).reels for frame in shown.frames]
     assert re.search("lost.*not known", spoken(frames[-1].story))
     assert not any(server.price for frame in frames for server in frame.servers)
     assert "holds no failover" in replay(sample_of("read-scaling")).html()

@@ -127,7 +127,7 @@ def test_seconds_that_are_a_sum_over_several_failures_are_not_told_of_one() -> N
     run = read_run(min((paths.sample_runs() / "routing").iterdir()))
     reads = troubles(run).query("route == 'round-robin'")
     reads = reads[~reads["trouble"].map(of_writes)]
-    assert run.answer.adds.startswith(f"In {len(reads)} failures together")
+    assert run.answer.adds.startswith(f"Across {len(reads)} failures")
     assert run.answer.adds.endswith(f"instead of {reads['bad_s'].sum():.1f} s.")
 
 

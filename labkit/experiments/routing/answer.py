@@ -110,7 +110,7 @@ def _failures(run: Run) -> str:
     reads = found[~found["trouble"].map(of_writes)]
     kinds, fewest, most = reads["trouble"].nunique(), reads["trials"].min(), reads["trials"].max()
     if kinds > 1:
-        return f"In {kinds} failures together" + ", on average" * int(most > 1)
+        return f"Across {kinds} failures" + ", on average" * int(most > 1)
     if most == 1:
         return "In one failure"
     return f"On average over {fewest}{' or more' * int(most > fewest)} failures"
