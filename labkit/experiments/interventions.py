@@ -11,7 +11,7 @@ import psutil
 
 from labkit.checkers import offered
 from labkit.checkers.host_cpu import pooled
-from labkit.errors import LoadError
+from labkit.errors import ClusterError, LoadError
 from labkit.experiments.load_parameters import InRounds
 from labkit.experiments.paired import in_round
 from labkit.experiments.quota import current_limit
@@ -19,7 +19,6 @@ from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.room import most_connections
 from labkit.experiments.rounds import drive
 from labkit.experiments.run_sampling import note_host_cpu
-from labkit.lab.cluster.node import role_or_none
 from labkit.lab.load.arrivals import Arrivals, Closed
 from labkit.lab.load.blocks import Planned
 from labkit.lab.load.shards import Generators
@@ -40,8 +39,8 @@ def intervene(reads: ReadLoad, plan: Sequence[Planned[Serving]], p: InRounds) ->
     """Drive short rounds of what a plan asked, for about `interventions_s` in all, with one thing changed in each.
 
     The workloads have their turn on the plan's first arm, then on the others, as far as time suffices; in a sweep with
-    the most users. Where the load that was offered was the limit, requests failed, a node is down, or other programs used
-    the machine, there is nothing to find out. Raises LoadInterrupted.
+    the most users. Where the load that was offered was the limit, requests failed, a node is down, or other programs
+    used the machine, there is nothing to find out. Raises LoadInterrupted.
     """
     cells = _cells(reads, plan)[: max(1, int(p.interventions_s // LEAST_S))]
     if not p.interventions_s or not cells:
@@ -61,8 +60,7 @@ def _cells(reads: ReadLoad, plan: Sequence[Planned[Serving]]) -> list[Planned[Se
             most[key] = planned
     arms = list(dict.fromkeys(planned.cell.arm for planned in plan))
     chosen = sorted(most.values(), key=lambda planned: arms.index(planned.cell.arm))
-    unexplained = [planned for planned in chosen if _open_question(_measured(reads, planned))]
-    return [planned for planned in unexplained if all(map(role_or_none, planned.serving.nodes))]
+    return [planned for planned in chosen if _open_question(_measured(reads, planned))]
 
 
 def _open_question(blocks: Sequence[LoadBlock]) -> bool:
@@ -86,7 +84,10 @@ def _measured(reads: ReadLoad, planned: Planned[Serving]) -> list[LoadBlock]:
 def _intervene(
     reads: ReadLoad, planned: Planned[Serving], p: InRounds, seconds: float, more: Generators | None
 ) -> None:
-    changes = _changes(reads, planned, more, p.provider)
+    try:
+        changes = _changes(reads, planned, more, p.provider)
+    except ClusterError:  # a node is down, which the run's summary reports
+        return
     slot_s = seconds / (ROUNDS * len(changes))
     began = time.monotonic()
     for number in range(ROUNDS):
