@@ -99,8 +99,10 @@ def _guess_encoding(lines: list[bytes]) -> str:
     words = dict.fromkeys(word for line in lines for word in re.findall(rb"[@-\xff]+", line) if not word.isascii())
     sample = b" ".join(list(words)[:_SAMPLE_WORDS])
     # Latin scripts have single accented letters among ASCII ones; other scripts have whole words of high bytes.
-    in_runs = sum(map(len, re.findall(rb"(?:[\x81-\x9f][@-\xfc]){3,}|[\x80-\xff]{3,}", sample)))
-    candidates = _OTHER_SCRIPTS if 2 * in_runs > len(re.findall(rb"[\x80-\xff]", sample)) else _LATIN
+    in_runs = sum(map(len, re.findall(rb"[\x80-\xff]{3,}", sample)))
+    candidates: tuple[str, ...] = _OTHER_SCRIPTS if 2 * in_runs > len(re.findall(rb"[\x80-\xff]", sample)) else _LATIN
+    if re.search(rb"(?:\x83[@-~]){2}", sample):  # katakana, whose second bytes are ASCII letters
+        candidates = ("cp932",)
     ranked = [
         (round(match.chaos, 1), -round(match.coherence, 1) * (len(sample) >= _BYTES_FOR_LANGUAGE), place, name)
         for match in from_bytes(sample, cp_isolation=list(candidates))
