@@ -32,7 +32,7 @@ jobs:
           CC: /usr/bin/false
       # One process: the kernel allows 32 System V segments, and each server takes one.
       - run: >-
-          .venv/bin/python -m pytest -m 'not alone and not long and not needs'
+          .venv/bin/python -m pytest -m 'not long and not needs'
           tests/cluster/test_{shared_memory,crash,failover,temporary,pytest_plugin}.py
       - name: No shared memory segment is left
         run: diff "$RUNNER_TEMP/segments" <(ipcs -m | grep '^m' || true)
