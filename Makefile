@@ -9,8 +9,15 @@ UV     := $(or $(shell command -v uv 2>/dev/null),$(BIN)/uv)
 # Processes that run tests: they wait for servers half of the time, so two more than there are cores.
 WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 
-# Of a run of tests: those that go side by side, and those that measure time.
-PARTS ?= together alone
+PYTEST   = $(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder
+
+# Earlier releases ran tests in two parts. `alone`, those that measure time, is now `make bench-speed`.
+PARTS ?= together
+ALONE    = $(if $(filter alone,$(PARTS)),bench-speed)
+TOGETHER = $(if $(filter together,$(PARTS)),$(PYTEST),@true)
+
+# What `make coverage` measures, as arguments of pytest; empty means all tests.
+TESTS ?=
 
 # Every process reads labkit and its tests as bytecode, which is written once, also where the environment says not to.
 unexport PYTHONDONTWRITEBYTECODE
@@ -21,20 +28,23 @@ VUS      ?=
 DURATION ?=
 PARAMS    = $(if $(USERS),-p users=$(USERS)) $(if $(VUS),-p vus=$(VUS)) $(if $(DURATION),-p duration_s=$(DURATION))
 
-.PHONY: help report docker-report lab site unit test test-more walks check generated bench sample evidence release clean install install-dev
+.PHONY: help report docker-report lab site unit test test-more test-all coverage walks check generated bench bench-speed sample evidence release clean install install-dev
 
 help:
 	@echo "make report   measure, and write one HTML file   (USERS=1000000 VUS=1000 DURATION=300: as large as the original)"
 	@echo "make docker-report   the same in containers; needs Docker with Compose"
 	@echo "make lab      JupyterLab on this machine only, on your copies of the notebooks; prints its address with the token"
 	@echo "make site     lessons, manual and recorded runs as static pages in build/site"
-	@echo "make unit     the tests that need no server, in a minute"
-	@echo "make test     tests on real servers, in under ten minutes"
-	@echo "make test-more   long tests, and those of programs that labkit can do without: Docker, Patroni, HAProxy and others"
+	@echo "make unit     the tests that need no server"
+	@echo "make test     the fast unit tests, and each capability on real servers, in under five minutes"
+	@echo "make test-more   all other tests; those of a missing program, such as Docker or Patroni, are skipped"
+	@echo "make test-all   both"
+	@echo "make coverage   which lines the tests run, in subprocesses too; writes build/coverage/html   (TESTS=tests/unit: only these)"
 	@echo "make walks    random walks over clusters that look for states in which a failover goes wrong   (WALKS=1000 SEED=1)"
 	@echo "make check    ruff, mypy, generated files, import contracts, notebook rules"
 	@echo "make generated   write what follows from declarations: parameter cells, the map of lessons, lists and tables"
 	@echo "make bench    labkit's load generator beside pgbench and other clients, and over HTTP beside wrk, k6 and others"
+	@echo "make bench-speed   check labkit's limits on speed, CPU and memory; needs a quiet machine"
 	@echo "make sample NAME=failover   record a small run for data/sample; data/README.md lists them"
 	@echo "make release NAME=0.3.0   write down what a release offers, and keep small things that it stored   (COMMIT=HEAD)"
 	@echo "make evidence   record afresh all that README and docs quote: hours; says first what is left, and may be interrupted   (STEPS='envoy matrix': only these)"
@@ -55,22 +65,24 @@ site: $(VENV)/.installed-site
 	$(BIN)/labkit site -o build/site
 
 unit: install-dev
-	$(BIN)/python -m pytest -q -n $(WORKERS) --dist loadgroup -m 'not alone and not long and not needs' tests/unit tests/notebooks/test_rules.py
+	$(PYTEST) -q -m 'not long and not needs' tests/unit tests/notebooks/test_rules.py
 
-# $(call run-tests,WHICH): most of them side by side, then alone what measures time, also if others have failed. What fails
-# there is measured once more: a virtual machine can stand still for seconds. The exit code is that of the first failure.
-define run-tests
-	@together() { $(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder -m 'not alone and ($(1))'; }; \
-	timed() { $(BIN)/python -m pytest -m 'alone and ($(1))' $$(grep -rl 'mark\.alone' tests --include='test_*.py') "$$@"; }; \
-	alone() { timed || timed --last-failed; }; \
-	failed=0; for part in $(PARTS); do $$part || failed=$$(($$failed ? $$failed : $$?)); done; exit $$failed
-endef
+# Naming the files spares every worker the import of all others.
+test: install-dev $(ALONE)
+	$(TOGETHER) -m quick $$(grep -Eo '^tests/(cluster|notebooks)/[^:]*' tests/quick.txt | uniq) tests/unit
 
-test: install-dev
-	$(call run-tests,not long and not needs)
+test-more: install-dev $(ALONE)
+	$(TOGETHER) -m 'not quick'
 
-test-more: install-dev
-	$(call run-tests,long or needs)
+test-all: install-dev
+	$(PYTEST)
+
+coverage: install-dev
+	$(BIN)/coverage erase
+	-$(BIN)/coverage run -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout 900 $(TESTS)
+	$(BIN)/coverage combine --quiet
+	$(BIN)/coverage html --quiet --directory build/coverage/html
+	$(BIN)/coverage report
 
 # Each walk is drawn from the seed and its number. It mostly waits: four of them keep a core busy.
 walks: install-dev
@@ -90,6 +102,9 @@ generated: install-dev
 bench: install-dev
 	$(BIN)/python -m benchmarks.load
 	$(BIN)/python -m benchmarks.http_load
+
+bench-speed: install-dev
+	PYTHONPATH=tests $(BIN)/python -m pytest benchmarks/speed
 
 # NAME is that of a file in configs/experiments/sample; INSTEAD the id of the sample that it takes the place of.
 sample: install-dev

@@ -4,6 +4,7 @@ import gc
 import os
 import signal
 from collections.abc import Generator, Sequence
+from pathlib import Path
 
 import fix_programs
 import hypothesis
@@ -40,16 +41,30 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """With several workers (--dist loadgroup), the tests of a file share one, and with it the clusters that they share.
+    """Mark the tests of `make test`, and order all for several workers (--dist loadgroup).
 
-    The longest begin first: notebooks, then those on Docker.
+    The tests of a file share one worker, and with it their clusters, unless they name a group of their own. The longest
+    begin first: notebooks, then those on Docker.
     """
+    _mark_quick(items)
     if "PYTEST_XDIST_WORKER" not in os.environ:
         return
     for item in items:
-        item.add_marker(pytest.mark.xdist_group(item.path.stem))
+        if not item.get_closest_marker("xdist_group"):
+            item.add_marker(pytest.mark.xdist_group(item.path.stem))
     folders = ("notebooks", "cluster", "unit")
     items.sort(key=lambda item: (folders.index(item.path.parent.name), not _on_docker(item)))
+
+
+def _mark_quick(items: Sequence[pytest.Item]) -> None:
+    """Mark the tests that quick.txt selects."""
+    lines = set(Path(__file__).with_name("quick.txt").read_text(encoding="utf-8").splitlines())
+    for item in items:
+        file, function = item.nodeid.partition("::")[0], item.nodeid.partition("[")[0]
+        is_fast_unit = file.startswith("tests/unit/") and f"not {file}" not in lines
+        is_selected = (is_fast_unit or {file, function, item.nodeid} & lines) and f"not {item.nodeid}" not in lines
+        if is_selected and not item.get_closest_marker("long") and not item.get_closest_marker("needs"):
+            item.add_marker(pytest.mark.quick)
 
 
 def _on_docker(item: pytest.Item) -> bool:

@@ -58,6 +58,7 @@ def test_a_lab_uses_each_of_its_parameters_and_hides_nothing(lab):
 
 
 @ON_BOTH
+@pytest.mark.xdist_group("lab-1")
 def test_lab_1_moves_the_load_to_the_replicas(execute):
     checks = """
 assert len(results) == 4 and (results.requests_per_s > 0).all() and (results.errors == 0).all(), results
