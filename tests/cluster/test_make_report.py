@@ -107,8 +107,8 @@ def test_the_page_shows_every_metric_without_a_click(made):
     assert max(len(html_tables._text(cell)) for cell in re.findall(r"(?s)<td[^>]*>(.*?)</td>", page)) <= 150
 
 
-def test_a_duration_is_one_continuous_block_per_arm():
-    words = arguments_of("report", "DURATION=300")
+def test_the_variables_of_make_set_the_size_and_one_continuous_block_per_arm():
+    words = arguments_of("report", "USERS=5000", "VUS=70", "DURATION=300")
     given = dict(word.split("=") for word in words if "=" in word)
     p = labkit.ReadScaling.load(paths.home() / words[words.index("-f") + 1], given)
-    assert (p.rounds, p.block_s) == (1, 300)
+    assert (p.users, p.vus, p.rounds, p.block_s) == (5000, 70, 1, 300)

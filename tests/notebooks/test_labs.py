@@ -76,7 +76,8 @@ assert len(comparisons) == (2 if sys.platform == "linux" or provider == "docker"
 @pytest.mark.parametrize(("mode", "loses"), [("ANY 1", False), ("async", True)])
 def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, mode, loses):
     checks = f"assert audit.acknowledged > 0 and (audit.lost > 0) == {loses}, audit"
-    assert execute(FAILOVER, checks, mode=mode, duration_s=1, lag_s=1) == 1
+    checks += "\nassert writes.run.parameters['vus'] == 3"
+    assert execute(FAILOVER, checks, mode=mode, vus=3, duration_s=1, lag_s=1) == 1
 
 
 @ON_BOTH
@@ -84,6 +85,7 @@ def test_lab_3_measures_what_its_sections_say(execute):
     checks = """
 assert searches.requests_per_s["with index"] > searches.requests_per_s["without"], searches
 assert orders.table().errors.sum() == 0
+assert [orders.parameters[name] for name in ("vus", "duration_s")] == [4, 1]
 assert labkit.frames.faults(reads.run).what.tolist() == [f"kill {victim.name}"]
 assert latency.p50_ms[25] >= 50, latency
 """

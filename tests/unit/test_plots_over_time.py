@@ -29,6 +29,20 @@ def test_each_column_shows_its_own_arm_on_a_shared_axis(recorded_run):
     assert len(set(colours[0].values())) == 3
 
 
+def test_each_title_stands_above_the_requests_of_its_run():
+    runs = {"first": labkit.open_run("422c93"), "second": labkit.open_run("3c6e03")}
+    figure = side_by_side(runs, ["throughput"])
+    assert [ax.get_title() for ax in figure.axes] == list(runs)
+    for ax, run in zip(figure.axes, runs.values(), strict=True):
+        assert list(ax.lines[0].get_ydata()) == list(run.per_second().requests_per_s)
+
+
+def test_the_default_figure_has_the_six_metrics_of_the_report(recorded_run):
+    figure = recorded_run.plot(workload="get-user", arm="primary-only")
+    labels = [ax.get_ylabel().split()[0] for ax in figure.axes]
+    assert labels == ["throughput", "latency", "CPU", "memory", "disk", "host"]
+
+
 def test_the_wide_frame_agrees_with_the_samples(recorded_run):
     wide, samples = recorded_run.resources(), frames.resources(recorded_run).query("metric == 'cpu_percent'")
     assert len(wide) == 3 * len(recorded_run.per_second())
