@@ -279,7 +279,7 @@ def test_wrong_logs_are_refused_together_each_by_its_cause() -> None:
     for name, content in {"twice": text + text, "copy": text, "torn": text.replace("\n0 7 ", "\n0 x ")}.items():
         Path(name).write_text(content, encoding="utf-8")
     refused = invoke("import", "pgbench", "a=good", "sums", "twice", "torn", "b=copy", "c=none.*")
-    causes = ("--aggregate-interval", "twice holds the same", "torn, line 7", "same requests as", "no file matches")
+    causes = ("--aggregate-interval", "transaction twice", "torn, line 7", "same requests as", "no file matches")
     assert refused.exit_code == 2
     assert all(cause in refused.stderr for cause in causes)
     assert not labkit.runs()

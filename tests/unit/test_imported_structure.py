@@ -68,6 +68,11 @@ LOGIN = sample(-20, 20, "login")
         ([transaction(0, 40, 3, "inner"), B, transaction(0, 100, 4, ok=False)], (2, 1)),
         ([sample(0, 90, "page"), sample(0, 40, "page-0"), sample(40, 50, "page-1"), sample(90, 5, "page-2")], (2, 0)),
         ([sample(0, 90, "step"), sample(10, 40, "step-1", ok=False, thread="t 2")], (2, 1)),
+        ([A, B, transaction(0, 100, 3, ok=False)], (2, 1)),
+        (
+            [transaction(0, 100, 2), A, sample(40, 60, "b"), sample(200, 40, "order", message=""), sample(200, 40)],
+            (3, 0),
+        ),
     ],
     ids=[
         "after its samples",
@@ -80,6 +85,8 @@ LOGIN = sample(-20, 20, "login")
         "around a parent",
         "sub-results",
         "numbered labels",
+        "with a controller in its count",
+        "interrupted",
     ],
 )
 def test_a_row_is_left_out_only_where_the_rows_that_it_repeats_are_there(lines, expected):
@@ -96,15 +103,25 @@ def steady(seconds, begins=0, **more):
 @pytest.mark.parametrize(
     "more",
     [
-        [sample(-100, 40, "a"), transaction(-100, 100, 2)],
+        [sample(-100, 40, "a"), transaction(-100, 100, 2, ok=False)],
+        [sample(-90, 40, "a"), sample(-100, 100, "order", message="")],
         [sample(-100, 100, "order"), sample(-100, 40, "a")],
     ],
-    ids=["some samples of a transaction", "no sign of what contains what"],
+    ids=["a failure without its sample", "a transaction without its message", "no sign of what contains what"],
 )
 def test_no_threshold_passes_where_rows_may_count_twice(more):
     limits = ("errors < 5 %", "p50 < 1 s", "requests/s > 1")
     assert [verdict(imported(steady(30)), limit) for limit in limits] == ["held"] * 3
     assert [verdict(imported(more + steady(30)), limit) for limit in limits] == ["cannot tell"] * 3
+
+
+def test_timestamps_of_ends_are_recognised():
+    each = [
+        (sample(at + 60, 60, "a"), sample(at + 100, 40), transaction(at + 101, 101, 2)) for at in range(0, 9000, 900)
+    ]
+    run = imported([line for lines in each for line in lines])
+    assert counts(run) == (20, 0)
+    assert not run.blocks[0].undecided
 
 
 def xml(*samples, prolog='<?xml version="1.0" encoding="UTF-8"?>'):
@@ -135,7 +152,7 @@ def as_xml(seconds, begins):
 @pytest.mark.parametrize(
     ("lines", "header"),
     [
-        (steady(2) + steady(3, 600_000), HEADER),
+        (steady(2) + steady(3, 3_600_000), HEADER),
         ([*steady(2), HEADER, *steady(3, 4000)], HEADER),
         (as_xml(2, 0) + as_xml(3, 4000), ""),
     ],
@@ -170,8 +187,9 @@ def pgbench(client, transactions, period_ms=10, begins=0):
         ([pgbench(0, 300) + pgbench(1, 40)], "cannot tell"),
         ([pgbench(0, 40), pgbench(1, 300)], "cannot tell"),
         ([pgbench(0, 300) + pgbench(2, 300)], "cannot tell"),
+        ([pgbench(0, 300), []], "cannot tell"),
     ],
-    ids=["-T", "-t", "aborted", "aborted in another thread", "aborted at once"],
+    ids=["-T", "-t", "aborted", "aborted in another thread", "aborted at once", "an empty thread"],
 )
 def test_errors_are_undecided_if_a_client_of_pgbench_ended_early(files, expected):
     for number, lines in enumerate(files):
@@ -180,8 +198,8 @@ def test_errors_are_undecided_if_a_client_of_pgbench_ended_early(files, expected
 
 
 def test_two_runs_of_pgbench_in_one_file_are_two_rounds():
-    run = imported(pgbench(0, 100) + pgbench(0, 200, begins=9000), "pgbench", header="")
-    assert labkit.headline(run)["requests_per_s"].item() == pytest.approx(100, rel=0.01)
+    run = imported(pgbench(0, 100) + pgbench(0, 100, begins=9000) + pgbench(1, 100, begins=8999), "pgbench", header="")
+    assert labkit.headline(run)["requests_per_s"].item() == pytest.approx(150, rel=0.01)
 
 
 def k6_json():
@@ -191,6 +209,21 @@ def k6_json():
         data = {"time": f"2026-03-01T12:00:0{n}.123456789+03:00", "value": 10 * (n + 1), "tags": tags}
         lines += [{"metric": name, "type": "Point", "data": data} for name in ("http_reqs", "http_req_duration")]
     return "".join(json.dumps(line) + "\n" for line in lines)
+
+
+def test_an_outage_of_k6_is_not_taken_for_the_time_between_tests():
+    lines = [f"http_req_duration,{MS + begins + at},5" for begins in (0, 3_600_000) for at in range(0, 5000, 100)]
+    run = imported(lines, "k6", header="metric_name,timestamp,metric_value")
+    assert labkit.headline(run)["requests_per_s"].item() < 0.1
+
+
+def test_a_long_line_is_read_in_xml_and_refused_in_csv():
+    long = "x" * 1_100_000
+    assert counts(imported(xml(f'<sample t="9" ts="{MS}" s="false"><a>{long}</a></sample>'), header="")) == (1, 1)
+    Path("log").write_text("\n".join([HEADER, A, sample(50, 9, message=long)]), encoding="utf-8")
+    Path("log.2").write_text("\n".join([HEADER, B]), encoding="utf-8")
+    with pytest.raises(labkit.BadInput, match="line 3"):
+        from_logs("jmeter", ["log*"])
 
 
 @pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress])
@@ -252,6 +285,7 @@ def test_text_is_the_same_wherever_a_chunk_ends(monkeypatch, encoding):
         ("jmeter", f"timeStamp,elapsed,success,SampleCount\n{MS},500,true,10\n", "SampleCount"),
         ("jmeter", "\n".join(xml(f'<sample t="500" ts="{MS}" s="true" sc="10"/>')), "SampleCount"),
         ("jmeter", "06/15/25 15:06:40,40,get,200,OK,t 1,text,true\n", "year first"),
+        ("jmeter", f"{MS},40,get,200,t 1,true,0,4\n", "print_field_names"),
         ("jmeter", k6_json(), "labkit import k6"),
         ("pgbench", "pgbench (18.1)\ntransaction type: a.sql\n", "pgbench -l"),
         ("k6", '{"root_group": {}, "metrics": {}}', "--out json"),

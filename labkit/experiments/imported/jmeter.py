@@ -5,6 +5,7 @@ https://jmeter.apache.org/usermanual/listeners.html: "CSV Log format", "Sample A
 
 from __future__ import annotations
 
+import functools
 import itertools
 import re
 from collections import Counter
@@ -48,24 +49,29 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     """A sample is a request, and its time is when that began, as jmeter.properties has it. Raises BadInput."""
     lines = texts.lines(file, text)
     first = next((line for line in lines if line.strip()), "")
-    lines = itertools.chain([first], lines)
-    if first.lstrip().startswith("<"):
-        found = _XmlReader(file).read(lines)
+    if first.lstrip().startswith("<"):  # a saved response can make a line of any length
+        found = _XmlReader(file).read(itertools.chain([first], iter(lambda: text.readline(texts.LONGEST_LINE), "")))
     else:
+        lines = itertools.chain([first], lines)
         needed, optional = ["timestamp", "elapsed", "success"], [*_COLUMNS, *[by] * bool(by)]
-        found = texts.cells(file, lines, needed, optional, what="a JTL of JMeter", headless=_columns_without_header)
+        headless = functools.partial(_columns_without_header, file)
+        found = texts.cells(file, lines, needed, optional, what="a JTL of JMeter", headless=headless)
     found.check_not_empty("a sample")
     _refuse_aggregates(found)
     succeeded = found.truths("success")
     start_ns, latency_ns = found.times_ns("timestamp"), found.latencies_ns("elapsed", whole=True)
     found = replace(found, rows=found.rows.drop(columns=[name for name in ("timestamp", "elapsed") if name != by]))
+    if jmeter_repeats.times_are_ends(found, start_ns, latency_ns):
+        start_ns = start_ns - latency_ns - jmeter_repeats.idle_ms(found) * 1_000_000
+        found = replace(found, remarks=(*found.remarks, f"{found.name}: timeStamp is read as the end of a sample."))
     repeats = jmeter_repeats.find(found, start_ns, latency_ns, succeeded)
     for reason, rows in repeats.left_out.items():
         found = replace(found, left_out=found.left_out + Counter({reason: int(rows.sum())}))
     counted = ~np.any(list(repeats.left_out.values()), axis=0)
     found = replace(found, rows=found.rows[counted])
     times = start_ns[counted], latency_ns[counted]
-    log = over_http.log(found, by, *times, succeeded[counted], ("responsecode", "responsemessage", "failuremessage"))
+    causes = "responsecode", "responsemessage", "failuremessage"
+    log = over_http.log(found, by, *times, succeeded[counted], causes, appends=True)
     if np.median(times[1]) < _COARSE_NS:
         log = log.with_doubt("JMeter records whole milliseconds: that is coarse for requests as short as these")
     if repeats.unclear:
@@ -73,11 +79,17 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     return replace(log, remarks=(*log.remarks, *repeats.remarks))
 
 
-def _columns_without_header(line: str, separator: str) -> list[str] | None:
+def _columns_without_header(file: Path, line: str, separator: str) -> list[str] | None:
     """Only the first eight columns are the same in all versions; the rest are known if there are as many as today."""
     if not re.match(_ROW_WITHOUT_HEADER.replace("?,", "?" + re.escape(separator)), line):
         return None
-    return _DEFAULT_COLUMNS if len(texts.split(line, separator)) == len(_DEFAULT_COLUMNS) else _COLUMNS[:8]
+    cells = texts.split(line, separator)
+    if "".join(cells[7:8]).strip().lower() not in ("true", "false"):
+        raise BadInput(
+            f"{file} has no header, and its columns are not JMeter's default ones; add the header line, or record with "
+            "jmeter.save.saveservice.print_field_names=true"
+        )
+    return _DEFAULT_COLUMNS if len(cells) == len(_DEFAULT_COLUMNS) else _COLUMNS[:8]
 
 
 def _refuse_aggregates(found: LogColumns) -> None:

@@ -20,7 +20,7 @@ from labkit.units import count
 
 Numbers = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
-_TRANSACTION = re.compile(r"Number of samples in transaction\D*(\d{1,9})")
+_TRANSACTION = "Number of samples in transaction"
 _NUMBERED = re.compile(r"(.*)-\d+")
 _MS = 1_000_000
 
@@ -43,39 +43,81 @@ class _Timeline:
     thread: Numbers
 
 
+def times_are_ends(found: LogColumns, time_ns: Numbers, latency_ns: Numbers) -> bool:
+    """Return whether `timeStamp` is the end of a sample, as with sampleresult.timestamp.start=false.
+
+    Read the wrong way, consecutive rows of a thread overlap without one containing the other.
+    """
+    if not _has_threads(found) or coarse_tick_ns(time_ns):
+        return False
+    order = np.argsort(thread := _threads(found), kind="stable")
+    same_thread = np.diff(thread[order]) == 0
+
+    def overlaps(start_ns: Numbers) -> int:
+        start, end = start_ns[order], (start_ns + latency_ns)[order]
+        return int((same_thread & (start[:-1] < start[1:]) & (start[1:] < end[:-1]) & (end[:-1] < end[1:])).sum())
+
+    return (as_starts := overlaps(time_ns)) > max(2, len(order) // 100) and 10 * overlaps(
+        time_ns - latency_ns
+    ) < as_starts
+
+
 def find(found: LogColumns, start_ns: Numbers, latency_ns: Numbers, succeeded: Mask) -> Repeats:
     """Judge every row of a JTL."""
     tick_ms = coarse_tick_ns(start_ns) // _MS
     timeline = _timeline(found, start_ns, latency_ns, tick_ms)
-    messages = found.rows["responsemessage"].cat
-    sizes = np.array([int(m[1]) if (m := _TRANSACTION.match(text)) else -1 for text in messages.categories])
-    sizes = sizes[messages.codes]
+    has_no_message, labels = (found.rows["responsemessage"] == "").to_numpy(), found.rows["label"]
+    is_transaction = found.matches("responsemessage", _TRANSACTION)
+    # A transaction that the end of the test has interrupted has no message.
+    is_transaction |= has_no_message & labels.isin(labels[is_transaction].unique()).to_numpy()
     is_sub_result = _sub_results(found, timeline)
-    is_transaction, is_sample = (sizes >= 0) & ~is_sub_result, (sizes < 0) & ~is_sub_result
-    is_repeat, is_partial = np.zeros((2, len(sizes)), bool)
+    is_transaction, is_sample = is_transaction & ~is_sub_result, ~is_transaction & ~is_sub_result
+    is_repeat, is_unexplained = np.zeros((2, len(labels)), bool)
     if is_transaction.any():
-        is_repeat, is_partial = _transactions(found, timeline, is_transaction, is_sample, sizes, succeeded)
-    has_threads = bool((found.rows["threadname"] != "").any())
+        is_repeat, is_unexplained = _transactions(found, timeline, is_transaction, is_sample, succeeded)
+    is_void = is_transaction & ~is_repeat & found.matches("responsemessage", rf"{_TRANSACTION}\D*0\b")
+    is_void &= succeeded & is_sample.any()
     unclear = ""
-    if is_transaction.any() and is_sample.any() and (tick_ms or not has_threads):
-        lacks = "times in milliseconds" if tick_ms else "threadName"
-        unclear = f"Without {lacks}, the log does not show which samples belong to a transaction"
-    elif is_partial.any():
-        unclear = f"The log has only some samples of {count(is_partial.sum(), 'transaction')}: these count twice"
-    elif has_threads and not tick_ms and (twins := _simultaneous(found, timeline, ~is_sub_result & ~is_repeat)):
-        unclear = f"{count(twins, 'row begins', 'rows begin')} together with another of its thread, and may repeat it"
-    is_void = is_transaction & ~is_repeat & (sizes == 0) & succeeded & is_sample.any()
+    if tick_ms or not _has_threads(found):
+        if is_transaction.any() and is_sample.any():
+            lacks = "times in milliseconds" if tick_ms else "threadName"
+            unclear = f"Without {lacks}, the log does not show which samples belong to a transaction"
+    elif is_unexplained.any():
+        unclear = (
+            f"{count(is_unexplained.sum(), 'transaction')} failed without a failed sample, and count beside theirs"
+        )
+    elif lone := (is_transaction & ~is_repeat & ~is_void & labels.isin(labels[is_repeat].unique()).to_numpy()).sum():
+        unclear = f"The samples of {count(lone, 'transaction')} were not found, unlike those of others of the same name"
+    elif nested := _nested(found, timeline, ~is_sub_result & ~is_repeat, has_no_message | is_transaction.any()):
+        unclear = f"{count(nested, 'row lies', 'rows lie')} within another of the same thread, and may count twice"
+    left_out = {
+        "sub-results within a sample that is counted": is_sub_result,
+        "transactions whose samples are counted": is_repeat,
+        "transactions without a sample": is_void,
+    }
     remark = f"{found.name}: transactions whose samples are not rows of their own count as one request each."
-    left_out = {"sub-results within a sample that is counted": is_sub_result}
-    left_out["transactions whose samples are counted"] = is_repeat
-    left_out["transactions without a sample"] = is_void
     return Repeats(left_out, unclear, [remark] * bool((is_transaction & ~is_repeat & ~is_void).any()))
 
 
-def _timeline(found: LogColumns, start_ns: Numbers, latency_ns: Numbers, tick_ms: int) -> _Timeline:
+def idle_ms(found: LogColumns) -> Numbers:
+    """Return the time that each row leaves out of `elapsed`, such as a transaction's timers; 0 if it is unknown."""
+    return np.nan_to_num(found.numbers("idletime")).clip(0, 2**31).astype(np.int64)
+
+
+def _has_threads(found: LogColumns) -> bool:
+    return bool((found.rows["threadname"] != "").any())
+
+
+def _threads(found: LogColumns) -> Numbers:
+    """Number the threads. Names repeat on other hosts, and in the parts of a concatenated file."""
     hosts, names = (found.rows[column].cat for column in ("hostname", "threadname"))
-    thread = pd.factorize(hosts.codes.to_numpy(np.int64) * len(names.categories) + names.codes.to_numpy())[0]
-    start = (start_ns - start_ns.min()) // _MS
+    part = np.searchsorted(found.restarts, found.rows.index, "right")
+    source = part * len(hosts.categories) + hosts.codes.to_numpy(np.int64)
+    return pd.factorize(source * len(names.categories) + names.codes.to_numpy())[0].astype(np.int64)
+
+
+def _timeline(found: LogColumns, start_ns: Numbers, latency_ns: Numbers, tick_ms: int) -> _Timeline:
+    thread, start = _threads(found), (start_ns - start_ns.min()) // _MS
     start += thread * (int(start.max()) + 2**33)  # more than any latency and idle time
     return _Timeline(start, start + latency_ns // _MS + tick_ms, thread)
 
@@ -103,12 +145,15 @@ def _sub_results(found: LogColumns, timeline: _Timeline) -> Mask:
 
 
 def _transactions(
-    found: LogColumns, timeline: _Timeline, is_transaction: Mask, is_sample: Mask, sizes: Numbers, succeeded: Mask
+    found: LogColumns, timeline: _Timeline, is_transaction: Mask, is_sample: Mask, succeeded: Mask
 ) -> tuple[Mask, Mask]:
-    """Return the transactions whose samples are all rows of the file, and those of which only some are."""
+    """Return the transactions that repeat rows of the file, and those with such rows that do not explain their failure.
+
+    The number in a transaction's message is of no use here: JMeter counts the controllers within it too.
+    """
     rows = np.flatnonzero(is_transaction)
     # Its elapsed time may leave out the timers. It is written after its samples, or else has them as sub-results.
-    idle = np.nan_to_num(found.numbers("idletime")[rows]).clip(0, 2**31).astype(np.int64)
+    idle = idle_ms(found)[rows]
     previous_end = pd.Series(timeline.end).groupby(timeline.thread).shift(fill_value=0).to_numpy()[rows]
     previous_end *= not idle.any()  # where the idle time is known, the order of the rows does not matter
     start, end = timeline.start[rows], np.maximum(timeline.end[rows] + idle, previous_end)
@@ -126,19 +171,19 @@ def _transactions(
     order = np.lexsort((-rows, -end, start))
     is_outer = np.zeros(len(rows), bool)
     is_outer[order[:-1]] = (start[order[1:]] < end[order[:-1]]) & (end[order[1:]] <= end[order[:-1]])
-    stands_alone = np.zeros(len(sizes), bool)
+    stands_alone = np.zeros(len(is_sample), bool)
     stands_alone[rows] = is_empty & ~is_outer
     parts = is_sample | stands_alone
-    shown = total(parts, np.where(is_sample, 1, sizes))
-    is_complete = (shown >= sizes[rows]) & (shown > 0) & (succeeded[rows] | (total(parts, ~succeeded) > 0))
-    is_repeat, is_partial = np.zeros((2, len(sizes)), bool)
-    is_repeat[rows], is_partial[rows] = is_complete, ~is_complete & (shown > 0)
-    return is_repeat & ~stands_alone, is_partial & ~stands_alone
+    has_parts, is_explained = total(parts, parts) > 0, succeeded[rows] | (total(parts, ~succeeded) > 0)
+    is_repeat, is_unexplained = np.zeros((2, len(is_sample)), bool)
+    is_repeat[rows], is_unexplained[rows] = has_parts & is_explained, has_parts & ~is_explained
+    return is_repeat & ~stands_alone, is_unexplained & ~stands_alone
 
 
-def _simultaneous(found: LogColumns, timeline: _Timeline, counted: Mask) -> int:
-    """Count the rows that begin in the same millisecond as a row of the same thread with another label."""
+def _nested(found: LogColumns, timeline: _Timeline, counted: Mask, may_contain: Mask) -> int:
+    """Count the rows within a row of the same thread and another label that begins with them, or `may_contain` them."""
     rows = np.flatnonzero(counted & (timeline.end > timeline.start + 1))
-    rows = rows[np.argsort(timeline.start[rows], kind="stable")]
-    labels = found.rows["label"].cat.codes.to_numpy()[rows]
-    return int(((np.diff(timeline.start[rows]) == 0) & (labels[1:] != labels[:-1])).sum())
+    rows = rows[np.lexsort((-timeline.end[rows], timeline.start[rows]))]
+    outer, inner, labels = rows[:-1], rows[1:], found.rows["label"].cat.codes.to_numpy()
+    is_within = (timeline.end[inner] <= timeline.end[outer]) & (labels[inner] != labels[outer])
+    return int((is_within & (may_contain[outer] | (timeline.start[inner] == timeline.start[outer]))).sum())

@@ -85,6 +85,8 @@ def _from_json(file: Path, lines: Iterable[str], tags: list[str]) -> LogColumns:
                 entry = json.loads(line)
                 if entry["type"].strip().lower() == "metric" or not _WANTED.fullmatch(entry["metric"].strip()):
                     columns.left_out[_OTHER_METRICS] += 1
+                    if entry["metric"] == _REQUEST:  # each test declares the metric once
+                        columns.restarts.append(number)
                     continue
                 point = entry["data"]
                 own = {name.lower(): str(value) for name, value in (point.get("tags") or {}).items()}

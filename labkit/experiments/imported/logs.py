@@ -33,13 +33,15 @@ def from_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: float 
     left_out: Counter[str] = Counter()
     requests = 0
     for side, files in _files(words, problems).items():
-        tests, others = [], {}
+        tests, others, empty = [], {}, []
         for file, by_pattern in files.items():
             try:
                 log = read(tool, file, by.strip().lower(), encoding)
             except BadInput as error:
                 # A shell that has expanded `a.*` does not say so, and the script lies beside its logs.
-                if isinstance(error, NotALog) and (by_pattern or file.suffix in (".sql", ".js", ".jmx")):
+                is_empty = isinstance(error, pgbench.EmptyLog) and file.suffix[1:].isdigit()
+                empty += [as_name(file.name)] * is_empty
+                if isinstance(error, NotALog) and (by_pattern or is_empty or file.suffix in (".sql", ".js", ".jmx")):
                     others[as_name(file.name)] = error.reason
                 else:
                     problems += error.problems
@@ -56,8 +58,12 @@ def from_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: float 
         if not tests:
             problems += others.values()
             continue
+        if empty:
+            doubt = f"{empty[0]} is empty: pgbench does not log an error that aborts a client"
+            tests = [test.with_doubt(doubt, ("errors",)) for test in tests]
         if others:
-            said = f"Left out of {side}, as no log of {tool}: {', '.join(list(others)[:5])}{', …' * (len(others) > 5)}."
+            names = ", ".join(list(others)[:5]) + ", …" * (len(others) > 5)
+            said = f"Left out of {side}, as empty or no log of {tool}: {names}."
             tests[0] = replace(tests[0], remarks=(said, *tests[0].remarks))
         sides[side] = dict(enumerate(map(pgbench.with_aborted_clients, _rounds(tests))))
     if problems := list(dict.fromkeys(problems)):

@@ -17,11 +17,12 @@ from labkit.run.schema import UNEXPLAINED
 from labkit.units import count
 
 Numbers = npt.NDArray[np.int64]
-_BETWEEN_TESTS_NS = 30 * SECOND_NS
+_BETWEEN_TESTS_NS = 600 * SECOND_NS
+_PERHAPS_BETWEEN_TESTS_NS = 30 * SECOND_NS
 _MIN_PAUSE_NS = 2 * SECOND_NS
 _PAUSE_GAPS = 50  # typical distances between requests: chance does not make a pause so long
 _PAUSE_SHARE = 0.1
-_MAX_TESTS = 50
+_MAX_TESTS = 500
 
 
 def log(
@@ -34,8 +35,12 @@ def log(
     *,
     time_is_end: bool = False,
     errors_recorded: bool = True,
+    appends: bool = False,
 ) -> Log:
-    """`cause_columns` hold the status, the error message and, if there is one, an assertion's message."""
+    """`cause_columns` hold the status, the error message and, if there is one, an assertion's message.
+
+    A tool that `appends` adds a test to an existing file without a mark.
+    """
     tick_ns = recording.coarse_tick_ns(time_ns)
     end_ns = time_ns + (tick_ns // 2 if tick_ns else 0 if time_is_end else latency_ns)
     state, error = _causes(found.rows[list(cause_columns)], succeeded)
@@ -43,7 +48,7 @@ def log(
     rows = recording.requests(end_ns, latency_ns, workload=workload, state=state, error=error)
     whole = Recording(rows, (found.name,), tick_ns=tick_ns, errors_recorded=errors_recorded)
     parts = _split(whole, np.searchsorted(found.restarts, found.rows.index, "right")) if found.restarts else [whole]
-    tests = [test for part in parts for test in _split_at_pauses(part)]
+    tests = [test for part in parts for test in _split_at_pauses(part, appends)]
     apart = f"{found.name} holds {count(len(tests), 'test')}; the time between them is not counted."
     return Log(tests, found.left_out, found.remarks + (apart,) * (len(tests) > 1))
 
@@ -71,11 +76,11 @@ def _split(whole: Recording, test_of_row: npt.NDArray[np.intp]) -> list[Recordin
     return tests if all(test.span_ns[1] - test.span_ns[0] > 1 for test in tests) else [whole]
 
 
-def _split_at_pauses(whole: Recording) -> list[Recording]:
-    """Split where no request was in flight for long: JMeter appends a test to an existing file without a mark.
+def _split_at_pauses(whole: Recording, appends: bool) -> list[Recording]:
+    """Split the file of a tool that `appends` where no request was in flight for ten minutes.
 
-    An outage is no such pause, because requests hang or fail in it. A short pause, or one that recurs at a fixed
-    period, may be think time as well. It stays in the measured time, and thresholds on the rate are undecided.
+    A shorter pause may be think time or an outage too, so thresholds on the rate are undecided. One or two of over
+    30 s more likely separate tests, and are not counted; others stay in the measured time.
     """
     start_ns = (whole.rows["end_ns"] - whole.rows["latency_ns"]).to_numpy()
     order = np.argsort(start_ns, kind="stable")
@@ -85,12 +90,16 @@ def _split_at_pauses(whole: Recording) -> list[Recording]:
     if not (usual := steps[idle_ns < _MIN_PAUSE_NS + whole.tick_ns]).size:
         return [whole]
     is_pause = idle_ns >= max(_MIN_PAUSE_NS + whole.tick_ns, _PAUSE_GAPS * usual.mean())
-    resumed_ns = starts[1:][is_pause & (idle_ns >= _BETWEEN_TESTS_NS + whole.tick_ns)]
-    periods = np.diff(np.r_[starts[0], resumed_ns])
-    is_periodic = len(periods) >= 3 and np.ptp(periods) < 0.2 * periods.mean()
-    tests = [whole]
-    if 0 < len(resumed_ns) < _MAX_TESTS and not is_periodic:
+    is_certain, is_likely = (
+        is_pause & (idle_ns >= least + whole.tick_ns) for least in (_BETWEEN_TESTS_NS, _PERHAPS_BETWEEN_TESTS_NS)
+    )
+    is_guessed = 0 < (is_likely & ~is_certain).sum() <= 2
+    resumed_ns, tests = starts[1:][is_likely if is_guessed else is_certain], [whole]
+    if appends and 0 < len(resumed_ns) < _MAX_TESTS:
         tests = _split(whole, resumed_ns.searchsorted(start_ns, "right"))
+    if is_guessed and len(tests) > 1:
+        doubt = f"{whole.files[0]} was split into tests at a pause of a few minutes at most, which may be think time"
+        tests = [test.with_doubt(doubt, ("requests/s",)) for test in tests]
     return [_with_pause_doubt(test, starts[1:][is_pause], idle_ns[is_pause]) for test in tests]
 
 

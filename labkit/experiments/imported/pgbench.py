@@ -51,6 +51,10 @@ _UNLIKELY_GAPS = 15
 """With -R or --sampling-rate the gaps in a client's log are exponential: three in ten million are so much longer."""
 
 
+class EmptyLog(other_files.NotALog):
+    """Among other logs, the file of a thread whose clients were all aborted in their first transaction."""
+
+
 def read(file: Path, text: TextIO, by: str = "") -> Log:
     """Read one thread's log, or several in one file. `by`: "script" tells the scripts apart. Raises BadInput."""
     if by not in ("", "script"):
@@ -58,18 +62,31 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     left_out: Counter[str] = Counter()
     parts = list(_parts(file, text, left_out))
     if not parts:
-        raise other_files.NotALog(f"{file} holds no transaction")
+        raise EmptyLog(f"{file} holds no transaction")
     lines = np.concatenate(parts)
     parts.clear()
     client, number, was_sent = lines[:, 0], lines[:, 1], lines[:, 2] != -1
     # Each client numbers its transactions. Only a skipped one may have the number of the one before.
     if not pd.DataFrame({"client": client, "number": number})[was_sent].duplicated().any():
         return Log([_recording(file, lines, by)], left_out)
-    run_of_line = (pd.Series(number).groupby(client).diff() < 0).groupby(client).cumsum().to_numpy()
+    run_of_line = _runs(client, number, lines[:, 4] * 1_000_000 + lines[:, 5])
     if not 0 < run_of_line.max() < _MAX_RUNS:
         raise BadInput(f"{file} has a client's transaction twice; give each run as a file of its own")
     runs = [_recording(file, lines[run_of_line == run], by) for run in range(run_of_line.max() + 1)]
     return Log(runs, left_out, (f"{as_name(file.name)} holds {len(runs)} runs; the time between them is not counted.",))
+
+
+def _runs(client: Numbers, number: Numbers, end_us: Numbers) -> Numbers:
+    """Return the run of each line. The client whose numbers restart most often took part in all runs."""
+    restarts = (pd.Series(number).groupby(client).diff() < 0).groupby(client).cumsum().to_numpy()
+    mine = client == client[restarts.argmax()]
+    spans = pd.Series(end_us[mine]).groupby(restarts[mine]).agg(["min", "max"]).sort_values("min")
+    every, begins = np.sort(end_us), []
+    for last, first in zip(spans["max"], spans["min"][1:], strict=False):
+        between = every[every.searchsorted(last) : every.searchsorted(first, "right")]
+        if len(between) > 1:  # other clients end later and begin earlier: the longest gap separates the runs
+            begins.append(between[np.diff(between).argmax() + 1])
+    return np.searchsorted(begins, end_us, "right")
 
 
 def _recording(file: Path, lines: Numbers, by: str) -> Recording:
@@ -118,8 +135,7 @@ def with_aborted_clients(recording: Recording) -> Recording:
     slack_ns = max(_MIN_EARLY_NS, _UNLIKELY_GAPS * np.nan_to_num(clients["idle_ns"].dropna().median()))
     stopped_early = clients["end"] < clients["start"].max() - slack_ns
     has_fewer = clients["number"] < clients["number"].max() - _UNLIKELY_GAPS * (recording.one_in - 1)
-    numbered = int(clients.index.max() - clients.index.min()) + 1
-    unlogged = numbered - clients.index.nunique() if recording.one_in == 1 else 0
+    unlogged = int(clients.index.max()) + 1 - clients.index.nunique() if recording.one_in == 1 else 0
     if not (aborted := int((stopped_early & has_fewer).sum()) + unlogged):
         return recording
     ended = f"{aborted} of {count(len(clients) + unlogged, 'client')} ended early in {recording.files[0]}"

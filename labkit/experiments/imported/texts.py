@@ -38,10 +38,11 @@ Headless = Callable[[str, str], list[str] | None]
 
 
 def lines(file: Path, text: TextIO) -> Iterator[str]:
-    """Raises NotALog at a line that has no end."""
-    while line := text.readline(LONGEST_LINE):
+    """Yield the lines. Raises BadInput at one that is too long, or NotALog if it is the first."""
+    for number, line in enumerate(iter(lambda: text.readline(LONGEST_LINE), ""), 1):
         if len(line) == LONGEST_LINE:
-            raise NotALog(f"{file} has a line of more than {LONGEST_LINE:,} characters, as no log has")
+            error = NotALog if number == 1 else BadInput
+            raise error(f"{file}, line {number}: it has more than {LONGEST_LINE:,} characters, the limit for a line")
         yield line
 
 
