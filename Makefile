@@ -9,7 +9,7 @@ UV     := $(or $(shell command -v uv 2>/dev/null),$(BIN)/uv)
 # Processes that run tests: they wait for servers half of the time, so two more than there are cores.
 WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 
-PYTEST   = $(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder
+PYTEST   = $(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --max-worker-restart 0
 
 # Earlier releases ran tests in two parts. `alone`, those that measure time, is now `make bench-speed`.
 PARTS ?= together
@@ -79,7 +79,7 @@ test-all: install-dev
 
 coverage: install-dev
 	$(BIN)/coverage erase
-	-$(BIN)/coverage run -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout 900 $(TESTS)
+	-$(BIN)/coverage run -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --max-worker-restart 0 --timeout 900 $(TESTS)
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage html --quiet --directory build/coverage/html
 	$(BIN)/coverage report

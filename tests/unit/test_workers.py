@@ -44,9 +44,9 @@ def test_a_script_needs_no_guard_and_workers_know_its_classes(words: list[str], 
 
 
 def test_reports_put_no_module_in_the_place_of_another() -> None:
-    script = "import sys, labkit.analysis.report\n"
-    script += "print([name for name, module in sys.modules.items() if getattr(module, '__spec__', 1) is None])"
-    assert subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60) == "['__main__']\n"
+    script = "import sys; before = set(sys.modules); import labkit.analysis.report\n"
+    script += "print([name for name in set(sys.modules) - before if getattr(sys.modules[name], '__spec__', 1) is None])"
+    assert subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60) == "[]\n"
 
 
 CHECKS = """
