@@ -58,8 +58,8 @@ def test_requests_for_a_dead_node_fail_at_once_and_the_other_node_serves(seeded,
         load.wait_for(100, records.CANNOT_CONNECT)
     refused, served = refused_after(load.ops, victim)
     assert len(refused) == pytest.approx(len(served), rel=0.05, abs=25)  # round-robin
-    # Requests that wait for an attempt to connect would all end together, at a few moments.
-    assert (refused["start_ns"] + refused["latency_ns"]).nunique() > 50
+    # A refusal takes about 0.2 ms. Waiting for the next attempt to connect took about 300 ms.
+    assert refused["latency_ns"].median() < 50e6
 
 
 def test_users_pause_when_every_request_is_refused_and_go_on_when_the_node_is_back(victim, tmp_path):
