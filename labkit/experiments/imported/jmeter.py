@@ -8,7 +8,6 @@ from __future__ import annotations
 import functools
 import itertools
 import re
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -65,10 +64,10 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
         start_ns = start_ns - latency_ns - jmeter_repeats.idle_ms(found) * 1_000_000
         found = replace(found, remarks=(*found.remarks, f"{found.name}: timeStamp is read as the end of a sample."))
     repeats = jmeter_repeats.find(found, start_ns, latency_ns, succeeded)
+    counted = np.ones(len(found.rows), bool)
     for reason, rows in repeats.left_out.items():
-        found = replace(found, left_out=found.left_out + Counter({reason: int(rows.sum())}))
-    counted = ~np.any(list(repeats.left_out.values()), axis=0)
-    found = replace(found, rows=found.rows[counted])
+        found = found.without(rows[counted], reason)
+        counted &= ~rows
     times = start_ns[counted], latency_ns[counted]
     causes = "responsecode", "responsemessage", "failuremessage"
     log = over_http.log(found, by, *times, succeeded[counted], causes, appends=True)

@@ -57,9 +57,8 @@ def times_are_ends(found: LogColumns, time_ns: Numbers, latency_ns: Numbers) -> 
         start, end = start_ns[order], (start_ns + latency_ns)[order]
         return int((same_thread & (start[:-1] < start[1:]) & (start[1:] < end[:-1]) & (end[:-1] < end[1:])).sum())
 
-    return (as_starts := overlaps(time_ns)) > max(2, len(order) // 100) and 10 * overlaps(
-        time_ns - latency_ns
-    ) < as_starts
+    as_starts = overlaps(time_ns)
+    return as_starts > max(2, len(order) // 100) and 10 * overlaps(time_ns - latency_ns) < as_starts
 
 
 def find(found: LogColumns, start_ns: Numbers, latency_ns: Numbers, succeeded: Mask) -> Repeats:
