@@ -224,7 +224,7 @@ def describe(cluster: Cluster) -> dict[str, Any]:
     """What there is to say about a cluster now, as plain values; what does not answer is None."""
     lags: dict[str, ReplicaLag] = {}
     problems: list[LabkitError] = []
-    slots: list[dict[str, Any]] = []
+    slots: list[sql.InactiveSlot] = []
     primaries: list[split_brain.Primary] = []
     cut_off = note.unfinished(cluster)
     if not any(node.control.running() for node in cluster.nodes):
@@ -261,7 +261,7 @@ def describe(cluster: Cluster) -> dict[str, Any]:
         "manager": manager,
         "problem": _in_words(problems),
         "nodes": nodes,
-        "inactive_slots": slots,
+        "inactive_slots": [dataclasses.asdict(slot) for slot in slots],
         "conflicting_primaries": [dataclasses.asdict(each) for each in primaries],
     }
 

@@ -104,7 +104,7 @@ def test_they_find_a_new_primary_though_a_host_hangs(own_cluster: Cluster, run: 
     assert load.result is not None
     found = longest_outage(run.table("writes"), frozen_ns, load.result.to_ns)
     assert found.rto_ms is not None
-    # A writer that was under way gives up after 5 s.
+    # A write that was in flight gives up after 5 s.
     assert found.rto_ms > 4_000
 
 

@@ -30,7 +30,7 @@ class ReplicaLag:
 
     lag_s is the primary's replay_lag; it is 0 for a replica that has replayed everything. A cascading replica
     has the state that its upstream reports. One that is connected to no node has state `disconnected`; an attached one
-    that does not tell has `unknown`.
+    that reports no state has `unknown`.
     """
 
     name: str

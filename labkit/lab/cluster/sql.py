@@ -13,7 +13,7 @@ from typing import Any, Literal, LiteralString
 
 import psycopg
 from psycopg import pq
-from psycopg.rows import dict_row
+from psycopg.rows import class_row, dict_row
 from psycopg.sql import SQL, Identifier
 from psycopg.sql import Literal as Quoted
 
@@ -185,14 +185,24 @@ def cascading(connection: Connection, primary_lsn: int) -> list[dict[str, Any]]:
         return cursor.execute(query, (lsn_text(primary_lsn),)).fetchall()
 
 
-def inactive_slots(connection: Connection) -> list[dict[str, Any]]:
-    """Return a primary's replication slots that nobody reads, and the WAL that each retains; None once it is lost."""
+@dataclass(frozen=True)
+class InactiveSlot:
+    """A replication slot that nobody reads. `retained_wal_bytes` is None if it reserves no WAL, or has lost it."""
+
+    name: str
+    type: str
+    wal_status: str | None
+    retained_wal_bytes: int | None
+
+
+def inactive_slots(connection: Connection) -> list[InactiveSlot]:
+    """Return a primary's inactive slots, from pg_replication_slots."""
     query = """
         SELECT slot_name::text AS name, slot_type AS type, wal_status,
                pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint AS retained_wal_bytes
         FROM pg_replication_slots WHERE NOT active ORDER BY slot_name
     """
-    with connection.cursor(row_factory=dict_row) as cursor:
+    with connection.cursor(row_factory=class_row(InactiveSlot)) as cursor:
         return cursor.execute(query).fetchall()
 
 

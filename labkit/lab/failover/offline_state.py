@@ -187,8 +187,8 @@ def promotion_crashed(node: Node) -> bool:
     """
     if node.control.running():
         return False
-    _, was_told, since = node.control.log_tail(_LOG_LINES).rpartition("LOG:  received promote request")
-    return bool(was_told and _STARTUP_FAILED.search(since)) and "ready to accept connections" not in since
+    _, request, since = node.control.log_tail(_LOG_LINES).rpartition("LOG:  received promote request")
+    return bool(request and _STARTUP_FAILED.search(since)) and "ready to accept connections" not in since
 
 
 def waldump(control: Repairable, timeline: int, start: int, end: int, *options: str) -> str:

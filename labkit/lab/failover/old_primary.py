@@ -81,7 +81,7 @@ class OldPrimary:
             found.append(Replication("off"))
         if self._timeline is None:
             self._timeline = offline_state.timeline(self.node)
-        replayed_until = _replayed_until(survivors, sessions)
+        replayed_until = _replayed_until(survivors, sessions) if rules.weakest(found).promises else None
         if (
             self.watched
             and rules.is_on_one_of(survivors, rules.weakest(found))

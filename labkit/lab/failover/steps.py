@@ -114,9 +114,9 @@ class FailoverSteps:
             fenced, certain = self._note_on_disk.fenced, self.policy.accept_data_loss
             failed_primary.check(self.old, fenced=fenced, certain=certain, others=self._others)
         with self._step(steps.SURVEY) as details:
-            told = self._note_on_disk.promoting
-            if told and offline_state.promotion_crashed(self.cluster.node(told)):
-                fencing.withdraw_crashed_candidate(self.cluster.node(told))
+            promoting = self._note_on_disk.promoting
+            if promoting and offline_state.promotion_crashed(self.cluster.node(promoting)):
+                fencing.withdraw_crashed_candidate(self.cluster.node(promoting))
                 self._write_note(new=None, promoting=None)
             self._look()
             self._promoted = self._primary_among(self._survivors)
