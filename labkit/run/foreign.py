@@ -87,7 +87,7 @@ def harmless(content: bytes, where: Path | str) -> bytes:
 def checked(rows: pd.DataFrame, part: Path) -> pd.DataFrame:
     """Rows of a table, whose texts are all names. Raises RunUnreadable if one holds a control character."""
     for kind in rows.dtypes:
-        for name in getattr(kind, "categories", ()):
+        for name in kind.categories.tolist() if hasattr(kind, "categories") else ():
             _check_name(name, part)
     return rows
 

@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 # Its own allocator keeps what was freed: 80 MiB after five million requests that were read piece by piece.
 pa.set_memory_pool(pa.system_memory_pool())
 
+_THREADS_FROM_ROWS = 100_000
+"""Fewer rows are decoded in the calling thread: a handover to Arrow's thread pool would cost more than it saves."""
+
 
 @dataclass(frozen=True)
 class Place:
@@ -83,8 +86,10 @@ class Tables:
         for part in self._parts(table, block, view):
             with _opened(part) as file:
                 _check_columns(part, table, file)
-                read.append(file.read(columns=list(columns) if columns else None))
-        return foreign.checked(pa.concat_tables(read).unify_dictionaries().to_pandas(), self._folder / table)
+                threads = file.metadata.num_rows >= _THREADS_FROM_ROWS
+                read.append(file.read(columns=list(columns) if columns else None, use_threads=threads))
+        every = pa.concat_tables(read).unify_dictionaries()
+        return foreign.checked(every.to_pandas(use_threads=len(every) >= _THREADS_FROM_ROWS), self._folder / table)
 
     def batches(self, table: Table, columns: Sequence[str], block: int | None = None) -> Iterator[pd.DataFrame]:
         """A table, or one block of it, piece by piece, as it was written: memory stays that of one row group.
@@ -101,14 +106,12 @@ class Tables:
             with _opened(part) as file:
                 _check_columns(part, table, file)
                 for group in range(file.num_row_groups):
-                    rows = file.read_row_group(group, columns=list(columns)).to_pandas()
-                    yield Place(part, group), foreign.checked(rows, part)
+                    yield Place(part, group), foreign.checked(_read_group(file, group, columns), part)
 
     def piece(self, place: Place, columns: Sequence[str]) -> pd.DataFrame:
         """The rows in that place, whose part `pieces` has compared with its digest. Raises RunDamaged."""
         with _opened(place.part) as file:
-            frame: pd.DataFrame = file.read_row_group(place.group, columns=list(columns)).to_pandas()
-        return frame
+            return _read_group(file, place.group, columns)
 
     def sealed(self, without: Sequence[Path] = ()) -> dict[str, str]:
         """The digests that are noted, and those of the parts made here that have become whole since: part -> digest."""
@@ -194,6 +197,12 @@ class Tables:
         if digests.of_file(part) != self._digests[name]:
             raise digests.damaged(part, digests.OTHER)
         self._compared.add(name)
+
+
+def _read_group(file: pq.ParquetFile, group: int, columns: Sequence[str]) -> pd.DataFrame:
+    threads = file.metadata.row_group(group).num_rows >= _THREADS_FROM_ROWS
+    frame: pd.DataFrame = file.read_row_group(group, list(columns), use_threads=threads).to_pandas(use_threads=threads)
+    return frame
 
 
 @contextlib.contextmanager

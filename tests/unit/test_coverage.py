@@ -13,7 +13,7 @@ import pandas as pd
 import pytest
 from fix_records import a_load
 
-from labkit.analysis.frames.recorded import MeasuredBlock
+from labkit.analysis.frames.recorded import Batch, MeasuredBlock
 from labkit.analysis.statistics import compare, intervals
 from labkit.percentiles import percentiles
 from labkit.run.parts import Place
@@ -95,7 +95,7 @@ def blocks(rng: np.random.Generator, slower: float, moods: np.ndarray) -> list[M
         name: pd.Categorical.from_codes(np.zeros_like(places), [word])
         for name, word in (("outcome", "ok"), ("sqlstate", ""))
     }
-    batch = pd.DataFrame(rows | words)
+    batch = Batch(pd.DataFrame(rows | words))
     found = [MeasuredBlock(a_load(block=place, round=place), 0.0) for place in range(len(moods))]
     for block in found:
         block._take(batch, Place(Path(), 0), keep=True)

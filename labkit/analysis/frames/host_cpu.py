@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 import pandas as pd
@@ -55,8 +55,12 @@ def accounts(run: Run) -> dict[int, HostCpu | None]:
 
     Samples that were not taken right before a server was killed do not say what it had used.
     """
-    found = {block.block: block.host_cpu for block in run.blocks}
-    loads = [block for block in run.blocks if isinstance(block, LoadBlock) and block.host_cpu is None]
+    return _accounts(run, run.blocks)
+
+
+def _accounts(run: Run, blocks: Sequence[Block]) -> dict[int, HostCpu | None]:
+    found = {block.block: block.host_cpu for block in blocks}
+    loads = [block for block in blocks if isinstance(block, LoadBlock) and block.host_cpu is None]
     if loads and (derived := _derived(run)):
         found |= {block.block: derived.of(*block.measured_ns) for block in loads}
     return found
@@ -64,8 +68,10 @@ def accounts(run: Run) -> dict[int, HostCpu | None]:
 
 def account_of(run: Run, blocks: Iterable[LoadBlock]) -> HostCpu | None:
     """Some blocks' accounts as one, weighted by their length; None if any of them has none."""
-    known = accounts(run)
-    mine = [(known[block.block], block.measured_s) for block in blocks]
+    lengths = [(block.block, block.measured_s) for block in blocks]
+    numbers = {number for number, _ in lengths}
+    known = _accounts(run, [block for block in run.blocks if block.block in numbers])
+    mine = [(known[number], seconds) for number, seconds in lengths]
     whole = [(account, seconds) for account, seconds in mine if account is not None]
     return pooled(whole) if whole and len(whole) == len(mine) else None
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import functools
+import io
+
 import pandas as pd
 
 from labkit import paths
@@ -32,9 +35,15 @@ def reference(run: Run | None = None) -> pd.DataFrame:
         return every[every["workload"] != SEARCH_USERS]
     file = paths.reference() / "original_report.csv"
     try:
-        figures = pd.read_csv(file)
+        content = file.read_bytes()
     except OSError as error:
         raise RunUnreadable(f"the original report's figures cannot be read from {file}: {error}") from error
+    return _parse_read_tests(content).copy()
+
+
+@functools.lru_cache(maxsize=1)
+def _parse_read_tests(content: bytes) -> pd.DataFrame:
+    figures = pd.read_csv(io.BytesIO(content))
     read_tests = figures[figures["metric"].isin(["http_reqs", "http_req_duration", "checks"])]
     rows = []
     for (workload, arm), group in read_tests.groupby(["workload", "arm"], sort=False):

@@ -78,6 +78,24 @@ class Rows:
         return cls(*map(np.concatenate, zip(empty, *columns, strict=True)))
 
 
+class Batch:
+    """A row group of ops as NumPy arrays, converted once for all the blocks that it holds."""
+
+    def __init__(self, frame: pd.DataFrame) -> None:
+        self.block, self.start_ns, self.wait_ns, self.latency_ns = (
+            frame[name].to_numpy() for name in ("block", "start_ns", "wait_ns", "latency_ns")
+        )
+        outcomes, codes = _decode(frame["outcome"])
+        self.ok: Flags = (outcomes == "ok")[codes]
+        self.states, self.state_codes = _decode(frame["sqlstate"]) if "sqlstate" in frame else (outcomes[:0], codes[:0])
+
+
+def _decode(column: pd.Series[Any]) -> tuple[npt.NDArray[np.object_], npt.NDArray[Any]]:
+    """Return the distinct values of a text column and each row's index into them; a null (index -1) selects ""."""
+    values = pd.Categorical(column.array)
+    return np.array([*values.categories.tolist(), ""], object), values.codes
+
+
 @dataclass
 class _Piece:
     """Rows of one block that were written together: how many, when, and where they are found again."""
@@ -178,19 +196,19 @@ class MeasuredBlock:
         if piece.rows is not None:
             return piece.rows
         table = Tables(piece.place.part.parents[1]).piece(piece.place, _TIMES)
-        return _rows(table, self.facts)[0]
+        return _rows(Batch(table), self.facts)[0]
 
-    def _take(self, batch: pd.DataFrame, place: Place, *, keep: bool) -> None:
+    def _take(self, batch: Batch, place: Place, *, keep: bool) -> None:
         """Count the rows of this block in a piece of the table, and keep them if they are few."""
-        rows, states = _rows(batch, self.facts)
+        rows, mine = _rows(batch, self.facts)
         self._count(batch)
         if not len(rows.ok):
             return
         asked_s, first_s, last_s = float(rows.asked_s.min()), float(rows.done_s.min()), float(rows.done_s.max())
         self._pieces.append(_Piece(place, len(rows.ok), asked_s, first_s, last_s, rows if keep else None))
-        rows, states = rows.at(rows.due), states[rows.due]
+        rows, codes = rows.at(rows.due), batch.state_codes[mine][rows.due]
         self.requests += len(rows.ok)
-        self.errors.update(states[~rows.ok].tolist())
+        self.errors.update(batch.states[codes[~rows.ok]].tolist())
         latency = rows.right("latency")
         self.latency_ms += float(rows.latency_ms.sum(dtype=np.float64))
         self.right_latency_ms += float(latency.sum(dtype=np.float64))
@@ -202,13 +220,12 @@ class MeasuredBlock:
             fresh = Counts.of(rows.right(column))
             self.counts[column] = Counts.together([self.counts[column], fresh]) if column in self.counts else fresh
 
-    def _count(self, batch: pd.DataFrame) -> None:
+    def _count(self, batch: Batch) -> None:
         """Add up what was answered. Requests that were under way all the time belong to the measured part too."""
-        mine = batch["block"].to_numpy() == self.facts.block
-        latency_ns = batch["latency_ns"].to_numpy()[mine]
-        shares = self.facts.shares(batch["start_ns"].to_numpy()[mine], latency_ns)
-        self.answers += float(shares[(batch["outcome"] == "ok").to_numpy()[mine]].sum())
-        self.ended += float(shares[(batch["sqlstate"] != DROPPED).to_numpy()[mine]].sum())
+        mine = batch.block == self.facts.block
+        shares = self.facts.shares(batch.start_ns[mine], batch.latency_ns[mine])
+        self.answers += float(shares[batch.ok[mine]].sum())
+        self.ended += float(shares[(batch.states != DROPPED)[batch.state_codes[mine]]].sum())
 
     def _forget(self) -> None:
         """Let go of the rows: they are read again when they are asked for."""
@@ -220,26 +237,20 @@ def _sum(count: int, mean: float | None) -> float:
     return 0.0 if not count else np.nan if mean is None else count * mean
 
 
-def _rows(batch: pd.DataFrame, facts: LoadBlock) -> tuple[Rows, npt.NDArray[Any]]:
-    """The measured requests of a block among those of a batch, and their SQLSTATEs if they were read."""
-    start_ns, latency_ns = batch["start_ns"].to_numpy(), batch["latency_ns"].to_numpy()
+def _rows(batch: Batch, facts: LoadBlock) -> tuple[Rows, Flags]:
+    """Return the measured requests of a block among those of a batch, and the mask that selects them."""
+    start_ns, latency_ns = batch.start_ns, batch.latency_ns
     due, came = facts.asked_for(start_ns, latency_ns), facts.came(start_ns, latency_ns)
-    mine = (batch["block"].to_numpy() == facts.block) & (due | came)
+    mine = (batch.block == facts.block) & (due | came)
     rows = Rows(
         ((start_ns[mine] + latency_ns[mine] - facts.warm_until_ns) / 1e9).astype(np.float32),
         (latency_ns[mine] / 1e6).astype(np.float32),
-        (batch["wait_ns"].to_numpy()[mine] / (1e6 if facts.knows_waits else np.nan)).astype(np.float32),
-        (batch["outcome"] == "ok").to_numpy()[mine],
+        (batch.wait_ns[mine] / (1e6 if facts.knows_waits else np.nan)).astype(np.float32),
+        batch.ok[mine],
         due[mine],
         came[mine],
     )
-    states = _words(batch["sqlstate"], mine) if "sqlstate" in batch else np.empty(0, object)
-    return rows, states
-
-
-def _words(column: pd.Series[Any], chosen: Flags) -> npt.NDArray[np.object_]:
-    """The chosen rows of a column of text: a few words, where pandas would make a new string for each row."""
-    return column.cat.categories.to_numpy(object)[column.cat.codes.to_numpy()[chosen]]
+    return rows, mine
 
 
 def timeline(blocks: Sequence[LoadBlock]) -> list[float]:
@@ -317,9 +328,10 @@ def _with_requests(facts: Sequence[LoadBlock], pieces: Iterable[tuple[Place, pd.
         if block.facts.reported is not None:
             block.report(block.facts.reported)
     keep = True
-    for place, batch in pieces:
+    for place, frame in pieces:
+        batch = Batch(frame)
         # Requests of a block that was cut off have no measured part to belong to.
-        for number in blocks.keys() & set(batch["block"].unique().tolist()):
+        for number in blocks.keys() & set(pd.unique(batch.block).tolist()):
             blocks[number]._take(batch, place, keep=keep)
         if keep and sum(block.requests for block in blocks.values()) > KEPT_ROWS:
             keep = False

@@ -68,12 +68,13 @@ def _compared(
     ratio: Callable[[Any, Any], intervals.Limits],
 ) -> list[dict[str, Any]]:
     """One row per metric: `after` against `before`, each a sequence of what counts as one value: a round, a run."""
-    parts = [pd.DataFrame([figures(unit) for unit in side]) for side in (before, after)]
+    parts = [[figures(unit) for unit in side] for side in (before, after)]
     pooled = [figures([block for unit in side for block in unit]) for side in (before, after)]
     n = min(len(before), len(after))
     rows = []
     for metric in metrics:
-        relative = [float(limit) - 1 for limit in ratio(*(part[metric].to_numpy() for part in parts))]
+        values = (np.array([unit[metric] for unit in part], np.float64) for part in parts)
+        relative = [float(limit) - 1 for limit in ratio(*values)]
         if n < FEWEST:
             relative[0] = np.nan  # without an interval a difference says nothing
         baseline, other = (float(side[metric]) for side in pooled)
