@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import json
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import pytest
@@ -19,6 +21,7 @@ from labkit.run.schema import OUTCOMES, Facts, Follower, HostCpu, Intervention, 
 from labkit.run.store import Run, RunStore, read_run
 
 MakeRun = Callable[..., Run]
+Test = TypeVar("Test", bound=Callable[..., None])
 SECOND = 1_000_000_000
 ARMS = ("primary-only", "replicas-round-robin")
 MORE_ARMS = tuple(f"{arm}-more-connections" for arm in ARMS)
@@ -147,6 +150,33 @@ def as_if_asked(run: Run, experiment: str, **parameters: Any) -> Run:
 def sample_of(experiment: str) -> Run:
     """The first of its recorded runs that come with labkit, read anew."""
     return read_run(min((paths.sample_runs() / experiment).iterdir()))
+
+
+_read_once = functools.cache(read_run)
+
+
+def shared_run(path: Path) -> Run:
+    """Read a run; return one Run object per sample, so that all tests share its analysis. Do not modify a sample."""
+    return _read_once(path) if path.is_relative_to(paths.sample_runs()) else read_run(path)
+
+
+@pytest.fixture
+def shared_samples() -> Iterator[None]:
+    """Make labkit open the samples with `shared_run`."""
+    _replace_read_run(read_run, shared_run)
+    yield
+    _replace_read_run(shared_run, read_run)  # also in the modules that the test has imported
+
+
+def _replace_read_run(old: Callable[[Path], Run], new: Callable[[Path], Run]) -> None:
+    for name, module in list(sys.modules.items()):
+        if name.startswith("labkit.") and vars(module).get("read_run") is old:
+            vars(module)["read_run"] = new
+
+
+def shares_samples(test: Test) -> Test:
+    """Mark a test that only reads the samples. Such tests run on one worker, which analyses each sample once."""
+    return pytest.mark.xdist_group("samples")(pytest.mark.usefixtures("shared_samples")(test))
 
 
 def edit(run: Run, change: Callable[[dict[str, Any]], object] = id, without: tuple[str, ...] = ()) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from typing import Any
 
@@ -17,9 +18,16 @@ from labkit.checkers import offered
 from labkit.run.schema import LoadBlock
 from labkit.run.store import Run, read_run
 
+BOTH = ("get-user", "search-users")
 USED_UP = a_host_cpu(servers={"pg1": 1.3}, generator=0.6, lab=0.03, others=0.02, idle=0.05)
 # Get-user, 1,000 users, 32 connections, servers and generator on two cores: twice the connections cost 28 %.
 CROWDED = {"connections doubled": 0.72, "users halved": 1.0, "one load generator more": 0.93}
+
+
+@pytest.fixture
+def make_run(make_run: MakeRun) -> MakeRun:
+    """Build runs of one workload by default: each workload has its own verdict, and its own short rounds."""
+    return functools.partial(make_run, workloads=("get-user",))
 
 
 def on_the_primary(run: Run) -> tuple[str, str]:
@@ -30,7 +38,7 @@ def on_the_primary(run: Run) -> tuple[str, str]:
 
 
 def test_waiting_for_a_connection_is_no_verdict_where_more_of_them_cost_throughput(make_run: MakeRun) -> None:
-    run = make_run(host_cpu=USED_UP, changes=CROWDED, pool_busy_fraction=1.0, wait_share=0.97)
+    run = make_run(workloads=BOTH, host_cpu=USED_UP, changes=CROWDED, pool_busy_fraction=1.0, wait_share=0.97)
     limit, reason = on_the_primary(run)
     assert limit == "host"
     assert "1.95 of 2 cores (servers 1.30, load generator 0.60, lab 0.03, other programs 0.02) were busy" in reason
@@ -87,7 +95,9 @@ def test_on_a_machine_that_others_used_nothing_is_told(make_run: MakeRun, when: 
 
 
 def test_without_short_rounds_there_is_no_verdict(make_run: MakeRun) -> None:
-    run = make_run(host_cpu=USED_UP, wait_share=0.97, pool_busy_fraction=1.0, generator_cpu_percent=99.0)
+    run = make_run(
+        workloads=BOTH, host_cpu=USED_UP, wait_share=0.97, pool_busy_fraction=1.0, generator_cpu_percent=99.0
+    )
     assert set(bottleneck(run)["limit"]) == {"unknown"}
     assert interventions(run).empty
     assert tables.bottleneck(run)["limit"].tolist() == ["unknown"] * 4
@@ -120,7 +130,7 @@ def test_what_could_not_be_shown_to_help_is_not_said_not_to_help(make_run: MakeR
 
 def test_a_change_that_was_not_measured_in_every_round_costs_the_others_nothing(make_run: MakeRun) -> None:
     """A busy machine may not start one more load generator in time."""
-    whole = make_run(workloads=("get-user",), host_cpu=USED_UP, changes={**CROWDED, "connections doubled": 1.4})
+    whole = make_run(host_cpu=USED_UP, changes={**CROWDED, "connections doubled": 1.4})
     last, before = "one load generator more", interventions(whole).set_index("intervention")
 
     def without(*rounds: int, change: str = last) -> Run:
@@ -152,7 +162,7 @@ MORE = ("primary-only", "primary-only-more-connections")
 
 def with_more_connections(make_run: MakeRun, times: float, **facts: Any) -> Run:
     """A run with an arm that differs in its connections alone: 8 instead of 4, and answers so many times as much."""
-    facts = {"arms": MORE, "rounds": 4, "workloads": ("get-user",), "host_cpu": USED_UP, "changes": SCATTERED} | facts
+    facts = {"arms": MORE, "rounds": 4, "host_cpu": USED_UP, "changes": SCATTERED} | facts
     return make_run(rates={("get-user", MORE[1]): 1000.0 * times}, **facts)
 
 

@@ -15,6 +15,7 @@ import pandas as pd
 import pytest
 from click.testing import CliRunner
 from fix_cli import invoke
+from fix_runs import shared_run, shares_samples
 from hypothesis import given
 from hypothesis import strategies as st
 from releases import commands
@@ -24,7 +25,7 @@ from labkit.analysis.answers import text, wide_tables
 from labkit.cli import helps, main, showing
 from labkit.experiments import catalogue
 from labkit.run.schema.answer import Answer, Doubt, Next, Row
-from labkit.run.store import RunStore, open_run, read_run
+from labkit.run.store import RunStore, open_run
 
 SAMPLES = {path.parent.name: path for path in RunStore(paths.sample_runs()).paths()}
 
@@ -40,9 +41,10 @@ def rows_taken(printed: str) -> int:
     return sum(max(1, -(-len(line) // 100)) for line in printed.splitlines())
 
 
+@shares_samples
 @pytest.mark.parametrize("experiment", SAMPLES)
 def test_a_run_is_answered_in_15_lines_and_in_full_on_request(experiment: str) -> None:
-    run = read_run(SAMPLES[experiment])
+    run = shared_run(SAMPLES[experiment])
     answer, printed = run.answer, invoke("report", run.id).stdout
     assert rows_taken(printed) <= 15
     *above, more, named, page = printed.splitlines()
@@ -62,9 +64,10 @@ def test_a_run_is_answered_in_15_lines_and_in_full_on_request(experiment: str) -
         assert " ".join(said.split()) in " ".join(whole.split())
 
 
+@shares_samples
 def test_the_answer_is_bold_in_a_terminal_only() -> None:
     words = ["report", str(SAMPLES["failover"])]
-    bold = click.style(read_run(SAMPLES["failover"]).answer.heading, bold=True)
+    bold = click.style(shared_run(SAMPLES["failover"]).answer.heading, bold=True)
     assert bold in CliRunner().invoke(main, words, color=True).stdout
     assert "\x1b" not in invoke(*words).stdout
 

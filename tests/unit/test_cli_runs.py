@@ -13,7 +13,7 @@ import pandas as pd
 import pytest
 from fix_cli import invoke
 from fix_records import a_trial
-from fix_runs import Recipe, build
+from fix_runs import Recipe, build, shares_samples
 from releases import answers
 
 import labkit
@@ -132,6 +132,7 @@ def test_no_damaged_or_empty_run_keeps_the_others_from_being_listed(run: Run, ro
     assert re.search(f"^{re.escape(str(file))} .*one block 0", said[twice.id])
 
 
+@shares_samples
 def test_runs_lists_ones_own_before_the_samples_newest_first_and_writes_nothing_there(run: Run) -> None:
     before = set(paths.sample_runs().glob("failover/**/*.json"))  # another test may draw a sample of read-scaling
     samples = [name[-6:] for name in reversed(RunStore(paths.sample_runs()).ids())]
@@ -263,7 +264,7 @@ def test_what_a_report_cannot_be_written_to_is_refused_before_it_is_drawn(
 
 
 def test_scripts_get_several_runs_of_a_side_as_a_list_and_one_as_a_text(root: Path) -> None:
-    a, b, c = (build(root, Recipe(rounds=1, seed=seed)).id for seed in range(3))
+    a, b, c = (build(root, Recipe(workloads=("get-user",), rounds=1, seed=seed)).id for seed in range(3))
     _, told = answers.invoke(f"labkit compare {a},{b} {c} --json")
     assert (told["a"], told["b"]) == ([a, b], c)
     assert told["answer"]["says"].startswith("Cannot tell")

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import numpy as np
 import pytest
 from fix_records import a_host_cpu
-from fix_runs import MakeRun, as_if_asked
+from fix_runs import MakeRun, Recipe, as_if_asked, build, shares_samples
 
 from labkit.analysis import frames, plots, words
 from labkit.analysis.answers import two_runs
@@ -19,7 +20,8 @@ from labkit.experiments import catalogue
 from labkit.run.store import Run, open_run
 
 RunsAt = Callable[[Sequence[float], int, int], list[Run]]
-SHORT = {"workloads": ("get-user",), "block_s": 1.0, "warmup_s": 0.1, "rate": 500.0}
+BASELINE_RATES = (490.0, 500.0, 510.0)
+SHORT: dict[str, Any] = {"workloads": ("get-user",), "block_s": 1.0, "warmup_s": 0.1, "rate": 500.0}
 
 
 def test_arms_are_compared_round_by_round_beside_the_figures_of_the_headline(make_run: MakeRun) -> None:
@@ -88,8 +90,18 @@ def runs_at(make_run: MakeRun) -> RunsAt:
     return make
 
 
-def test_runs_are_one_value_each_however_many_rounds_they_have(runs_at: RunsAt) -> None:
-    a, b = (runs_at(rates, 2, 10 * side) for side, rates in SIDES)
+@pytest.fixture(scope="module")
+def sides(tmp_path_factory: pytest.TempPathFactory) -> list[list[Run]]:
+    """Three runs of two rounds a side, for tests that only read; the candidate serves 20 % more requests."""
+    root = tmp_path_factory.mktemp("sides")
+    return [
+        [build(root, Recipe(**SHORT | {"rate": rate}, rounds=2, seed=10 * side + i)) for i, rate in enumerate(rates)]
+        for side, rates in enumerate((BASELINE_RATES, (590.0, 600.0, 610.0)))
+    ]
+
+
+def test_runs_are_one_value_each_however_many_rounds_they_have(sides: list[list[Run]]) -> None:
+    a, b = sides
     compared = compare.runs(a, b, ["requests_per_s"])
     assert len(compared) == 2
     assert set(compared["n"]) == {3}
@@ -110,9 +122,6 @@ def test_runs_are_one_value_each_however_many_rounds_they_have(runs_at: RunsAt) 
         assert sentences.two_runs(a, b, [metric])
 
 
-SIDES = ((0, (490.0, 500.0, 510.0)), (1, (590.0, 600.0, 610.0)))
-
-
 def test_noise_between_runs_is_no_difference(runs_at: RunsAt) -> None:
     """Rounds of a run agree with each other within 1 %, runs of equal parameters only within 40 %."""
     found = two_runs.answer(runs_at((500.0, 325.0, 450.0), 3, 0), runs_at((350.0, 500.0, 400.0), 3, 10))
@@ -120,17 +129,28 @@ def test_noise_between_runs_is_no_difference(runs_at: RunsAt) -> None:
     assert "lies between" in found.adds
 
 
-def test_sides_that_are_alike_show_no_difference_and_say_how_large_one_could_be(runs_at: RunsAt) -> None:
-    found = two_runs.answer(*(runs_at(SIDES[0][1], 2, seed) for seed in (0, 10)), ["requests_per_s"])
+def test_sides_that_are_alike_show_no_difference_and_say_how_large_one_could_be(
+    sides: list[list[Run]], runs_at: RunsAt
+) -> None:
+    found = two_runs.answer(sides[0], runs_at(BASELINE_RATES, 2, 10), ["requests_per_s"])
     assert found.says == "No difference shown."
     under = float(found.adds.split()[-2]) / 100
     assert all(-under <= row.low <= 0 <= row.high <= under for row in found.rows)
 
 
+@pytest.fixture(scope="module")
+def two_a_side(tmp_path_factory: pytest.TempPathFactory) -> list[list[Run]]:
+    """Runs of three rounds, which would give a confidence interval if rounds were taken for runs."""
+    root = tmp_path_factory.mktemp("two")
+    return [
+        [build(root, Recipe(**SHORT | {"rate": rate}, rounds=3, seed=10 * side + i)) for i in range(2)]
+        for side, rate in enumerate((500.0, 300.0))
+    ]
+
+
 @pytest.mark.parametrize("several", [1, 2])
-def test_with_fewer_than_three_runs_a_side_nothing_is_claimed(make_run: MakeRun, several: int) -> None:
-    a = [make_run(**SHORT, rounds=3, seed=i) for i in range(several)]
-    b = [make_run(**SHORT | {"rate": 300.0}, rounds=3, seed=10 + i) for i in range(several)]
+def test_with_fewer_than_three_runs_a_side_nothing_is_claimed(two_a_side: list[list[Run]], several: int) -> None:
+    a, b = (side[:several] for side in two_a_side)
     (said, *_) = sentences.two_runs(a, b)
     assert said.startswith(f"Cannot tell from {words.count(several, 'run')} a side")
     assert {row.change for row in two_runs.answer(a, b).rows} == {None}
@@ -144,10 +164,11 @@ def test_with_fewer_than_three_runs_a_side_nothing_is_claimed(make_run: MakeRun,
 
 @pytest.mark.parametrize("others", [0.9, None])
 def test_disturbed_runs_prove_no_difference_and_where_that_is_unknown_it_is_a_doubt(
-    runs_at: RunsAt, others: float | None
+    sides: list[list[Run]], runs_at: RunsAt, others: float | None
 ) -> None:
     """It is unknown for servers that are attached on this machine."""
-    a, b = (runs_at(rates, 2, 10 * side) for side, rates in SIDES)
+    a, (first, _, last) = sides
+    b = [first, *runs_at([600.0], 2, 11), last]
     b[1].update(blocks=[block.changed(host_cpu=a_host_cpu(others=others, idle=0.0)) for block in b[1].blocks])
     found = two_runs.answer(a, b)
     (named,) = found.notes
@@ -187,8 +208,7 @@ def test_runs_that_cannot_be_compared_are_refused(make_run: MakeRun) -> None:
 
 def test_a_run_beside_itself_differs_in_nothing(make_run: MakeRun) -> None:
     run = make_run(**SHORT)
-    sides = compare.sides(str(run.path), str(run.path))
-    (sentence,) = sentences.two_runs(*sides)
+    (sentence,) = sentences.two_runs(*compare.sides(str(run.path), str(run.path)))
     assert "same run" in sentence
 
 
@@ -237,8 +257,10 @@ def test_a_few_errors_are_a_doubt_and_no_reason_to_withhold_the_answer(make_run:
     assert found.rows[0].low is not None
 
 
-def test_a_rate_that_one_side_was_asked_for_is_not_compared_as_throughput(make_run: MakeRun) -> None:
-    found = two_runs.answer([make_run(**SHORT), make_run(**SHORT)], [make_run(**SHORT, offered_per_s=500.0)])
+def test_a_rate_that_one_side_was_asked_for_is_not_compared_as_throughput(
+    two_a_side: list[list[Run]], make_run: MakeRun
+) -> None:
+    found = two_runs.answer(two_a_side[0], [make_run(**SHORT, offered_per_s=500.0)])
     assert {row.measure for row in found.rows} == {"p99, ms"}
     assert found.says == "Cannot tell from 2 runs against 1."
 
@@ -248,6 +270,7 @@ def test_runs_without_a_common_workload_are_not_compared(make_run: MakeRun) -> N
     assert two_runs.answer(make_run(**SHORT), other).says == "Nothing was compared."
 
 
+@shares_samples
 @pytest.mark.parametrize("name", ["bda1f1", "777bd0"])
 def test_the_table_has_the_values_of_the_answer_beside_their_change(name: str) -> None:
     run = open_run(name)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
+from fix_runs import shares_samples
 
 import labkit
 from labkit import paths
@@ -39,6 +40,7 @@ def test_three_runs_a_side_have_the_intervals_of_the_command(make_run: Callable[
     assert set(found["unit"]) == {"run"}
 
 
+@shares_samples
 def test_failovers_of_two_modes_compare_and_one_trial_rules_nothing_out() -> None:
     found = labkit.compare("422c93", "3c6e03")
     assert found.loc["lost", "difference"] == 7448
@@ -46,6 +48,7 @@ def test_failovers_of_two_modes_compare_and_one_trial_rules_nothing_out() -> Non
     assert found.loc["p99_ms", "relative_high"].max() == np.inf
 
 
+@shares_samples
 @pytest.mark.parametrize("experiment", [name for name in EXPERIMENTS if name not in statistics.COMPARABLE])
 def test_a_run_of_any_experiment_does_not_differ_from_itself(experiment: str) -> None:
     run = labkit.open_run(next(paths.sample_runs().glob(f"{experiment}/2*")))
@@ -69,11 +72,13 @@ def test_an_arm_that_a_side_lacks_is_named(make_run: Callable[..., Run]) -> None
         assert set(labkit.compare(before, after)["arm"]) == {"primary-only"}
 
 
+@shares_samples
 def test_the_rounds_of_a_disturbed_run_rule_nothing_out() -> None:
     with pytest.warns(UserWarning, match="disturbed read-consistency"):
         assert set(labkit.compare("5679e8", "5679e8")["relative_high"]) == {np.inf}
 
 
+@shares_samples
 def test_a_sweep_is_compared_step_by_step() -> None:
     run = labkit.open_run("969ed9")
     found = labkit.compare(run, run).loc["p99_ms"]

@@ -9,7 +9,7 @@ from pathlib import Path
 import nbformat
 import pytest
 from fix_records import a_host_cpu
-from fix_runs import sample_of
+from fix_runs import sample_of, shared_run, shares_samples
 
 from labkit import paths
 from labkit.analysis.answers import text
@@ -48,9 +48,10 @@ def counted(answer: Answer) -> list[tuple[str, int]]:
     return [(row.label, row.value) for row in answer.rows if isinstance(row.value, int)]
 
 
+@shares_samples
 @pytest.mark.parametrize("path", sorted(RunStore(paths.sample_runs()).paths()), ids=lambda path: path.name[-6:])
 def test_a_sample_has_a_valid_answer_whose_links_lead_somewhere(path: Path) -> None:
-    run = read_run(path)
+    run = shared_run(path)
     kind, answer = catalogue.experiment(run.experiment), checked(run)
     assert answer.problems == ()
     assert len(answer.heading) <= 140
@@ -74,7 +75,7 @@ def test_a_sample_has_a_valid_answer_whose_links_lead_somewhere(path: Path) -> N
 @EVERY_EXPERIMENT
 def test_a_run_that_was_cut_off_says_so_first_and_tells_what_it_can(tmp_path: Path, experiment: str) -> None:
     whole = sample_of(experiment)
-    run = read_run(shutil.copytree(whole.path, tmp_path / whole.id))
+    run = read_run(shutil.copytree(whole.path, tmp_path / whole.id, ignore=shutil.ignore_patterns("derived")))
     run.mark("failed", "interrupted by SIGTERM")
     for kept in sorted({1, 3, len(whole.blocks) // 2} - {0}):
         run.update(blocks=whole.blocks[:kept])
@@ -87,6 +88,7 @@ def test_a_run_that_was_cut_off_says_so_first_and_tells_what_it_can(tmp_path: Pa
         catalogue.answer(RunStore(tmp_path).create(experiment, dict(whole.parameters)))
 
 
+@shares_samples
 @EVERY_EXPERIMENT
 def test_other_programs_are_a_doubt_and_change_no_count(experiment: str) -> None:
     """Only whether a promotion crashes does not depend on them."""
@@ -96,7 +98,9 @@ def test_other_programs_are_a_doubt_and_change_no_count(experiment: str) -> None
         run.record.blocks = [block.changed(host_cpu=used, disturbed=used.disturbed) for block in run.blocks]
         return checked(run)
 
-    quiet, busy = beside(0.0), beside(0.9)
+    recorded = shared_run(min((paths.sample_runs() / experiment).iterdir()))
+    was_quiet = all(block.disturbed is False for block in recorded.blocks)
+    quiet, busy = checked(recorded) if was_quiet else beside(0.0), beside(0.9)
     assert "shared CPU" not in [doubt.tag for doubt in quiet.doubts]
     assert ("Other programs used 45 % of the CPU" in str(busy.doubts)) == (experiment != "promotion-crash")
     assert counted(busy) == counted(quiet)

@@ -15,14 +15,14 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
-from fix_runs import SECOND, Recipe, build
+from fix_runs import SECOND, Recipe, build, shared_run, shares_samples
 
 import labkit
 from labkit import paths
 from labkit.checkers import audit
 from labkit.errors import BadInput, RunDamaged, RunUnreadable
 from labkit.run.schema import CostBlock, TrialBlock
-from labkit.run.store import Run, RunStore, read_run
+from labkit.run.store import Run, RunStore
 
 RELEASED = sorted(path.parent for path in (paths.home() / "tests" / "releases").glob("*/runs/*/*/run.json"))
 EVERY = [*RunStore(paths.sample_runs()).paths(), *RELEASED]
@@ -37,9 +37,10 @@ def own_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunStore:
     return RunStore(paths.runs())
 
 
+@shares_samples
 @pytest.mark.parametrize("path", EVERY, ids=lambda path: f"{path.parent.name}/{path.name}")
 def test_every_run_answers_and_its_requests_give_the_figures_of_its_report(path: Path) -> None:
-    run = read_run(path)
+    run = shared_run(path)
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always", UserWarning)
         table, headline, requests, seconds = run.table(), labkit.headline(run), run.requests(), run.per_second()
@@ -68,6 +69,7 @@ def test_every_run_answers_and_its_requests_give_the_figures_of_its_report(path:
         assert requests.groupby(["workload", "arm"], observed=True).size().to_dict() == reported["requests"].to_dict()
 
 
+@shares_samples
 def test_a_sweep_has_a_row_for_each_step_and_a_matrix_says_which_arms_passed() -> None:
     assert labkit.open_run("969ed9").table()["vus"].tolist() == [1, 2, 4, 16] * 2
     cells = labkit.open_run(labkit.open_run("9ba61c")).table()
@@ -158,7 +160,7 @@ def test_latest_is_the_newest_run_with_results(own_runs: RunStore, caplog: pytes
     crashed = own_runs.create("read-scaling", {})
     newer = crashed.path.rename(crashed.path.with_name("29990101T000000Z-000000"))
     assert labkit.open_run().path == newer
-    good = build(own_runs.root, Recipe(rate=20))
+    good = build(own_runs.root, Recipe(workloads=("get-user",), rate=20))
     broken = newer.with_name("29990102T000000Z-000000")
     broken.mkdir()
     (broken / "run.json").write_text("{")

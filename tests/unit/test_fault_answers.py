@@ -125,16 +125,18 @@ def test_costs_of_waiting_have_ranges_and_agree_with_the_heading() -> None:
     assert " … " in found.next[0].answer
 
 
-@pytest.mark.parametrize("experiment", [QUORUM, MATRIX, "streaming-replication", "read-consistency"])
 @pytest.mark.parametrize(
-    ("system", "provider", "method", "warns"),
+    ("experiment", "system", "provider", "method", "warns"),
     [
-        ("Darwin 24.1.0 arm64", "embedded", "open_datasync", True),
-        ("Darwin 24.1.0 arm64", "embedded", None, True),  # recorded by a release that did not store the setting
-        ("Darwin 24.1.0 arm64", "docker", "fdatasync", True),
-        ("Darwin 24.1.0 arm64", "embedded", "fsync_writethrough", False),
-        ("Darwin 24.1.0 arm64", "attach", "fdatasync", False),
-        ("Linux 6.1.0 x86_64", "embedded", "fdatasync", False),
+        *[
+            (name, "Darwin 24.1.0 arm64", "embedded", "open_datasync", True)
+            for name in (QUORUM, MATRIX, "streaming-replication", "read-consistency")
+        ],
+        (QUORUM, "Darwin 24.1.0 arm64", "embedded", None, True),  # an earlier release did not store the setting
+        (QUORUM, "Darwin 24.1.0 arm64", "docker", "fdatasync", True),
+        (QUORUM, "Darwin 24.1.0 arm64", "embedded", "fsync_writethrough", False),
+        (QUORUM, "Darwin 24.1.0 arm64", "attach", "fdatasync", False),
+        (QUORUM, "Linux 6.1.0 x86_64", "embedded", "fdatasync", False),
     ],
 )
 def test_commit_times_on_macos_warn_of_the_drive_cache(

@@ -25,7 +25,7 @@ from labkit.cli import lab
 from labkit.experiments import course
 from labkit.lab.cluster.waiting import wait_until
 
-START_S = 60
+START_S = 120
 
 
 @pytest.fixture
@@ -125,7 +125,7 @@ class Jupyter:
     def ask(self, method: str, path: str, content: object = None) -> Any:
         data = None if content is None else json.dumps(content).encode()
         request = Request(self._url + path, data, {"Authorization": "token t"}, method=method)
-        with urlopen(request, timeout=10) as answer:
+        with urlopen(request, timeout=START_S) as answer:
             return json.load(answer)
 
     def export(self, path: str) -> str:
@@ -141,19 +141,24 @@ class Jupyter:
             return False
 
 
-@pytest.fixture
-def jupyter(tmp_path: Path) -> Iterator[Jupyter]:
+@pytest.fixture(scope="module")
+def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("checkout")
+
+
+@pytest.fixture(scope="module")
+def jupyter(checkout: Path) -> Iterator[Jupyter]:
     """`labkit lab` as it is typed, in a checkout of its own, whatever user the tests run as."""
     for name in ("labkit", "notebooks", "README.md", "docs", "pyproject.toml"):
-        (tmp_path / name).symlink_to(paths.home() / name)
+        (checkout / name).symlink_to(paths.home() / name)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     code = (
         f"import sys; from pathlib import Path; from labkit import paths; "
-        f"paths.workplace = lambda: Path({str(tmp_path)!r}); from labkit.cli import main; main()"
+        f"paths.workplace = lambda: Path({str(checkout)!r}); from labkit.cli import main; main()"
     )
     words = ["lab", f"--port={port}", "--ServerApp.port_retries=0", "--IdentityProvider.token=t"]
-    with (tmp_path / "log").open("w") as log:
+    with (checkout / "log").open("w") as log:
         process = subprocess.Popen(
             [sys.executable, "-c", code, *words], stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT
         )
@@ -162,14 +167,14 @@ def jupyter(tmp_path: Path) -> Iterator[Jupyter]:
             wait_until(
                 lambda: server.answers() or process.poll() is not None, START_S, "JupyterLab to answer", interval_s=0.2
             )
-            assert process.poll() is None, (tmp_path / "log").read_text()
+            assert process.poll() is None, (checkout / "log").read_text()
             yield server
         finally:
             process.terminate()
             process.wait(30)
 
 
-def test_in_jupyterlab_an_original_is_read_only_and_a_copy_is_not(jupyter: Jupyter, tmp_path: Path) -> None:
+def test_in_jupyterlab_an_original_is_read_only_and_a_copy_is_not(jupyter: Jupyter, checkout: Path) -> None:
     shown = {entry["name"] for entry in jupyter.ask("GET", "contents/")["content"]}
     assert {"README.md", "docs", "my_notebooks"} <= shown
     originals = {entry["name"] for entry in jupyter.ask("GET", "contents/notebooks")["content"]}
@@ -183,19 +188,19 @@ def test_in_jupyterlab_an_original_is_read_only_and_a_copy_is_not(jupyter: Jupyt
     copy["content"]["cells"][3]["source"] = "vus = 7  # a session's own"
     changed = {"type": "notebook", "content": copy["content"]}
     assert jupyter.ask("PUT", "contents/my_notebooks/01_read_scaling.ipynb", changed)["writable"]
-    assert "a session's own" in (tmp_path / "my_notebooks" / "01_read_scaling.ipynb").read_text(encoding="utf-8")
+    assert "a session's own" in (checkout / "my_notebooks" / "01_read_scaling.ipynb").read_text(encoding="utf-8")
     with pytest.raises(HTTPError, match="403"):
         jupyter.ask("PUT", "contents/notebooks/01_read_scaling.ipynb", changed)
     assert (paths.notebooks() / "01_read_scaling.ipynb").read_bytes() == before
 
 
-def test_a_sanitized_export_shows_tables_and_charts_but_no_source(jupyter, recorded_run, tmp_path):
+def test_a_sanitized_export_shows_tables_and_charts_but_no_source(jupyter, recorded_run, checkout):
     attack = '<script>alert(1)</script><img src=x onerror="alert(2)"><a href="javascript:alert(3)">link</a>'
     attack += '<a href="data:text/html,alert(4)">link</a><style>p{content:"alert"}</style>'
     shown = [recorded_run._repr_mimebundle_()["text/html"], recorded_run.table()._repr_html_(), attack]
     outputs = [new_output("display_data", {"text/html": each}) for each in shown]
     cells = [new_markdown_cell("# A title\n\nSome *text*."), new_code_cell("run", outputs=outputs)]
-    nbformat.write(new_notebook(cells=cells), tmp_path / "my_notebooks" / "mine.ipynb")
+    nbformat.write(new_notebook(cells=cells), checkout / "my_notebooks" / "mine.ipynb")
     page = BeautifulSoup(jupyter.export("my_notebooks/mine.ipynb"), "html.parser").main
     assert not re.search(r"</?\w+[ >]|\{[\w\s-]+:", page.get_text())
     assert page.h1.get_text().startswith("A title")

@@ -95,8 +95,7 @@ def frame_for(panel: plots.Panel, run: Run) -> pd.DataFrame:
 
 @pytest.mark.parametrize("panel", ALL, ids=lambda panel: panel.title)
 def test_every_panel_draws_or_says_why_not(panel: plots.Panel, recorded_run: Run) -> None:
-    frame = frame_for(panel, recorded_run)
-    frame = frame[frame["workload"] == "get-user"]
+    frame = one(frame_for(panel, recorded_run))
     sheet = plots.beside(frame, panel, frames.not_measured(recorded_run))
     svg = sheet.svg()
     assert panel.title in svg

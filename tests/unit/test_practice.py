@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from fix_cli import invoke
+from fix_runs import shares_samples
 
 import labkit
 from labkit import paths
@@ -37,6 +38,7 @@ def test_every_lesson_has_exercises_and_each_is_explained_in_three_sentences() -
         assert len(re.findall(r"\.(?: |$)", task.guide.explanation)) == 3, task.name
 
 
+@shares_samples
 def test_an_answer_is_checked_hinted_and_rewarded() -> None:
     desk = Desk(course.LESSONS[1], open_run("777bd0"), lambda _: None)
     view = after(desk, "open", "find-the-queue")
@@ -55,6 +57,7 @@ def test_an_answer_is_checked_hinted_and_rewarded() -> None:
     assert f"1 of {len(tasks.every())}" in repr(labkit.exercises())
 
 
+@shares_samples
 @pytest.mark.parametrize("name", [name for name, task in RUN_EXERCISES.items() if task.worksheet])
 def test_a_worksheet_has_figures(name: str) -> None:
     task = RUN_EXERCISES[name]
@@ -119,6 +122,7 @@ def test_progress_outlasts_writers_beside_each_other_and_damage() -> None:
     assert tasks.after(tasks.named(names[0]), checks.solved()) is None
 
 
+@shares_samples
 def test_a_verdict_stands_where_progress_cannot_be_kept() -> None:
     os.mkfifo(checks.file())
     desk = Desk(course.LESSONS[1], open_run("777bd0"), lambda _: None)
@@ -128,6 +132,7 @@ def test_a_verdict_stands_where_progress_cannot_be_kept() -> None:
     assert "not be saved" in view.problem
 
 
+@shares_samples
 def test_the_terminal_says_not_yet_and_explains_a_success() -> None:
     asked = ("check", "more-or-not", "--run", "777bd0")
     wrong, right = invoke(*asked, "more"), invoke(*asked, "unknown")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from fix_cluster import data_in
+from fix_runs import shares_samples
 from releases import answers, commands, lists
 from releases.lists import KINDS, Kind
 
@@ -24,6 +25,7 @@ def own_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         yield
 
 
+@shares_samples
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 @pytest.mark.parametrize("kind", WITHOUT_SERVERS)
 def test_what_a_release_offered_is_there(release: Path, kind: str) -> None:
