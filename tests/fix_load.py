@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -11,6 +13,7 @@ from typing import Any
 
 import pandas as pd
 import pytest
+import steady_generator
 
 from labkit.lab import dataset
 from labkit.lab.cluster.cluster import Cluster
@@ -45,6 +48,46 @@ def load(seeded: Cluster, tmp_path: Path) -> LoadSpec:
 def generators() -> Iterator[Generators]:
     with Generators() as started:
         yield started
+
+
+class SteadyGenerator:
+    """The one generator process that the experiments of a test file share. See steady_generator.py."""
+
+    def __init__(self, generators: Generators, folder: Path, patch: pytest.MonkeyPatch) -> None:
+        self._generators, self._patch = generators, patch
+        self.hold_blocks, self.hold_turns = folder / "hold-blocks", folder / "hold-turns"
+        """No block ends while the one file exists, and no comparison in turns while the other does."""
+
+    def set_terms(self, **terms: Any) -> None:
+        """Replace the defaults of `steady_generator.Terms` for this test."""
+        terms_of_test = steady_generator.Terms(self.hold_blocks, **terms)
+        self._generators._executor.submit(steady_generator.apply, terms_of_test).result()
+
+    def never_skip_turns(self) -> None:
+        run = functools.partial(steady_generator.run_all_turns, self.hold_turns)
+        self._patch.setattr("labkit.experiments.turns.run_interleaved", run)
+
+    def lend(self, processes: int = 1, executor: Any = None) -> contextlib.AbstractContextManager[Generators]:
+        """Return the shared generator in the place of a single local one, and else new ones."""
+        is_single = processes == 1 and executor is None
+        return contextlib.nullcontext(self._generators) if is_single else Generators(processes, executor)
+
+
+@pytest.fixture(scope="module")
+def shared_generator() -> Iterator[Generators]:
+    with Generators() as started:
+        yield started
+
+
+@pytest.fixture
+def steady(shared_generator: Generators, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SteadyGenerator:
+    """Read loads start no generator, leave most of the CPU idle, and outlast a stall of the machine."""
+    made = SteadyGenerator(shared_generator, tmp_path, monkeypatch)
+    made.set_terms()
+    monkeypatch.setattr("labkit.experiments.read_load.Generators", made.lend)
+    monkeypatch.setattr("labkit.lab.load.spare_generators.borrowed", made.lend)
+    monkeypatch.setattr("labkit.lab.load.blocks.merge", steady_generator.merge_despite_delay)
+    return made
 
 
 def a_spec(workload: Any, to: Iterable[Target], when: Arrivals, folder: Path, **changes: Any) -> LoadSpec:

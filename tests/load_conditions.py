@@ -6,10 +6,12 @@ import contextlib
 import operator
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import pandas as pd
 import pytest
@@ -34,10 +36,11 @@ class Request(NamedTuple):
 
 @dataclass
 class RunningLoad:
-    """`requests` grows while the load runs. `result` and `ops` are set when it has ended."""
+    """`requests` and `sqlstates` grow while the load runs. `result` and `ops` are set when it has ended."""
 
     spec: LoadSpec
     requests: list[Request] = field(default_factory=list)
+    sqlstates: Counter[str] = field(default_factory=Counter)
     result: LoadFigures = field(init=False)
     ops: pd.DataFrame = field(init=False)
 
@@ -55,6 +58,11 @@ class RunningLoad:
             )
 
         wait_until(are_recorded, DEADLINE_S, f"{count} requests with ok={ok} on {node or 'any node'}")
+
+    def wait_for_errors(self, count: int, sqlstate: str) -> None:
+        """Wait for `count` more requests that fail with `sqlstate`."""
+        wanted = self.sqlstates[sqlstate] + count
+        wait_until(lambda: self.sqlstates[sqlstate] >= wanted, DEADLINE_S, f"{count} requests to fail with {sqlstate}")
 
 
 @contextlib.contextmanager
@@ -91,13 +99,17 @@ def drive_until(spec: LoadSpec, count: int) -> tuple[LoadFigures, pd.DataFrame]:
 @contextlib.contextmanager
 def running_load(spec: LoadSpec) -> Iterator[RunningLoad]:
     """Run a load in a thread until the end of the with-block."""
-    load = RunningLoad(spec)
+    load, add = RunningLoad(spec), records.Recorder.add
 
     def on_record(fields: Sequence[Any], _: Path) -> None:
         start_ns, _, _, _, ended, node, _ = fields
         load.requests.append(Request(start_ns, ended == records.RIGHTLY, spec.targets[node].name))
 
-    with _observed(spec, on_record) as stoppable:
+    def add_counted(recorder: records.Recorder, *fields: Any) -> None:
+        add(recorder, *fields)
+        load.sqlstates[fields[4]] += 1
+
+    with _observed(spec, on_record) as stoppable, mock.patch.object(records.Recorder, "add", add_counted):
         ended = in_background(stoppable)
         try:
             yield load

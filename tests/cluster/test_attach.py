@@ -72,6 +72,7 @@ def drive(**parameters: object) -> Run:
     return labkit.read_scaling(labkit.ReadScaling.build(quick | parameters))
 
 
+@pytest.mark.usefixtures("steady")
 def test_a_read_load_is_measured_and_the_run_says_what_cannot_be(
     attached: Cluster, owned: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -104,6 +105,7 @@ def test_a_read_load_is_measured_and_the_run_says_what_cannot_be(
     assert not [path for path in kept if PASSWORD.encode() in path.read_bytes()]
 
 
+@pytest.mark.usefixtures("steady")
 def test_replicas_of_one_application_name_are_told_apart_in_all_but_lag(owned: Cluster, attached: Cluster) -> None:
     """The name is PostgreSQL's default; deadline to stream again: 30 s."""
     assert attached.nodes

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from fix_load import DATA, a_spec, targets
-from load_progress import RunningLoad
+from load_conditions import running_load
 
 import labkit
 from labkit.analysis.frames.outages import outages
@@ -17,7 +17,7 @@ from labkit.lab.load.arrivals import Closed, Open
 from labkit.lab.workloads.get_user import GetUser
 from labkit.run.schema.events import ProbeFailed
 
-ONE_ROUND = {"cluster": "own", "users": 500, "vus": 20, "rounds": 1, "duration_s": 1.5, "warmup_s": 0.1}
+ONE_ROUND = {"cluster": "own", "users": 500, "vus": 20, "rounds": 1, "duration_s": 1, "warmup_s": 0.1}
 ONE_ROUND |= {"workloads": "get-user", "repeat_disturbed": 0, "sample_interval_s": 0.25}
 
 
@@ -34,7 +34,7 @@ def wait_for_outage(run, *nodes):
     def noticed():
         return {event.node for event in run.events_of(ProbeFailed) if event.probe == "server"}
 
-    wait_until(lambda: noticed() >= {node.name for node in nodes}, 30, "the sampler to notice")
+    wait_until(lambda: noticed() >= {node.name for node in nodes}, 30, "the sampler to notice", interval_s=0.1)
     time.sleep(0.3)  # a gap of under 50 ms is no outage
 
 
@@ -53,9 +53,9 @@ def test_requests_for_a_dead_node_fail_at_once_and_the_other_node_serves(seeded,
     if routed:
         route.point(tmp_path / "route", *(target.name for target in spec.targets))
         spec = replace(spec, route=tmp_path / "route")
-    with RunningLoad(spec) as load:
+    with running_load(spec) as load:
         getattr(victim.control, how)()
-        load.wait_for(100, records.CANNOT_CONNECT)
+        load.wait_for_errors(100, records.CANNOT_CONNECT)
     refused, served = refused_after(load.ops, victim)
     assert len(refused) == pytest.approx(len(served), rel=0.05, abs=25)  # round-robin
     # A refusal takes about 0.2 ms. Waiting for the next attempt to connect took about 300 ms.
@@ -63,9 +63,9 @@ def test_requests_for_a_dead_node_fail_at_once_and_the_other_node_serves(seeded,
 
 
 def test_users_pause_when_every_request_is_refused_and_go_on_when_the_node_is_back(victim, tmp_path):
-    with RunningLoad(a_spec(GetUser(DATA), targets([victim]), Closed(20), tmp_path / "run")) as load:
+    with running_load(a_spec(GetUser(DATA), targets([victim]), Closed(20), tmp_path / "run")) as load:
         victim.control.kill()
-        load.wait_for(160, records.CANNOT_CONNECT)  # the first 100 cause no pause
+        load.wait_for_errors(160, records.CANNOT_CONNECT)  # the first 100 cause no pause
         victim.control.start()
         victim.wait_ready(20)
         query = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'labkit_app' AND query LIKE '%%users%%'"
@@ -86,15 +86,21 @@ def test_users_pause_when_every_request_is_refused_and_go_on_when_the_node_is_ba
         ("service", {"service_processes": 1, "step_s": 0, "comparison": "rounds"}),
     ],
 )
-def test_a_run_fails_although_its_requests_avoid_the_dead_replica(own_cluster, monkeypatch, experiment, options):
+def test_a_run_fails_although_its_requests_avoid_the_dead_replica(
+    own_cluster, steady, monkeypatch, experiment, options
+):
     drive, pg3, killed = ReadLoad.drive, own_cluster.node("pg3"), []
 
-    def kill(from_ns):
-        time.sleep(max(0, from_ns - time.monotonic_ns()) / 1e9)
-        killed.append(pg3.control.kill())
-
     def drive_with_one_outage(reads, planned):
+        def kill(from_ns):
+            time.sleep(max(0, from_ns - time.monotonic_ns()) / 1e9)
+            killed.append(pg3.control.kill())
+            wait_for_outage(reads.run, pg3)
+            steady.hold_blocks.unlink()
+
         is_due = not killed and any(pg3.name in (each.name, *each.behind) for each in planned.serving.targets)
+        if is_due:
+            steady.hold_blocks.touch()
         block = drive(replace(reads, on_start=kill) if is_due else reads, planned)
         if is_due:
             pg3.start()
@@ -112,6 +118,7 @@ def test_a_run_fails_although_its_requests_avoid_the_dead_replica(own_cluster, m
     assert "Probably CPU" not in run.answer.model_dump_json()
 
 
+@pytest.mark.usefixtures("steady")
 def test_only_an_injected_outage_passes(own_cluster, tmp_path):
     def load():
         return labkit.background_load(own_cluster, "SELECT 1", on="all", vus=6, sample_interval_s=0.25)
@@ -134,11 +141,14 @@ def test_only_an_injected_outage_passes(own_cluster, tmp_path):
     assert both.run.answer.problems[0] in " ".join(page.split())
 
 
+@pytest.mark.usefixtures("steady")
 def test_a_node_that_hangs_is_down_although_no_request_fails(seeded, victim):
     with labkit.background_load(seeded, "get-user", on="replicas", sample_interval_s=0.25) as load:
         victim.control.pause()
         try:
-            wait_until(lambda: "probe_failed" in set(load.run.events().kind), 20, "the sampler to notice")
+            wait_until(
+                lambda: "probe_failed" in set(load.run.events().kind), 20, "the sampler to notice", interval_s=0.1
+            )
             time.sleep(0.5)  # the rest of the outage
         finally:
             victim.control.resume()
@@ -147,11 +157,14 @@ def test_a_node_that_hangs_is_down_although_no_request_fails(seeded, victim):
     assert not load.run.passed
 
 
+@pytest.mark.usefixtures("steady")
 def test_neither_a_node_without_load_nor_a_lost_sampler_session_is_an_outage(seeded, victim):
     sampler = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'labkit-sampler'"
     with labkit.background_load(seeded, "get-user", on="primary", sample_interval_s=0.25) as load:
         victim.control.kill()
         assert len(seeded.primary().sql(sampler)) == 1
-        wait_until(lambda: "probe_recovered" in set(load.run.events().kind), 20, "the sampler to reconnect")
+        wait_until(
+            lambda: "probe_recovered" in set(load.run.events().kind), 20, "the sampler to reconnect", interval_s=0.1
+        )
     assert outages(load.run) == []
     assert load.run.passed, load.run.problem

@@ -1,9 +1,7 @@
-"""Shards in any executor: a real Dask scheduler with two workers, each a process of its own."""
+"""Shards in any executor: a Dask scheduler with two workers. test_distributed_hosts.py gives each a process."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor
@@ -13,51 +11,43 @@ from pathlib import Path
 import numpy as np
 import pytest
 from fix_load import DATA, with_connections
+from steady_generator import merge_despite_delay
 
 from labkit.experiments.read_scaling.drive import read_scaling
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.lab.load.arrivals import Closed
 from labkit.lab.load.clocks import Clock, host_id
-from labkit.lab.load.shards import Generators, run_elsewhere
-from labkit.lab.load.spec import LoadSpec, merge
+from labkit.lab.load.shards import _LEAD_NS, Generators, run_elsewhere
+from labkit.lab.load.spec import LoadSpec
 from labkit.run.parts import Tables
 
 
 @pytest.fixture
 def dask_executor(tmp_path: Path) -> Iterator[Executor]:
-    """An executor of a Dask client; scheduler and workers are processes that only this test knows."""
+    """An executor of a Dask client. Tasks and results are serialized, and travel over loopback."""
     distributed = pytest.importorskip("distributed")
-    started: list[subprocess.Popen[bytes]] = []
-
-    def start(*words: str) -> None:
-        command = [sys.executable, "-m", "distributed.cli." + words[0], *words[1:]]
-        started.append(subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
-
-    file = tmp_path / "scheduler.json"
-    try:
-        start("dask_scheduler", "--host", "127.0.0.1", "--port", "0", "--no-dashboard", "--scheduler-file", str(file))
-        for _ in range(2):
-            start("dask_worker", "--scheduler-file", str(file), "--nthreads", "1", "--no-dashboard", "--no-nanny")
-        with distributed.Client(scheduler_file=str(file), timeout=60) as client:
-            client.wait_for_workers(2, timeout=60)
-            yield client.get_executor()
-    finally:
-        for process in reversed(started):
-            process.terminate()
-            process.wait(timeout=20)
+    network = {"protocol": "tcp://", "host": "127.0.0.1", "dashboard_address": "127.0.0.1:0"}
+    workers = {"processes": False, "threads_per_worker": 1, "memory_limit": None, "local_directory": str(tmp_path)}
+    with (
+        distributed.LocalCluster(n_workers=2, scheduler_kwargs={"dashboard": False}, **network, **workers) as local,
+        distributed.Client(local, timeout=60, set_as_default=False) as client,
+    ):
+        yield client.get_executor()
 
 
 @pytest.mark.long
-def test_two_workers_of_a_distributed_engine_make_one_run(dask_executor: Executor, load: LoadSpec) -> None:
+def test_two_workers_of_a_distributed_engine_make_one_run(
+    dask_executor: Executor, load: LoadSpec, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """All records come back, and every user was there."""
-    # labkit refuses a load whose shards start more than a tenth of its duration apart.
-    load = replace(load, start_ns=time.monotonic_ns() + 5_000_000_000, duration_s=3)
+    monkeypatch.setattr("labkit.lab.load.blocks.merge", merge_despite_delay)
+    uneven = replace(load, arrivals=Closed(7, think_s=0.1), targets=with_connections(load, 5))
     with Generators(2, dask_executor) as generators:
-        shards = generators.load(
-            replace(load, arrivals=Closed(7), targets=with_connections(load, 5))
-        )  # which two cannot share evenly
+        submitted_ns = time.monotonic_ns() - load.epoch_ns
+        shards = generators.load(uneven)
+    assert all(shard.from_ns >= submitted_ns + _LEAD_NS for shard in shards), "each waits for the common start"
     ops = Tables(load.part.parent.parent).table("ops")
-    whole = merge(shards)
+    whole = merge_despite_delay(shards)
     assert len(shards) == 2
     assert all(shard.host and shard.requests > 0 for shard in shards)
     assert whole.requests == len(ops)
@@ -66,8 +56,8 @@ def test_two_workers_of_a_distributed_engine_make_one_run(dask_executor: Executo
     p = ReadScaling.build(
         {"cluster": "shared", "users": DATA.users, "locale": DATA.locale, "vus": 8, "connections": 4, "processes": 2}
         | {
-            "duration_s": 3,
-            "think_s": 0.02,
+            "duration_s": 1,
+            "think_s": 0.1,
             "rounds": 1,
             "warmup_s": 0.3,
             "workloads": "get-user",

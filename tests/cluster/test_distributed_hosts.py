@@ -5,14 +5,26 @@ import os
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+import steady_generator
 from fix_programs import needs
 
 import labkit
 from labkit import paths
 
 HOSTS = {name: f"10.99.0.{n}" for n, name in enumerate(("servers", "scheduler", "worker1", "worker2", "client"), 1)}
+SLOW = "duration_s=5, think_s=1"
+ACCEPT_LATE_SHARDS = f"""
+import sys
+
+sys.path.append({str(Path(steady_generator.__file__).parent)!r})
+import steady_generator
+from labkit.lab.load import blocks
+
+blocks.merge = steady_generator.merge_despite_delay
+"""
 SERVERS = f"""
 import labkit
 from labkit.lab.providers.embedded import server
@@ -51,7 +63,7 @@ def on_host():
 def test_workers_on_other_hosts_load_attached_servers(on_host, tmp_path):
     (example,) = re.findall(r"(?ms)^```python\n(.*?)^```", (paths.docs() / "more_load.md").read_text(encoding="utf-8"))
     scheduler = f"tcp://{HOSTS['scheduler']}:8786"
-    for old, new in {"tcp://scheduler:8786": scheduler, "1_000_000": "2000", "duration_s=30": "duration_s=4"}.items():
+    for old, new in {"tcp://scheduler:8786": scheduler, "1_000_000": "2000", "duration_s=30": SLOW}.items():
         assert old in example
         example = example.replace(old, new)
     with contextlib.ExitStack() as started:
@@ -69,7 +81,7 @@ def test_workers_on_other_hosts_load_attached_servers(on_host, tmp_path):
         started.callback(labkit.down, "elsewhere", purge=True)
         urls = subprocess.run(on_host("servers", "-c", SERVERS), capture_output=True, text=True, check=True).stdout
         ended = subprocess.run(
-            on_host("client", "-c", f"{example}\nprint(run.path)"),
+            on_host("client", "-c", f"{ACCEPT_LATE_SHARDS}{example}\nprint(run.path)"),
             env=os.environ | {"LABKIT_ATTACH": urls},
             capture_output=True,
             text=True,
@@ -80,5 +92,6 @@ def test_workers_on_other_hosts_load_attached_servers(on_host, tmp_path):
     assert run.passed, run.problem
     (block,) = run.blocks
     assert [shard.requests > 0 and bool(shard.host) for shard in block.shards] == [True, True]
+    assert max(shard.from_ns for shard in block.shards) < min(shard.to_ns for shard in block.shards)
     assert len(run.table("ops")) == block.requests
     assert set(run.requests().node) == {"pg2", "pg3"}

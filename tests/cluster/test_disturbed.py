@@ -9,13 +9,16 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
+from fix_load import SteadyGenerator
 
 import labkit
 from labkit.analysis import frames
 from labkit.analysis.statistics.bottleneck import WORDS
 from labkit.checkers.host_cpu import pooled
+from labkit.experiments import interventions
 from labkit.experiments.interventions import LEAST_ROUNDS, ROUNDS
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.system import procfs
@@ -26,8 +29,14 @@ from labkit.run.store import Run
 pytestmark = pytest.mark.skipif(not procfs.HERE, reason="only Linux says who used its CPU")
 BUSY_FOR_S = 90
 SHORT: dict[str, Any] = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 16, "connections": 4}
-SHORT |= {"workloads": "get-user", "arms": "primary-only,replicas-round-robin", "rounds": 3, "duration_s": 1.8}
+SHORT |= {"workloads": "get-user", "arms": "primary-only,replicas-round-robin", "rounds": 2, "duration_s": 1.2}
 SHORT |= {"warmup_s": 0.2, "sample_interval_s": 0.2}
+
+
+@pytest.fixture(autouse=True)
+def measurable_load(steady: SteadyGenerator) -> None:
+    """Enough requests in every block for the kernel to count their CPU time."""
+    steady.set_terms(saturated_responses=100, pause_s=0.002)
 
 
 @contextlib.contextmanager
@@ -75,7 +84,7 @@ def test_another_program_is_named_at_the_head_and_leaves_no_verdict(cluster: Clu
     blocks = run.blocks_of(LoadBlock)
     accounts_are_whole(run)
     assert any(block.disturbed for block in blocks)
-    assert len(blocks) == 6 + 2, "one round was measured again, on both arms, and nothing was tried"
+    assert len(blocks) == 4 + 2, "one round was measured again, on both arms, and nothing was tried"
     (named,) = frames.disturbances(run)
     assert named.startswith("Disturbed: in ")
     assert "shared CPU" in [doubt.tag for doubt in run.answer.doubts]
@@ -89,11 +98,12 @@ def test_short_rounds_say_what_the_limit_was_and_are_in_no_figure(
 ) -> None:
     assert cluster.nodes
     monkeypatch.setattr(schema, "SHARE_THAT_MATTERS", 10.0)  # of all cores: what runs beside this test is not asked
+    monkeypatch.setattr(interventions, "drive", drive := mock.Mock(side_effect=interventions.drive))
     run = labkit.read_scaling(labkit.ReadScaling.build(SHORT | {"interventions_s": 6}))
     blocks = run.blocks_of(LoadBlock)
     short = [block for block in blocks if block.intervention]
     accounts_are_whole(run)
-    assert len(blocks) - len(short) == 6
+    assert len(blocks) - len(short) == 4
     assert {block.arm for block in short} == {"primary-only"}
     assert {block.intervention for block in short} == {
         *("nothing", "connections doubled", "users halved", "one load generator more"),
@@ -102,9 +112,14 @@ def test_short_rounds_say_what_the_limit_was_and_are_in_no_figure(
     assert by_change["connections doubled"].connections == {"pg1": 8}
     assert by_change["users halved"].vus == 8
     assert len(by_change["one load generator more"].shards) == 2
-    assert sum(block.measured_s for block in short) < 6, "their planned lengths fit into interventions_s"
-    assert set(frames.rounds(run)["block"]) == set(range(6))
-    assert frames.headline(run)["measured_s"].tolist() == pytest.approx([1.8, 1.8], rel=0.01)
+    assert sum(call.args[1].duration_s for call in drive.call_args_list) < 6, (
+        "their planned lengths fit into interventions_s"
+    )
+    assert set(frames.rounds(run)["block"]) == set(range(4))
+    for row in frames.headline(run).itertuples():
+        measured_s = sum(block.measured_s for block in blocks[:4] if block.arm == row.arm)
+        assert row.measured_s == pytest.approx(measured_s)
+        assert measured_s >= 1.19
     changes = labkit.interventions(run).set_index("intervention")
     assert set(changes.loc[["connections doubled", "users halved"], "n"]) <= {LEAST_ROUNDS, ROUNDS}
     assert changes.loc[["connections doubled", "users halved"], "low"].notna().all()

@@ -22,6 +22,8 @@ SHORT: dict[str, Any] = {"cluster": "shared", "keep_cluster": True, "users": 200
 SHORT |= {"workloads": "get-user", "arms": f"{PRIMARY_ONLY},{REPLICAS}", "think_s": 0.02, "rounds": 20}
 SHORT |= {"duration_s": 10, "warmup_s": 0.1, "interventions_s": 0, "repeat_disturbed": 0}
 
+pytestmark = pytest.mark.usefixtures("steady")
+
 
 def recorded(**more: Any) -> Run:
     p = labkit.ReadScaling.build(SHORT | more)
@@ -33,15 +35,17 @@ def test_rounds_end_once_the_change_is_known_and_the_run_shows_the_wider_range(
 ) -> None:
     assert cluster.nodes
     run = recorded(within_percent=100, time_limit_s=0)
-    assert [(each.why, each.rounds) for each in run.events_of(RoundsEnded)] == [("within_percent", 6)]
     assert not evidence.problems(run)
     rates = changes.pairs(frames.rounds(run), REPLICAS, PRIMARY_ONLY, "requests_per_s")
+    before, after = (each.to_numpy() for each in rates)
+    rounds = next(n for n in range(6, 21) if stopping.is_known(before[:n], after[:n], 1.0))  # 6, unless a round stalled
+    assert [(each.why, each.rounds) for each in run.events_of(RoundsEnded)] == [("within_percent", rounds)]
     middle, low, high = np.log(intervals.ratio_of_pairs(*rates))
     valid = pytest.approx(np.expm1(middle + stopping.WIDER * (np.array([low, high]) - middle)))
     row, table = answer(run).rows[0], compare.arms(run, ["requests_per_s"]).iloc[0]
     assert [row.low, row.high] == valid
     assert [table["relative_low"], table["relative_high"]] == valid
-    assert "after 6 rounds" in answer(run).notes[0]
+    assert f"after {rounds} rounds" in answer(run).notes[0]
     said = capfd.readouterr().err
     assert "±" in said
     assert "get-user" not in said, "progress shows the width of the interval, and no result"

@@ -54,6 +54,7 @@ def cleaning_up(cluster: Cluster) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.usefixtures("steady")
 def test_replay_conflicts_are_named_although_so_many_requests_fail(
     towns: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 import psycopg
 import pytest
 from fix_load import in_background, targets
-from load_progress import RunningLoad
+from load_conditions import running_load
 
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
@@ -126,9 +126,9 @@ def test_no_more_connections_are_opened_where_a_cancel_request_ends_nothing(prim
 
     with commits_wait(primary):
         try:
-            with RunningLoad(replace(writes, targets=targets([primary], 1), timeout_s=0.7)) as load:
+            with running_load(replace(writes, targets=targets([primary], 1), timeout_s=0.7)) as load:
                 wait_until(both_stuck, 30, "two backends that do not end")
-                load.wait_for(1, records.CANNOT_CONNECT)
+                load.wait_for_errors(1, records.CANNOT_CONNECT)
             assert len(backends(primary)) == 2
         finally:
             for pid in stuck:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 from fix_cluster import paused
-from load_progress import RunningLoad
+from load_conditions import running_load
 
 from labkit.analysis.frames.single_blocks import blocks
 from labkit.experiments.max_throughput import findings as search_findings
@@ -38,7 +38,7 @@ def sleep_in_every_request(monkeypatch: pytest.MonkeyPatch, seconds: float) -> N
 def test_a_stall_delays_every_due_request_of_an_open_load_and_one_for_each_user_of_a_closed_one(
     load: LoadSpec, cluster: Cluster, arrivals: Open | Closed
 ) -> None:
-    with RunningLoad(replace(load, arrivals=arrivals, timeout_s=60)) as running:
+    with running_load(replace(load, arrivals=arrivals, timeout_s=60)) as running:
         running.wait_for(10)
         with paused(cluster.primary()):
             time.sleep(0.5)  # the length of the stall, in which 100 requests are due
@@ -49,11 +49,11 @@ def test_a_stall_delays_every_due_request_of_an_open_load_and_one_for_each_user_
     assert delayed >= 90 if isinstance(arrivals, Open) else 0 < delayed <= 4
 
 
-@pytest.mark.usefixtures("lab_data")
+@pytest.mark.usefixtures("lab_data", "steady")
 def test_the_experiment_stalls_the_server_and_compares_it_with_itself() -> None:
     p = MeasuringHonestly.build(
         {"cluster": "own-honest", "replicas": 0, "users": 2000, "connections": 8, "vus": 2, "rate": 200}
-        | {"comparisons": 2, "pairs": 3, "pair_block_s": 0.2, "warmup_s": 0.05, "block_s": 2, "little_levels": "1"}
+        | {"comparisons": 2, "pairs": 3, "pair_block_s": 0.1, "warmup_s": 0.05, "block_s": 2, "little_levels": "1"}
     )
     run = measuring_honestly(p)
     for metric in ("requests_per_s", "p50_ms"):
@@ -61,7 +61,7 @@ def test_the_experiment_stalls_the_server_and_compares_it_with_itself() -> None:
     assert findings.slower(run, findings.OPEN, 250) > findings.slower(run, findings.CLOSED, 250)
 
 
-@pytest.mark.usefixtures("lab_data")
+@pytest.mark.usefixtures("lab_data", "steady")
 def test_the_search_ends_between_a_rate_that_holds_and_one_that_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     """2 connections and 100 ms per request serve 20 requests per second at most."""
     sleep_in_every_request(monkeypatch, 0.1)
@@ -77,7 +77,7 @@ def test_the_search_ends_between_a_rate_that_holds_and_one_that_fails(monkeypatc
     assert search_findings.headline(run)["p99_ms"].iloc[0] <= 1000 * 1.05
 
 
-@pytest.mark.usefixtures("lab_data")
+@pytest.mark.usefixtures("lab_data", "steady")
 def test_a_rate_of_requests_that_take_longer_than_the_warm_up_holds(monkeypatch: pytest.MonkeyPatch) -> None:
     sleep_in_every_request(monkeypatch, 0.7)
     p = MaxThroughput.build(

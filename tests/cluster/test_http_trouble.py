@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from fix_http import Behaviour, Echo, Scripted, answer
 from fix_load import drive, load_on
-from load_progress import RunningLoad
+from load_conditions import running_load
 
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load import records
@@ -50,7 +50,7 @@ def test_a_connection_closed_between_two_requests_is_no_error(scripted: Start, t
         connection.shutdown(socket.SHUT_RDWR)
 
     server = scripted(once)
-    with RunningLoad(echoes(server, tmp_path, users=1, arrivals=Closed(1, think_s=0.4))) as load:
+    with running_load(echoes(server, tmp_path, users=1, arrivals=Closed(1, think_s=0.4))) as load:
         load.wait_for(3)
     assert not load.result.sqlstates, load.result.problems
     assert server.accepted >= len(load.ops) >= 3
@@ -76,8 +76,8 @@ def test_a_server_that_hangs_costs_the_deadline(scripted: Start, tmp_path: Path)
         if int(path[1:]) % 7 != 3:
             echo(connection, path)
 
-    with RunningLoad(echoes(scripted(seventh_hangs), tmp_path, timeout_s=0.2)) as load:
-        load.wait_for(5, records.DEADLINE)
+    with running_load(echoes(scripted(seventh_hangs), tmp_path, timeout_s=0.2)) as load:
+        load.wait_for_errors(5, records.DEADLINE)
         load.wait_for(10)
     late = load.ops[load.ops["sqlstate"] == records.DEADLINE]
     assert 0.2e9 <= late["latency_ns"].min() <= 2e9
@@ -85,11 +85,11 @@ def test_a_server_that_hangs_costs_the_deadline(scripted: Start, tmp_path: Path)
 
 def test_a_server_that_dies_and_comes_back(scripted: Start, tmp_path: Path) -> None:
     server = scripted(echo)
-    with RunningLoad(echoes(server, tmp_path, users=20)) as load:
+    with running_load(echoes(server, tmp_path, users=20)) as load:
         wait_until(lambda: server.accepted == 20, 30, "all users to connect")  # one that is accepted late would survive
         load.wait_for(20)
         server.stop()
-        load.wait_for(20, records.CANNOT_CONNECT)
+        load.wait_for_errors(20, records.CANNOT_CONNECT)
         server.start()
         wait_until(lambda: server.accepted >= 40, 30, "all users to reconnect")
         load.wait_for(100)

@@ -9,14 +9,22 @@ import pytest
 
 import labkit
 from labkit.analysis.statistics import compare
+from labkit.experiments import explaining
 from labkit.lab.cluster.waiting import wait_until
 from labkit.names import PRIMARY_ONLY, REPLICAS
 
 SMALL = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 8, "connections": 4, "warmup_s": 0.1}
 SMALL |= {"arms": f"{PRIMARY_ONLY},{REPLICAS}", "workloads": "get-user", "repeat_disturbed": 0, "interventions_s": 0}
-ONE_ROUND = {"rounds": 1, "duration_s": 1, "comparison": "turns", "turns_s": 2}
+ONE_ROUND = {"rounds": 1, "duration_s": 1, "comparison": "turns", "turns_s": 1}
 
-pytestmark = pytest.mark.usefixtures("cluster")
+pytestmark = pytest.mark.usefixtures("cluster", "steady")
+
+
+@pytest.fixture(autouse=True)
+def short_explain(monkeypatch):
+    """Shorten the EXPLAIN and the CPU comparison that follow a script's load: test_explaining.py checks them."""
+    monkeypatch.setattr(explaining, "SECONDS", 0.01)
+    monkeypatch.setattr(explaining, "_CROWD_S", 0.001)
 
 
 def scripted(tmp_path, statement, **more):
@@ -24,12 +32,14 @@ def scripted(tmp_path, statement, **more):
     return labkit.run("read-scaling", **SMALL | ONE_ROUND | {"workload": script} | more)
 
 
-def test_turns_find_a_known_difference_and_every_figure_uses_them(tmp_path):
-    slower_on_replicas = "SELECT pg_sleep(CASE WHEN pg_is_in_recovery() THEN 0.008 ELSE 0.001 END);"
+def test_turns_find_a_known_difference_and_every_figure_uses_them(tmp_path, steady):
+    steady.never_skip_turns()
+    steady.set_terms(pause_s=0)
+    slower_on_replicas = "SELECT pg_sleep(CASE WHEN pg_is_in_recovery() THEN 0.02 ELSE 0.002 END);"
     run = labkit.open_run(scripted(tmp_path, slower_on_replicas, turns_s=3).path)
     (result,) = run.record.interleaved
     row, table = run.answer.rows[0], compare.arms(run, ["requests_per_s"]).iloc[0]
-    assert result.turn_s >= 8 * 0.008, "the slower arm sets the length of a turn"
+    assert result.turn_s >= 8 * 0.02, "the slower arm sets the length of a turn"
     assert (row.interleaved, row.shows) == (True, "worse")
     assert [table["relative_low"], table["relative_high"]] == pytest.approx([row.low, row.high])
     assert [row.before, row.value] == pytest.approx(run.table()["requests_per_s"].tolist())
@@ -37,8 +47,11 @@ def test_turns_find_a_known_difference_and_every_figure_uses_them(tmp_path):
     assert [decision.verdict for decision in labkit.expect(run, "requests/s > -10 %").worst_first] == ["broken"]
 
 
-def test_turns_are_the_default_and_short_blocks_keep_every_metric():
-    run = labkit.run("read-scaling", **SMALL, duration_s=1.5)
+def test_turns_are_the_default_short_blocks_keep_every_metric_and_an_impossible_quota_is_left_out(steady):
+    steady.never_skip_turns()
+    run = labkit.run("read-scaling", **SMALL, duration_s=1.5, quota_cpus=64)
+    assert run.record.interleaved[-1].skipped in run.answer.heading
+    assert run.passed, run.problem
     assert run.answer.rows[0].interleaved
     assert (run.parameters["rounds"], run.parameters["comparison"]) == (3, "turns")
     found = labkit.resources(run).groupby(["node", "metric"])[["arm", "round"]]
@@ -50,7 +63,7 @@ def test_turns_are_the_default_and_short_blocks_keep_every_metric():
 
 @pytest.mark.parametrize(
     ("statement", "more", "reason"),
-    [("SELECT pg_sleep(0.1);", {"vus": 4}, "too long"), ("SELECT 1;", {"think_s": 0.01}, "think time")],
+    [("SELECT pg_sleep(0.1);", {"vus": 4}, "too long"), ("SELECT 1;", {"think_s": 0.1}, "think time")],
 )
 def test_rounds_replace_turns_that_cannot_work(tmp_path, statement, more, reason):
     run = scripted(tmp_path, statement, **more)
@@ -61,39 +74,39 @@ def test_rounds_replace_turns_that_cannot_work(tmp_path, statement, more, reason
     assert run.passed, run.problem
 
 
-def test_failed_requests_in_turns_are_counted(tmp_path):
-    run = scripted(tmp_path, "\\set n random(0, 9)\nSELECT 1 / (:n + (pg_backend_pid() < 0)::int);")
+def test_failed_requests_in_turns_are_counted(tmp_path, steady):
+    steady.never_skip_turns()
+    run = scripted(tmp_path, "\\set n random(0, 9)\nSELECT 1 / (:n + (pg_backend_pid() < 0)::int);", turns_s=2)
     for arm in run.record.interleaved[0].arms.values():
         assert arm.sqlstates["22012"] / sum(arm.responses) == pytest.approx(0.12, abs=0.1)
     assert "interleaved turns" in run.problem
 
 
-def test_a_replica_that_dies_during_the_turns_invalidates_the_run(own_cluster):
+def test_a_replica_that_dies_during_the_turns_invalidates_the_run(own_cluster, steady):
+    steady.never_skip_turns()
+    steady.hold_turns.touch()
+
     def kill_during_turns():
         def both_arms_are_connected():
             query = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'labkit_app' AND query LIKE '%%users%%'"
             return [connection.execute(query).fetchone()[0] for connection in (primary, replica)] == [4, 2]
 
         with own_cluster.primary().connect() as primary, own_cluster.node("pg3").connect() as replica:
-            wait_until(both_arms_are_connected, 120, "the turns to begin")
+            wait_until(both_arms_are_connected, 120, "the turns to begin", interval_s=0.2)
         own_cluster.node("pg3").kill()
 
     with ThreadPoolExecutor(1) as thread:
         killed = thread.submit(kill_during_turns)
-        run = labkit.run("read-scaling", **SMALL | ONE_ROUND | {"cluster": "own", "turns_s": 3, "timeout_s": 2})
+        killed.add_done_callback(lambda _: steady.hold_turns.unlink())
+        run = labkit.run("read-scaling", **SMALL | ONE_ROUND | {"cluster": "own", "timeout_s": 10})
         killed.result()
     assert run.record.interleaved[0].arms[REPLICAS].errors > 0
     assert not run.passed
 
 
-def test_a_quota_that_the_machine_cannot_give_is_left_out_with_the_reason():
-    run = labkit.run("read-scaling", **SMALL | ONE_ROUND, quota_cpus=64)
-    assert run.record.interleaved[-1].skipped in run.answer.heading
-    assert run.passed, run.problem
-
-
 @pytest.mark.skipif(sys.platform != "linux", reason="the quota needs /proc")
-def test_cpu_budget_runs_on_embedded_servers_and_restores_their_limits(cluster):
+def test_cpu_budget_runs_on_embedded_servers_and_restores_their_limits(cluster, steady):
+    steady.set_terms(saturated_responses=200)  # enough for the kernel to count CPU time
     cluster.node("pg3").limit_cpu(0.5)
     try:
         run = labkit.run("cpu-budget", **SMALL | ONE_ROUND | {"connections": 8, "node_cpus": 0.1})

@@ -63,14 +63,15 @@ def test_the_lowest_limit_of_connections_is_found_before_the_load(cluster: Clust
         check_room(cluster, 4)
 
 
+@pytest.mark.usefixtures("steady")
 def test_a_stricter_statement_timeout_stays_and_an_arm_that_fails_by_it_gets_no_verdict(
     cluster: Cluster, alter: Alter, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    alter("ALTER ROLE labkit_app SET statement_timeout = '400ms'")
+    alter("ALTER ROLE labkit_app SET statement_timeout = '3s'")
     # Before the load it is tried as client 0, which is slow enough not to get every request of the load.
-    script = "SELECT pg_sleep(CASE WHEN NOT pg_is_in_recovery() THEN 0 WHEN :client_id > 0 THEN 1 ELSE 0.2 END);"
+    script = "SELECT pg_sleep(CASE WHEN NOT pg_is_in_recovery() THEN 0 WHEN :client_id > 0 THEN 60 ELSE 0.2 END);"
     run = attached(cluster, monkeypatch, tmp_path, script, rate=8)
-    assert re.search(r"statement_timeout.*0\.4 s.*pg1, pg2", capsys.readouterr().out)
+    assert re.search(r"statement_timeout.*3 s.*pg1, pg2", capsys.readouterr().out)
     (problem,) = run.answer.problems
     assert "; on pg2: " in problem
     assert "statement timeout" in problem
@@ -89,16 +90,16 @@ def test_blocks_in_which_no_answer_came_are_said_to_be_too_short(
 
 
 def test_connections_that_the_server_ends_as_idle_cost_no_sample(cluster: Cluster, alter: Alter) -> None:
-    alter("ALTER ROLE labkit_app SET idle_session_timeout = '300ms'")
+    alter("ALTER ROLE labkit_app SET idle_session_timeout = '3s'")
     primary = cluster.primary()
-    assert limits.stricter([primary], 30)[0].startswith("idle_session_timeout is 0.3 s on pg1")
+    assert limits.stricter([primary], 30)[0].startswith("idle_session_timeout is 3 s on pg1")
 
     async def samples() -> None:
         probe = ServerProbe(AttachedNode("pg1", primary.conninfo("app")), [])
         assert await probe.read()
         with primary.session() as connection:
             there = "SELECT FROM pg_stat_activity WHERE application_name = 'labkit-sampler'"
-            wait_until(lambda: connection.execute(there).fetchone() is None, 20, "the server to end it")
+            wait_until(lambda: connection.execute(there).fetchone() is None, 20, "the server to end it", interval_s=0.1)
         assert await probe.read()
         probe.close()
 

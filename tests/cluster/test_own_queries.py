@@ -18,7 +18,9 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.run.schema import LoadBlock
 
 QUICK = {"rounds": 1, "duration_s": 1, "warmup_s": 0.1, "vus": 8, "connections": 8}
-QUICK |= {"think_s": 0.01, "interventions_s": 0, "repeat_disturbed": 0}
+QUICK |= {"think_s": 0.03, "interventions_s": 0, "repeat_disturbed": 0}
+
+pytestmark = pytest.mark.usefixtures("steady")
 
 CAREFUL = """\
 -- values town from SELECT name FROM towns WHERE current_setting('client_connection_check_interval') = '500ms'
@@ -111,7 +113,10 @@ def test_servers_of_others_are_only_read_by_a_user_with_few_rights(
         labkit.read_scaling(labkit.ReadScaling.build(there | {"connections": 200}))
 
 
-def test_what_writes_goes_to_the_primary_and_what_reads_where_the_arm_says(make_cluster: MakeCluster) -> None:
+def test_what_writes_goes_to_the_primary_and_what_reads_where_the_arm_says(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("labkit.experiments.explaining.SECONDS", 0.01)
     made = make_cluster(replicas=1)
     asked = {"cluster": "own", "replicas": 1, "workload": "simple-update", "setup": "1"} | QUICK
     shown = dry_run(asked)
@@ -150,7 +155,7 @@ def test_routes_are_compared_with_queries_of_ones_own(make_cluster: MakeCluster,
     make_cluster(replicas=2)
     (script := tmp_path / "now.sql").write_text("SELECT now();", encoding="utf-8")
     asked = {"cluster": "own", "routes": "round-robin,libpq", "conditions": "alike", "trials": 1, "setup": "1"}
-    asked |= {"troubles": "killed", "before_s": 0.5, "trouble_s": 0.5, "after_s": 1, "rate": 50}
+    asked |= {"troubles": "killed", "before_s": 0.5, "trouble_s": 0.5, "after_s": 1, "rate": 20}
     asked |= {"rounds": 1, "block_s": 0.3, "vus": 8, "connections": 4, "repeat_disturbed": 0}
     run = labkit.routing(labkit.Routing.build(asked | {"workload": f"select-only@3,{script}"}))
     in_peace = {(block.workload, block.arm, *block.sqlstates) for block in run.blocks_of(LoadBlock) if block.counts}
@@ -159,4 +164,4 @@ def test_routes_are_compared_with_queries_of_ones_own(make_cluster: MakeCluster,
     tried = troubles(run).set_index("route")
     assert tried.loc["libpq", "trials"] == 1
     with pytest.raises(BadInput, match="simple-update writes"):
-        labkit.routing(labkit.Routing.build(asked | {"workload": "select-only,simple-update"}))
+        labkit.routing(labkit.Routing.build(asked | {"workload": "select-only,simple-update", "setup": "none"}))

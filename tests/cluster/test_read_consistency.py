@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
 
 import pytest
 
 from labkit import paths
 from labkit.errors import BadInput, Declined
 from labkit.experiments import own_queries
-from labkit.experiments.read_consistency import findings
+from labkit.experiments.read_consistency import drive, findings, scenarios
 from labkit.experiments.read_consistency.drive import read_consistency
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_consistency.promises import ruled_out
@@ -20,30 +25,72 @@ from labkit.lab.cluster import in_use
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.marks import is_marked, mark
 from labkit.lab.cluster.node import User
+from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.load.sessions import registers
+from labkit.lab.load.sessions.driving import sessions
+from labkit.lab.load.shards import Generators
 from labkit.lab.providers.attach.provider import AttachProvider
-from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.names import Anomaly, ReadPolicy
 from labkit.run.schema import ConsistencyBlock
 from labkit.run.store import Run
 
 NAME = "what-users-see"
-QUICK = {"cluster": NAME, "sessions": 8, "registers": 4, "rounds": 1, "warmup_s": 0.1, "block_s": 1.0}
-QUICK["bound_ms"] = 60_000  # a busy machine may take seconds to catch up
+QUICK = {"cluster": NAME, "sessions": 8, "registers": 4, "rounds": 1, "warmup_s": 0.1, "block_s": 0.5}
+QUICK |= {"think_s": 0.01, "bound_ms": 60_000, "timeout_s": 60}  # a busy machine may take seconds to catch up
 CURED: tuple[ReadPolicy, ...] = ("primary-only", "token-skip", "token-wait", "remote-apply")
 
 
+@contextlib.contextmanager
+def sessions_that_progress(cluster: Cluster, run: Run, generators: Generators, *rest: Any) -> Iterator[Any]:
+    """Run sessions, and extend each phase of the scenario until every session has written and read twice more."""
+    policy, asked, *_ = rest
+
+    def sleep(seconds: float) -> None:
+        with cluster.primary().session() as connection:
+
+            def column(query: str) -> list[int]:
+                return [value for (value,) in connection.execute(query.encode())]
+
+            if policy == "remote-apply" and column(
+                "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'"
+            ) != [2]:
+                waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+                wait_until(lambda: len(column(waiting)) == asked.sessions, 60, "every session to wait for its commit")
+                time.sleep(seconds)
+                return
+            time.sleep(seconds)
+            versions = f"SELECT version FROM {registers.TABLE} WHERE key >= {asked.registers} ORDER BY key"
+            before = column(versions)
+
+            def have_progressed() -> bool:
+                return all(now >= then + 3 for now, then in zip(column(versions), before, strict=True))
+
+            wait_until(have_progressed, 60, "every session to go on", interval_s=0.05)
+
+    clock = SimpleNamespace(sleep=sleep, monotonic=time.monotonic)
+    with sessions(cluster, run, generators, *rest) as load, mock.patch.object(scenarios, "time", clock):
+        yield load
+
+
+@pytest.fixture(scope="module", autouse=True)
+def steady_sessions(generators: Generators) -> Iterator[None]:
+    """The runs of this file share a generator, and their blocks outlast a stall of the machine."""
+    with mock.patch.multiple(
+        drive, Generators=lambda: contextlib.nullcontext(generators), sessions=sessions_that_progress
+    ):
+        yield
+
+
 @pytest.fixture(scope="module")
-def servers(prepared: Prepared, lab_data: Path) -> Iterator[None]:
-    """A cluster for the runs of this file, each of which starts and stops it."""
+def servers(lab_data: Path) -> Iterator[Cluster]:
+    """A running cluster for the runs of this file. A failover may have changed its primary."""
     assert paths.clusters().is_relative_to(lab_data)
-    prepared.copy(paths.clusters(), NAME)
-    yield
+    yield clusters.up(NAME)
     clusters.down(NAME, purge=True)
 
 
 @pytest.fixture(scope="module")
-def behind(servers: None) -> Run:
+def behind(servers: Cluster) -> Run:
     """Every policy while a replica receives nothing."""
     del servers
     policies = ",".join((*CURED, "round-robin", "sticky-replica", "token-any"))
@@ -91,18 +138,17 @@ def test_commits_that_wait_for_every_replica_stand_still_while_one_is_behind(beh
     writes = writes[(writes["op"] == "write") & (writes["outcome"] == "ok")]
     ended = writes["end_ns"].sort_values()
     pause = ended.diff()
-    assert pause.max() > 300_000_000  # of the 550 ms that it receives nothing
-    assert ended[pause.idxmax()] > disturbance.from_ns
+    assert pause[ended > disturbance.from_ns].max() > 300_000_000  # the time in which the replica receives nothing
 
 
-def test_a_token_holds_through_every_other_scenario(servers: None) -> None:
+def test_a_token_holds_through_every_other_scenario(servers: Cluster) -> None:
     del servers
-    scenarios = ("replay-held", "replica-dies", "failover")
-    values = {"scenarios": ",".join(scenarios), "policies": "primary-only,token-skip", "sessions": 4, "registers": 2}
+    kinds = ("replay-held", "replica-dies", "failover")
+    values = {"scenarios": ",".join(kinds), "policies": "primary-only,token-skip", "sessions": 4, "registers": 2}
     run = read_consistency(ReadConsistency.build(QUICK | values))
     assert seen(run, "token-skip") == seen(run, "primary-only") == set()
     blocks = run.blocks_of(ConsistencyBlock)
-    assert [block.scenario for block in blocks] == [scenario for scenario in scenarios for _ in range(2)]
+    assert [block.scenario for block in blocks] == [scenario for scenario in kinds for _ in range(2)]
     for block in blocks:
         assert len(block.disturbances) == 1
         assert (block.promoted is not None) == (block.scenario == "failover")
@@ -113,13 +159,12 @@ def test_a_token_holds_through_every_other_scenario(servers: None) -> None:
     assert clusters.find(NAME) is not None
 
 
-def test_policies_are_priced_with_queries_of_ones_own(servers: None, tmp_path: Path) -> None:
-    del servers
+def test_policies_are_priced_with_queries_of_ones_own(servers: Cluster, tmp_path: Path) -> None:
     (tmp_path / "tables.sql").write_text("DROP TABLE IF EXISTS notes; CREATE TABLE notes (session int);")
     (tmp_path / "look.sql").write_text("SELECT count(*) FROM notes;\n-- expect rows=1\n\\sleep 20 ms\n")
     (tmp_path / "note.sql").write_text("INSERT INTO notes VALUES (:client_id);\n")
     scripts = {"workload": f"{tmp_path}/look.sql@3,{tmp_path}/note.sql", "setup": f"{tmp_path}/tables.sql"}
-    values = QUICK | scripts | {"scenarios": "steady", "policies": "primary-only,token-wait", "keep_cluster": True}
+    values = QUICK | scripts | {"scenarios": "steady", "policies": "primary-only,token-wait"}
     values["wait_s"] = 10  # a busy machine may take seconds to catch up
     run = read_consistency(ReadConsistency.build(values))
     alone, waiting = run.blocks_of(ConsistencyBlock)
@@ -130,28 +175,24 @@ def test_policies_are_priced_with_queries_of_ones_own(servers: None, tmp_path: P
         assert block.read_p50_ms >= 20  # every read also ran the script, which sleeps
     assert waiting.on_primary is not None
     assert waiting.on_primary < 0.5
-    cluster = clusters.find(NAME)
-    assert cluster is not None
     shown = own_queries.dry_run(ReadConsistency.build(values | {"setup": ""}))
     assert "note.sql writes:" in shown
     assert "up to 18 " in shown
-    assert f"pg1, {registers.TABLE}" in shown
-    with cluster.primary().session() as connection:
+    assert f"{servers.primary().name}, {registers.TABLE}" in shown
+    with servers.primary().session() as connection:
         found = connection.execute("SELECT session, count(*) FROM notes GROUP BY session").fetchall()
     acknowledged = run.table("sessions")
     acknowledged = acknowledged[(acknowledged["op"] == "write") & (acknowledged["outcome"] == "ok")]
     assert dict(found) == pytest.approx(acknowledged["session"].value_counts().to_dict(), abs=2)  # one cut off a block
-    clusters.down(NAME)
 
 
-def test_a_script_that_goes_wrong_is_told_with_its_line(servers: None, tmp_path: Path) -> None:
-    del servers
+def test_a_script_that_goes_wrong_is_told_with_its_line(servers: Cluster, tmp_path: Path) -> None:
     (tmp_path / "none.sql").write_text("SELECT 1 WHERE :client_id = 0;\n-- expect rows=1\n")
     values = QUICK | {"scenarios": "steady", "policies": "primary-only", "workload": str(tmp_path / "none.sql")}
     run = read_consistency(ReadConsistency.build(values))
     (block,) = run.blocks_of(ConsistencyBlock)
     (wrong,) = block.problems.values()
-    assert re.fullmatch(r"pg1: none\.sql:1: rows = 1 .* 0", wrong)
+    assert re.fullmatch(rf"{servers.primary().name}: none\.sql:1: rows = 1 .* 0", wrong)
     assert block.reads, "of the one session that is answered rightly"
     (told,) = findings.validity(run)
     assert "round 1" in told
@@ -161,7 +202,7 @@ def test_a_script_that_goes_wrong_is_told_with_its_line(servers: None, tmp_path:
         read_consistency(ReadConsistency.build(values | {"workload": str(tmp_path / "note.sql")}))
 
 
-def test_what_the_servers_cannot_do_is_refused_before_there_is_a_run(servers: None) -> None:
+def test_what_the_servers_cannot_do_is_refused_before_there_is_a_run(servers: Cluster) -> None:
     del servers
     before = list(paths.runs().glob("*/*"))
     with pytest.raises(BadInput, match=r"wait-for-lsn.*PostgreSQL 19"):
@@ -180,7 +221,7 @@ def test_servers_of_others_are_read_and_left_as_they_were(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("LABKIT_ATTACH", str(servers_of(cluster, tmp_path)))
-    theirs = {"provider": "attach", "scenarios": "steady", "block_s": 0.5, "policies": "primary-only,token-wait"}
+    theirs = {"provider": "attach", "scenarios": "steady", "policies": "primary-only,token-wait"}
     run = read_consistency(ReadConsistency.build(QUICK | theirs))
     assert registers.TABLE in capsys.readouterr().out
     assert [block.reads > 0 for block in run.blocks_of(ConsistencyBlock)] == [True, True]

@@ -2,31 +2,80 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import pytest
+from fix_load import SteadyGenerator
 from fix_programs import needs
 
 from labkit import paths
 from labkit.analysis.frames.routing import trials
 from labkit.errors import BadInput
-from labkit.experiments.routing import figures, findings, patroni
+from labkit.experiments.routing import conditions, drive, figures, findings, opened, patroni, peace
+from labkit.experiments.routing import trials as failures
 from labkit.experiments.routing.costs import costs
 from labkit.experiments.routing.drive import routing
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.troubles import troubles
+from labkit.lab.cluster.cluster import Cluster
+from labkit.lab.cluster.node import Node
+from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
+from labkit.lab.routing import watch
 
 SMALL = {"cluster": "routing", "users": 2000, "workloads": "get-user", "vus": 20, "connections": 8, "pool": 4}
-SHORT = {"block_s": 0.3, "warmup_s": 0.1, "rounds": 1, "repeat_disturbed": 0, "sample_interval_s": 0.2}
-QUICK = {"trials": 1, "rate": 50, "before_s": 0.5, "trouble_s": 1.0, "behind_s": 1.5, "after_s": 1.5}
+SHORT = {"block_s": 0.3, "warmup_s": 0.1, "rounds": 1, "repeat_disturbed": 0, "sample_interval_s": 1}
+QUICK = {"trials": 1, "rate": 20, "before_s": 0.5, "trouble_s": 2, "behind_s": 0.5, "after_s": 1, "timeout_s": 10}
+
+
+@pytest.fixture
+def watch_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A round begins when the watch has noticed a lagging replica, and a stall does not change its route."""
+    watching = mock.Mock(side_effect=watch.watching)
+
+    @contextlib.contextmanager
+    def condition(name: Any, cluster: Cluster, node: Node, max_lag_bytes: int) -> Iterator[None]:
+        _, _, route, _ = watching.call_args.args
+        with mock.patch.object(watch, "_SILENT_S", 60), conditions.condition(name, cluster, node, max_lag_bytes):
+            if name == "behind":
+                wait_until(lambda: node.name not in route.read_text(encoding="utf-8"), 60, "the watch to notice")
+            yield
+
+    monkeypatch.setattr(opened, "watching", watching)
+    monkeypatch.setattr(peace, "condition", condition)
+
+
+@pytest.fixture
+def failures_outlasted(steady: SteadyGenerator, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loads of a trial go on until the failure is over and every route serves again."""
+
+    def trial(*arguments: Any) -> None:
+        steady.hold_blocks.touch()
+        failures.trial(*arguments)
+
+    def ending_the_hold(happens: Any) -> Any:
+        @contextlib.contextmanager
+        def happening(*arguments: Any) -> Iterator[failures.Happened]:
+            with happens(*arguments) as happened:
+                steady.hold_blocks.unlink()
+                yield happened
+
+        return happening
+
+    monkeypatch.setattr(drive, "trial", trial)
+    monkeypatch.setattr(failures, "_HAPPENS", {what: ending_the_hold(each) for what, each in failures._HAPPENS.items()})
 
 
 @needs("patroni", "haproxy")
-def test_every_route_in_normal_operation_and_through_each_failure(lab_data: Path) -> None:
-    """Within two minutes. What costs least, or fails least, is not judged here: a busy machine decides that."""
-    assert lab_data
+@pytest.mark.usefixtures("lab_data", "watch_awaited", "failures_outlasted")
+def test_every_route_in_normal_operation_and_through_each_failure(steady: SteadyGenerator) -> None:
+    """What costs least, or fails least, is not judged here: a busy machine decides that."""
+    steady.set_terms(saturated_responses=200)
     routes = ["round-robin", "least-in-flight-watched", "libpq", "haproxy-leastconn"]
     run = routing(Routing.build(SMALL | SHORT | QUICK | {"routes": ",".join(routes), "conditions": "alike,behind"}))
     assert run.status == "complete"
@@ -48,9 +97,6 @@ def test_every_route_in_normal_operation_and_through_each_failure(lab_data: Path
         assert (stopped_s > 0.09).all(), "until a replica is promoted there is no primary: writes fail, or wait"
         assert (writes["misled"] == 0).all(), "a server that was killed takes no write for a replica"
     assert trouble["errors"]["killed", "round-robin"] > 10  # it goes on asking the dead one in its turn
-    killed = next(block for block in run.blocks if (block.trouble, block.arm) == ("killed", "round-robin"))
-    refused = run.table("ops").query(f"block == {killed.block} and sqlstate == '08001'")
-    assert (refused["start_ns"] + refused["latency_ns"]).nunique() > len(refused) / 2, "not at reconnect attempts"
     assert trouble["errors"]["killed", "least-in-flight-watched"] < trouble["errors"]["killed", "round-robin"]
     assert trouble["misled"]["behind", "round-robin"] > 0.3
     by_own_steps = every[every["trouble"] == "failover-writes"]

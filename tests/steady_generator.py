@@ -1,0 +1,116 @@
+"""Changes to a load generator process that make short blocks cheap, and independent of the machine's speed.
+
+The generator imports this module, so it imports neither pytest nor pandas. Tests use `steady` of fix_load.py.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+from labkit.lab.load import interleaving
+from labkit.lab.load.arrivals import Closed
+from labkit.lab.load.engine import LoadEngine
+from labkit.lab.load.spec import merge
+from labkit.run.schema import Interleaved, LoadFigures
+
+_LOOP = LoadEngine._loop
+_DEADLINE_NS = 60 * 10**9
+_STEP_NS = 50_000_000
+
+
+@dataclass(frozen=True)
+class Terms:
+    """How loads run.
+
+    Attributes:
+        hold: no block ends while this file exists.
+        responses: the fewest correct responses in the measured part of a block, counted from the end of a hold.
+        saturated_responses: the same for a closed load without think time.
+        pause_s: such a load sleeps so long before every poll, which limits its rate.
+    """
+
+    hold: Path
+    responses: int = 5
+    saturated_responses: int = 5
+    pause_s: float = 0.004
+
+
+class _PausingPoller:
+    def __init__(self, poller: Any, pause_s: float) -> None:
+        self._poller, self._pause_s = poller, pause_s
+
+    def wait(self, *arguments: Any) -> Any:
+        time.sleep(self._pause_s)
+        return self._poller.wait(*arguments)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._poller, name)
+
+
+def apply(terms: Terms) -> None:
+    """Run every later load of this process on these terms."""
+
+    def loop(engine: LoadEngine, until: int, drain: bool = False, stopped: bool = False) -> None:
+        arrivals = engine._spec.arrivals
+        saturates = isinstance(arrivals, Closed) and not arrivals.think_s
+        if saturates and terms.pause_s and not isinstance(engine._poller, _PausingPoller):
+            engine._poller = _PausingPoller(engine._poller, terms.pause_s)  # type: ignore[assignment]
+        if type(engine) is LoadEngine and until == engine._to and not drain:
+            _measure(engine, terms.saturated_responses if saturates else terms.responses, terms.hold)
+        else:
+            _LOOP(engine, until, drain, stopped)
+
+    LoadEngine._loop = loop  # type: ignore[method-assign,assignment]
+
+
+def _measure(engine: LoadEngine, responses: int, hold: Path) -> None:
+    """Run the measured part of a block, and extend it until the hold has ended and the responses have come."""
+
+    def count() -> int:
+        return engine._recorder.count - engine._sqlstates.total()
+
+    end_ns, wanted = engine._to, count() + responses
+    engine._to += _DEADLINE_NS
+    _LOOP(engine, end_ns)
+    while not engine._stopped and end_ns < engine._to and ((is_held := hold.exists()) or count() < wanted):
+        _LOOP(engine, time.monotonic_ns() + _STEP_NS)
+        end_ns = time.monotonic_ns()
+        if is_held:
+            wanted = count() + responses
+    engine._to = end_ns
+    engine._recorder.window = (engine._recorder.window[0], end_ns - engine._spec.epoch_ns)
+
+
+def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> Interleaved:
+    """Run the turns that an idle machine would, however slow the warm-up was. None counts while `hold` exists."""
+    engine = interleaving._PausableEngine
+    warm_up, take_turn, elapsed_s = engine.warm_up, engine.take_turn, 0.0
+    longest_s = min(interleaving.MAX_TURN_S, spec.duration_s / interleaving.BATCHES) / interleaving._REQUESTS_PER_TURN
+
+    def counted_turn(self: Any, length_s: float, lead_in_s: float = 0.0) -> tuple[int, float]:
+        nonlocal elapsed_s
+        if not hold.exists():
+            elapsed_s += length_s + lead_in_s
+        return take_turn(self, length_s, lead_in_s)
+
+    def capped(self: Any) -> float:
+        return min(warm_up(self), longest_s)
+
+    clock = SimpleNamespace(monotonic=lambda: elapsed_s, monotonic_ns=time.monotonic_ns)
+    with (
+        mock.patch.multiple(engine, warm_up=capped, take_turn=counted_turn),
+        mock.patch.object(interleaving, "time", clock),
+    ):
+        return interleaving.run_interleaved(spec)
+
+
+def merge_despite_delay(shards: Sequence[LoadFigures]) -> LoadFigures:
+    """Merge shards over the time in which any of them ran: `merge` refuses a shard that a busy machine started late."""
+    warm_until_ns, to_ns = min(shard.warm_until_ns for shard in shards), max(shard.to_ns for shard in shards)
+    return merge([shard.changed(warm_until_ns=warm_until_ns, to_ns=to_ns) for shard in shards])
