@@ -121,6 +121,7 @@ def chromium(profile: Path) -> Iterator[Browser]:
         "--headless",
         "--no-sandbox",
         "--disable-gpu",
+        "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup",  # pages of the address bar: 2 s of CPU to load
         "--hide-scrollbars",
         "--remote-debugging-port=0",
         f"--user-data-dir={profile}",

@@ -9,6 +9,7 @@ import pytest
 from labkit import paths
 from labkit.errors import BadInput
 from labkit.experiments.concurrency_sweep.scene import FillThePool
+from labkit.experiments.explaining import explain
 from labkit.experiments.hands_on.playing import Playing
 from labkit.experiments.hands_on.scene import Sight
 from labkit.experiments.read_scaling.scene import ExplainOnBoth
@@ -37,16 +38,22 @@ class Student:
 
 def test_users_beyond_the_pool_wait_and_a_scene_that_is_left_alone_ends() -> None:
     scene, student, before = FillThePool(), Student(), set(paths.clusters().glob("*"))
-    playing = Playing(scene, student, idle_s=4)
+    playing = Playing(scene, student)
+
+    def users_queue() -> bool:
+        step = scene.steps.get((16, 4)) if student.sight else None
+        return step is not None and step.wait_ms > 2 * step.query_ms
+
     try:
         for _ in range(3):
             playing.press("Double the users")
+        wait_until(users_queue, 90, "16 users to wait twice as long as their queries take", interval_s=0.1)
+        playing._idle_s = 0.1
         assert student.over.wait(90)
     finally:
         playing.stop()
         playing.wait()
     assert "no button" in student.why
-    assert scene.steps[16, 4].wait_ms > 2 * scene.steps[16, 4].query_ms
     assert set(paths.clusters().glob("*")) <= before
 
 
@@ -58,7 +65,12 @@ def test_only_the_route_that_does_not_look_keeps_failing_at_a_dead_replica() -> 
         assert [button.words for button in scene.look().verbs] == ["Start pg3 again"]
 
 
-def test_explain_shows_the_same_scan_on_both_servers_and_writes_nothing() -> None:
+def test_explain_shows_the_same_scan_on_both_servers_and_writes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    def explain_briefly(*arguments, **named):
+        """Shorten the repetitions, which only measure the duration."""
+        return explain(*arguments, **named | {"seconds": 0.3})
+
+    monkeypatch.setattr("labkit.experiments.read_scaling.scene.explain", explain_briefly)
     scene = ExplainOnBoth()
     with scene.running():
         scene.look().press(EXPLAIN)

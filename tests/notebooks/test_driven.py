@@ -26,7 +26,7 @@ SMALL = (
     *(
         "users=2000",
         "vus=20",
-        "think_s=0.05",
+        "think_s=0.1",
         "connections=4",
         "warmup_s=0.2",
         "sample_interval_s=0.2",

@@ -2,12 +2,15 @@
 
 import base64
 import io
+import os
 
 import nbclient
 import nbformat
 import pytest
 from bs4 import BeautifulSoup
 from fix_exports import SOURCE, images_in_exports
+from jupyter_client.manager import AsyncKernelManager
+from jupyter_core.utils import run_sync
 from matplotlib.colors import to_rgb
 from matplotlib.image import imread
 from nbconvert import HTMLExporter
@@ -21,13 +24,29 @@ from labkit.run.store import RUN_MIME, RunStore
 pytestmark = pytest.mark.timeout(600)
 
 
-def execute(notebook, *, in_person):
-    client = nbclient.NotebookClient(notebook, timeout=300, store_widget_state=False)
-    client.on_notebook_start = lambda **_: setattr(client.kc, "allow_stdin", in_person)
-    return client.execute()
+@pytest.fixture(scope="module")
+def execute(tmp_path_factory):
+    """Executes notebooks in one kernel, each without the variables of the one before."""
+    manager = AsyncKernelManager()
+    run_sync(manager.start_kernel)(env=os.environ | {"LABKIT_DATA": str(tmp_path_factory.mktemp("data"))})
+
+    def run(notebook, *, in_person):
+        notebook.cells.insert(0, nbformat.v4.new_code_cell("%reset -f"))
+        client = nbclient.NotebookClient(notebook, km=manager, timeout=300, store_widget_state=False)
+        client.on_notebook_start = lambda **_: setattr(client.kc, "allow_stdin", in_person)
+        try:
+            client.execute()
+        finally:
+            if client.kc is not None:
+                client.kc.stop_channels()
+        del notebook.cells[0]
+        return notebook
+
+    yield run
+    run_sync(manager.shutdown_kernel)()
 
 
-def test_a_run_alone_in_a_cell_needs_no_styles_even_with_the_sanitizer_of_nbconvert():
+def test_a_run_alone_in_a_cell_needs_no_styles_even_with_the_sanitizer_of_nbconvert(execute):
     samples = RunStore(paths.sample_runs())
     newest = [samples.root / samples.ids(experiment)[-1] for experiment in catalogue.EXPERIMENTS]
     sources = ["import labkit", *(f"labkit.open_run({str(path)!r})" for path in newest)]
@@ -38,10 +57,9 @@ def test_a_run_alone_in_a_cell_needs_no_styles_even_with_the_sanitizer_of_nbconv
     assert set(SOURCE.findall(page.get_text())) <= {"</tbody>"}  # it adds that tag to every table, then escapes it
 
 
-@pytest.mark.parametrize("in_person", [True, pytest.param(False, marks=pytest.mark.long)])
 @pytest.mark.parametrize(("number", "sample"), [(1, "bda1f1"), (11, "422c93")])
-def test_a_lesson_is_readable_in_every_export(number, sample, in_person, tmp_path, monkeypatch):
-    monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
+@pytest.mark.parametrize("in_person", [pytest.param(False, marks=pytest.mark.long), True])
+def test_a_lesson_is_readable_in_every_export(number, sample, in_person, execute):
     notebook = nbformat.read(course.notebooks()[number], as_version=4)
     for cell in notebook.cells:
         cell.source = cell.source.replace('run_id = ""', f'run_id = "{sample}"')

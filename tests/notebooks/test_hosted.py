@@ -9,9 +9,12 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import struct
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterator
+from importlib.util import cache_from_source
 from pathlib import Path
 
 import nbformat
@@ -31,23 +34,22 @@ from labkit.run.store import RunStore
 ORDINARY = 65534
 DATA = Path(".local/share/labkit")
 BLOCKS: dict[str, Scalar] = {"connections": 4, "warmup_s": 0.1, "repeat_disturbed": 0, "interventions_s": 0}
-OWN: dict[str, Scalar] = {
-    "workload": "select-only",
-    "setup": "1",
-}  # queries of one's own, as docs/own_queries.md has them
+SLEEPS = "sleeps.sql"
+"""A query of one's own, as docs/own_queries.md has them. A closed loop of it leaves the CPU idle."""
 FIRST = "00_start_here"
 DRIVEN: dict[str, dict[str, Scalar]] = {
-    "03_measuring_honestly": OWN
-    | {"block_s": 2, "rate": 300, "little_levels": "1,4", "comparisons": 2, "pairs": 3, "pair_block_s": 0.1},
-    "04_max_throughput": OWN | {"trial_s": 0.6, "rate_high": 2000, "confirm": 1, "precision": 0.5, "p99_limit_ms": 500},
-    "05_concurrency_sweep": BLOCKS | OWN | {"levels": "1,2,4,8", "rounds": 1, "step_s": 0.5},
+    "03_measuring_honestly": {"workload": SLEEPS, "vus": 4, "connections": 4, "warmup_s": 0.1}
+    | {"block_s": 2, "rate": 100, "little_levels": "1,4", "comparisons": 2, "pairs": 3, "pair_block_s": 0.1},
+    "04_max_throughput": {"workload": "select-only", "setup": "1", "connections": 4, "warmup_s": 0.1, "trial_s": 0.6}
+    | {"rate_low": 100, "rate_high": 400, "confirm": 1, "precision": 0.5, "p99_limit_ms": 500},
+    "05_concurrency_sweep": BLOCKS | {"workload": SLEEPS, "levels": "1,2,4,8", "rounds": 1, "step_s": 0.5},
     "08_through_a_service": {"users": 2000, "vus": 20, "connections": 4, "workloads": "get-user", "duration_s": 1}
-    | {"rounds": 2, "checked_share": 1, "sample_interval_s": 0.2, "repeat_disturbed": 0}
+    | {"rounds": 2, "checked_share": 1, "warmup_s": 0.1, "sample_interval_s": 0.2, "repeat_disturbed": 0}
     | {"pool_sizes": "1,2", "policies": "round-robin,round-robin-locked", "step_s": 0.5, "step_rounds": 1},
-    "10_quorum_commit": {"modes": "async,ANY 1", "levels": "on", "rounds": 2, "block_s": 0.2},
-    "15_your_own_queries": {"vus": 20, "connections": 4, "duration_s": 1, "rounds": 2, "interventions_s": 0},
+    "10_quorum_commit": {"modes": "async,ANY 1", "levels": "on", "rounds": 2, "block_s": 0.2, "writers": 2},
+    "15_your_own_queries": BLOCKS | {"vus": 8, "think_s": 0.02, "duration_s": 1, "rounds": 2},
 }
-"""Lesson -> parameters for a run of a few seconds."""
+"""Lesson -> parameters for a run of a few seconds. All share one cluster, so 15 finds the tables of 04."""
 
 FIGURES = {"01_read_scaling": 3, "02_where_replicas_help": 4, "03_measuring_honestly": 3, "04_max_throughput": 1}
 FIGURES |= {"05_concurrency_sweep": 2, "06_streaming_replication": 3, "07_what_users_see": 7, "08_through_a_service": 6}
@@ -81,6 +83,28 @@ pytestmark = [
 ]
 
 
+def reuse_bytecode(packages: Path) -> None:
+    """Copy the bytecode that this environment has for identical source files, so that no import compiles them again."""
+    own = Path(sysconfig.get_path("purelib"))
+    for source in packages.rglob("*.py"):
+        name = source.relative_to(packages)
+        original = (paths.home() if name.parts[0] == "labkit" else own) / name
+        compiled = Path(cache_from_source(str(original)))
+        if not compiled.exists() or original.read_bytes() != source.read_bytes():
+            continue
+        bytecode = compiled.read_bytes()
+        if bytecode[4:16] == source_stamp(original):
+            copy = Path(cache_from_source(str(source)))
+            copy.parent.mkdir(exist_ok=True)
+            copy.write_bytes(bytecode[:4] + source_stamp(source) + bytecode[16:])
+
+
+def source_stamp(source: Path) -> bytes:
+    """Return the flags, modification time and size by which a .pyc file identifies its source (PEP 552)."""
+    status = source.stat()
+    return struct.pack("<III", 0, int(status.st_mtime), status.st_size)
+
+
 @pytest.fixture(scope="module")
 def hosted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """The interpreter of a virtual environment that has the wheel with what it asks for, and nothing else."""
@@ -106,6 +130,7 @@ def hosted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         if done.returncode and "CI" not in os.environ:
             pytest.skip(f"its packages cannot be installed, as without a network: {done.stderr.strip()[-300:]}")
         assert done.returncode == 0, done.stderr
+        reuse_bytecode(folder / "lib" / VERSION / "site-packages")
         yield python
 
 
@@ -157,10 +182,13 @@ def statuses(home: Path) -> list[str]:
 
 
 def test_every_lesson_is_drawn(hosted: Path, homes: dict[int, Path], tmp_path: Path) -> None:
-    """Each that is driven keeps one whole run. Root comes first: it writes bytecode, which the other may not."""
+    """Each that is driven keeps one whole run. Root comes first: only root may write missing bytecode."""
     home, samples = homes[OWN_USER], RunStore(paths.sample_runs())
     two = [build(tmp_path / "runs", Recipe(rounds=2, workloads=("get-user",), seed=seed)) for seed in (1, 2)]
-    asked = {kind.notebook_path.stem: {"run_id": samples.ids(name)[0]} for name, kind in EXPERIMENTS.items()} | DRIVEN
+    asked = {kind.notebook_path.stem: {"run_id": samples.ids(name)[0]} for name, kind in EXPERIMENTS.items()}
+    asked = {name: recorded for name, recorded in asked.items() if name not in DRIVEN}
+    asked |= {name: parameters | {"keep_cluster": True} for name, parameters in DRIVEN.items()}
+    (home / SLEEPS).write_text("SELECT pg_sleep(0.01);\n", encoding="utf-8")
     asked["16_compare_runs"] = {"runs_a": str(two[0].path), "runs_b": str(two[1].path)}
     before = statuses(home)
     python(hosted, home, "-c", EXECUTE, json.dumps(asked))
@@ -169,10 +197,10 @@ def test_every_lesson_is_drawn(hosted: Path, homes: dict[int, Path], tmp_path: P
     assert statuses(home) == before + ["complete"] * len(DRIVEN)
 
 
-@pytest.mark.parametrize("user", USERS, ids=lambda user: "a user" if user else "root")
-def test_papermill_runs_the_first_lesson(hosted: Path, homes: dict[int, Path], user: int) -> None:
+def test_papermill_runs_the_first_lesson_as_an_ordinary_user(hosted: Path, homes: dict[int, Path]) -> None:
     asked = json.dumps({"before_s": 0.3, "after_s": 0.2, "writers": 2})
-    home, before = homes[user], statuses(homes[user])
+    home = homes[USERS[-1]]
+    before = statuses(home)
     python(hosted, home, "-m", "papermill", f"{FIRST}.ipynb", f"done-{FIRST}.ipynb", "-k", "python3", "-y", asked)
     assert drawn(home, FIRST) == 0
     assert statuses(home) == [*before, "complete"]

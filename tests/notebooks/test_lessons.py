@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,7 +15,7 @@ from fix_notebooks import Jupyter
 import labkit
 from labkit import paths
 from labkit.errors import BadInput
-from labkit.experiments import catalogue, course, quick
+from labkit.experiments import course, quick
 from labkit.experiments.teaching.declared import declared
 from labkit.run.store import RUN_MIME, RunStore
 
@@ -167,14 +166,6 @@ def test_a_section_is_computed_when_it_is_opened(jupyter: Jupyter, person: list[
     (opened,) = [place for place in places if place.outputs]
     assert {output["output_type"] for output in opened.outputs} == {"display_data"}
     assert sum("<table" in output["data"].get("text/html", "") for output in opened.outputs) >= 3
-
-
-def test_the_report_has_what_the_lesson_leaves_out_and_no_guesses(tmp_path: Path) -> None:
-    page = catalogue.report_at(labkit.open_run(CLEAR), tmp_path / "page.html").read_text(encoding="utf-8")
-    for words in ("What was the bottleneck?", "labkit.tables.littles_law(run)", "max_in_flight = 10_000"):
-        assert words in page
-    assert "lesson.guess()" not in page
-    assert page.count("<h3>The run<") == 1
 
 
 @pytest.mark.parametrize("notebook", DRIVING)

@@ -20,8 +20,8 @@ from labkit.run.parts import PartWriter
 
 RUN = """
 import labkit
-p = labkit.ReadScaling.build({"cluster": "shared", "users": 2000, "vus": 20, "think_s": 0.02, "connections": 4,
-    "duration_s": %d, "rounds": 1, "warmup_s": 0.2, "workloads": "get-user", "keep_cluster": True, "processes": 2,
+p = labkit.ReadScaling.build({"cluster": "shared", "users": 2000, "vus": 20, "think_s": 0.1, "connections": 4,
+    "duration_s": %d, "rounds": 1, "warmup_s": 0.2, "workloads": "get-user", "keep_cluster": True, "processes": %d,
     "repeat_disturbed": 0, "interventions_s": 0, "arms": "primary-only,replicas-round-robin"})
 run = labkit.read_scaling(p)
 run
@@ -69,11 +69,12 @@ def test_a_notebook_in_a_session_shows_one_figure_that_grows(cluster: Cluster) -
     """Within two minutes: two blocks of a second without a session, where there is only the bar, then two of five."""
     del cluster
     session = 'import os\nos.environ["JPY_SESSION_NAME"] = "01_read_scaling.ipynb"\n'
-    found = messages(RUN % 1 + session + RUN % 5)
+    found = messages(RUN % (1, 1) + session + RUN % (5, 2))
     assert not [m["content"] for m in found if m["msg_type"] == "error"]
     assert len(figures(found, "display_data")) == 1
     updates = figures(found, "update_display_data")
-    assert 4 <= len(updates) <= 16  # at most once a second
+    sent = [message["header"]["date"] for message in found if figures([message], "update_display_data")]
+    assert 4 <= len(updates) <= (sent[-1] - sent[0]).total_seconds() + 5  # once a second, and at the end of a block
     last = ElementTree.fromstring(updates[-1])
     lines = [element for element in last if element.tag.endswith("polyline")]
     assert len(lines) == 2 * 3  # throughput, p50 and p99 of both arms

@@ -113,6 +113,13 @@ def test_code_is_there_but_folded_and_figures_describe_themselves(page: str) -> 
     assert page.count("<svg") == len(re.findall(r'<svg[^>]*aria-label="[^"]+"', page)) >= 14
 
 
+def test_the_report_has_what_the_lesson_leaves_out_and_no_guesses(page: str) -> None:
+    for words in ("What was the bottleneck?", "labkit.tables.littles_law(run)", "max_in_flight = 10_000"):
+        assert words in page
+    assert "lesson.guess()" not in page
+    assert page.count("<h3>The run<") == 1
+
+
 def test_the_raw_data_is_in_the_page(page: str) -> None:
     links = {link["download"]: link["href"] for link in BeautifulSoup(page, "html.parser").select("a[download]")}
     assert set(links) == {"headline.csv", "differences.csv", "blocks.csv", "seconds.csv"}

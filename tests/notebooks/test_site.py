@@ -7,7 +7,9 @@ import math
 import os
 import re
 import shutil
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
 from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
@@ -20,6 +22,7 @@ from fix_cli import invoke
 from fix_notebooks import smallest_px
 from fix_programs import needs
 from nbformat.v4 import new_code_cell, new_notebook, new_output
+from sphinx.search.en import SearchEnglish
 
 from labkit import paths
 from labkit.analysis import frames, plots
@@ -76,7 +79,8 @@ FAINTEST_DOT = """(() => {CONTRAST
 })()""".replace("CONTRAST", CONTRAST)
 SKIPPED_HEADINGS = """[...document.querySelectorAll("h1, h2, h3, h4, h5, h6")]
   .filter((each, i, all) => i && each.tagName[1] - all[i - 1].tagName[1] > 1).map((each) => each.outerHTML)"""
-SCROLL_HINTS = """[...document.querySelectorAll(".beyond-page, .beyond-phone, figure.wide")]
+MAY_SCROLL = 'document.querySelectorAll(".beyond-page, .beyond-phone, figure.wide")'
+SCROLL_HINTS = f"""[...{MAY_SCROLL}]
   .map((each) => getComputedStyle(each, "::before").content).filter((said) => said !== "none")"""
 # Text that would end a block of Markdown, a script or a line, wherever it is not escaped.
 HOSTILE = "a\n```\n````\n```{literalinclude} /etc/passwd\n```\n<!--<script></script>\u2028\x85`"
@@ -87,6 +91,8 @@ BELOW_THE_MOUSE = """[...document.querySelectorAll("figure title")].map((title) 
   return document.elementFromPoint(x + width / 2, y + height / 2).closest("g:has(> title)")?.textContent.trim();
 })"""
 UNFOLD = "document.querySelectorAll('details.section').forEach((each) => { each.open = true; })"
+ARTICLE = re.compile(r'(.*?<article role="main"[^>]*>)(.*)(</article>.*)', re.DOTALL)
+SCRIPT_OR_STYLE = re.compile(r'<script.*?</script>|<style.*?</style>|<link rel="stylesheet"[^>]*>', re.DOTALL)
 FOCUSED = "getComputedStyle(document.activeElement).outlineStyle"
 
 
@@ -112,6 +118,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     (measured / "signal.py").write_text("raise SystemExit('what was handed in is executed')")
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(measured)
+        patch.setattr(SearchEnglish, "stem", cache(SearchEnglish.stem))  # Sphinx stems a word again on every page
         patch.setattr(paths, "sample_runs", lambda: folder / "sample")
         patch.setenv("LABKIT_DATA", str(folder / "data"))
         said = invoke("site", str(folder / "class"), "-o", str(folder / "link"), "--own", "ann")
@@ -157,14 +164,37 @@ def test_every_link_leads_to_a_page_and_to_a_place_on_it(site: Path) -> None:
     assert wrong == []
 
 
+def joined(pages: Iterable[Path], folder: Path) -> Iterator[Path]:
+    """Join the articles of Sphinx's pages that have the same folder, scripts and styles, and yield the pages to open.
+
+    Chromium needs more CPU to load a page than to lay out its article.
+    """
+    alike = defaultdict(list)
+    for page in pages:
+        text = page.read_text(encoding="utf-8")
+        if parts := ARTICLE.fullmatch(text):
+            alike[page.parent, *SCRIPT_OR_STYLE.findall(text)].append((page, parts))
+        else:
+            yield page
+    for (first, parts), *others in alike.values():
+        if not others:
+            yield first
+            continue
+        head = parts[1].replace("<head>", f'<head><base href="{first.as_uri()}">', 1)
+        page = folder / f"{first.parent.name}-{first.stem}-and-{len(others)}-more.html"
+        page.write_text("".join([head, parts[2], *(other[2] for _, other in others), parts[3]]), encoding="utf-8")
+        yield page
+
+
 @needs("chromium")
-def test_pages_fit_every_screen_and_complain_of_nothing(site: Path, browser: Browser) -> None:
+def test_pages_fit_every_screen_and_complain_of_nothing(site: Path, browser: Browser, tmp_path: Path) -> None:
     """On a phone in the light theme, and on a wide screen in the dark one."""
     pages = {str(page.relative_to(site)): page for page in sorted(site.rglob("*.html"))}
     report = f"runs/{SAMPLES}/{MEASURED.parent.name}-{MEASURED.name}.html"
     with_figures = {name for name, page in pages.items() if 'role="img"' in page.read_text(encoding="utf-8")}
     assert with_figures - {"runs.html"} == {"notebooks/10_quorum_commit.html", report, report.replace(SAMPLES, "ann")}
-    for name, page in pages.items():
+    prose = joined((page for name, page in pages.items() if name not in with_figures), tmp_path)
+    for name, page in [*((name, pages[name]) for name in sorted(with_figures)), *((page.name, page) for page in prose)]:
         browser.open(page, WIDTHS[0])
         browser.value(UNFOLD)
         assert name not in with_figures - {"runs.html"} or browser.value(SCROLL_HINTS) != []
@@ -175,8 +205,9 @@ def test_pages_fit_every_screen_and_complain_of_nothing(site: Path, browser: Bro
         assert browser.value(SKIPPED_HEADINGS) == [], name
         browser.press("Tab")
         assert browser.value(FOCUSED) != "none", f"the focus is not seen on {name}"
-        browser.look(WIDTHS[0], media="print")
-        assert browser.value(SCROLL_HINTS) == [], f"paper does not scroll: {name}"
+        if browser.value(f"{MAY_SCROLL}.length"):
+            browser.look(WIDTHS[0], media="print")
+            assert browser.value(SCROLL_HINTS) == [], f"paper does not scroll: {name}"
     assert browser.complaints == []
     assert [url for url in browser.requests if not re.match("file:|data:", url)] == []
 
@@ -267,8 +298,11 @@ def test_a_report_is_printed(site: Path, tmp_path: Path, monkeypatch: pytest.Mon
     assert (tmp_path / "mine.pdf").read_bytes().startswith(b"%PDF")
 
 
-def test_a_class_is_a_folder_for_each_student(tmp_path: Path) -> None:
-    for store in ("class/ann", "class/ben/data/runs", "alone", "dan/data/runs"):
+def test_a_class_is_a_folder_for_each_student(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(paths, "sample_runs", lambda: tmp_path / "sample")
+    sample = tmp_path / "sample" / SAMPLE.parent.name / SAMPLE.name
+    copy(MEASURED, tmp_path / "sample")
+    for store in ("sample", "class/ann", "class/ben/data/runs", "alone", "dan/data/runs"):
         copy(SAMPLE, tmp_path / store)
     shutil.copytree(SAMPLE, tmp_path / "class" / "cy" / SAMPLE.name)
     (tmp_path / "class" / "eve").symlink_to("/")
@@ -278,7 +312,7 @@ def test_a_class_is_a_folder_for_each_student(tmp_path: Path) -> None:
     assert linked.machine == "eve"
     assert "link" in linked.reason
     samples = {each.path: SAMPLES for each in collect([])}
-    for name in (SAMPLE, SAMPLE.parent, paths.sample_runs()):
+    for name in (sample, sample.parent, paths.sample_runs()):
         assert {each.path: each.machine for each in collect([str(name)])} == samples, "a sample stays one"
     (tmp_path / "empty").mkdir()
     with pytest.raises(BadInput) as refused:
@@ -287,7 +321,7 @@ def test_a_class_is_a_folder_for_each_student(tmp_path: Path) -> None:
 
 
 def test_a_run_is_not_judged_before_its_end(make_run: Callable[..., Run], tmp_path: Path) -> None:
-    run, notebook = make_run(wrong=3, status="measured"), tmp_path / "drawn.ipynb"
+    run, notebook = make_run(rounds=1, workloads=("get-user",), wrong=3, status="measured"), tmp_path / "drawn.ipynb"
     nbformat.write(new_notebook(), notebook)
     with run.driven():
         assert gallery.card(CollectedRun(run, "ann"), notebook, tmp_path).state == "running"
