@@ -23,7 +23,7 @@ IN_BACKGROUND = """
 import time, labkit
 from labkit.lab.cluster.waiting import wait_until
 cluster, query = labkit.up("shared"), "SELECT key FROM labkit_inserts WHERE load = %s LIMIT 20"
-with labkit.background_load(cluster, "insert", vus=2, rate=None) as load:
+with labkit.background_load(cluster, "insert", vus=2, rate=None, think_s=0.01) as load:
     wait_until(lambda: len(cluster.primary().sql(query, [load.run.path.name])) == 20, 60, "rows")
     print(load.run.path, flush=True)
     time.sleep(120)
@@ -50,12 +50,17 @@ def figures_are_closed():
 
 
 def test_a_kit_run_is_an_ordinary_run(seeded, tmp_path):
-    made = labkit.load_test(seeded, "get-user", on=["pg1", seeded.node("pg3")], duration_s=np.float64(2), label="kit")
+    # At a rate, a stall of the machine leaves none of the six pieces that `labkit.expect` compares without requests.
+    load = {"rate": 200, "connections": 4, "duration_s": np.float64(2), "sample_interval_s": 0.25}
+    made = labkit.load_test(seeded, "get-user", on=["pg1", seeded.node("pg3")], label="kit", **load)
     run = labkit.open_run("kit")
     assert run.id == made.id
     assert run.passed, run.problem
     assert set(run.requests().node) == {"pg1", "pg3"}
-    assert [row.verdict for row in labkit.expect(run, "p50 < 0.001 ms", "errors = 0").rows] == ["broken", "held"]
+    median, *exact = labkit.expect(run, "p50 < 0.001 ms", "max < 0.001 ms", "errors = 0").rows
+    assert [row.verdict for row in exact] == ["broken", "held"]
+    assert 0 < median.low <= median.value  # one slow piece can widen the confidence interval to below any limit
+    assert median.verdict == ("broken" if median.low >= 0.001 else "cannot tell")
     page = run.report(tmp_path / "report.html").read_text(encoding="utf-8")
     assert all(word in page for word in ("Throughput", "Latency", "CPU", "Memory", "Disk", "Load average"))
     assert export(run, "blocks").read_text(encoding="utf-8").count("\n") == 2
@@ -90,14 +95,14 @@ def test_a_read_workload_without_data_says_how_to_seed(own_cluster):
         labkit.load_test(own_cluster, "search-users")
     labkit.seed(own_cluster, users=50, locale="ru_RU", seed=1)
     own_cluster.primary().kill()
-    run = labkit.load_test(own_cluster, "search-users", on="replicas", hit_ratio=1, **BRIEF)
+    run = labkit.load_test(own_cluster, "search-users", on="replicas", hit_ratio=1, rate=100, connections=4, **BRIEF)
     assert run.passed, run.problem
     assert run.resources().groupby("node").role.last().tolist() == ["down", "replica", "replica"]
 
 
 def test_targets_at_a_rate_are_compared_in_rounds(cluster, tmp_path):
     (script := tmp_path / "one.sql").write_text("SELECT pg_sleep(0.05 * pg_is_in_recovery()::int)", encoding="utf-8")
-    run = labkit.load_test(cluster, script, on={"fast": "primary", "slow": "pg2"}, rate=60, **BRIEF)
+    run = labkit.load_test(cluster, script, on={"fast": "primary", "slow": "pg2"}, rate=60, connections=8, **BRIEF)
     (row,) = run.answer.rows
     assert (run.answer.sides, row.measure) == (("fast", "slow"), "p99, ms")
     assert row.low is not None
@@ -108,7 +113,7 @@ def test_two_loads_follow_a_failover_and_record_it(own_cluster):
     own_cluster.synchronous("ANY", 1)
     old = own_cluster.primary()
     with (
-        labkit.background_load(own_cluster, "insert", vus=4) as first,
+        labkit.background_load(own_cluster, "insert", vus=4, think_s=0.01) as first,
         labkit.background_load(own_cluster, "insert", rate=100, rows_per_tx=3) as second,
     ):
         time.sleep(1.5)  # so that a whole second is recorded before the fault
@@ -151,7 +156,7 @@ def test_the_audit_finds_exactly_the_rows_that_a_partition_loses(own_cluster, ma
 
 
 def test_an_exception_stops_the_load_and_keeps_the_measurement(cluster):
-    load = labkit.background_load(cluster, "SELECT 1", on="all", processes=2)
+    load = labkit.background_load(cluster, "SELECT 1", on="all", processes=2, think_s=0.01)
 
     def fail():
         with load:
@@ -199,7 +204,7 @@ def test_a_kernel_restart_stops_the_load_and_keeps_the_measurement(cluster):
 def test_a_load_that_was_started_and_forgotten_ends_with_the_script():
     program = """
 import labkit, multiprocessing
-load = labkit.background_load(labkit.up("shared"), "SELECT 1").start()
+load = labkit.background_load(labkit.up("shared"), "SELECT 1", vus=2, think_s=0.01).start()
 child = multiprocessing.get_context("fork").Process()  # its exit must not stop the load, nor wait for it
 child.start()
 child.join()
@@ -212,7 +217,7 @@ print(load.run.path)
 def test_attached_servers_take_loads_with_their_protections(attached, capsys):
     labkit.seed(attached, users=500)
     with labkit.background_load(attached, "insert", rate=100, connections=4) as writes:
-        reads = labkit.load_test(attached, "get-user", on="replicas", **BRIEF)
+        reads = labkit.load_test(attached, "get-user", on="replicas", rate=100, connections=4, **BRIEF)
     assert labkit.audit(writes.run, on=attached).passed
     assert reads.passed, reads.problem
     assert "labkit_inserts" in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""The programs of docs/kit.md as a script, on embedded servers and in Docker."""
+"""The programs of docs/kit.md as a script. tests/installed/test_kit.py runs them in a notebook, on embedded servers."""
 
 import os
 
@@ -8,13 +8,19 @@ from installed import kit_programs
 
 import labkit
 
+pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
 
-@pytest.mark.timeout(900)
-@pytest.mark.usefixtures("lab_data")
-@pytest.mark.parametrize("provider", ["embedded", pytest.param("docker", marks=needs("docker"))])
-def test_the_programs_give_their_results(provider, tmp_path):
+
+@needs("docker")
+def test_the_programs_give_their_results_in_docker(tmp_path):
     name = f"homework-{os.getpid()}"
     try:
-        kit_programs.run_as_script(kit_programs.cells(provider, name), tmp_path)
+        kit_programs.run_as_script(kit_programs.cells("docker", name), tmp_path)
     finally:
-        labkit.down(name, provider=provider, purge=True)
+        labkit.down(name, provider="docker", purge=True)
+
+
+def test_the_program_with_a_temporary_cluster_gives_its_results(tmp_path):
+    """Docker refuses `delay`, so the other test leaves this program out."""
+    (program,) = (cell for cell in kit_programs.cells() if "labkit.cluster(" in cell)
+    kit_programs.run_as_script(["import labkit", program, kit_programs.MEDIANS], tmp_path)

@@ -18,6 +18,7 @@ def test_the_examples_run_and_the_logger_says_each_step(tmp_path: Path) -> None:
     page = (paths.home() / "docs" / "library.md").read_text(encoding="utf-8")
     examples = re.findall(r"(?ms)^```python\n(.*?)^```", page)
     program = "\n".join(sorted(examples, key=lambda example: "logging" not in example))
+    program = program.replace('mode="ANY 1"', 'mode="ANY 1", think_s=0.02')  # the writers need not saturate the CPU
     drawing = os.environ | {"MPLBACKEND": "Agg"}
     ended = subprocess.run(
         [sys.executable, "-"], input=program, capture_output=True, text=True, cwd=tmp_path, env=drawing, timeout=240

@@ -34,9 +34,14 @@ def arguments_of(target, *variables):
 
 @pytest.fixture(scope="module", params=["report", pytest.param("docker-report", marks=needs("docker"))])
 def made(request):
-    """The run and the command's output. Only the table is smaller than by default: seeding takes long."""
+    """The run and the command's output. The table is smaller than by default: seeding takes long.
+
+    Docker gets one workload, as the second takes the same path through the provider. benchmarks/speed keeps both.
+    """
     name, provider = f"report-{os.getpid()}", "docker" if "docker" in request.param else "embedded"
     command = [LABKIT, *arguments_of(request.param, "USERS=20000"), "-p", f"cluster={name}", "--label", name + provider]
+    if provider == "docker" and request.module.__name__ == __name__:
+        command += ["-p", f"workloads={GET_USER}"]
     try:
         done = subprocess.run(command, cwd=paths.home(), capture_output=True, text=True, timeout=280, check=False)
     finally:
@@ -45,13 +50,18 @@ def made(request):
     return labkit.open_run(name + provider), done
 
 
-@pytest.mark.parametrize("workload", [GET_USER, SEARCH_USERS])
-def test_the_primary_is_busy_in_its_arm_and_nearly_idle_in_the_other(made, workload):
-    usage = labkit.resources(made[0]).query(f"workload == '{workload}' and metric == 'cpu_percent'")
-    cpu = usage.groupby(["arm", "node"])["value"].median()
-    assert cpu[REPLICAS, "pg1"] < cpu[PRIMARY_ONLY, "pg1"] / 5
-    for replica in ("pg2", "pg3"):
-        assert cpu[PRIMARY_ONLY, replica] < cpu[REPLICAS, replica] / 2
+def count_workloads(run):
+    return run.table().workload.nunique()
+
+
+def test_the_primary_is_busy_in_its_arm_and_nearly_idle_in_the_other(made):
+    run, _ = made
+    usage = labkit.resources(run).query("metric == 'cpu_percent'")
+    for workload in [GET_USER] if run.record.provider == "docker" else [GET_USER, SEARCH_USERS]:
+        cpu = usage[usage.workload == workload].groupby(["arm", "node"])["value"].median()
+        assert cpu[REPLICAS, "pg1"] < cpu[PRIMARY_ONLY, "pg1"] / 5, workload
+        for replica in ("pg2", "pg3"):
+            assert cpu[PRIMARY_ONLY, replica] < cpu[REPLICAS, replica] / 2, workload
 
 
 def fewest_points(run):
@@ -61,7 +71,7 @@ def fewest_points(run):
     metrics = [name for name in PER_NODE + IN_DOCKER * (run.record.provider == "docker") if name not in uncounted]
     every = [("host", "load1"), *((node, name) for node in ("pg1", "pg2", "pg3") for name in metrics)]
     for series in every:
-        assert len(points[series]) == 4, series
+        assert len(points[series]) == 2 * count_workloads(run), series
     return min(points[series].min() for series in every)
 
 
@@ -71,7 +81,7 @@ def test_every_metric_has_a_series_per_node_and_arm(made):
     assert run.per_second().groupby(["workload", "arm"]).size().min() >= 8
 
 
-def test_the_heading_has_three_results_and_progress_has_none(made):
+def test_the_heading_has_every_result_and_progress_has_none(made):
     run, done = made
     shared, *_ = rows = [row for row in run.answer.rows if row.measure == "requests/s"]
     assert "CPU fell" in run.answer.heading
@@ -82,7 +92,7 @@ def test_the_heading_has_three_results_and_progress_has_none(made):
     if quota.why_unavailable(run.record.provider, 2, 0.25):
         assert "left out" in run.answer.heading
     else:
-        assert (len(rows), len(rows[-1].rounds)) == (3, 10)
+        assert (len(rows), len(rows[-1].rounds)) == (count_workloads(run) + 1, 10)
         assert f"{1 + rows[-1].change:.1f} times" in run.answer.adds or rows[-1].low <= 0.15
         assert labkit.compare.arms(run).iloc[-1]["relative"] == pytest.approx(rows[-1].change)
         assert [arm.connections for arm in run.record.interleaved[-1].arms.values()] == [4, 8]
@@ -98,7 +108,7 @@ def test_the_page_shows_every_metric_without_a_click(made):
         if "block I/O" in visible and title.startswith("Disk"):
             continue
         figures = re.findall(rf'<figure class="panels"><figcaption>{title}\b.*?</figure>', visible)
-        assert len(figures) == 2, title
+        assert len(figures) == count_workloads(run), title
         for figure in figures:
             assert re.findall(r'class="plot" data-name="([^"]+)"', figure) == ["primary alone", "replicas"]
             assert figure.count("<svg") == 2

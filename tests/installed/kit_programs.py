@@ -1,6 +1,6 @@
 """The programs of docs/kit.md, each followed by assertions on its results.
 
-Sizes and durations are cut down, unless LABKIT_AS_WRITTEN=1 is set: as written they take four minutes.
+Sizes, durations and load are cut down, unless LABKIT_AS_WRITTEN=1 is set: as written they take four minutes.
 """
 
 import os
@@ -18,6 +18,19 @@ SHORTER[r"cluster\.replicas\(\)\[0\]\.kill\(\)"] = """(victim := cluster.replica
     from labkit.run.schema.events import ProbeFailed
     failed = lambda: [(event.node, event.probe) for event in reads.run.events_of(ProbeFailed)]
     wait_until(lambda: (victim.name, "server") in failed(), 60, "the sampler to notice")"""
+# A closed loop without think time takes all the CPU it can get. Only the interleaved turns and the index need one.
+LIGHTER = {
+    "users=100_000": "users=30_000",
+    '"primary", vus=1000,': '"primary", vus=1000, think_s=2,',
+    '"replicas", vus=1000,': '"replicas", vus=1000, think_s=0.3,',
+    r"\}, duration_s=2": "}, vus=1, duration_s=2",
+    r'("insert", vus=\d+)': r"\1, think_s=0.05",
+    "rate=500": "rate=100",
+    "vus=50": "vus=50, think_s=0.2",
+    '"replicas", duration_s': '"replicas", think_s=0.05, duration_s',
+    r"(duration_s=\d)": r"\1, warmup_s=0.1",
+    "100000": "1000",
+}
 
 READS = """
 assert before.passed and after.passed, (before.problem, after.problem)
@@ -65,13 +78,14 @@ dead_s = reads.run.requests().query("outcome != 'ok'").second.min()  # a busy Do
 earlier, later = served.query("second < @killed_s"), served.query("second > @dead_s + 1")
 assert set(later.node) == {survivor.name}
 assert "down" in set(reads.run.resources().role)
+assert len(reads.run.plot("cpu").axes) == 1
 cluster = labkit.up("homework", provider=cluster.provider)
 """
-DISTANCE = """
+MEDIANS = """
 medians = {int(name.split()[0]): run.table().p50_ms[0] for name, run in runs.items()}
 assert all(median >= 2 * delay for delay, median in medians.items()), medians
-cluster = labkit.up("homework")
 """
+DISTANCE = MEDIANS + 'cluster = labkit.up("homework")\n'
 OWN_QUERY = 'assert run.passed and len(set(run.requests().node)) == 2 and run.table().workload[0] == "script"'
 OWN_LAYOUT = "assert len(left.lines) == 1 and len(right.lines) == 3"
 CHECKS = [
@@ -100,9 +114,9 @@ SPEED_CHECKS = {
 def cells(provider="embedded", name="homework", *, with_speed=False):
     """Return the programs and their assertions, in order."""
     page = (paths.docs() / "kit.md").read_text(encoding="utf-8")
-    found = []
+    found, replacements = [], SHORTER if with_speed else SHORTER | LIGHTER
     for program, check in zip(re.findall(r"(?ms)^```python\n(.*?)^```", page), CHECKS, strict=True):
-        for old, new in () if os.environ.get("LABKIT_AS_WRITTEN") else SHORTER.items():
+        for old, new in () if os.environ.get("LABKIT_AS_WRITTEN") else replacements.items():
             program = re.sub(old, new, program)
         checks = check + SPEED_CHECKS.get(check, "") * with_speed
         if provider == "embedded":

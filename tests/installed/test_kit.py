@@ -14,10 +14,6 @@ def homework_is_removed():
     labkit.down("homework", purge=True)
 
 
-def test_as_a_script(tmp_path):
-    kit_programs.run_as_script(kit_programs.cells(), tmp_path)
-
-
 def test_in_a_notebook_which_shows_each_figure_once():
     notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in kit_programs.cells()])
     nbclient.execute(notebook, timeout=600)

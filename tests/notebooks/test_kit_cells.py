@@ -1,12 +1,18 @@
 """Each lesson's cell "The same with the kit" shows on real servers what its lesson is about."""
 
+import dataclasses
 import sys
 
 import matplotlib.pyplot as plt
 import nbformat
 import pytest
+from fix_cluster import data_in, folder_for_servers, in_memory, prepare
 
+from labkit import paths
 from labkit.experiments import course
+from labkit.lab.providers.embedded import state
+from labkit.lab.providers.embedded.provider import EmbeddedProvider
+from labkit.lab.temporary.making import SETTINGS
 
 CELLS = {
     path.name[:2]: cell.source
@@ -32,15 +38,51 @@ CHECKS = {
     "15": TWO_TARGETS,
     "16": "labkit.compare(loads[1], loads[8]).loc['requests_per_s'].notna().all()",
 }
+FEW_USERS = {"users=20_000": "users=2000"}
+SHORT_TURNS = {"duration_s=3": "duration_s=2, turns_s=1"}
+LIGHTER = {
+    "00": {"vus=4": "vus=4, think_s=0.02"},
+    "01": FEW_USERS | SHORT_TURNS,
+    "02": FEW_USERS | {"duration_s=3": "duration_s=2"},
+    "03": {'"vus": 8': '"vus": 8, "think_s": 0.02', '"rate": 1000': '"rate": 200, "connections": 8'},
+    "04": FEW_USERS | {"4000, 16_000, ": ""},
+    "05": FEW_USERS | {"10, 100, ": ""},
+    "09": {"rate=1000": "rate=200, connections=4"},
+    "10": {"vus=10": "vus=10, think_s=0.05"},
+    "11": {"vus=10": "vus=10, think_s=0.02"},
+    "12": {"vus=10": "vus=10, think_s=0.02"},
+    "15": SHORT_TURNS | {"300000": "3000"},
+    "16": {"vus=16": "vus=16, think_s=0.01"},
+}
+"""Replacements in a cell's text. A closed loop without think time takes all the CPU it can get."""
+
+
+@pytest.fixture(scope="module")
+def copied_clusters(lab_data):
+    """Make `labkit.cluster()` copy a prepared cluster, instead of running initdb and pg_basebackup for each cell."""
+    del lab_data
+    with folder_for_servers(in_memory()) as folder, pytest.MonkeyPatch.context() as patch:
+        with data_in(folder):
+            template = prepare("template", 2, SETTINGS)
+
+        def copy(provider, spec):
+            template.copy(paths.clusters(), spec.name, spec.replicas)
+            return provider._resume(state.read(paths.clusters(), spec.name), dataclasses.replace(spec, base_port=0))
+
+        patch.setattr(EmbeddedProvider, "_create", copy)
+        yield
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("lab_data")
+@pytest.mark.usefixtures("copied_clusters")
 @pytest.mark.parametrize("number", sorted(CELLS.keys() | CHECKS.keys()))
 def test_the_cell_runs_by_itself(number):
-    variables = {}
+    source, variables = CELLS[number].replace("duration_s=", "warmup_s=0.1, duration_s="), {}
+    for old, new in LIGHTER.get(number, {}).items():
+        assert old in source
+        source = source.replace(old, new)
     try:
-        exec(CELLS[number], variables)
+        exec(source, variables)
     finally:
         plt.close("all")
     assert eval(CHECKS[number], variables | {"sys": sys})

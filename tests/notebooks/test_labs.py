@@ -1,4 +1,7 @@
-"""The labs through the papermill command, on embedded servers and in Docker."""
+"""The labs through the papermill command, on embedded servers and in Docker.
+
+Lab 3 consists of the kit's programs, which tests/cluster/test_kit_programs.py runs in Docker.
+"""
 
 import ast
 import re
@@ -14,7 +17,6 @@ import labkit
 from labkit.experiments import course
 
 READ_REPLICAS, FAILOVER, OWN_EXPERIMENT = course.labs()
-ON_BOTH = pytest.mark.parametrize("provider", ["embedded", pytest.param("docker", marks=needs("docker"))])
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -35,6 +37,8 @@ def execute(lab_data, provider, tmp_path):
         done = subprocess.run(command, capture_output=True, text=True, timeout=540, check=False)
         assert done.returncode == 0, done.stderr[-4000:]
         notebook = nbformat.read(executed, as_version=4)
+        if provider == "docker":  # the HTML exports do not depend on the provider
+            return sum("image/png" in out.get("data", {}) for cell in notebook.cells for out in cell.get("outputs", []))
         return images_in_exports(notebook)
 
     yield run
@@ -53,11 +57,14 @@ def test_a_lab_uses_each_of_its_parameters_and_hides_nothing(lab):
     used = {node.id for node in ast.walk(code) if isinstance(node, ast.Name)}
     assert "provider" in declared
     assert declared <= used
+    for call in (node for node in ast.walk(code) if isinstance(node, ast.Call)):
+        if ast.unparse(call.func) in ("labkit.up", "labkit.down"):
+            assert "provider=provider" in ast.unparse(call)
     assert not used & {"lesson", "globals"}
     assert not any(cell.outputs for cell in cells)
 
 
-@ON_BOTH
+@pytest.mark.parametrize("provider", ["embedded", pytest.param("docker", marks=needs("docker"))])
 @pytest.mark.xdist_group("lab-1")
 def test_lab_1_moves_the_load_to_the_replicas(execute):
     checks = """
@@ -72,15 +79,23 @@ assert len(comparisons) == (2 if sys.platform == "linux" or provider == "docker"
     assert execute(READ_REPLICAS, checks, users=5000, vus=20, connections=4, duration_s=3, turns_s=1) == 4
 
 
-@ON_BOTH
-@pytest.mark.parametrize(("mode", "loses"), [("ANY 1", False), ("async", True)])
-def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, mode, loses):
+@pytest.mark.parametrize(
+    ("mode", "loses", "provider"),
+    [
+        ("ANY 1", False, "embedded"),
+        ("async", True, "embedded"),
+        pytest.param("ANY 1", False, "docker", marks=needs("docker")),
+    ],
+)
+def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, mode, loses, provider):
     checks = f"assert audit.acknowledged > 0 and (audit.lost > 0) == {loses}, audit"
     checks += "\nassert writes.run.parameters['vus'] == 3"
+    if provider == "docker":  # on embedded servers, the rows lost with async show that a replica was disconnected
+        checks += "\nassert positions.received_bytes[lagging[0].name] < positions.received_bytes.max(), positions"
     assert execute(FAILOVER, checks, mode=mode, vus=3, duration_s=1, lag_s=1) == 1
 
 
-@ON_BOTH
+@pytest.mark.parametrize("provider", ["embedded"])
 def test_lab_3_measures_what_its_sections_say(execute):
     checks = """
 assert searches.requests_per_s["with index"] > searches.requests_per_s["without"], searches

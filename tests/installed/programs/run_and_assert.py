@@ -1,4 +1,4 @@
 import labkit
 
-run = labkit.run("failover", mode="ANY 1")
+run = labkit.run("failover", mode="ANY 1", think_s=0.02)
 assert run.passed, run.problem
