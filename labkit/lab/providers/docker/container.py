@@ -39,6 +39,7 @@ class ContainerServer:
         )
         self._cpu_limit: float | None = None
         self._limit_of = ""
+        self._fetched: dict[tuple[str | int, ...], tuple[str, bytes]] = {}
 
     def container(self) -> Container:
         """The node's container as it is now. Raises ClusterError if it is gone."""
@@ -56,7 +57,7 @@ class ContainerServer:
 
     def running(self) -> bool:
         """Whether the container runs; a paused one does."""
-        found = self._engine.containers(self.cluster).get(self.name)
+        found = self._engine.find(self.cluster, self.name)
         return found is not None and found.status in ("running", "paused")
 
     def start(self) -> None:
@@ -85,7 +86,7 @@ class ContainerServer:
 
     def log_tail(self, lines: int = 20) -> str:
         """The last lines that the node wrote; before them why its container ended, if it was killed."""
-        found = self._engine.containers(self.cluster).get(self.name)
+        found = self._engine.find(self.cluster, self.name)
         if found is None:
             return ""
         with engine.refusals(self.name):
@@ -93,7 +94,7 @@ class ContainerServer:
         return "\n".join([*_end(found), *text.splitlines()])
 
     def describe(self) -> Mapping[str, str | int | None]:
-        found = self._engine.containers(self.cluster).get(self.name)
+        found = self._engine.find(self.cluster, self.name)
         return {
             "container": found.name if found else None,
             "pid": found.attrs["State"]["Pid"] or None if found else None,
@@ -221,13 +222,30 @@ class ContainerServer:
 
     def names(self, folder: str) -> list[str]:
         """The entries of a folder in the data directory. Raises ClusterError."""
-        return engine.execute_beside(self.container(), ["ls", f"{DATA}/{folder}"]).split()
+        container, path = self.container(), f"{DATA}/{folder}"
+        listing = self._cached(container, path, lambda: engine.execute_beside(container, ["ls", path]).encode())
+        return listing.decode().split()
 
     def read(self, name: str, offset: int, length: int) -> bytes:
         """Bytes of a file of the data directory; none if there is no such file. Raises ClusterError."""
-        script = 'test ! -s "$0" || od -An -v -tx1 -j "$1" -N "$2" "$0"'
-        command = ["sh", "-c", script, f"{DATA}/{name}", str(offset), str(length)]
-        return bytes.fromhex(engine.execute_beside(self.container(), command))
+        container, path, end = self.container(), f"{DATA}/{name}", offset + length
+        # Even a whole WAL segment is copied out in less time than a container takes to start.
+        return self._cached(
+            container, path, lambda: (engine.read_bytes(container, path) or b"")[offset:end], offset, end
+        )
+
+    def _cached(self, container: Container, path: str, fetch: Callable[[], bytes], *span: int) -> bytes:
+        """Fetch a listing or a part of a file, unless the path is unchanged: a failover reads the same ones often.
+
+        The fingerprint is taken first. A change that it misses falls into the same tick of the kernel's clock, which
+        has passed before the engine has started the process that fetches.
+        """
+        key, fingerprint = (path, *span), engine.fingerprint(container, path)
+        if fingerprint is None:
+            return fetch()
+        if key not in self._fetched or self._fetched[key][0] != fingerprint:
+            self._fetched[key] = fingerprint, fetch()
+        return self._fetched[key][1]
 
     def program(self, name: str, *arguments: str, password: str = "") -> str:
         """Run one of PostgreSQL's programs as the server's user, while the server is down; returns its output.

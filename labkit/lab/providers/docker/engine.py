@@ -5,11 +5,13 @@ Only containers, volumes and networks that carry a label of labkit's are ever lo
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import hashlib
 import io
 import json
 import os
+import posixpath
 import subprocess
 import tarfile
 import tempfile
@@ -53,6 +55,7 @@ class Engine:
 
     def __init__(self) -> None:
         self._client = _connect()
+        self._container_ids: dict[tuple[str, str], str] = {}
         spoken = self._client.version()
         version = str(spoken["ApiVersion"])
         endpoint = _endpoint()
@@ -71,11 +74,19 @@ class Engine:
         with refusals():
             found = self._labelled(f"{LABEL}={cluster}")
         named = {str(container.labels[SERVICE_LABEL]): container for container in found}
+        self._container_ids.update({(cluster, node): str(container.id) for node, container in named.items()})
         return dict(sorted(named.items(), key=lambda item: int(item[0].removeprefix("pg"))))
+
+    def find(self, cluster: str, node: str) -> Container | None:
+        """Inspect a node's container; None if it has none. Waits poll this, and a listing inspects every node."""
+        if known := self._container_ids.get((cluster, node)):
+            with refusals(), contextlib.suppress(NotFound):  # removed, and perhaps recreated
+                return self._client.containers.get(known)
+        return self.containers(cluster).get(node)
 
     def container(self, cluster: str, node: str) -> Container:
         """The container of a node. Raises ClusterError if it is gone."""
-        found = self.containers(cluster).get(node)
+        found = self.find(cluster, node)
         if found is None:
             raise ClusterError(
                 "its container is gone: it was removed",
@@ -224,8 +235,9 @@ def execute_as_root(container: Container, folder: str, script: str) -> None:
 
 
 def _beside(container: Container, command: list[str], **how: Any) -> str:
+    assert container.client is not None
     with refusals():
-        made = _connect().containers.create(
+        made = container.client.containers.create(
             str(container.attrs["Config"]["Image"]),
             command[1:],
             entrypoint=command[:1],
@@ -236,13 +248,12 @@ def _beside(container: Container, command: list[str], **how: Any) -> str:
         try:
             made.start()
             code = int(made.wait()["StatusCode"])
-            said, complained = made.logs(stderr=False), made.logs(stdout=False)
+            output = made.logs(stdout=not code, stderr=bool(code)).decode("utf-8", "replace")
         finally:
             made.remove(force=True, v=True)
     if code:
-        words = complained.decode("utf-8", "replace").strip()
-        raise ClusterError(f"{command[0]} failed (exit {code}): {words}")
-    return said.decode("utf-8", "replace")
+        raise ClusterError(f"{command[0]} failed (exit {code}): {output.strip()}")
+    return output
 
 
 def exists(container: Container, path: str) -> bool:
@@ -251,6 +262,23 @@ def exists(container: Container, path: str) -> bool:
         container.get_archive(path)
         return True
     return False
+
+
+def fingerprint(container: Container, path: str) -> str | None:
+    """Return the size, mode and modification time of a file or folder; None if a change might not show in them.
+
+    That is so for a missing path, a symbolic link, and a time in whole seconds. Raises ClusterError.
+    """
+    assert container.client is not None
+    api = container.client.api
+    with refusals():
+        url = f"{api.base_url}/containers/{container.id}/archive"
+        response = api.head(url, params={"path": path}, timeout=TIMEOUT_S)
+    header: str = response.headers.get("X-Docker-Container-Path-Stat", "")
+    if not header:
+        return None
+    stat = json.loads(base64.b64decode(header))
+    return header if "." in stat["mtime"] and not stat.get("linkTarget") else None
 
 
 def write(container: Container, folder: str, name: str, text: str, owner: int = 0) -> None:
@@ -280,15 +308,27 @@ def copy_out(container: Container, path: str, folder: Path) -> None:
 
 def read(container: Container, path: str) -> str | None:
     """The text of a file inside a container, running or not; None if there is none."""
+    content = read_bytes(container, path)
+    return None if content is None else content.decode()
+
+
+def read_bytes(container: Container, path: str) -> bytes | None:
+    """Read a file inside a container, running or not; None if there is none. Raises ClusterError."""
     with refusals():
         try:
             chunks, _ = container.get_archive(path)
         except NotFound:
             return None
         packed = io.BytesIO(b"".join(chunks))
-    with tarfile.open(fileobj=packed) as archive:
-        content = archive.extractfile(archive.getmembers()[0])
-        return content.read().decode() if content else None
+    try:
+        with tarfile.open(fileobj=packed) as archive:
+            entry = archive.getmembers()[0]
+            if entry.issym():
+                return read_bytes(container, posixpath.join(posixpath.dirname(path), entry.linkname))
+            content = archive.extractfile(entry)
+            return content.read() if content else None
+    except (tarfile.TarError, IndexError) as error:
+        raise ClusterError(f"{path} changed while it was being read") from error
 
 
 @contextlib.contextmanager
