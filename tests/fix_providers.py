@@ -61,9 +61,14 @@ def each_provider(request: pytest.FixtureRequest, lab_data: Path) -> Provider:
 @pytest.fixture(scope="module")
 def each_cluster(each_provider: Provider) -> Iterator[Cluster]:
     """A primary and two replicas, shared by the tests of a module; each leaves all of them running and streaming."""
-    name = f"contract-{os.getpid()}"
-    yield each_provider.up(ClusterSpec(name=name))
-    each_provider.down(name, purge=True)
+    yield from temporary_cluster(each_provider, "contract")
+
+
+def temporary_cluster(owner: Provider, prefix: str) -> Iterator[Cluster]:
+    """Yield a primary and two replicas to a fixture, and purge them afterwards."""
+    name = f"{prefix}-{os.getpid()}"
+    yield owner.up(ClusterSpec(name=name))
+    owner.down(name, purge=True)
 
 
 @pytest.fixture

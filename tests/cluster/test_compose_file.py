@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import ipaddress
 import json
 import os
@@ -19,11 +20,12 @@ from fix_programs import needs
 
 from labkit import paths
 from labkit.errors import WaitTimeout
-from labkit.lab.cluster.waiting import wait_until
+from labkit.lab.cluster import waiting
 from labkit.lab.system import local_ports
 
 pytestmark = needs("docker")
 Compose = Callable[..., str]
+wait_until = functools.partial(waiting.wait_until, interval_s=0.5)  # a poll starts a program, or logs in ten times
 NAME = f"alone-{os.getpid()}"
 READY_S = 60
 REPLICAS = {"pg2", "pg3", "pg4", "pg5"}
@@ -93,9 +95,9 @@ def compose_in(environment: Mapping[str, str], *words: str) -> str:
     return done.stdout.strip()
 
 
-def query(compose: Compose, node: str, text: str) -> str:
+def query(node: str, text: str) -> str:
     connection = "PGPASSFILE=/run/labkit/pgpass psql -XAt -h /tmp -U labkit_admin -d labkit"
-    return compose("exec", "-T", "--user", "postgres", node, "sh", "-c", f'{connection} -c "{text}"')
+    return docker("exec", "--user", "postgres", f"{NAME}-{node}", "sh", "-c", f'{connection} -c "{text}"')
 
 
 def docker(*words: str) -> str:
@@ -105,7 +107,7 @@ def docker(*words: str) -> str:
 def wait_healthy(compose: Compose, container: str) -> None:
     health = ("inspect", "--format", "{{.State.Health.Status}}", f"{NAME}-{container}")
     try:
-        wait_until(lambda: docker(*health) == "healthy", READY_S, f"{container} to be healthy", interval_s=0.2)
+        wait_until(lambda: docker(*health) == "healthy", READY_S, f"{container} to be healthy")
     except WaitTimeout as late:
         raise AssertionError(compose("logs", "--tail", "30", container)) from late
 
@@ -146,12 +148,12 @@ def test_the_file_is_valid_without_anything_in_the_environment(docker_engine: st
 
 def test_up_with_wait_gives_streaming_replicas_and_a_number_gives_more(compose: Compose) -> None:
     compose("--profile", "3-replicas", "up", "-d", "--wait")
-    assert [query(compose, f"pg{i}", "SELECT pg_is_in_recovery()") for i in (1, 2, 3, 4)] == ["f", "t", "t", "t"]
-    streaming = query(compose, "pg1", "SELECT application_name FROM pg_stat_replication WHERE state = 'streaming'")
+    assert [query(f"pg{i}", "SELECT pg_is_in_recovery()") for i in (1, 2, 3, 4)] == ["f", "t", "t", "t"]
+    streaming = query("pg1", "SELECT application_name FROM pg_stat_replication WHERE state = 'streaming'")
     assert sorted(streaming.splitlines()) == ["pg2", "pg3", "pg4"]
     rules = "SELECT DISTINCT address, auth_method FROM pg_hba_file_rules WHERE type = 'host' ORDER BY 1"
     for node in ("pg1", "pg2"):
-        assert query(compose, node, rules).split() == ["all|scram-sha-256", "samehost|scram-sha-256"]
+        assert query(node, rules).split() == ["all|scram-sha-256", "samehost|scram-sha-256"]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the host has no route to a container")
@@ -175,7 +177,7 @@ def test_the_service_waits_for_users_and_serves_them_from_every_node(compose: Co
     ready = wait_until(lambda: answer(service, "/ready"), 30, "the service to listen")
     assert (ready.status_code, answer(service, "/health").status_code) == (503, 200)
     wait_until(lambda: "relation" in service.get("/ready").text, 30, "the service to miss the table")
-    query(compose, "pg1", USERS)
+    query("pg1", USERS)
     nodes = {"nodes": dict.fromkeys(("pg1", "pg2", "pg3", "pg4"), "ready")}
     wait_until(lambda: service.get("/ready").json() == nodes, 30, "the service to find the users on every node")
 
@@ -256,11 +258,11 @@ def test_pgpool_takes_a_replica_back(compose: Compose, led_to: Callable[..., set
 
 def test_a_killed_container_started_by_hand_comes_back_in_its_role(compose: Compose) -> None:
     """Deadline for its health check: 60 s."""
+    compose("kill", "pg1", "pg2")
+    docker("start", f"{NAME}-pg1", f"{NAME}-pg2")
     for node, recovering in (("pg1", "f"), ("pg2", "t")):
-        compose("kill", node)
-        docker("start", f"{NAME}-{node}")
         wait_healthy(compose, node)
-        assert query(compose, node, "SELECT pg_is_in_recovery()") == recovering
+        assert query(node, "SELECT pg_is_in_recovery()") == recovering
 
 
 def test_a_stop_is_clean(compose: Compose) -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import time
+import warnings
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import pytest
-from fix_cluster import paused, taken_port
+from fix_cluster import insert, paused, rows, taken_port
 
 from labkit import paths
 from labkit.errors import BadInput, ClusterError
@@ -70,11 +71,11 @@ def _settings_of(file: Path) -> dict[str, str]:
 
 def test_up_again_finds_the_cluster_and_changes_nothing(each_provider: Provider, each_cluster: Cluster) -> None:
     def started(cluster: Cluster) -> list[object]:
-        rows = []
+        times = []
         for node in cluster.nodes:
             with node.connect() as connection:
-                rows.append(connection.execute("SELECT pg_postmaster_start_time()").fetchone())
-        return rows
+                times.append(connection.execute("SELECT pg_postmaster_start_time()").fetchone())
+        return times
 
     before = started(each_cluster)
     again = each_provider.up(ClusterSpec(name=each_cluster.name))
@@ -226,3 +227,36 @@ def test_disk_usage_is_what_the_server_says(each_cluster: Cluster) -> None:
     assert row is not None
     assert counted["pg_wal_bytes"] == pytest.approx(row[0], rel=0.1)
     assert counted["data_directory_bytes"] > counted["pg_wal_bytes"] + 20 * MB
+
+
+def test_a_setting_that_needs_a_restart_warns_or_restarts(each_cluster: Cluster) -> None:
+    node = each_cluster.primary()
+
+    def shown() -> str:
+        return node.settings(["shared_buffers"])["shared_buffers"]
+
+    before = shown()
+    with warnings.catch_warnings(action="error"):
+        node.configure({"work_mem": "9MB", "random_page_cost": 1.5, "shared_buffers": before})
+    with pytest.warns(UserWarning, match=r"shared_buffers.*restart"):
+        node.configure({"shared_buffers": "16MB"})
+    assert shown() == before
+    node.configure({"shared_buffers": "16MB"}, restart=True)
+    assert shown() == "16MB"
+    assert [row["state"] for row in each_cluster.replication()] == ["streaming"] * 2
+    with pytest.raises(ClusterError, match="earlier settings"):
+        node.configure({"shared_preload_libraries": "no_such_library"}, restart=True)
+    assert shown() == "16MB"
+    node.configure(dict.fromkeys(("work_mem", "random_page_cost", "shared_buffers")), restart=True)
+    each_cluster.wait_streaming(30)
+
+
+def test_up_heals_a_partition(each_provider: Provider, each_cluster: Cluster) -> None:
+    each_cluster.cut("pg2")
+    insert(each_cluster.primary())
+    again = each_provider.up(ClusterSpec(name=each_cluster.name))
+    again.wait_for_catchup()
+    assert rows(again.node("pg2")) == 1
+    if again.provider == "docker":
+        with pytest.raises(ClusterError, match="NET_ADMIN"):
+            again.delay("pg2", 5)

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from fix_programs import needs
 
-from labkit.analysis import frames
 from labkit.errors import BadInput
 from labkit.experiments.cpu_budget import figures
 from labkit.experiments.cpu_budget import findings as speedup
@@ -50,8 +49,10 @@ def test_limited_containers_are_measured_on_every_arm(docker_engine: str, lab_da
     assert set(found["node_cpus"]) == {0.1}
     assert (found["ratio"].iloc[1:] > 0).all()
     assert run.blocks[0].connections == {"pg1": 2}
-    usage = frames.resources(run)
-    assert (usage[usage["metric"] == "throttled_percent"]["value"] > 0).any()
+    # The counter, not its rate: an engine before Docker 25 may send no two readings within a block of one second.
+    samples = run.table("samples")
+    throttled = samples[(samples["metric"] == "throttled_seconds_total") & (samples["node"] == "pg1")]
+    assert throttled["value"].max() > throttled["value"].min()
     assert ("3 nodes answered" in run.answer.says) == (found["low"].iloc[3] > 1)
     # On a machine that others use nothing is tried, and a short round that fails is missing.
     tried = {block.intervention for block in run.blocks if block.intervention}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
 import re
@@ -22,7 +21,6 @@ from labkit.lab import lending, reservation
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.powers import Isolatable, Limitable
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import FailoverSteps, faults, rejoining
 from labkit.lab.providers.docker.container import DATA, ContainerServer
 from labkit.lab.providers.docker.provider import IMAGE, ComposeProvider
 from labkit.lab.providers.provisioning import ClusterSpec
@@ -139,12 +137,24 @@ def test_the_health_check_fails_where_the_server_does_not_answer_in_its_role(con
     assert containers.node("pg2").role() == "replica"
 
 
+def test_files_and_listings_are_read_again_after_a_change(containers: Cluster) -> None:
+    control = server(containers, "pg2")
+    shell = ("exec", "--user", "postgres", "--workdir", DATA, f"{NAME}-pg2", "sh", "-ec")
+    docker(*shell, "printf abcdef >sample; ln -s sample link")
+    assert [control.read(name, 2, 3) for name in ("sample", "link", "missing")] == [b"cde", b"cde", b""]
+    assert "link" in control.names(".")
+    docker(*shell, "printf ABCDEF >sample; rm link")
+    assert control.read("sample", 2, 3) == b"CDE"
+    assert "link" not in control.names(".")
+
+
 def test_a_removed_container_is_noticed_and_recreated_on_its_data(containers: Cluster) -> None:
     docker("rm", "--force", f"{NAME}-pg2")
     with pytest.raises(ClusterError, match=r"pg2: .*gone.*labkit\.up"):
         containers.node("pg2").control.start()
     again = ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
     assert again.roles() == {"pg1": "primary", "pg2": "replica"}
+    assert containers.node("pg2").control.running(), "the earlier object finds the new container"
     containers.nodes[:] = again.nodes
 
 
@@ -160,17 +170,6 @@ def test_data_without_containers_is_not_taken_for_a_run_s_own() -> None:
             assert not reservation.noted("docker", name, "own")
     finally:
         ComposeProvider().down(name, purge=True)
-
-
-def test_a_program_that_a_killed_lab_left_beside_a_node_is_removed_and_is_no_cluster(containers: Cluster) -> None:
-    assert containers.nodes
-    image = docker("inspect", "--format", "{{.Config.Image}}", f"{NAME}-pg1")
-    left = docker("run", "--detach", "--label", f"labkit.program={NAME}", "--entrypoint", "sleep", image, "600")
-    assert [name for name in ComposeProvider().names() if NAME in name] == [NAME]
-    ComposeProvider().down(NAME)
-    assert left not in docker("ps", "--all", "--quiet", "--no-trunc")
-    again = ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
-    containers.nodes[:] = again.nodes
 
 
 def test_data_of_another_major_version_is_refused_with_the_way_out(containers: Cluster) -> None:
@@ -240,14 +239,20 @@ def test_lost_passwords_are_reported_and_nothing_is_deleted(containers: Cluster)
     assert containers.node("pg1").role() == "primary"
 
 
-def test_containers_without_the_label_are_left_alone(containers: Cluster, docker_engine: str) -> None:
+def test_down_removes_a_killed_lab_s_program_and_leaves_unlabelled_containers_alone(
+    containers: Cluster, docker_engine: str
+) -> None:
     assert containers.nodes
-    stranger = docker("run", "--detach", "--rm", "--name", f"{NAME}-pg9", "--entrypoint", "sleep", docker_engine, "300")
+    sleep = ("--network", "none", "--entrypoint", "sleep", docker_engine, "600")
+    left = docker("run", "--detach", "--label", f"labkit.program={NAME}", *sleep)
+    stranger = docker("run", "--detach", "--rm", "--name", f"{NAME}-pg9", *sleep)
     try:
+        assert [name for name in ComposeProvider().names() if NAME in name] == [NAME]
         found = ComposeProvider().find(NAME)
         assert found is not None
         assert [node.name for node in found.nodes] == ["pg1", "pg2"]
         ComposeProvider().down(NAME)
+        assert left not in docker("ps", "--all", "--quiet", "--no-trunc")
         again = f'labkit.up("{NAME}", provider="docker")'
         assert again in str(found.stopped), "without the provider it would make another cluster"
         with pytest.raises(ClusterError, match=re.escape(again)):
@@ -256,17 +261,3 @@ def test_containers_without_the_label_are_left_alone(containers: Cluster, docker
     finally:
         docker("kill", stranger)
         ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
-
-
-def test_a_container_that_was_isolated_and_fenced_rejoins() -> None:
-    name = f"isolated-{os.getpid()}"
-    cluster = ComposeProvider().up(ClusterSpec(name=name, replicas=1))
-    try:
-        pg1, pg2 = cluster.nodes
-        cluster.wait_for_catchup(20)
-        faults.inject(pg1, "isolate")
-        with contextlib.closing(FailoverSteps(cluster, pg1)) as steps:
-            steps.run()
-        assert rejoining.rejoin(cluster, pg1, pg2, deadline_s=20) == "pg_rewind"
-    finally:
-        ComposeProvider().down(name, purge=True)

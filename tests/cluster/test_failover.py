@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from fix_cluster import MakeCluster
+from fix_cli import invoke
+from fix_cluster import MakeCluster, insert, rows, write_wal
+from fix_programs import needs
+from fix_providers import temporary_cluster
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit.checkers import audit
 from labkit.errors import BadInput
 from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import USERS
-from labkit.lab.cluster.powers import Isolatable, Repairable
+from labkit.lab.cluster.powers import Repairable
 from labkit.lab.failover import FailoverSteps, Policy, Refused, faults, ghosts, readback, rejoining
+from labkit.lab.failover.fault import Injection
 from labkit.lab.failover.offline_state import last_lsn
 from labkit.lab.failover.watching import Watch
 from labkit.lab.load import writing
 from labkit.lab.load.shards import Generators
+from labkit.lab.providers import provider
 from labkit.lab.workloads.append_rows import AppendRows
 from labkit.replication import Replication
 from labkit.run.event_types import event
@@ -30,19 +36,102 @@ def run(tmp_path: Path) -> Run:
     return RunStore(tmp_path / "runs").create("failover", {})
 
 
-@pytest.mark.parametrize("fault", ["kill", "postmaster", "pause", "switchover", "isolate"])
-def test_the_twelve_steps(each_cluster: Cluster, run: Run, generators: Generators, fault: str) -> None:
-    """On every provider; each fault leaves a whole cluster, with another primary, to the next."""
-    cluster = each_cluster
-    if fault == "isolate" and not isinstance(cluster.primary().control, Isolatable):
-        with pytest.raises(BadInput, match="isolate needs"):
-            faults.inject(cluster.primary(), fault)
-        return
+@pytest.fixture(scope="module")
+def processes(lab_data: Path) -> Iterator[Cluster]:
+    """An embedded primary and two replicas; each test leaves them healthy, with another primary."""
+    assert lab_data
+    yield from temporary_cluster(provider("embedded"), "failover")
+
+
+@pytest.fixture(scope="module")
+def containers(docker_engine: str, lab_data: Path) -> Iterator[Cluster]:
+    """The same in Docker, where a failover is expensive: each test combines several faults."""
+    assert docker_engine
+    assert lab_data
+    yield from temporary_cluster(provider("docker"), "failover")
+
+
+@needs("docker")
+@pytest.mark.timeout(400)
+def test_a_partitioned_replica_and_a_partitioned_and_fenced_primary_rejoin(containers: Cluster) -> None:
+    cluster = containers
+    cluster.synchronous("async")
+    old, (behind, fresh) = cluster.primary(), cluster.replicas()
+    insert(old)
+    cluster.wait_for_catchup()
+    cluster.partition(behind)
+    insert(old)
+    cluster.wait_for_catchup()
+    assert cluster.partitioned() == {behind.name}
+    assert rows(fresh) == 2
+    faults.inject(old, "isolate")
+    assert cluster.failover(old=old, accept_data_loss=True) is fresh
+    cluster.rejoin(behind)
+    assert rejoining.rejoin(cluster, old, fresh) == "pg_rewind"  # unlike cluster.rejoin, with no heal before it
+    cluster.wait_for_catchup()
+    assert [rows(node) for node in cluster.nodes] == [2, 2, 2]
+
+
+@needs("docker")
+@pytest.mark.timeout(400)
+def test_the_twelve_steps_after_a_container_is_isolated(containers: Cluster, run: Run, generators: Generators) -> None:
+    check_the_twelve_steps(containers, run, generators, "isolate", think_s=0.02)
+
+
+@needs("docker")
+@pytest.mark.timeout(400)
+def test_a_failover_reads_the_files_of_frozen_and_killed_containers(containers: Cluster) -> None:
+    """The primary's WAL shows the replicas' lag, and a frozen replica's files show a request to promote.
+
+    This test is the last on the containers: it leaves that replica detached.
+    """
+    cluster = containers
+    cluster.synchronous("async")
+    options = ("--name", cluster.name, "--provider", "docker")
+    old, (requested, new) = cluster.primary(), cluster.replicas()
+    for node in (requested, new):
+        faults.stop_receiving(node)
+    write_wal(old, 1_000)
+    faults.inject(old, "pause")
+    refused = invoke("failover", "--max-lag-bytes", "100000", *options)
+    assert refused.exit_code == 2
+    assert "WAL behind" in refused.stderr
+    old.resume()
+    cluster.wait_streaming(30)  # a refused failover leaves the replicas following their primary
+    cluster.wait_for_catchup(30)
+
+    old.kill()
+    faults.inject(requested, "pause")
+    assert isinstance(requested.control, Repairable)
+    requested.control.put("promote", "")
+    done = invoke("failover", *options)
+    assert done.exit_code == 0, done.output
+    assert not requested.control.running()
+    assert "promote" not in requested.control.names(".")
+    requested.start()
+    assert (requested.role(), new.role()) == ("replica", "primary")
+    assert "(pg_rewind)" in invoke("rejoin", old.name, *options).output
+
+
+def test_an_embedded_server_cannot_be_isolated(processes: Cluster) -> None:
+    with pytest.raises(BadInput, match="isolate needs"):
+        faults.inject(processes.primary(), "isolate")
+
+
+@pytest.mark.parametrize("fault", ["kill", "postmaster", "pause", "switchover"])
+def test_the_twelve_steps(processes: Cluster, run: Run, generators: Generators, fault: Injection) -> None:
+    check_the_twelve_steps(processes, run, generators, fault, think_s=0.0)
+
+
+def check_the_twelve_steps(
+    cluster: Cluster, run: Run, generators: Generators, fault: Injection, think_s: float
+) -> None:
+    """Fail over under a write load, audit the acknowledged rows, and rejoin the old primary."""
     cluster.synchronous("ANY", 1, "on", deadline_s=15)
     workload = AppendRows()
     writing.prepare(cluster, workload, deadline_s=20)
     old = cluster.primary()
-    load = writing.begin(cluster, run, generators, workload, writers=4, timeout_s=10)
+    load = writing.begin(cluster, run, generators, workload, writers=4, think_s=think_s, timeout_s=10)
     with load:
         load.wait_acknowledged(deadline_s=40)
         with Watch(old) as watch:

@@ -128,9 +128,9 @@ def test_any_2_of_three_proves_with_one_missing_and_the_missing_one_is_brought_b
     write_wal(cluster.primary(), 1)
 
 
-def test_a_lost_primary_s_own_files_tell_how_far_the_replicas_are_behind(make_each: MakeCluster) -> None:
+def test_a_lost_primary_s_own_files_tell_how_far_the_replicas_are_behind(make_cluster: MakeCluster) -> None:
     """It was not watched, and it cannot be asked: neither while it hangs nor when it is dead."""
-    cluster = make_each(replicas=1)
+    cluster = make_cluster(replicas=1)
     options = ("--name", cluster.name, "--provider", cluster.provider)
     pg1 = cluster.node("pg1")
     for node in cluster.replicas():

@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 
 import pytest
-from fix_cli import invoke, on_own
-from fix_cluster import MakeCluster, insert, restart
+from fix_cli import on_own
+from fix_cluster import insert, restart
 
 from labkit.lab.cluster import sql
 from labkit.lab.cluster.cluster import Cluster
@@ -27,14 +27,14 @@ def hang_with_a_request(node: Node) -> None:
     files(node).put("promote", "")
 
 
-def test_a_replica_that_hangs_with_a_request_to_promote_is_ended(make_each: MakeCluster) -> None:
-    cluster = make_each(replicas=2)
+def test_a_replica_that_hangs_with_a_request_to_promote_is_ended(own_cluster: Cluster) -> None:
+    cluster = own_cluster
     pg1, pg2, pg3 = cluster.nodes
     insert(pg1)
     cluster.wait_for_catchup(20)
     faults.inject(pg1, "kill")
     hang_with_a_request(pg2)
-    done = invoke("failover", "--name", cluster.name, "--provider", cluster.provider)
+    done = on_own("failover")
     assert done.exit_code == 0, done.output
     assert not pg2.control.running()
     assert "promote" not in files(pg2).names(".")

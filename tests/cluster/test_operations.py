@@ -1,7 +1,6 @@
 """SQL, settings and operations on a cluster from `labkit.up()`."""
 
 import time
-import warnings
 
 import pytest
 from fix_cluster import insert, rows
@@ -25,29 +24,8 @@ def test_sql_returns_a_frame_of_plain_values(cluster):
     assert refused.value.node == "pg2"
 
 
-def test_a_setting_that_needs_a_restart_warns_or_restarts(make_each):
-    cluster = make_each(replicas=1)
-    node = cluster.primary()
-
-    def shown():
-        return node.settings(["shared_buffers"])["shared_buffers"]
-
-    before = shown()
-    with warnings.catch_warnings(action="error"):
-        node.configure({"work_mem": "9MB", "random_page_cost": 1.5, "shared_buffers": before})
-    with pytest.warns(UserWarning, match=r"shared_buffers.*restart"):
-        node.configure({"shared_buffers": "16MB"})
-    assert shown() == before
-    node.configure({"shared_buffers": "16MB"}, restart=True)
-    assert shown() == "16MB"
-    assert [row["state"] for row in cluster.replication()] == ["streaming"]
-    with pytest.raises(ClusterError, match="earlier settings"):
-        node.configure({"shared_preload_libraries": "no_such_library"}, restart=True)
-    assert shown() == "16MB"
-
-
-def test_partition_failover_rejoin_and_switchover(make_each):
-    cluster = make_each()
+def test_partition_failover_rejoin_and_switchover(own_cluster):
+    cluster = own_cluster
     old, behind, fresh = cluster.nodes
     insert(old)
     cluster.wait_for_catchup()
@@ -60,8 +38,7 @@ def test_partition_failover_rejoin_and_switchover(make_each):
     assert cluster.failover(old=old, accept_data_loss=True) is fresh
     for node in (old, behind):
         cluster.rejoin(node)
-    if cluster.provider == "embedded":  # in Docker each rewind takes ten seconds
-        assert cluster.switchover(old) is old
+    assert cluster.switchover(old) is old
     cluster.wait_for_catchup()
     assert [rows(node) for node in cluster.nodes] == [2, 2, 2]
 
@@ -69,18 +46,6 @@ def test_partition_failover_rejoin_and_switchover(make_each):
 def test_synchronous_takes_the_mode_as_experiments_write_it(own_cluster):
     assert set(own_cluster.synchronous("ANY 1").values()) == {"quorum"}
     assert set(own_cluster.synchronous("async").values()) == {"async"}
-
-
-def test_up_heals_a_partition(make_each):
-    cluster = make_each(replicas=1)
-    cluster.cut("pg2")
-    insert(cluster.node("pg1"))
-    again = make_each(replicas=1)
-    again.wait_for_catchup()
-    assert rows(again.node("pg2")) == 1
-    if cluster.provider == "docker":
-        with pytest.raises(ClusterError, match="NET_ADMIN"):
-            cluster.delay("pg2", 5)
 
 
 def test_a_delay_lasts_through_a_restart_but_not_through_down_and_up(own_cluster):

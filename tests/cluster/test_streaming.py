@@ -18,6 +18,8 @@ from labkit.run.store import Run
 def lesson(each_provider: Provider) -> Run:
     name = f"lesson-{os.getpid()}"
     values = {"provider": each_provider.name, "cluster": name, "commits": 30, "write_load_s": 1, "slot_keep_mb": 32}
+    if each_provider.name == "docker":  # more replicas and levels run no more of its code
+        values |= {"replicas": 1, "levels": "off,remote_apply"}
     try:
         return streaming_replication(StreamingReplication.build(values))
     finally:
@@ -29,8 +31,9 @@ def test_the_lesson_is_valid_and_every_replica_streams_afterwards(lesson: Run) -
     assert replication.validity(lesson) == []
     assert all(block.host_cpu is not None for block in lesson.blocks) or not procfs.HERE
     after = replication.topology(lesson, when="after")
-    assert list(after["role"]) == ["primary", "replica", "replica"]
-    assert list(after["state"])[1:] == ["streaming", "streaming"]
+    replicas = 1 if lesson.record.provider == "docker" else 2
+    assert list(after["role"]) == ["primary", *["replica"] * replicas]
+    assert list(after["state"])[1:] == ["streaming"] * replicas
 
 
 def test_with_remote_apply_the_synchronous_replica_shows_every_row_at_once(lesson: Run) -> None:
