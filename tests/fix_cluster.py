@@ -8,6 +8,7 @@ import hmac
 import os
 import shutil
 import socket
+import subprocess
 import tempfile
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping
@@ -24,18 +25,22 @@ from labkit.lab.cluster.cluster import Cluster
 from labkit.lab.cluster.node import Node
 from labkit.lab.cluster.powers import Repairable
 from labkit.lab.exercises.exercise import hanging
-from labkit.lab.providers.embedded import state
+from labkit.lab.providers.embedded import creation, state
 from labkit.lab.providers.embedded.prepared import Prepared
 from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.lab.providers.embedded.state import NodeState
 from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.system import local_ports
+from labkit.lab.system import local_ports, owned_files, processes
+from labkit.lab.system.account import Account
+from labkit.lab.system.binaries import Binaries
 from labkit.lab.system.local_ports import HOST
 
 MakeCluster = Callable[..., Cluster]
-_CREATE, _PUT_LOGIN = EmbeddedProvider._create, sql.put_login
+_CREATE, _INITDB, _PUT_LOGIN = EmbeddedProvider._create, creation.initdb, sql.put_login
 MEMORY_BYTES = 8 * 2**30
 REPLICAS = 2
+SMALL_REPLICAS = 3
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -122,15 +127,47 @@ def _put_cheap_login(connection: Connection, name: str, password: str, attribute
     connection.execute(SQL("ALTER ROLE {} PASSWORD {}").format(Identifier(name), verifier))
 
 
-def prepare(name: str, replicas: int, settings: Mapping[str, str] | None = None) -> Prepared:
+def _cached_initdb(cache: Path) -> Callable[..., None]:
+    """Return a stand-in for `creation.initdb` that runs initdb once per PostgreSQL build, and then copies its files."""
+    kept: dict[tuple[Path, Account, str], Path] = {}
+
+    def initdb(node: NodeState, binaries: Binaries, user: Account, admin: str, password: str, *, sync: bool) -> None:
+        key = binaries.folder, user, admin
+        if key not in kept:
+            _INITDB(node, binaries, user, admin, password, sync=sync)
+            copy = Path(tempfile.mkdtemp(dir=cache), "data")
+            subprocess.run([*processes.COPY, node.data, copy], check=True)
+            kept[key] = copy
+            return
+        owned_files.make_folder(node.folder, user)
+        subprocess.run([*processes.COPY, kept[key], node.data], check=True)
+        single_user = [binaries.program("postgres"), "--single", "-F", "-D", str(node.data), "-c", "exit_on_error=on"]
+        subprocess.run(
+            **user.starting([*single_user, "postgres"]),
+            input=SQL("ALTER ROLE {} PASSWORD {}\n").format(Identifier(admin), password).as_string().encode(),
+            cwd=node.folder,
+            env=processes.environment(),
+            capture_output=True,
+            check=True,
+        )
+
+    return initdb
+
+
+def prepare(name: str, replicas: int, settings: Mapping[str, str] | None = None, *, small: bool = False) -> Prepared:
     """A cluster whose copies cost little.
 
     It lacks the WAL from before its last checkpoint, which is half of its bytes. Its logins are cheap.
+    A `small` one also lacks the databases template0 and postgres, and its WAL segments are sparse files.
     """
     made = EmbeddedProvider().up(ClusterSpec(name, replicas, settings=settings or {}))
     with made.primary().session() as connection:
         for role, password in state.read_passwords(paths.clusters(), name).items():
             _put_cheap_login(connection, role, password)
+        if small:
+            connection.execute("ALTER DATABASE template0 IS_TEMPLATE false")
+            connection.execute("DROP DATABASE template0")
+            connection.execute("DROP DATABASE postgres")
         (needed,) = connection.execute("SELECT pg_walfile_name(pg_current_wal_lsn())").fetchone() or ("",)
     for node in made.nodes:
         with node.session() as connection:
@@ -142,31 +179,61 @@ def prepare(name: str, replicas: int, settings: Mapping[str, str] | None = None)
         for segment in Path(node.control.data).glob("pg_wal/0*"):
             if segment.name < needed:
                 segment.unlink()
+            elif small:
+                content = segment.read_bytes()
+                os.truncate(segment, len(content.rstrip(b"\0")))
+                os.truncate(segment, len(content))
     return stopped
+
+
+def _copying(template: Prepared) -> Callable[[EmbeddedProvider, ClusterSpec], Cluster]:
+    """Return a stand-in for `EmbeddedProvider._create` that copies `template` if the default settings are asked for."""
+
+    def create(provider: EmbeddedProvider, spec: ClusterSpec) -> Cluster:
+        is_plain = not (provider.extension or spec.base_port or spec.settings)
+        if not is_plain or (state.folder(paths.clusters(), spec.name) / "servers").exists():
+            return _CREATE(provider, spec)
+        template.copy(paths.clusters(), spec.name, min(spec.replicas, template.replicas))
+        recorded = state.read(paths.clusters(), spec.name)
+        assert recorded is not None
+        return provider._resume(recorded, spec)
+
+    return create
 
 
 @pytest.fixture(scope="session")
 def prepared() -> Iterator[Prepared]:
     """A cluster that is copied where this process is asked for a new one like it, which takes a third of the time.
 
-    Those that it makes all the same get cheap logins.
+    Other new clusters get cheap logins and a cached initdb. They share a system identifier, but not with the copies.
     """
     with folder_for_servers(in_memory()) as folder, pytest.MonkeyPatch.context() as patch:
         with data_in(folder):
             made = prepare("prepared", REPLICAS)
 
-        def copied(provider: EmbeddedProvider, spec: ClusterSpec) -> Cluster:
-            is_plain = not (provider.extension or spec.base_port or spec.settings)
-            if not is_plain or (state.folder(paths.clusters(), spec.name) / "servers").exists():
-                return _CREATE(provider, spec)
-            made.copy(paths.clusters(), spec.name, min(spec.replicas, REPLICAS))
-            recorded = state.read(paths.clusters(), spec.name)
-            assert recorded is not None
-            return provider._resume(recorded, spec)
-
-        patch.setattr(EmbeddedProvider, "_create", copied)
+        patch.setattr(EmbeddedProvider, "_create", _copying(made))
+        patch.setattr(creation, "initdb", _cached_initdb(folder))
         patch.setattr(sql, "put_login", _put_cheap_login)
         yield made
+
+
+@pytest.fixture(scope="session")
+def prepared_small(prepared: Prepared) -> Iterator[Prepared]:
+    """The template of `small_clusters`."""
+    assert prepared
+    with folder_for_servers(in_memory()) as folder:
+        with data_in(folder), pytest.MonkeyPatch.context() as patch:
+            patch.setattr(EmbeddedProvider, "_create", _CREATE)
+            made = prepare("prepared", SMALL_REPLICAS, small=True)
+        yield made
+
+
+@pytest.fixture
+def small_clusters(prepared_small: Prepared) -> Iterator[None]:
+    """The test's own clusters lack the databases template0 and postgres: half as many files to copy and to rewind."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(EmbeddedProvider, "_create", _copying(prepared_small))
+        yield
 
 
 @contextlib.contextmanager
@@ -174,6 +241,7 @@ def from_scratch() -> Iterator[None]:
     """New clusters are made as `labkit up` makes them, by initdb and base backups."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(EmbeddedProvider, "_create", _CREATE)
+        patch.setattr(creation, "initdb", _INITDB)
         patch.setattr(sql, "put_login", _PUT_LOGIN)
         yield
 

@@ -18,6 +18,8 @@ from labkit.lab.failover import FailoverSteps, faults, ghosts, readback
 from labkit.lab.load import writing
 from labkit.lab.workloads.append_rows import AppendRows
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 
 def commit(primary: Node, patience_s: float = 10.0) -> None:
     """A commit that waits for whomever it is told to wait for. Raises ClusterError if it does not end in time."""

@@ -32,8 +32,10 @@ from labkit.run import ledger
 from labkit.run.schema.trial_events import HeldBack
 from labkit.run.store import RunStore
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 NAME = "drill-test"
-SMALL = {"cluster": NAME, "by_hand": True, "writers": 4, "before_s": 0.4, "after_s": 0.2, "sample_interval_s": 0.2}
+SMALL = {"cluster": NAME, "by_hand": True, "writers": 4, "think_s": 0.02}
+SMALL |= {"before_s": 0.4, "after_s": 0.2, "sample_interval_s": 0.2}
 BEGIN_S = 90
 END_S = 40
 
@@ -100,7 +102,7 @@ def test_every_step_by_hand(drill: FailoverDrill) -> None:
 
 def test_the_wrong_replica_is_refused_until_the_loss_is_accepted(provider: EmbeddedProvider) -> None:
     assert NAME not in provider.names()
-    with FailoverDrill(labkit.Failover.build(SMALL | {"fault": "kill-one-behind", "think_s": 0.02})) as drill:
+    with FailoverDrill(labkit.Failover.build(SMALL | {"fault": "kill-one-behind"})) as drill:
         drill.write()
         drill.lose_primary()
         drill.survey()
@@ -165,7 +167,11 @@ def test_a_second_drill_of_the_cluster_ends_the_first_and_goes_on_after_a_refusa
 
 ABANDONED = f"""
 import labkit, sys, time
+from labkit.lab.cluster.waiting import wait_until
 drill = labkit.FailoverDrill(labkit.Failover.build({SMALL!r}))
+drill.write()
+with drill.cluster.primary().session() as connection:
+    wait_until(lambda: connection.execute("SELECT count(*) > 20 FROM appended").fetchone()[0], 60, "20 rows")
 for verb in sys.argv[1:]:
     getattr(drill, verb)()
 print("taken", flush=True)
@@ -176,12 +182,12 @@ for _ in range(2000):  # signal.pause() would miss a signal that comes just befo
 
 @pytest.mark.usefixtures("provider")
 def test_a_drill_that_is_left_with_its_process_leaves_no_writer_and_no_server(
-    lab_data: Path, prepared: Prepared
+    lab_data: Path, prepared_small: Prepared
 ) -> None:
     """Between route and repoint: writers wait on a primary that acknowledges nothing yet."""
-    prepared.copy(lab_data / "clusters", NAME)
+    prepared_small.copy(lab_data / "clusters", NAME, replicas=2)
     environment = os.environ | {"LABKIT_DATA": str(lab_data)}
-    verbs = ("write", "lose_primary", "survey", "decide", "preflight", "fence", "promote", "repair", "route")
+    verbs = ("lose_primary", "survey", "decide", "preflight", "fence", "promote", "repair", "route")
     command = [sys.executable, "-c", ABANDONED, *verbs]
     process = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True)
     try:
@@ -204,11 +210,11 @@ def test_a_drill_that_is_left_with_its_process_leaves_no_writer_and_no_server(
 
 
 def test_killed_with_its_lab_no_writer_is_left_and_the_run_says_what_became_of_it(
-    lab_data: Path, prepared: Prepared
+    lab_data: Path, prepared_small: Prepared
 ) -> None:
-    prepared.copy(lab_data / "clusters", NAME)
+    prepared_small.copy(lab_data / "clusters", NAME, replicas=2)
     environment = os.environ | {"LABKIT_DATA": str(lab_data)}
-    command = [sys.executable, "-c", ABANDONED, "write", "lose_primary"]
+    command = [sys.executable, "-c", ABANDONED, "lose_primary"]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "taken\n"

@@ -30,10 +30,12 @@ from labkit.lab.system import processes
 from labkit.replication import Replication
 from labkit.run.event_types import event
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 STEPS = ("survey", "decide", "preflight", "fence", "promote_called", "promote", "repair", "route", "repoint")
 PAUSED = "survey, one receiver stopped"  # only while the primary hangs
 EndInside = Callable[[str, signal.Signals], None]
-SCRIPT = Path(failover_cut_off.__file__)
+SERVE = "import failover_cut_off, labkit.cli.failovers; failover_cut_off.serve()"
+"""The commands are imported before the first fork, and not again in every process."""
 
 
 def problem() -> str:
@@ -47,7 +49,8 @@ def problem() -> str:
 def end_inside(lab_data: Path) -> Iterator[EndInside]:
     """`labkit failover` in a process of its own, ended inside a step."""
     assert paths.data() == lab_data
-    with subprocess.Popen([sys.executable, str(SCRIPT)], text=True, stdin=PIPE, stdout=PIPE, bufsize=1) as forking:
+    command, folder = [sys.executable, "-c", SERVE], Path(failover_cut_off.__file__).parent
+    with subprocess.Popen(command, cwd=folder, text=True, stdin=PIPE, stdout=PIPE, bufsize=1) as forking:
         assert forking.stdin is not None
         assert forking.stdout is not None
 

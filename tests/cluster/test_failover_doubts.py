@@ -21,6 +21,8 @@ from labkit.lab.failover import FailoverSteps, Policy, faults, note
 from labkit.lab.failover.watching import Watch
 from labkit.units import MIB
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 
 def tell(node: Node, **settings: str) -> None:
     with node.session() as connection:

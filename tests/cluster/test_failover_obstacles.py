@@ -19,6 +19,7 @@ from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import FailoverSteps, Policy, Refused, faults
 from labkit.lab.failover.watching import Watch
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 NAMES = "synchronous_standby_names"
 
 

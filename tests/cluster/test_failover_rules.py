@@ -19,6 +19,8 @@ from labkit.lab.cluster.powers import Killable
 from labkit.lab.cluster.waiting import wait_until
 from labkit.lab.failover import FailoverSteps, Policy, Refused, faults, fencing
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 
 def test_the_last_commit_alone_is_missed(make_cluster: MakeCluster) -> None:
     """All of the transaction has arrived but the word that it is committed: the last record of the primary's WAL."""

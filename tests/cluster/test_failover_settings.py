@@ -17,6 +17,8 @@ from labkit.lab.failover import faults, offline_state
 from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.replication import Level, Replication
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 
 def waits_for(node: Node) -> Replication:
     with node.session() as connection:

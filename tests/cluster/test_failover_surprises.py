@@ -17,6 +17,8 @@ from labkit.lab.cluster.powers import Killable, Repairable
 from labkit.lab.failover import FailoverSteps, Policy, Refused, faults
 from labkit.lab.failover.fault import Injection
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 
 def data(node: Node) -> Path:
     assert isinstance(node.control, Repairable)

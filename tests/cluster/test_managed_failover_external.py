@@ -22,6 +22,7 @@ from labkit.picture import Price
 from labkit.run.schema import ManagedBlock, trial_events
 from labkit.run.store import Run, RunStore
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 WATCHED = {
     "manager": "external",
     "provider": "attach",

@@ -16,6 +16,7 @@ from labkit.lab.providers.embedded.provider import EmbeddedProvider
 from labkit.lab.system import procfs
 from labkit.run.store import RunStore
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 SMALL = {
     "modes": "async,ANY 1",
     "levels": "on",

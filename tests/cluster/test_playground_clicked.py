@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
+import signal
 from collections.abc import Iterator
 
 import pytest
 from fix_browser import Browser
-from fix_playground import served
+from fix_playground import is_gone, served
 from fix_programs import needs
 
 from benchmarks.visitor import Visitor, verb
@@ -84,3 +85,10 @@ def test_three_quests_are_played_to_their_end_and_the_audit_agrees(browser: Brow
         assert number(visitor.sees(".story", "gone")) >= number(alone[loser]) > 0
         assert browser.complaints == []
         browser.open("about:blank", 1360)
+
+        # Closing its terminal ends the playground.
+        family = playground.family()
+        assert playground.files()
+        playground.process.send_signal(signal.SIGHUP)
+        assert playground.process.wait(60) == 0
+        wait_until(lambda: all(map(is_gone, family)) and not playground.files(), 60, "its processes and files to go")

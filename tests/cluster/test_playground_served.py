@@ -138,18 +138,18 @@ def test_a_quests_link_leads_to_its_lesson(playground):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("end", ["tab", signal.SIGHUP, signal.SIGKILL])
-def test_a_second_one_ends_by_itself_and_leaves_nothing(playground, end):
-    with served(left_s=3 if end == "tab" else 600) as second:
+def test_a_second_one_ends_by_itself_and_leaves_nothing(playground):
+    """Its tab is closed. The Patroni test ends with SIGKILL, and test_playground_clicked.py with SIGHUP."""
+    with served(left_s=3) as second:
         assert status(second.url.copy_with(params=playground.url.params)) == 403
-        second.until(lambda frame: frame["servers"] and not second.act("freeze", "pg1"), "the servers")
-        second.until(lambda frame: "frozen" in story(frame), "pg1 to be frozen")
-        family = second.family()
-        assert second.files()
-        if end != "tab":
-            second.process.send_signal(end)
+        with contextlib.closing(second.frames()) as tab:
+            next(tab)  # this page keeps the playground alive between the requests below
+            second.until(lambda frame: frame["servers"] and not second.act("freeze", "pg1"), "the servers")
+            second.until(lambda frame: "frozen" in story(frame), "pg1 to be frozen")
+            family = second.family()
+            assert second.files()
         assert_leaves_nothing(second, family)
-        assert second.process.returncode == (-end if end == signal.SIGKILL else 0)
+        assert second.process.returncode == 0
     assert "pg1 takes" in story(playground.until(lambda frame: frame["writers"]["per_s"], "orders"))
 
 

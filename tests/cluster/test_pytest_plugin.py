@@ -19,10 +19,11 @@ import labkit
 from labkit import paths
 from labkit.lab import lending
 from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.system import processes
+from labkit.lab.system import processes, programs
 
 # Of the plugins that lie around, only xdist and labkit's are wanted.
-PYTEST = [sys.executable, "-m", "pytest", "-q", *(f"-pno:{name}" for name in ("schemathesis", "faker", "locust"))]
+UNWANTED = ("schemathesis", "faker", "locust", "anyio", "hypothesispytest", "platformdirs")
+PYTEST = [sys.executable, "-m", "pytest", "-q", *(f"-pno:{name}" for name in UNWANTED)]
 FAILING = """
 import logging, os, sys, warnings, freezegun, labkit, psycopg, pytest
 
@@ -94,7 +95,7 @@ with labkit.cluster(replicas=0) as cluster:
     if not os.fork():  # it outlives its parent, until the test closes their input
         os.read(0, 1)
         os._exit(0)
-    print("ready", flush=True)
+    print((cluster.nodes[0].control.state.data / "postmaster.pid").read_text().splitlines()[6].split()[1], flush=True)
     input()
 """
 
@@ -102,6 +103,11 @@ with labkit.cluster(replicas=0) as cluster:
 def left_in(data: Path) -> list[object]:
     """The servers that run in a data folder, and all that lies among its clusters."""
     return [*processes.within(data), *(data / "clusters").iterdir()]
+
+
+def shared_memory_segments() -> set[int]:
+    """Return the ids of this machine's System V shared memory segments."""
+    return set(map(int, re.findall(r"(?m)^\S+ +(\d+) ", programs.ask("ipcs", "-m").stdout)))
 
 
 @pytest.fixture
@@ -140,9 +146,9 @@ def test_failures_show_no_password_and_nothing_stays(tmp_path: Path, empty_data:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("workers", ["0", "2"])
-def test_the_example_project_passes(tmp_path: Path, empty_data: Path, workers: str) -> None:
-    said = run_pytest(shutil.copytree(paths.home() / "examples" / "shop", tmp_path / "shop"), "-n", workers)
+def test_the_example_project_passes(tmp_path: Path, empty_data: Path) -> None:
+    """Under xdist; the other tests of this file run pytest without it."""
+    said = run_pytest(shutil.copytree(paths.home() / "examples" / "shop", tmp_path / "shop"), "-n", "2")
     assert re.search(r"^5 passed in", said, re.MULTILINE), said
     assert left_in(empty_data) == []
 
@@ -151,7 +157,8 @@ def test_the_example_project_passes(tmp_path: Path, empty_data: Path, workers: s
 def test_nothing_stays_of_a_process_that_is_killed(empty_data: Path, with_its_guard: bool) -> None:
     with subprocess.Popen([sys.executable, "-c", WAITING], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as user:
         assert user.stdout is not None
-        assert user.stdout.readline() == b"ready\n"
+        segment = int(user.stdout.readline())
+        assert segment in shared_memory_segments()
         started = psutil.Process(user.pid).children()
         with lending.temporary("embedded", lending.unique_name()):  # one beside it takes nothing away
             assert all(process.is_running() for process in started)
@@ -164,6 +171,7 @@ def test_nothing_stays_of_a_process_that_is_killed(empty_data: Path, with_its_gu
             with lending.temporary("embedded", lending.unique_name()):  # the next one clears it away
                 pass
         wait_until(lambda: not left_in(empty_data), 60, "the cluster to be gone")
+        wait_until(lambda: segment not in shared_memory_segments(), 30, "its shared memory to be freed")
 
 
 def test_bad_input_is_said_at_once_and_nothing_is_made(empty_data: Path) -> None:

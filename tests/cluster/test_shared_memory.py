@@ -11,7 +11,6 @@ import os
 import re
 import shutil
 import signal
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -28,6 +27,7 @@ from labkit.lab.providers.embedded.server import EmbeddedServer
 from labkit.lab.system import account, processes, procfs, programs, shared_memory
 from labkit.lab.system.agents import Agent
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 LIBC = ctypes.CDLL(None)
 IPC_RMID, IPC_STAT, IPC_CREAT_EXCL = 0, 2, 0o3000
 
@@ -219,16 +219,3 @@ def test_a_stale_pid_file_removes_no_other_segment(tmp_path: Path, unattached: t
         pass
     assert exists(segment)
     assert not survives(-pid, f"{key} {segment}")
-
-
-def test_the_next_cluster_frees_the_segment_of_a_killed_labkit(lab_data: Path) -> None:
-    program = """
-import os, signal, labkit
-with labkit.cluster(replicas=0) as cluster:
-    print((cluster.primary().control.state.data / "postmaster.pid").read_text().splitlines()[6].split()[1], flush=True)
-    os.kill(os.getpid(), signal.SIGKILL)
-"""
-    killed = subprocess.run([sys.executable, "-c", program], cwd=lab_data, capture_output=True, text=True, timeout=120)
-    assert killed.returncode == -signal.SIGKILL, killed.stderr
-    with labkit.cluster(replicas=0):
-        wait_until(lambda: not exists(int(killed.stdout)), 30, "the segment to be freed")

@@ -16,6 +16,8 @@ from labkit.lab.cluster.node import Node
 from labkit.lab.failover import FailoverSteps, Refused, faults, offline_state, strays
 from labkit.replication import Replication
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 
 def start(*nodes: Node) -> None:
     for node in nodes:

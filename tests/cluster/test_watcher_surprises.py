@@ -19,6 +19,7 @@ from labkit.lab.failover import FailoverSteps, Refused, faults, rejoining
 from labkit.lab.failover.watching import Watch
 from labkit.lab.managers.own_steps.watcher import Watcher
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 TIMINGS = {"interval_ms": 20, "patience_ms": 1000}
 
 

@@ -75,6 +75,8 @@ class Commands:
 
 
 def _serve(requests: Connection) -> None:
+    for name in ("up", "failover"):
+        assert main.commands[name]  # import its module once, and not again in every forked process
     _wait_shortly()
     while True:
         try:

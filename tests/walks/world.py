@@ -260,7 +260,7 @@ class Worlds:
 
     def __init__(self, name: str) -> None:
         self.name, self._commands = name, Commands()
-        self._prepared = prepare(f"{name}-spare", 3, SETTINGS)
+        self._prepared = prepare(f"{name}-spare", 3, SETTINGS, small=True)
 
     @contextlib.contextmanager
     def new(self, nodes: int) -> Iterator[World]:
