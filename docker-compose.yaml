@@ -144,7 +144,7 @@ services:
       - -euc
       - |
         (umask 077 && cat /run/secrets/service_password >/tmp/pgpass)
-        exec python -m labkit.lab.service /etc/labkit/service.json
+        exec python -m labkit.loadgen.service /etc/labkit/service.json
     configs: [{source: service, target: /etc/labkit/service.json}]
     secrets: [service_password]
     networks: [cluster]

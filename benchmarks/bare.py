@@ -21,8 +21,8 @@ from urllib.request import urlopen
 
 import uvloop
 
-from labkit.lab import dataset
-from labkit.percentiles import percentiles
+from labkit._internal.percentiles import percentiles
+from labkit.loadgen import dataset
 
 _REST = {"birthdate": "1970-01-01", "biography": "Likes tea.", "city": "Rome"}
 _TAKEN = "/taken"

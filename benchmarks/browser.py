@@ -15,7 +15,7 @@ import httpx
 import websocket
 
 from labkit.analysis.report import pdf
-from labkit.lab.cluster.waiting import wait_until
+from labkit.clusters.waiting import wait_until
 
 _ANSWER_S = 60
 _KEYS = {"Tab": 9, "Enter": 13, "End": 35, "Home": 36, "ArrowLeft": 37, "ArrowRight": 39, "PageDown": 34}

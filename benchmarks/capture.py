@@ -17,8 +17,8 @@ from pathlib import Path
 import click
 
 from benchmarks.shop import MIX, Shop, open_shop, pgbench
-from labkit import interrupts
-from labkit.units import MIB
+from labkit._internal import interrupts
+from labkit._internal.units import MIB
 
 BOUND = 0.02
 

@@ -75,11 +75,11 @@ class Meter:
 
 def labkit(job: Job) -> dict[str, float]:
     """labkit's event loop, recording everything that a run records."""
-    from labkit.lab.dataset import DatasetSpec
-    from labkit.lab.load.arrivals import Closed
-    from labkit.lab.load.engine import run_load
-    from labkit.lab.load.spec import LoadSpec, Target
-    from labkit.lab.workloads.get_user import GetUserByNumber
+    from labkit.loadgen.dataset import DatasetSpec
+    from labkit.loadgen.generator.arrivals import Closed
+    from labkit.loadgen.generator.engine import run_load
+    from labkit.loadgen.generator.spec import LoadSpec, Target
+    from labkit.loadgen.workloads.get_user import GetUserByNumber
 
     with tempfile.TemporaryDirectory() as folder:
         result = run_load(
@@ -111,14 +111,14 @@ def labkit(job: Job) -> dict[str, float]:
 
 def labkit_script(job: Job) -> dict[str, float]:
     """labkit on a script, with the percentiles of what it recorded, and how many requests it sent in all."""
-    from labkit.lab.load.arrivals import Closed, Open
-    from labkit.lab.load.engine import run_load
-    from labkit.lab.load.spec import LoadSpec, Target
-    from labkit.lab.providers.attach.node import AttachedNode
-    from labkit.lab.workloads.script import asking
-    from labkit.lab.workloads.script.reading import read
-    from labkit.lab.workloads.script.workload import Scripted
-    from labkit.run.parts import Tables
+    from labkit.clusters.providers.attach.node import AttachedNode
+    from labkit.loadgen.generator.arrivals import Closed, Open
+    from labkit.loadgen.generator.engine import run_load
+    from labkit.loadgen.generator.spec import LoadSpec, Target
+    from labkit.loadgen.workloads.script import asking
+    from labkit.loadgen.workloads.script.reading import read
+    from labkit.loadgen.workloads.script.workload import Scripted
+    from labkit.results.parts import Tables
 
     variables = {"scale": job.rows, "random_seed": 1, "default_seed": 1}
     asked = asking.ask([read(job.statement, "script")], [AttachedNode("pg1", job.conninfo)], variables, 30.0)

@@ -22,11 +22,11 @@ from pathlib import Path
 import click
 
 from benchmarks.samples import command
-from labkit import files, paths
+from labkit._internal import files, paths
 from labkit.analysis import export
 from labkit.errors import LabkitError
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.run.store import RunStore
+from labkit.results.store import RunStore
 
 DEBIAN_15 = Path("/usr/lib/postgresql/15/bin")
 """The version that all cluster managers can run, where Debian's packages have them."""

@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.frames.searches import labelled
 from labkit.analysis.plots.style import Sheet, drawing
 from labkit.analysis.report.pdf import browser
@@ -25,7 +25,7 @@ from labkit.experiments.read_consistency import figures as consistency
 from labkit.experiments.read_consistency import findings as readers
 from labkit.experiments.routing import figures as routes
 from labkit.experiments.service import figures as service
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 _DPI = 200  # twice what a page needs, for sharp screens
 FIGURES: dict[str, dict[str, Callable[[Run], Sheet]]] = {

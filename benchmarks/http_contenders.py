@@ -25,15 +25,15 @@ import numpy.typing as npt
 from benchmarks import rounds
 from benchmarks.contenders import WARMUP_S, Meter, let_users_ask
 from benchmarks.rounds import Found
-from labkit.lab import dataset
-from labkit.lab.load import k6 as k6_load
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.engine import run_load
-from labkit.lab.load.spec import LoadSpec, Target
-from labkit.lab.workloads.get_user import GetUser
-from labkit.percentiles import percentiles
-from labkit.run.parts import Tables
-from labkit.run.schema import LoadFigures
+from labkit._internal.percentiles import percentiles
+from labkit.loadgen import dataset
+from labkit.loadgen.generator import k6 as k6_load
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.spec import LoadSpec, Target
+from labkit.loadgen.workloads.get_user import GetUser
+from labkit.results.parts import Tables
+from labkit.results.schema import LoadFigures
 
 PERCENTS = (50, 90, 99)
 

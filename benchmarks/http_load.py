@@ -18,10 +18,11 @@ import click
 from benchmarks import bare, http_contenders, rounds
 from benchmarks.http_contenders import PERCENTS, HttpJob
 from benchmarks.rounds import LABKIT, Found, Panel, Round, Spread, shown, spread
-from labkit import paths
-from labkit.lab import dataset, providers
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.service import ServedNode, ServiceSpec, running
+from labkit._internal import paths
+from labkit.clusters import providers
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.loadgen import dataset
+from labkit.loadgen.service import ServedNode, ServiceSpec, running
 
 LABELS = {"labkit": "labkit", "wrk": "wrk -t1", "hey": "hey", "k6": "k6", "locust": "Locust, FastHttpUser"}
 ROWS = 1000

@@ -20,16 +20,16 @@ import click
 
 import labkit
 from labkit.analysis.statistics import intervals
+from labkit.clusters.powers import Measurable
+from labkit.clusters.providers.declared import ProviderName
 from labkit.experiments.paired import in_round
-from labkit.lab import dataset
-from labkit.lab.cluster.powers import Measurable
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.engine import run_load
-from labkit.lab.load.interleaving import InterleavedSpec, run_interleaved
-from labkit.lab.load.spec import LoadSpec
-from labkit.lab.providers.declared import ProviderName
-from labkit.lab.routing import Serving
-from labkit.lab.workloads import workload
+from labkit.loadgen import dataset
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.interleaving import InterleavedSpec, run_interleaved
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.routing import Serving
+from labkit.loadgen.workloads import workload
 
 DATA = dataset.DatasetSpec(100_000)
 _CLUSTER = "bench-interleaving"

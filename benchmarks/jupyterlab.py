@@ -16,9 +16,9 @@ from typing import Any
 import httpx
 
 from benchmarks.browser import Browser
-from labkit import paths
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.system import local_ports
+from labkit._internal import paths
+from labkit.clusters.system import local_ports
+from labkit.clusters.waiting import wait_until
 
 WIDTH = 1100
 _START_S = 90.0

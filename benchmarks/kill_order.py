@@ -14,7 +14,7 @@ import psutil
 
 import labkit
 from labkit.analysis.frames import lost_primaries
-from labkit.lab.system import one_moment
+from labkit.clusters.system import one_moment
 
 ORDERS = ("WAL senders first", "WAL senders last")
 

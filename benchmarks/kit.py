@@ -13,14 +13,14 @@ import click
 import labkit
 from labkit.analysis.statistics import intervals
 from labkit.experiments.paired import in_round
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import LoadSpec
-from labkit.lab.routing import Serving
-from labkit.lab.sampling import Sampler
-from labkit.lab.workloads import workload
-from labkit.run.schema import LoadBlock
-from labkit.run.store import RunStore
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.routing import Serving
+from labkit.loadgen.workloads import workload
+from labkit.metrics import Sampler
+from labkit.results.schema import LoadBlock
+from labkit.results.store import RunStore
 
 _CLUSTER = "bench-kit"
 VUS, CONNECTIONS = 100, 32

@@ -20,9 +20,9 @@ import yaml
 
 from benchmarks.browser import chromium
 from benchmarks.jupyterlab import JupyterLab, jupyterlab
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
-from labkit.lab.cluster.waiting import wait_until
 
 CELL_S = 900.0
 CLICKS: Mapping[str, Sequence[str]] = {"00": ("pull the plug", "takes over")}

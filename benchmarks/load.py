@@ -26,12 +26,13 @@ import psycopg
 from benchmarks import rounds, turns
 from benchmarks.contenders import WARMUP_S, Job
 from benchmarks.rounds import Found, Panel, Round, shown
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.statistics import intervals
-from labkit.lab import dataset, providers
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.workloads.get_user import GetUserByNumber
+from labkit.clusters import providers
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.loadgen import dataset
+from labkit.loadgen.workloads.get_user import GetUserByNumber
 
 LABELS = {
     "labkit": "labkit",

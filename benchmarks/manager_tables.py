@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 import pandas as pd
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.statistics.intervals import share_at_most
 from labkit.experiments.managed_failover.findings import outcomes
 

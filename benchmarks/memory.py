@@ -26,10 +26,10 @@ USERS, SECOND = 1000, 1_000_000_000
 def record(folder: Path, requests: int) -> dict[str, Any]:
     """Write a run of that many requests, as 1,000 users at 40,000 requests per second would make them."""
     from labkit.experiments.read_scaling.parameters import ReadScaling
-    from labkit.lab.load.records import DTYPE, Recorder
-    from labkit.run import layout
-    from labkit.run.schema import LoadBlock
-    from labkit.run.store import RunStore
+    from labkit.loadgen.generator.records import DTYPE, Recorder
+    from labkit.results import layout
+    from labkit.results.schema import LoadBlock
+    from labkit.results.store import RunStore
 
     rng = np.random.default_rng(1)
     blocks: list[LoadBlock] = []
@@ -88,7 +88,7 @@ def record(folder: Path, requests: int) -> dict[str, Any]:
 
 def read(folder: Path, _: int) -> dict[str, Any]:
     """Run the cells of the read-scaling notebook on that run, and those that its last one adds, as a report does."""
-    from labkit import paths
+    from labkit._internal import paths
     from labkit.analysis.report import executed, in_process
     from labkit.analysis.report.cells import Cells
 

@@ -23,8 +23,8 @@ import click
 import psutil
 
 import labkit
-from labkit import paths
-from labkit.lab import clusters
+from labkit._internal import paths
+from labkit.ha import up_down
 
 CLUSTER = "night"
 NOTEBOOKS = (
@@ -105,7 +105,7 @@ def left_running(out: Path) -> list[str]:
         with contextlib.suppress(psutil.Error):
             if process.pid != os.getpid() and process.environ().get("LABKIT_DATA") == str(out / "data"):
                 found.append(f"{process.pid} {' '.join(process.cmdline())[:100]}")
-    cluster = clusters.find(CLUSTER)
+    cluster = up_down.find(CLUSTER)
     return found + [f"server {node.name}" for node in (cluster.nodes if cluster else []) if node.control.running()]
 
 

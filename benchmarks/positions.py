@@ -18,10 +18,10 @@ import click
 import psutil
 
 import labkit
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.sampling.positions import PositionRecorder
-from labkit.run.store import Run, RunStore
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
+from labkit.metrics.positions import PositionRecorder
+from labkit.results.store import Run, RunStore
 
 BUDGET = 0.03
 _ASKED = "SELECT pid FROM pg_stat_activity WHERE query LIKE '%pg_stat_get_wal_receiver()' AND pid <> pg_backend_pid()"

@@ -16,12 +16,13 @@ from types import FrameType
 
 import click
 
-from labkit.lab import dataset, environment, providers
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.engine import run_load
-from labkit.lab.load.spec import LoadSpec, Target
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.workloads.get_user import GetUserByNumber
+from labkit.clusters import host_info, providers
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.loadgen import dataset
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.spec import LoadSpec, Target
+from labkit.loadgen.workloads.get_user import GetUserByNumber
 
 # What a line is for, by what it contains; the first match counts.
 KINDS = (
@@ -106,7 +107,7 @@ def main(seconds: float, users: int, connections: int, rows: int, lines: int) ->
     rate = result.measured / seconds
     cost_us = 1e6 * result.generator_cpu_percent / 100 / rate
     total = sum(sampler.lines.values())
-    print(f"{rate:,.0f} requests/s, {cost_us:.1f} µs of CPU each; {total} samples; {environment.host().cpu}\n")
+    print(f"{rate:,.0f} requests/s, {cost_us:.1f} µs of CPU each; {total} samples; {host_info.host().cpu}\n")
     print("| what | share | µs per request |\n|---|---:|---:|")
     for kind, count in sampler.kinds().most_common():
         print(f"| {kind} | {count / total:.0%} | {cost_us * count / total:.1f} |")

@@ -10,12 +10,12 @@ from collections.abc import Iterable, Sequence
 import click
 import pandas as pd
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS, direct, several
 from labkit.analysis.frames.rows import matching
 from labkit.analysis.statistics import intervals
 from labkit.analysis.words import interval, number, percent, rate, span, whole
 from labkit.experiments.read_consistency import waiting
-from labkit.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS, direct, several
 
 _OWN_WRITES = [f"own-writes-{name}" for name in ("on", "remote-write", "async", "off", "on-later", "off-later")]
 KEPT = {

@@ -20,7 +20,7 @@ from typing import Any
 import click
 from matplotlib.figure import Figure
 
-from labkit.lab import environment
+from labkit.clusters import host_info
 
 Found = dict[str, float]
 """What one contender measured in one round: requests, seconds and cpu_s at least."""
@@ -124,9 +124,9 @@ def shown(found: Spread, decimals: int = 0, unit: str = "") -> str:
 
 def facts() -> dict[str, Any]:
     """With what and where it was measured."""
-    commit = environment.commit()
-    known = {"versions": environment.versions(), "git": commit and commit.as_json()}
-    return known | {"host": environment.host().as_json()}
+    commit = host_info.commit()
+    known = {"versions": host_info.versions(), "git": commit and commit.as_json()}
+    return known | {"host": host_info.host().as_json()}
 
 
 @dataclass(frozen=True)

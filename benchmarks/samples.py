@@ -17,12 +17,12 @@ from pathlib import Path
 
 import click
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.units import MIB
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.experiments.parameters import read_yaml
-from labkit.run import layout
-from labkit.run.store import Run, RunStore, open_run
-from labkit.units import MIB
+from labkit.results import layout
+from labkit.results.store import Run, RunStore, open_run
 
 LARGEST_BYTES = 2 * MIB
 ALL_BYTES = 10 * MIB

@@ -19,11 +19,11 @@ import numpy as np
 import psutil
 from psycopg import pq
 
-from labkit.lab import providers
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import LoadSpec, Target, merge
-from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.clusters import providers
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.spec import LoadSpec, Target, merge
 
 INT4_OID = 23
 

@@ -15,7 +15,7 @@ import click
 import numpy as np
 import pandas as pd
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.frames.rows import matching
 from labkit.analysis.plots.style import BLACK, BLUE, GREEN, VERMILLION, Sheet, drawing, new_sheet
 from labkit.analysis.statistics import intervals

@@ -24,10 +24,10 @@ import labkit
 from benchmarks import scan_tables
 from benchmarks.evidence import DEBIAN_15
 from benchmarks.scan_tables import COLD, FRESH, FROZEN, MANY, NARROW, NOT_FROZEN, SCANS, SEQUENTIAL, UNMARKED, WARM
-from labkit import paths
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.sql import Connection
-from labkit.lab.system import binaries
+from labkit._internal import paths
+from labkit.clusters.node import Node
+from labkit.clusters.sql import Connection
+from labkit.clusters.system import binaries
 
 PAGES = 1328
 """Of each table: 300,000 of the narrowest rows."""

@@ -21,13 +21,13 @@ from benchmarks import rounds
 from benchmarks.contenders import PERCENTILES, WARMUP_S, Job, latencies
 from benchmarks.load import BEFORE, run_pgbench, versions
 from benchmarks.rounds import Found, Round, shown
-from labkit import paths
-from labkit.lab import providers
-from labkit.lab.cluster.node import Node
-from labkit.lab.dataset import pgbench as tables
-from labkit.lab.providers.attach.node import AttachedNode
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.workloads.script.builtins import BUILTINS
+from labkit._internal import paths
+from labkit.clusters import providers
+from labkit.clusters.node import Node
+from labkit.clusters.providers.attach.node import AttachedNode
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.loadgen.dataset import pgbench as tables
+from labkit.loadgen.workloads.script.builtins import BUILTINS
 
 SCRIPTS = {
     **BUILTINS,

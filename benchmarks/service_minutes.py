@@ -12,15 +12,16 @@ from pathlib import Path
 import click
 import psutil
 
-from labkit.lab import dataset, providers
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.engine import run_load
-from labkit.lab.load.spec import LoadSpec
-from labkit.lab.load.targets import Target, share
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.service import ServedNode, ServiceSpec, running
-from labkit.lab.workloads.get_user import GetUser
-from labkit.units import MIB
+from labkit._internal.units import MIB
+from labkit.clusters import providers
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.loadgen import dataset
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.generator.targets import Target, share
+from labkit.loadgen.service import ServedNode, ServiceSpec, running
+from labkit.loadgen.workloads.get_user import GetUser
 
 USERS, CONNECTIONS = 1000, 16
 

@@ -15,8 +15,8 @@ from random import Random
 
 import psycopg
 
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.system import account, binaries, local_ports
+from labkit.clusters.system import account, binaries, local_ports
+from labkit.clusters.waiting import wait_until
 
 TABLES = """
 CREATE EXTENSION pg_stat_statements;

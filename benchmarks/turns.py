@@ -21,7 +21,7 @@ from typing import NamedTuple
 import psutil
 
 from benchmarks.rounds import Found, Round
-from labkit.lab.system import procfs
+from labkit.clusters.system import procfs
 
 TURN_S = 0.03
 _MAX_DRAIN_S = 0.005

@@ -13,9 +13,9 @@ import click
 import numpy as np
 import numpy.typing as npt
 
+from labkit._internal.percentiles import percentiles
 from labkit.analysis.thresholds import ranges
 from labkit.analysis.thresholds.ranges import Ranged
-from labkit.percentiles import percentiles
 
 REQUESTS = 1000
 """In a round."""

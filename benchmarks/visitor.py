@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from benchmarks.browser import Browser
-from labkit.lab.cluster.waiting import wait_until
+from labkit.clusters.waiting import wait_until
 
 _PATIENCE_S = 60
 

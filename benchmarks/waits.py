@@ -21,15 +21,15 @@ from pathlib import Path
 import click
 
 from benchmarks.rounds import Found, figures, interleaved, shown, spread
-from labkit import paths
-from labkit.run.store import Run, open_run, read_run
+from labkit._internal import paths
+from labkit.results.store import Run, open_run, read_run
 
 HERE = "this checkout"
 _LABKIT = "from labkit.cli import main; main()"
 _CLUSTER = """
 import time
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.provisioning import ClusterSpec
 began = time.perf_counter()
 EmbeddedProvider().up(ClusterSpec("made", replicas=2))
 print(time.perf_counter() - began)

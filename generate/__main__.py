@@ -10,7 +10,7 @@ import click
 
 from generate import code, declared, lessons, pages
 from generate.marks import filled
-from labkit import paths
+from labkit._internal import paths
 
 HOME = paths.home()
 

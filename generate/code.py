@@ -9,16 +9,16 @@ import grimp
 
 from generate.declared import experiments, folder, lessons
 from generate.marks import Texts
-from labkit.lab.routing.balancers.known import BALANCERS
-from labkit.lab.system.binaries import WHEEL
+from labkit.clusters.system.binaries import WHEEL
+from labkit.loadgen.routing.balancers.known import BALANCERS
 
 FILES = (
     ".ci/packages",
     ".ci/without-programs",
     "labkit/experiments/catalogue.py",
-    "labkit/experiments/course.py",
-    "labkit/lab/system/processes.py",
-    "labkit/run/schema/record.py",
+    "labkit/course/outline.py",
+    "labkit/clusters/system/processes.py",
+    "labkit/results/schema/record.py",
     "pyproject.toml",
     "slim/pyproject.toml",
 )

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.experiments.declared import Experiment
 
 _FOLDERS = paths.home() / "labkit" / "experiments"

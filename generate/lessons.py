@@ -11,9 +11,9 @@ from generate import pages
 from generate.declared import experiments, lessons
 from generate.marks import filled
 from generate.parameter_cells import parameter_cell
-from labkit import paths
-from labkit.experiments import course
-from labkit.experiments.teaching.declared import declared
+from labkit._internal import paths
+from labkit.course import outline
+from labkit.course.runtime.declared import declared
 
 PARTS: Mapping[str, str] = {
     "01": "Reads",
@@ -63,4 +63,4 @@ def _map() -> str:
 
 def _link(lesson: str) -> str:
     question = next((each.question for each in experiments() if each.notebook == lesson), None)
-    return f"[{question or course.question(lesson)}]({lesson})"
+    return f"[{question or outline.question(lesson)}]({lesson})"

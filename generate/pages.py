@@ -10,8 +10,8 @@ from generate.declared import experiments, lessons, presets
 from generate.marks import Texts, filled
 from labkit.experiments.load_parameters import OwnQueries
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.lab.routing.balancers.known import BALANCERS
-from labkit.run import schema
+from labkit.loadgen.routing.balancers.known import BALANCERS
+from labkit.results import schema
 
 
 def written(page: Path) -> str:

@@ -6,9 +6,9 @@ import json
 from typing import get_origin
 
 from generate.pages import listed
+from labkit.course.runtime.declared import Lesson
 from labkit.errors import BadInput
 from labkit.experiments.parameters import Parameters
-from labkit.experiments.teaching.declared import Lesson
 
 
 def parameter_cell(lesson: Lesson) -> str:

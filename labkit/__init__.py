@@ -14,16 +14,16 @@
 Names are loaded on first use, so that a load generator's process does not import the plotting libraries.
 """
 
-from labkit import missing as missing  # first: it says what helps where one of the others is not installed
+from labkit._internal import missing as missing  # first: it says what helps where one of the others is not installed
 
 # isort: split
 import lazy_loader
 
-from labkit import audit as audit  # a module that is also a function, as `compare` and `run` are
-from labkit import compare as compare
-from labkit import frozen_time as frozen_time
-from labkit import renamed as renamed  # finds what earlier releases had
-from labkit import run as run
+from labkit._internal import deprecation, frozen_time  # noqa: F401  # deprecation finds the modules of earlier releases
+
+# isort: split
+from labkit._compat import audit as audit  # these two were modules, and are now also functions
+from labkit._compat import compare as compare
 
 __getattr__, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
 

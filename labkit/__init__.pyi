@@ -1,5 +1,6 @@
 """The public names of labkit: each is written here, once. `labkit/__init__.py` loads them on first use."""
 
+from ._internal.distribution import __version__ as __version__
 from .analysis import frames as frames
 from .analysis import plots as plots
 from .analysis.charts.arms import changes_chart as changes_chart
@@ -18,7 +19,11 @@ from .analysis.report import tables as tables
 from .analysis.statistics.bottleneck import bottleneck as bottleneck
 from .analysis.statistics.bottleneck import interventions as interventions
 from .cli.from_python import command as command
-from .distribution import __version__ as __version__
+from .clusters.cluster import Cluster as Cluster
+from .clusters.node import Node as Node
+from .course.exercises.ui.showing import exercises as exercises
+from .course.playground.ui.opening import playground as playground
+from .course.runtime.opening import lesson as lesson
 from .errors import BadInput as BadInput
 from .errors import ClusterError as ClusterError
 from .errors import LabkitError as LabkitError
@@ -56,7 +61,6 @@ from .experiments.max_throughput.parameters import MaxThroughput as MaxThroughpu
 from .experiments.measuring_honestly.drive import measuring_honestly as measuring_honestly
 from .experiments.measuring_honestly.parameters import MeasuringHonestly as MeasuringHonestly
 from .experiments.own_queries import dry_run as dry_run
-from .experiments.practice.showing import exercises as exercises
 from .experiments.promotion_crash.drive import promotion_crash as promotion_crash
 from .experiments.promotion_crash.parameters import PromotionCrash as PromotionCrash
 from .experiments.quorum_commit.drive import quorum_commit as quorum_commit
@@ -72,20 +76,16 @@ from .experiments.service.parameters import ThroughAService as ThroughAService
 from .experiments.sides import sides_of as sides_of
 from .experiments.streaming_replication.drive import streaming_replication as streaming_replication
 from .experiments.streaming_replication.parameters import StreamingReplication as StreamingReplication
-from .experiments.teaching.opening import lesson as lesson
-from .lab.cluster.cluster import Cluster as Cluster
-from .lab.cluster.node import Node as Node
-from .lab.clusters import down as down
-from .lab.clusters import up as up
-from .lab.dataset import DatasetSpec as DatasetSpec
-from .lab.failover import FailoverSteps as FailoverSteps
-from .lab.failover import Policy as Policy
-from .lab.failover import Refused as Refused
-from .lab.temporary.cluster import TemporaryCluster as TemporaryCluster
-from .lab.temporary.making import cluster as cluster
-from .playing.opening import playground as playground
-from .run.finding import open_run as open_run
-from .run.schema.answer import Answer as Answer
-from .run.store import Run as Run
-from .run.store import RunStore as RunStore
-from .run.store import runs as runs
+from .ha.failover import FailoverSteps as FailoverSteps
+from .ha.failover import Policy as Policy
+from .ha.failover import Refused as Refused
+from .ha.temporary.cluster import TemporaryCluster as TemporaryCluster
+from .ha.temporary.making import cluster as cluster
+from .ha.up_down import down as down
+from .ha.up_down import up as up
+from .loadgen.dataset import DatasetSpec as DatasetSpec
+from .results.finding import open_run as open_run
+from .results.schema.answer import Answer as Answer
+from .results.store import Run as Run
+from .results.store import RunStore as RunStore
+from .results.store import runs as runs

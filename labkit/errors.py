@@ -13,7 +13,7 @@
         └── RunUnreadable     cut off before it was measured, or written by a newer labkit
             └── RunDamaged    a part of a table is not what was recorded
 
-Each holds fields; wording.py makes the text where it is shown, for Python and notebooks or for a shell.
+Each holds fields; _internal/wording.py makes the text where it is shown, for Python and notebooks or for a shell.
 What is wrong with a cluster, and what helps, is also reported without being raised: then it is one of these as a value.
 
 A failed operation under load is a row in the run, never one of these.
@@ -27,13 +27,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from labkit import renamed, wording
-from labkit.remedies import Remedy
+from labkit._internal import deprecation, wording
+from labkit._internal.remedies import Remedy
 
 _LABKIT = Path(__file__).parent
 
 
-class LabkitError(renamed.Members, Exception):
+class LabkitError(deprecation.Members, Exception):
     """What happened, where, and what to do next.
 
     Attributes:
@@ -46,7 +46,7 @@ class LabkitError(renamed.Members, Exception):
 
     exit_code = 2
 
-    @renamed.arguments(message="reason")
+    @deprecation.arguments(message="reason")
     def __init__(
         self,
         reason: str,

@@ -145,4 +145,4 @@ def pytest_warning_recorded(warning_message: warnings.WarningMessage) -> None:
 
 
 def _passwords() -> Collection[str]:
-    return getattr(sys.modules.get("labkit.lab.temporary.making"), "passwords", ())
+    return getattr(sys.modules.get("labkit.ha.temporary.making"), "passwords", ())

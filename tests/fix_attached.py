@@ -10,11 +10,11 @@ import psycopg
 import pytest
 from psycopg.sql import SQL, Literal
 
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.attach.provider import AttachProvider
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.provisioning import ClusterSpec
 from labkit.errors import BadInput
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.providers.attach.provider import AttachProvider
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.provisioning import ClusterSpec
 
 CATCHUP_S = 30
 PASSWORD = "p@ss/word: of a guest"

@@ -19,22 +19,22 @@ import pytest
 from psycopg import Connection
 from psycopg.sql import SQL, Identifier
 
-from labkit import paths
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Repairable
-from labkit.lab.exercises.exercise import hanging
-from labkit.lab.providers.embedded import creation, state
-from labkit.lab.providers.embedded.prepared import Prepared
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.embedded.server import EmbeddedServer
-from labkit.lab.providers.embedded.state import NodeState
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.system import local_ports, owned_files, processes
-from labkit.lab.system.account import Account
-from labkit.lab.system.binaries import Binaries
-from labkit.lab.system.local_ports import HOST
+from labkit._internal import paths
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.powers import Repairable
+from labkit.clusters.providers.embedded import creation, state
+from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.providers.embedded.state import NodeState
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.system import local_ports, owned_files, processes
+from labkit.clusters.system.account import Account
+from labkit.clusters.system.binaries import Binaries
+from labkit.clusters.system.local_ports import HOST
+from labkit.course.exercises.on_servers.exercise import hanging
 
 MakeCluster = Callable[..., Cluster]
 _CREATE, _INITDB, _PUT_LOGIN = EmbeddedProvider._create, creation.initdb, sql.put_login

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from fix_records import a_host, a_host_cpu, a_server
 
-from labkit.names import Anomaly, ReadPolicy
-from labkit.run.schema import ConsistencyBlock, Disturbance, Found, Moment, Served
-from labkit.run.store import Run, RunStore
+from labkit._internal.names import Anomaly, ReadPolicy
+from labkit.results.schema import ConsistencyBlock, Disturbance, Found, Moment, Served
+from labkit.results.store import Run, RunStore
 
 SECOND, MS = 1_000_000_000, 1_000_000
 CHANCES = 20_000

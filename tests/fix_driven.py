@@ -14,10 +14,10 @@ import pytest
 from fix_cli import invoke
 from fix_cluster import data_in, folder_for_servers, in_memory
 
-from labkit import paths
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.embedded.prepared import Prepared
-from labkit.run.store import Run, RunStore
+from labkit._internal import paths
+from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters.waiting import wait_until
+from labkit.results.store import Run, RunStore
 
 
 def command(*words: str) -> list[str]:

@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 from fix_records import a_trial
 
-from labkit.lab.failover import readback
-from labkit.lab.failover.ghosts import Ghosts, record
-from labkit.run import ledger
-from labkit.run.store import Run, RunStore
+from labkit.ha.failover import readback
+from labkit.ha.failover.ghosts import Ghosts, record
+from labkit.results import ledger
+from labkit.results.store import Run, RunStore
 
 ROWS = 1500
 

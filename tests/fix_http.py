@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from labkit.lab.workloads.base import HttpAnswer
+from labkit.loadgen.workloads.base import HttpAnswer
 
 Behaviour = Callable[[socket.socket, bytes], None]
 """Answers one request, given its path, on a connection; it may hang up."""

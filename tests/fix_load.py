@@ -15,18 +15,18 @@ import pandas as pd
 import pytest
 import steady_generator
 
-from labkit.lab import dataset
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load.arrivals import Arrivals, Closed
-from labkit.lab.load.engine import run_load
-from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import LoadSpec, Target
-from labkit.lab.routing import ThroughService
-from labkit.lab.workloads.get_user import GetUser
-from labkit.run.parts import Tables
-from labkit.run.schema import LoadFigures
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
+from labkit.loadgen import dataset
+from labkit.loadgen.generator.arrivals import Arrivals, Closed
+from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.spec import LoadSpec, Target
+from labkit.loadgen.routing import ThroughService
+from labkit.loadgen.workloads.get_user import GetUser
+from labkit.results.parts import Tables
+from labkit.results.schema import LoadFigures
 
 DATA = dataset.DatasetSpec(5_000, "ru_RU")
 
@@ -85,8 +85,8 @@ def steady(shared_generator: Generators, tmp_path: Path, monkeypatch: pytest.Mon
     made = SteadyGenerator(shared_generator, tmp_path, monkeypatch)
     made.set_terms()
     monkeypatch.setattr("labkit.experiments.read_load.Generators", made.lend)
-    monkeypatch.setattr("labkit.lab.load.spare_generators.borrowed", made.lend)
-    monkeypatch.setattr("labkit.lab.load.blocks.merge", steady_generator.merge_despite_delay)
+    monkeypatch.setattr("labkit.loadgen.generator.spare_generators.borrowed", made.lend)
+    monkeypatch.setattr("labkit.loadgen.generator.blocks.merge", steady_generator.merge_despite_delay)
     return made
 
 

@@ -9,17 +9,8 @@ from typing import Any
 import pytest
 from fix_records import COUNTS, a_host, a_host_cpu, a_server
 
-from labkit.run.schema import (
-    Acknowledged,
-    Claim,
-    FaultKind,
-    LeftOut,
-    ManagedBlock,
-    RowCounts,
-    SplitBrain,
-    Watched,
-)
-from labkit.run.store import Run, RunStore
+from labkit.results.schema import Acknowledged, Claim, FaultKind, LeftOut, ManagedBlock, RowCounts, SplitBrain, Watched
+from labkit.results.store import Run, RunStore
 
 SECOND = 1_000_000_000
 BEGAN, FAULT, LOAD_S = SECOND, 4 * SECOND, 60

@@ -15,18 +15,18 @@ import psycopg
 import pytest
 from fix_cli import invoke
 
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.lab import clusters
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node, role_or_none
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.managers import record
-from labkit.lab.managers.fault import ManagedFault
-from labkit.lab.managers.managed_cluster import ManagedCluster
-from labkit.lab.providers.embedded import state
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.ha import up_down
+from labkit.ha.managers import record
+from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.managers.managed_cluster import ManagedCluster
 
 SERVES_AGAIN_S = 60.0
 """At the fastest timings it is some seconds on an idle machine."""
@@ -42,7 +42,7 @@ def to_take_over(name: str, replicas: int = 2, *, extension: str = "") -> Iterat
         connection.execute("GRANT SELECT, INSERT ON kept TO PUBLIC")
     servers = folder_of(name)
     yield plain
-    clusters.down(name, purge=True)
+    up_down.down(name, purge=True)
     assert left_of(servers) == []
 
 
@@ -185,9 +185,9 @@ class ManagedContract:
             assert done.exit_code == 2, command
             assert step in done.output
         with pytest.raises(ClusterError, match="has a manager already"):
-            clusters.up(name, manager="repmgr" if cluster.manager == "patroni" else "patroni")
+            up_down.up(name, manager="repmgr" if cluster.manager == "patroni" else "patroni")
         with pytest.raises(BadInput, match="a manager keeps the ports"):
-            clusters.up(name, base_port=20_000)
+            up_down.up(name, base_port=20_000)
 
     def test_a_switchover_moves_the_primary_and_keeps_rows(self, cluster: ManagedCluster) -> None:
         old, before, wanted = cluster.primary().name, rows(cluster), cluster.replicas()[-1].name
@@ -220,10 +220,10 @@ class ManagedContract:
 
     def test_down_stops_everything_and_up_brings_it_back_with_its_manager(self, cluster: ManagedCluster) -> None:
         before, primary, servers = rows(cluster), cluster.primary().name, folder_of(cluster.name)
-        clusters.down(cluster.name)
+        up_down.down(cluster.name)
         assert working_in(servers) == []
         assert "stopped" in invoke("status", "--name", cluster.name).output
-        again = clusters.up(cluster.name, len(cluster.nodes) - 1)
+        again = up_down.up(cluster.name, len(cluster.nodes) - 1)
         assert isinstance(again, ManagedCluster)
         assert again.manager == cluster.manager
         again.wait_whole(SERVES_AGAIN_S)

@@ -7,12 +7,12 @@ from weakref import WeakKeyDictionary
 
 import pytest
 
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.powers import Isolatable, Killable
 from labkit.errors import LabkitError
-from labkit.lab import clusters
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.powers import Isolatable, Killable
-from labkit.lab.managers.managed_cluster import ManagedCluster
-from labkit.lab.temporary.cluster import TemporaryCluster
+from labkit.ha import up_down
+from labkit.ha.managers.managed_cluster import ManagedCluster
+from labkit.ha.temporary.cluster import TemporaryCluster
 
 MENDED_S = 30.0
 _BROKEN: WeakKeyDictionary[Cluster, str] = WeakKeyDictionary()
@@ -20,7 +20,7 @@ _BROKEN: WeakKeyDictionary[Cluster, str] = WeakKeyDictionary()
 
 def mend(shared: Cluster) -> None:
     """Undo every fault, and start what is down. Raises LabkitError unless the cluster is whole then."""
-    cluster = clusters.find(shared.name, provider=shared.provider) or shared  # a manager may have taken it over
+    cluster = up_down.find(shared.name, provider=shared.provider) or shared  # a manager may have taken it over
     for control in (node.control for node in cluster.nodes if node.control.running()):
         if isinstance(control, Killable):
             control.resume()
@@ -29,7 +29,7 @@ def mend(shared: Cluster) -> None:
     if isinstance(cluster, ManagedCluster):
         if cluster.links:
             cluster.links.mend()
-        clusters.up(cluster.name, len(cluster.nodes) - 1).wait_streaming(MENDED_S)
+        up_down.up(cluster.name, len(cluster.nodes) - 1).wait_streaming(MENDED_S)
         return
     for node in cluster.nodes:
         node.control.start()

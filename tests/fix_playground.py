@@ -15,8 +15,8 @@ from typing import Any
 import httpx
 import psutil
 
-from labkit import paths
-from labkit.lab.cluster.waiting import wait_until
+from labkit._internal import paths
+from labkit.clusters.waiting import wait_until
 
 _WITH_SHORTER_WAITS = """
 import signal, sys
@@ -24,7 +24,7 @@ import signal, sys
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 signal.signal(signal.SIGINT, signal.default_int_handler)
 from labkit import cli
-from labkit.playing import audience, connections
+from labkit.course.playground.ui import audience, connections
 audience.LEFT_S, connections.PATIENCE_S = float(sys.argv.pop(1)), float(sys.argv.pop(1))
 cli.main()
 """

@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 
+from labkit._internal.remedies import advice
 from labkit.analysis.report import pdf
+from labkit.clusters.providers.docker.provider import DEFAULT_IMAGE, IMAGE
 from labkit.errors import LabkitError, ProviderUnavailable
-from labkit.lab import managers
-from labkit.lab.load import k6_program
-from labkit.lab.providers.docker.provider import DEFAULT_IMAGE, IMAGE
-from labkit.lab.routing.balancers import balancer
-from labkit.lab.routing.balancers.known import BALANCERS
-from labkit.remedies import advice
+from labkit.ha import managers
+from labkit.loadgen.generator import k6_program
+from labkit.loadgen.routing.balancers import balancer
+from labkit.loadgen.routing.balancers.known import BALANCERS
 
 needs = pytest.mark.needs
 
@@ -37,8 +37,8 @@ def on_path(program: str, package: str) -> Callable[[], object]:
 def docker() -> str:
     """The image of PostgreSQL to run."""
     # Slow to import, and only looked at here.
-    from labkit.lab.providers.docker import compose_cli
-    from labkit.lab.providers.docker.engine import Engine
+    from labkit.clusters.providers.docker import compose_cli
+    from labkit.clusters.providers.docker.engine import Engine
 
     compose_cli.command()
     image = os.environ.get(IMAGE) or DEFAULT_IMAGE

@@ -11,9 +11,9 @@ import fix_programs
 import pytest
 from fix_programs import needs
 
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.providers import provider
-from labkit.lab.providers.provisioning import ClusterSpec, Provider
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers import provider
+from labkit.clusters.providers.provisioning import ClusterSpec, Provider
 
 EVERY_PROVIDER = [pytest.param("embedded"), pytest.param("docker", marks=needs("docker"))]
 

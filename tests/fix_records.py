@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from labkit.run.schema import Host, HostCpu, LoadBlock, RowCounts, Sampling, Server, TrialBlock
+from labkit.results.schema import Host, HostCpu, LoadBlock, RowCounts, Sampling, Server, TrialBlock
 
 COUNTS = {"kept": 3, "lost": 0, "recovered": 0, "gone": 0}
 COUNTS |= {"contradicted": 0, "refused": 0, "duplicated": 0, "unexpected": 0}

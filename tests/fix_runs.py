@@ -14,11 +14,11 @@ import numpy as np
 import pytest
 from fix_records import a_host, a_load, a_sampling, a_server
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.lab.load.records import WRONG_ANSWER
-from labkit.run.schema import OUTCOMES, Facts, Follower, HostCpu, Intervention, LoadBlock, Postgresql
-from labkit.run.store import Run, RunStore, read_run
+from labkit.loadgen.generator.records import WRONG_ANSWER
+from labkit.results.schema import OUTCOMES, Facts, Follower, HostCpu, Intervention, LoadBlock, Postgresql
+from labkit.results.store import Run, RunStore, read_run
 
 MakeRun = Callable[..., Run]
 Test = TypeVar("Test", bound=Callable[..., None])

@@ -9,10 +9,10 @@ import httpx
 import pytest
 from fix_load import DATA
 
-from labkit.lab import dataset
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.service import ServedNode, Service, ServiceSpec, running
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.loadgen import dataset
+from labkit.loadgen.service import ServedNode, Service, ServiceSpec, running
 
 
 def spec_for(nodes: Iterable[Node], connections: int = 4, **changes: Any) -> ServiceSpec:

@@ -10,12 +10,12 @@ import numpy as np
 from fix_records import a_host, a_host_cpu, a_load
 from fix_runs import SECOND
 
-from labkit.checkers.comparisons import IN_TURN
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct, pool_of, several
 from labkit.experiments.service.parameters import ThroughAService
-from labkit.names import PRIMARY_ONLY, REPLICAS, direct, pool_of, several
-from labkit.run.schema import OUTCOMES, Cell, LoadBlock
-from labkit.run.schema.events import PickCost
-from labkit.run.store import Run, RunStore
+from labkit.results.checkers.comparisons import IN_TURN
+from labkit.results.schema import OUTCOMES, Cell, LoadBlock
+from labkit.results.schema.events import PickCost
+from labkit.results.store import Run, RunStore
 
 PARTS = {"wait": 0.0, "way_in": 0.5, "handler": 0.05, "pool": 0.15, "query": 0.2, "way_out": 0.1}
 POOLS = {PRIMARY_ONLY: {"pg1": 8}, REPLICAS: {"pg2": 4, "pg3": 4}}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from labkit.lab.sampling.host import SpeedProbe
+from labkit.metrics.host import SpeedProbe
 
 _PIECES = 100
 _ALONE_S = 100e-6  # CPU of a piece on a core of its own, as measured when the limits were set

@@ -10,10 +10,10 @@ import sys
 import time
 from collections.abc import Callable
 
-from labkit.lab.playground import orders, story
-from labkit.lab.playground.settings import Settings
-from labkit.lab.playground.stage import LiveStage
-from labkit.picture import Frame, ServerView, spoken
+from labkit.analysis.animation import Frame, ServerView, spoken
+from labkit.course.playground import orders, story
+from labkit.course.playground.settings import Settings
+from labkit.course.playground.stage import LiveStage
 
 
 def until(stage: LiveStage, holds: Callable[[Frame], object], deadline_s: float = 60.0) -> Frame:

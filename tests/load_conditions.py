@@ -17,12 +17,12 @@ import pandas as pd
 import pytest
 from fix_load import drive, in_background
 
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
 from labkit.experiments.managed_failover.trial import Observed
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load import engine, records
-from labkit.lab.load.spec import LoadSpec
-from labkit.run.schema import LoadFigures
+from labkit.loadgen.generator import engine, records
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.results.schema import LoadFigures
 
 DEADLINE_S = 60
 WATCH_S = 120

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from labkit.picture import (
+from labkit.analysis.animation import (
     Frame,
     Happening,
     Lease,

@@ -13,11 +13,11 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from labkit.lab.load import interleaving
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.engine import LoadEngine
-from labkit.lab.load.spec import merge
-from labkit.run.schema import Interleaved, LoadFigures
+from labkit.loadgen.generator import interleaving
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.engine import LoadEngine
+from labkit.loadgen.generator.spec import merge
+from labkit.results.schema import Interleaved, LoadFigures
 
 _LOOP = LoadEngine._loop
 _DEADLINE_NS = 60 * 10**9

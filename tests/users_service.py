@@ -17,7 +17,7 @@ from uuid import UUID
 
 import uvicorn
 
-from labkit.lab import dataset
+from labkit.loadgen import dataset
 
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 

@@ -14,13 +14,13 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, insert, paused
 
-from labkit.lab.failover import FailoverSteps, faults
-from labkit.lab.failover.watching import Watch
-from labkit.lab.load import writing
-from labkit.lab.load.shards import Generators
-from labkit.lab.system import one_moment
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.run.store import RunStore
+from labkit.clusters.system import one_moment
+from labkit.ha.failover import FailoverSteps, faults
+from labkit.ha.failover.watching import Watch
+from labkit.loadgen.generator import writing
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.results.store import RunStore
 
 COMMIT_NS = 50_000
 """The quickest commit takes as long: within that, two things happen at one moment."""

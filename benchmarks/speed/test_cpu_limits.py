@@ -11,8 +11,8 @@ from cluster.test_cpu_quota import kept_busy
 from fix_programs import needs
 
 import labkit
+from labkit.clusters.waiting import wait_until
 from labkit.experiments.cpu_budget.findings import speedup
-from labkit.lab.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the quota needs /proc")
 

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import numpy as np
 
-from labkit.lab.load import live_view as live
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.live import LiveWriter
-from labkit.lab.load.records import OK, Recorder
-from labkit.run.parts import PartWriter
-from labkit.run.schema import Cell
+from labkit.loadgen.generator import live_view as live
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.live import LiveWriter
+from labkit.loadgen.generator.records import OK, Recorder
+from labkit.results.parts import PartWriter
+from labkit.results.schema import Cell
 
 
 def test_the_live_view_costs_less_than_two_percent_of_a_core(tmp_path: Path) -> None:

@@ -7,10 +7,10 @@ import pytest
 from cluster.test_load import Ask
 from fix_load import drive
 
-from labkit.lab.load import records
-from labkit.lab.load.arrivals import Open
-from labkit.lab.load.shards import Generators
-from labkit.run.parts import Tables
+from labkit.loadgen.generator import records
+from labkit.loadgen.generator.arrivals import Open
+from labkit.loadgen.generator.shards import Generators
+from labkit.results.parts import Tables
 
 
 def test_twenty_users_on_four_connections_obey_littles_law(load):

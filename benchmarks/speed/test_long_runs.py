@@ -12,9 +12,9 @@ import pytest
 from fix_speed import slowness
 from unit.test_recorded_blocks import FRAMES, written
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.frames import recorded
-from labkit.run.store import read_run
+from labkit.results.store import read_run
 
 REQUESTS = 4_000_000  # ten million take 30 MB more
 

@@ -16,29 +16,29 @@ from fix_cluster import paused
 from fix_load import DATA, with_connections
 from fix_programs import needs
 
+from labkit._internal.progress import Progress
 from labkit.analysis.frames import headline, littles_law
 from labkit.analysis.frames.single_blocks import blocks
 from labkit.analysis.statistics.intervals import most_by_chance
+from labkit.clusters.cluster import Cluster
 from labkit.experiments.max_throughput import findings as search_findings
 from labkit.experiments.max_throughput.drive import max_throughput
 from labkit.experiments.max_throughput.parameters import MaxThroughput
 from labkit.experiments.measuring_honestly import findings
 from labkit.experiments.measuring_honestly.drive import measuring_honestly
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.load import k6
-from labkit.lab.load.arrivals import Closed, Open
-from labkit.lab.load.blocks import Blocks, Planned
-from labkit.lab.load.engine import run_load
-from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import LoadSpec, merge
-from labkit.lab.routing import ThroughService
-from labkit.lab.service import Service
-from labkit.lab.workloads.get_user import GetUser, GetUserByNumber
-from labkit.progress import Progress
-from labkit.run.parts import Tables
-from labkit.run.schema import Cell
-from labkit.run.store import RunStore
+from labkit.loadgen.generator import k6
+from labkit.loadgen.generator.arrivals import Closed, Open
+from labkit.loadgen.generator.blocks import Blocks, Planned
+from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.spec import LoadSpec, merge
+from labkit.loadgen.routing import ThroughService
+from labkit.loadgen.service import Service
+from labkit.loadgen.workloads.get_user import GetUser, GetUserByNumber
+from labkit.results.parts import Tables
+from labkit.results.schema import Cell
+from labkit.results.store import RunStore
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import time
 import pytest
 from cluster.test_links import Echo
 
-from labkit.lab.managers import links
+from labkit.ha.managers import links
 
 
 @pytest.mark.parametrize(("delay_ms", "most_ms"), [(0, 60), (60, 220)])

@@ -4,7 +4,7 @@ import pytest
 from cluster import test_make_report as report
 
 import labkit
-from labkit.names import PRIMARY_ONLY, REPLICAS
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 
 made = report.made
 pytestmark = pytest.mark.usefixtures("lab_data")

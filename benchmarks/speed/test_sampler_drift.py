@@ -4,7 +4,7 @@ import time
 
 from unit.test_sampler import Probe, sampling, values, wait_until
 
-from labkit.run.store import RunStore
+from labkit.results.store import RunStore
 
 
 def test_samples_are_taken_at_multiples_of_the_interval(tmp_path):

@@ -4,7 +4,7 @@ import psutil
 from cluster import test_service_clients as clients
 from fix_service import spec_for
 
-from labkit.lab.service import running
+from labkit.loadgen.service import running
 
 
 def test_clients_that_do_not_read_cost_less_than_60_mb(served):

@@ -5,11 +5,11 @@ import time
 
 from fix_cluster import paused
 
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover.watching import Watch
-from labkit.lab.sampling import Sampler
-from labkit.lab.sampling.positions import PositionRecorder
-from labkit.run.store import RunStore
+from labkit.clusters.waiting import wait_until
+from labkit.ha.failover.watching import Watch
+from labkit.metrics import Sampler
+from labkit.metrics.positions import PositionRecorder
+from labkit.results.store import RunStore
 
 
 def test_a_watch_notices_it_sooner_than_libpq_s_shortest_connect_timeout(cluster):

@@ -9,7 +9,7 @@ import psutil
 import pytest
 from fix_cluster import server as control
 
-from labkit.lab.cluster.cluster import Cluster
+from labkit.clusters.cluster import Cluster
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")

@@ -5,7 +5,7 @@
 ARG BASE=python:3.13-slim
 FROM ${BASE}
 ENV PYTHONPATH=/opt/labkit
-CMD ["python", "-m", "labkit.lab.service", "/etc/labkit/service.json"]
+CMD ["python", "-m", "labkit.loadgen.service", "/etc/labkit/service.json"]
 WORKDIR /opt/labkit
 COPY constraints.txt configs/service/requirements.txt ./
 RUN python -m pip install --no-cache-dir --disable-pip-version-check --root-user-action=ignore \

@@ -14,15 +14,15 @@ from typing import Any, TextIO
 import numpy as np
 import pandas as pd
 
-from labkit import files
+from labkit._internal import files
 from labkit.analysis import hdr_encoding
 from labkit.analysis.frames import consistency, lost_primaries, managed, routing
 from labkit.analysis.frames.recorded import MeasuredBlock, groups, measured
 from labkit.analysis.frames.requests import figures
 from labkit.analysis.frames.single_blocks import blocks
 from labkit.errors import BadInput
-from labkit.run.schema import LoadBlock
-from labkit.run.store import Run
+from labkit.results.schema import LoadBlock
+from labkit.results.store import Run
 
 SPAN_S = 1.0
 _FORMULA = re.compile(r"(^|(?<=[;\t\r\n]))(?=\s*[=+\-@])")

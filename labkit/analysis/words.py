@@ -10,11 +10,11 @@ from typing import Any
 
 import pandas as pd
 
-from labkit import names
-from labkit.units import UNKNOWN as UNKNOWN
-from labkit.units import amount as amount
-from labkit.units import count as count
-from labkit.units import number as number
+from labkit._internal import names
+from labkit._internal.units import UNKNOWN as UNKNOWN
+from labkit._internal.units import amount as amount
+from labkit._internal.units import count as count
+from labkit._internal.units import number as number
 
 NOT_VALID = "Not valid: "
 OMITTED = "omitted"

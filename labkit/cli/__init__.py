@@ -17,7 +17,7 @@ from typing import Any
 import click
 import psutil
 
-from labkit import distribution, interrupts
+from labkit._internal import distribution, interrupts
 from labkit.cli import helps, wording
 from labkit.errors import LabkitError
 

@@ -8,16 +8,16 @@ from collections.abc import Mapping, Sequence
 import click
 import numpy as np
 
+from labkit._internal.units import count as counted
 from labkit.analysis.words import not_valid, whole
-from labkit.checkers import audit, consistency, evidence
 from labkit.cli import wording
 from labkit.cli.options import as_json_option, tell
 from labkit.errors import BadInput, RunUnreadable
 from labkit.experiments.failover.findings import CLASS_WORDS
-from labkit.run import ledger
-from labkit.run.schema import VERDICT_WORDS, ConsistencyBlock, ManagedBlock, TrialBlock, Verdict
-from labkit.run.store import Run, open_run
-from labkit.units import count as counted
+from labkit.results import ledger
+from labkit.results.checkers import audit, consistency, evidence
+from labkit.results.schema import VERDICT_WORDS, ConsistencyBlock, ManagedBlock, TrialBlock, Verdict
+from labkit.results.store import Run, open_run
 
 _MOST_RANGES = 10
 

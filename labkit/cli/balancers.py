@@ -9,13 +9,13 @@ from pathlib import Path
 import click
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit import files, paths
+from labkit._internal import files, paths
 from labkit.cli.clusters import found, on_cluster
+from labkit.clusters.node import SCRAM
+from labkit.clusters.providers.declared import DECLARED
 from labkit.errors import ClusterError
-from labkit.lab.cluster.node import SCRAM
-from labkit.lab.providers.declared import DECLARED
-from labkit.lab.routing.balancers import balancer
-from labkit.lab.routing.balancers.known import BALANCERS
+from labkit.loadgen.routing.balancers import balancer
+from labkit.loadgen.routing.balancers.known import BALANCERS
 
 _LOOK_S = 0.5
 _SHOWN = ("host", "port", "dbname", "user", "application_name")  # Pgpool-II knows by the last one who writes

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 import click
 
+from labkit._internal.units import all_of, count
 from labkit.cli.options import as_json_option, tell
-from labkit.units import all_of, count
 
 if TYPE_CHECKING:
-    from labkit.lab.capture.capturing import CapturedWorkload
+    from labkit.loadgen.capture.capturing import CapturedWorkload
 
 _SHOWN, _WIDTH = 10, 120
 
@@ -54,8 +54,8 @@ def capture_command(
 
     The scripts hold values of your tables or of your log. Only you may read the folder.
     """
-    from labkit.lab.capture import capturing  # with sqlglot
-    from labkit.lab.workloads.script.mix import WEIGHTS
+    from labkit.loadgen.capture import capturing  # with sqlglot
+    from labkit.loadgen.workloads.script.mix import WEIGHTS
 
     request = capturing.CaptureRequest(output, logs, seconds, database, encoding, most, values)
     servers = request.servers()
@@ -81,7 +81,7 @@ def _share(part: float, whole: float) -> str:
 
 
 def _summary(found: CapturedWorkload) -> Iterator[str]:
-    from labkit.lab.capture.logs import describe
+    from labkit.loadgen.capture.logs import describe
 
     kept = sum(script.calls for script in found.scripts)
     reads = sum(script.calls for script in found.scripts if not script.writes)

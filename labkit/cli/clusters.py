@@ -12,26 +12,26 @@ from typing import Any, get_args
 
 import click
 
-from labkit import names
-from labkit.cli import ages, managed, wording
+from labkit._internal import names
+from labkit._internal.lsn import lsn_text
+from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, Verb, advice
+from labkit._internal.units import count
+from labkit.cli import ages, doctor, managed, wording
 from labkit.cli.options import as_json_option, tell
+from labkit.clusters import sql, stalls
+from labkit.clusters.cluster import Cluster, ReplicaLag
+from labkit.clusters.node import Node
+from labkit.clusters.providers import PROVIDERS, provider
+from labkit.clusters.providers.declared import DECLARED, EMBEDDED, DeclaredProvider
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.reservation import alone_on, hand_over, left_by, noted
+from labkit.course.exercises.on_servers.exercise import begin, begun_on
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.experiments.parameters import assignments
-from labkit.lab import clusters, doctor
-from labkit.lab.cluster import sql, stalls
-from labkit.lab.cluster.cluster import Cluster, ReplicaLag
-from labkit.lab.cluster.node import Node
-from labkit.lab.exercises.exercise import begin, begun_on
-from labkit.lab.failover import note, offline_state, split_brain
-from labkit.lab.managers import record
-from labkit.lab.managers.managed_cluster import ManagedCluster
-from labkit.lab.providers import PROVIDERS, provider
-from labkit.lab.providers.declared import DECLARED, EMBEDDED, DeclaredProvider
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.reservation import alone_on, hand_over, left_by, noted
-from labkit.lsn import lsn_text
-from labkit.remedies import DEFAULT_PROVIDER, Remedy, Verb, advice
-from labkit.units import count
+from labkit.ha import up_down
+from labkit.ha.failover import note, offline_state, split_brain
+from labkit.ha.managers import record
+from labkit.ha.managers.managed_cluster import ManagedCluster
 
 cluster_name = click.option("--name", default="lab", show_default=True, help="Name of the cluster.")
 provider_option = click.option(
@@ -51,7 +51,7 @@ def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
 
 def found(name: str, provider_name: str) -> Cluster:
     """The cluster that a command is about. Raises BadInput if there is none."""
-    cluster = clusters.find(name, provider=provider_name)
+    cluster = up_down.find(name, provider=provider_name)
     if cluster is None:
         helps = Remedy("up", "makes one", name=name, provider=provider_name)
         raise BadInput(f"there is no cluster {name!r} of provider {provider_name}", remedy=helps)
@@ -109,11 +109,11 @@ def up(
     if replicas is None:
         replicas = ClusterSpec(name).replicas
         with contextlib.suppress(ClusterError):  # `up` says why it cannot be found
-            there = clusters.find(name, provider=provider_name)
+            there = up_down.find(name, provider=provider_name)
             if there:
                 has = len(there.nodes) - 1
                 replicas = has if isinstance(there, ManagedCluster) else max(replicas, has)
-    made = clusters.up(
+    made = up_down.up(
         name,
         replicas,
         provider=provider_name,
@@ -142,7 +142,7 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
         raise BadInput(f"there is no cluster {name!r}", remedy=known if names else made)
     described = []
     for each in names if name is None else [name]:
-        cluster = clusters.find(each, provider=provider_name)
+        cluster = up_down.find(each, provider=provider_name)
         described.append(describe(cluster) if cluster else _unfinished(each, provider_name))
     helps = wording.suggest([Remedy("up", "finds or makes one", provider=provider_name)])
     tell(as_json, described, *(_lines(described) if described else [f"there is no cluster; {helps}"]))
@@ -181,7 +181,7 @@ def down(
     left: dict[str, ClusterError] = {}
     for each in existing if several else [name or "lab"]:
         try:
-            clusters.down(each, provider=provider_name, purge=purge)
+            up_down.down(each, provider=provider_name, purge=purge)
         except ClusterError as error:
             if not several:
                 raise
@@ -200,8 +200,8 @@ def _is_meant(name: str, declared: DeclaredProvider, of_runs: bool, age: dt.time
     if not declared.owns or (of_runs and not noted(declared.name, name, "own")):
         return False
     with contextlib.suppress(OSError, ClusterError):  # of what cannot be read no age is known
-        is_old = age is None or time.time() - clusters.last_used(name, declared.name) > age.total_seconds()
-        return is_old and not clusters.started_by_hand(name, declared.name)
+        is_old = age is None or time.time() - up_down.last_used(name, declared.name) > age.total_seconds()
+        return is_old and not up_down.started_by_hand(name, declared.name)
     return False
 
 

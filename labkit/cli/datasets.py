@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
+from labkit._internal.units import count
 from labkit.cli.clusters import found, on_cluster, reserved
 from labkit.cli.options import as_json_option, tell
-from labkit.units import count
 
 
 @click.group("dataset")
@@ -25,7 +25,7 @@ def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) 
     Experiments do this themselves. If the table already holds the same users, nothing changes; otherwise it is
     replaced.
     """
-    from labkit.lab import dataset  # brings numpy along, which other commands do without
+    from labkit.loadgen import dataset  # brings numpy along, which other commands do without
 
     spec = dataset.DatasetSpec(users, locale)
     with reserved(name, provider_name) as cluster:
@@ -43,7 +43,7 @@ def remove(name: str, provider_name: str, as_json: bool) -> None:
     Use this to clean up servers that you attached. labkit marks its tables with a comment, and never drops a table
     without that mark.
     """
-    from labkit.lab import dataset
+    from labkit.loadgen import dataset
 
     tables = dataset.remove(found(name, provider_name))
     gone = [table for table, made in tables.items() if made]

@@ -10,18 +10,18 @@ from dataclasses import replace
 
 import click
 
-from labkit import paths
-from labkit.checkers.points import Point
+from labkit._internal import paths
+from labkit._internal.remedies import Remedy, advice
+from labkit._internal.wording import printable
 from labkit.cli.options import as_json_option, tell
+from labkit.clusters.reservation import alone_on, keep
+from labkit.course import outline
+from labkit.course.exercises.on_servers.exercise import REPLICAS, Exercise, begin, begun_on, note_solved, unsolved_on
+from labkit.course.exercises.points import Point
+from labkit.course.exercises.ui import checks, tasks
+from labkit.course.exercises.ui.checks import CLUSTER, Submission
 from labkit.errors import BadInput, LabkitError, RunNotFound
-from labkit.experiments import course
-from labkit.experiments.practice import checks, tasks
-from labkit.experiments.practice.checks import CLUSTER, Submission
-from labkit.lab import clusters
-from labkit.lab.exercises.exercise import REPLICAS, Exercise, begin, begun_on, note_solved, unsolved_on
-from labkit.lab.reservation import alone_on, keep
-from labkit.remedies import Remedy, advice
-from labkit.wording import printable
+from labkit.ha import up_down
 
 _WITH_BLANKS = ("CONNECTION_STRING", "MODE/LEVEL")
 """Answers that a shell would take apart."""
@@ -62,7 +62,7 @@ def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
         from labkit.experiments.catalogue import EXPERIMENTS  # with pandas
 
         # The last lesson is about runs of others.
-        notebook = EXPERIMENTS[task.experiment].notebook if task.lesson == course.LESSONS[-1] else task.lesson
+        notebook = EXPERIMENTS[task.experiment].notebook if task.lesson == outline.LESSONS[-1] else task.lesson
         asked = "".join(f" -p {each}" for each in task.parameters)
         click.echo(f"\nMake a run:   labkit run {task.experiment}{asked}, or its notebook, {notebook}")
     on_another = where if isinstance(task, Exercise) and name != CLUSTER else ""
@@ -71,7 +71,7 @@ def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
 
 
 def _set_up(task: Exercise, name: str, discard: bool) -> None:
-    there = clusters.find(name)
+    there = up_down.find(name)
     if there is not None and not begun_on(there):
         helps = [Remedy("down", "deletes it", name=name, purge=True), advice("take another name")]
         raise BadInput(f"there is a cluster {name!r} already, which is no exercise", remedy=helps)
@@ -79,8 +79,8 @@ def _set_up(task: Exercise, name: str, discard: bool) -> None:
     if there is not None and not discard and (unsolved := unsolved_on(there)):
         helps = [begin(task.name, name, discard=True), advice("take another name with --name")]
         raise BadInput(f"cluster {name} is the exercise {unsolved}, which no check has found solved", remedy=helps)
-    clusters.down(name, purge=True)
-    cluster = clusters.up(name, REPLICAS)
+    up_down.down(name, purge=True)
+    cluster = up_down.up(name, REPLICAS)
     keep(cluster.provider, name)
     cluster.wait_streaming()
     task.begin(cluster)
@@ -140,7 +140,7 @@ def _judged(task: tasks.Task, question: Submission) -> tuple[str, list[Point]]:
     if len(answer) != len(task.answer):
         raise BadInput(f"{task.name} is checked with `{_checking(task)}`")
     if isinstance(task, Exercise):
-        cluster = clusters.find(name)
+        cluster = up_down.find(name)
         if cluster is None:
             helps = begin(task.name, name)
             raise BadInput(f"there is no cluster {name!r}: the exercise was not begun", remedy=helps)
@@ -151,7 +151,7 @@ def _judged(task: tasks.Task, question: Submission) -> tuple[str, list[Point]]:
             note_solved(cluster)
         _note(task, question, points)
         return f"cluster {name}", points
-    from labkit.run.store import RunStore, open_run  # with pyarrow, which takes a tenth of a second to load
+    from labkit.results.store import RunStore, open_run  # with pyarrow, which takes a tenth of a second to load
 
     try:
         # A sample that comes with labkit is no student's work: it is judged only if it is named.

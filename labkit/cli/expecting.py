@@ -17,7 +17,7 @@ from labkit.errors import BadInput
 
 if TYPE_CHECKING:
     from labkit.analysis.thresholds.results import Decisions
-    from labkit.run.store import Run
+    from labkit.results.store import Run
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class Demands:
 
     def open(self, name: str) -> Run:
         """A recorded run. One that is to be judged is not guessed. Raises RunNotFound, RunUnreadable."""
-        from labkit.run import finding, store
+        from labkit.results import finding, store
 
         return finding.exactly(name) if self.thresholds else store.open_run(name)
 

@@ -9,19 +9,19 @@ from pathlib import Path
 
 import click
 
+from labkit._internal.remedies import DEFAULT_PROVIDER, advice
+from labkit._internal.units import count
 from labkit.cli import managed, wording
 from labkit.cli.clusters import cluster_name, on_cluster, reserved
 from labkit.cli.options import as_json_option, tell
+from labkit.clusters import sql, synchronize
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.course.exercises.on_servers.exercise import check_by_hand
 from labkit.errors import BadInput, ClusterError
-from labkit.lab.cluster import sql, synchronize
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.exercises.exercise import check_by_hand
-from labkit.lab.failover import FailoverSteps, Policy, logical_slots, note, rejoining
-from labkit.lab.managers.managed_cluster import ManagedCluster
-from labkit.remedies import DEFAULT_PROVIDER, advice
-from labkit.run.event_types import event
-from labkit.units import count
+from labkit.ha.failover import FailoverSteps, Policy, logical_slots, note, rejoining
+from labkit.ha.managers.managed_cluster import ManagedCluster
+from labkit.results.event_types import event
 
 
 @click.command()

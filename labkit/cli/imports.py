@@ -10,21 +10,21 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from labkit import paths, text_files
+from labkit._internal import paths, text_files
+from labkit._internal.names import GET_USER
+from labkit._internal.wording import printable
 from labkit.analysis.report import imported
 from labkit.analysis.report.findings import records
-from labkit.checkers import evidence
 from labkit.cli import expecting, showing
 from labkit.cli.options import as_json_option, full_option, label_options, no_report_option
 from labkit.errors import BadInput
 from labkit.experiments import catalogue
 from labkit.experiments.imported import findings, keeping, logs
 from labkit.experiments.imported.k6 import is_json_log
-from labkit.lab.workloads import SERVED
-from labkit.names import GET_USER
-from labkit.run import k6, labels
-from labkit.run.store import open_run
-from labkit.wording import printable
+from labkit.loadgen.workloads import SERVED
+from labkit.results import k6, labels
+from labkit.results.checkers import evidence
+from labkit.results.store import open_run
 
 _OF_SUMMARIES = ("workload", "run_names")
 

@@ -31,4 +31,4 @@ class PrivateKernel(ServerKernelManager):  # type: ignore[misc]
         if "ipykernel_launcher" not in command:
             return command
         command.append("--HistoryManager.hist_file=:memory:")  # IPython's file of all executed cells is open to others
-        return [*command, "--ext", "labkit.tracebacks"] if command[0] == sys.executable else command
+        return [*command, "--ext", "labkit._internal.tracebacks"] if command[0] == sys.executable else command

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any, Self
 
 import labkit
-from labkit import files, paths
-from labkit.lab import folders
+from labkit._internal import files, paths
+from labkit.clusters import folders
 
 Row = dict[str, Any]
 """Plain values, among them the run's `state`."""

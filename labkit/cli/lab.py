@@ -10,11 +10,11 @@ from pathlib import Path
 
 import click
 
-from labkit import files, paths
+from labkit._internal import files, paths
+from labkit.course import outline
 from labkit.errors import BadInput
-from labkit.experiments import course
 
-_FIRST_LAB = f"{paths.LABS}/{course.LABS[0]}"
+_FIRST_LAB = f"{paths.LABS}/{outline.LABS[0]}"
 
 
 @click.command("lab", context_settings={"ignore_unknown_options": True})
@@ -40,7 +40,7 @@ def lab(words: tuple[str, ...], copy_only: bool) -> None:
     made = copy_missing(place)
     own = place / paths.OWN_NOTEBOOKS
     click.echo(f"Your notebooks: {own} ({made} copied now; what you changed stays as it is)")
-    click.echo(f"Begin with {_FIRST_LAB}. The lessons begin with {course.LESSONS[0]}.")
+    click.echo(f"Begin with {_FIRST_LAB}. The lessons begin with {outline.LESSONS[0]}.")
     if data_before != paths.data() and any((data_before / "runs").glob("*/*/run.json")):
         click.echo(
             f"New runs go to {paths.data()}. For your earlier ones, set LABKIT_DATA={shlex.quote(str(data_before))}"
@@ -75,7 +75,7 @@ def copy_missing(place: Path) -> int:
     _copy_missing(paths.docs().iterdir(), place / "docs")
     _copy_missing(paths.reference().iterdir(), place / "data" / "reference")
     own = place / paths.OWN_NOTEBOOKS
-    return _copy_missing(course.notebooks(), own) + _copy_missing(course.labs(), own / paths.LABS)
+    return _copy_missing(outline.notebooks(), own) + _copy_missing(outline.labs(), own / paths.LABS)
 
 
 def _copy_missing(originals: Iterable[Path], own: Path) -> int:

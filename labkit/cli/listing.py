@@ -12,16 +12,16 @@ from typing import NamedTuple
 
 import click
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.progress import Progress
+from labkit._internal.remedies import Remedy
+from labkit._internal.units import UNKNOWN, count
+from labkit._internal.wording import printable
 from labkit.analysis.answers.lines import WIDTH, cut
 from labkit.cli import ages, run_names, wording
 from labkit.cli.known_answers import KnownAnswers, Row
 from labkit.cli.options import as_json_option, tell
-from labkit.progress import Progress
-from labkit.remedies import Remedy
-from labkit.run import cleaning, layout, unknown_run
-from labkit.units import UNKNOWN, count
-from labkit.wording import printable
+from labkit.results import cleaning, layout, unknown_run
 
 _SHORT_KIND = 17  # of an experiment's name, where the answers need the room
 _LONGEST_NAME = 22  # of a run; one that needs more to be found stands out of its column

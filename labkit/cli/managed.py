@@ -8,13 +8,13 @@ from typing import Any
 
 import psutil
 
+from labkit._internal.remedies import Remedy
+from labkit._internal.units import count
+from labkit.clusters.system.agents import Agent
 from labkit.errors import BadInput, ClusterError, LabkitError
-from labkit.lab.managers import record
-from labkit.lab.managers.declared import DECLARED
-from labkit.lab.managers.managed_cluster import ManagedCluster
-from labkit.lab.system.agents import Agent
-from labkit.remedies import Remedy
-from labkit.units import count
+from labkit.ha.managers import record
+from labkit.ha.managers.declared import DECLARED
+from labkit.ha.managers.managed_cluster import ManagedCluster
 
 
 def whole_numbers(pairs: Mapping[str, str]) -> dict[str, int]:

@@ -8,21 +8,21 @@ import subprocess
 import click
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from labkit._internal.remedies import Remedy
+from labkit._internal.wording import printable
 from labkit.cli.clusters import found, on_cluster, reserved
 from labkit.cli.failovers import warn
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import SCRAM
+from labkit.clusters.powers import ReplicaKeeper
+from labkit.clusters.providers import provider
+from labkit.clusters.providers.declared import DECLARED
+from labkit.clusters.reservation import hand_over
+from labkit.clusters.system import binaries
+from labkit.course.exercises.on_servers.exercise import check_by_hand
 from labkit.errors import BadInput, ClusterError
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import SCRAM
-from labkit.lab.cluster.powers import ReplicaKeeper
-from labkit.lab.exercises.exercise import check_by_hand
-from labkit.lab.failover import rejoining
-from labkit.lab.managers.managed_cluster import ManagedCluster
-from labkit.lab.providers import provider
-from labkit.lab.providers.declared import DECLARED
-from labkit.lab.reservation import hand_over
-from labkit.lab.system import binaries
-from labkit.remedies import Remedy
-from labkit.wording import printable
+from labkit.ha.failover import rejoining
+from labkit.ha.managers.managed_cluster import ManagedCluster
 
 
 @click.group()

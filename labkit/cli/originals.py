@@ -8,8 +8,8 @@ from typing import Any
 from jupyter_server.services.contents.largefilemanager import AsyncLargeFileManager
 from tornado.web import HTTPError
 
-from labkit import paths
-from labkit.experiments import course
+from labkit._internal import paths
+from labkit.course import outline
 
 
 class Originals(AsyncLargeFileManager):  # type: ignore[misc]
@@ -32,7 +32,7 @@ class Originals(AsyncLargeFileManager):  # type: ignore[misc]
         """A file or folder. Among the originals, earlier releases' names of the lessons are for those who type them."""
         model: dict[str, Any] = await super().get(path, *how, **more)
         if model["type"] == "directory" and model["content"] and self._place(path) == paths.notebooks().resolve():
-            model["content"] = [each for each in model["content"] if each["name"] in (*course.LESSONS, paths.LABS)]
+            model["content"] = [each for each in model["content"] if each["name"] in (*outline.LESSONS, paths.LABS)]
         return model
 
     def _is_original(self, path: str) -> bool:

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import click
 
-from labkit.lab.playground.settings import QUESTS, SWITCHES, USUAL_QUESTS
-from labkit.playing.plan import MANAGERS, PlaygroundPlan
+from labkit.course.playground.settings import QUESTS, SWITCHES, USUAL_QUESTS
+from labkit.course.playground.ui.plan import MANAGERS, PlaygroundPlan
 
 
 def _switches(command: Callable[..., None]) -> Callable[..., None]:
@@ -51,6 +51,6 @@ def playground(
     """
     given = {name: value for name, value in switches.items() if value is not None}
     plan = PlaygroundPlan(given, ",".join(quests) or None, manager, port)
-    from labkit.playing.in_browser import serve  # with psycopg and uvicorn
+    from labkit.course.playground.ui.in_browser import serve  # with psycopg and uvicorn
 
     serve(plan, browser=not no_browser, say=click.echo)

@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Callable
 from pathlib import Path
 
-from labkit import paths
-from labkit.run import layout
+from labkit._internal import paths
+from labkit.results import layout
 
 
 def near(path: Path) -> str:

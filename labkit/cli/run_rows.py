@@ -5,14 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from labkit.checkers import evidence
+from labkit._internal.units import count
+from labkit._internal.wording import printable
 from labkit.cli import wording
 from labkit.errors import LabkitError
-from labkit.run.schema import Summary
-from labkit.run.schema.answer import Answer
-from labkit.run.store import Run, read_run
-from labkit.units import count
-from labkit.wording import printable
+from labkit.results.checkers import evidence
+from labkit.results.schema import Summary
+from labkit.results.schema.answer import Answer
+from labkit.results.store import Run, read_run
 
 _MEASURED = ("measured", "complete")
 

@@ -9,18 +9,19 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from labkit import interrupts, paths
+from labkit._internal import interrupts, paths
 from labkit.cli import expecting, helps
 from labkit.cli.options import as_json_option, full_option, label_options, no_report_option
+from labkit.course import outline
 from labkit.errors import BadInput
-from labkit.experiments import course, quick
+from labkit.experiments import quick
 from labkit.experiments.parameters import Parameters, assignments, read_yaml
-from labkit.run import labels
+from labkit.results import labels
 
 if TYPE_CHECKING:
     from labkit.analysis.thresholds.results import Decisions
     from labkit.experiments.declared import Experiment
-    from labkit.run.store import Run
+    from labkit.results.store import Run
 
 
 class _Run(click.Command):
@@ -147,7 +148,7 @@ def _how_long(kind: Experiment, parameters: Parameters) -> str:
     does = f"Next: {'set up the servers, ' * (given.get('provider') != 'attach')}measure, write the report."
     if limit_s := given.get("time_limit_s"):
         return f"{does} Measuring ends after about {limit_s:g} s, or sooner."
-    usual = f"about {course.takes(kind.notebook)} on 2 cores"
+    usual = f"about {outline.takes(kind.notebook)} on 2 cores"
     if all(given.get(row["name"], row["default"]) == row["default"] for row in kind.parameters.table()):
         return f"{does} This takes {usual}."
     return f"{does}\nWith the defaults this takes {usual}; your parameters may change that."

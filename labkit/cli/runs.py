@@ -13,13 +13,13 @@ from labkit.analysis.report import pdf, tables
 from labkit.analysis.report.findings import records
 from labkit.analysis.statistics import compare
 from labkit.analysis.thresholds.results import Decisions
-from labkit.checkers import evidence
 from labkit.cli import expecting, showing
 from labkit.cli.options import as_json_option, full_option, no_report_option, output_option, tell
 from labkit.cli.run_names import namer, near
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
-from labkit.run.store import Run, open_run
+from labkit.results.checkers import evidence
+from labkit.results.store import Run, open_run
 
 
 def _report() -> Any:

@@ -7,15 +7,15 @@ from urllib.parse import urlencode
 
 import click
 
-from labkit import names
+from labkit._internal import names
+from labkit._internal.remedies import Remedy
+from labkit._internal.units import count
 from labkit.cli.clusters import found, on_cluster
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.routing import serving
-from labkit.lab.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS
-from labkit.remedies import Remedy
-from labkit.units import count
+from labkit.loadgen.routing import serving
+from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS
 
 _ARMS = {arm.name: arm for arm in (REPLICAS, PRIMARY_ONLY, ALL_NODES)}
 _USERS = 10_000  # made where there are none, in a second
@@ -60,8 +60,8 @@ def service(
     with 10,000 rows is created.
     """
     from labkit.experiments.load_parameters import SPARE_CONNECTIONS  # brings numpy along; no other command needs it
-    from labkit.lab.service import ServedNode, ServiceSpec, running
-    from labkit.lab.service.spec import OPEN_TO_ALL
+    from labkit.loadgen.service import ServedNode, ServiceSpec, running
+    from labkit.loadgen.service.spec import OPEN_TO_ALL
 
     cluster = found(name, provider_name)
     if not any(node.control.running() for node in cluster.nodes):
@@ -98,7 +98,7 @@ def _examples(cluster: Cluster, node: Node) -> tuple[str, str]:
     with node.session() as connection:
         is_there = connection.execute("SELECT to_regclass('users') IS NOT NULL").fetchone()
     if is_there != (True,):
-        from labkit.lab import dataset  # brings numpy along
+        from labkit.loadgen import dataset  # brings numpy along
 
         dataset.seed(cluster, dataset.DatasetSpec(_USERS))
         click.echo(f"cluster {cluster.name} had no users; it has {count(_USERS, 'user')} now")

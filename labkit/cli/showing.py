@@ -15,8 +15,8 @@ from labkit.analysis.answers.lines import WIDTH
 from labkit.analysis.thresholds.results import Decisions
 from labkit.cli.run_names import namer, near
 from labkit.experiments import catalogue
-from labkit.run.schema.answer import Answer
-from labkit.run.store import Run
+from labkit.results.schema.answer import Answer
+from labkit.results.store import Run
 
 LINES = 15
 """What is printed after a run fits so many lines of `WIDTH` columns."""

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
+from labkit._internal.wording import printable
 from labkit.cli import iri_grammar
-from labkit.site.collect import HERE, collect
-from labkit.wording import printable
+from labkit.course.site.collect import HERE, collect
 
 
 @click.command("site")
@@ -25,7 +25,7 @@ def site(runs: tuple[str, ...], output: Path, own: str) -> None:
     """
     # Sphinx and nbconvert take seconds to load: wrong names are refused before.
     iri_grammar.build_on_demand()
-    from labkit.site.build import build
+    from labkit.course.site.build import build
 
     found = collect(runs)
     machines = sorted({each.machine for each in found})

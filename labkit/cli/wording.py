@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from labkit import wording
+from labkit._internal import wording
+from labkit._internal.remedies import Remedy
 from labkit.errors import LabkitError
-from labkit.remedies import Remedy
 
 
 def explain(error: LabkitError) -> str:

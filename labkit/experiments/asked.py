@@ -9,19 +9,19 @@ from pathlib import Path
 
 import pandas as pd
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.frames import any_blocks, single_requests
 from labkit.analysis.frames.requests import steps
-from labkit.checkers import evidence
 from labkit.errors import LabkitError, RunDamaged, RunUnreadable
 from labkit.experiments import catalogue
-from labkit.run import layout
-from labkit.run.schema import LoadBlock, ManagedBlock, TrialBlock
-from labkit.run.schema.answer import Answer
-from labkit.run.schema.base import VerdictText
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results import layout
+from labkit.results.checkers import evidence
+from labkit.results.schema import LoadBlock, ManagedBlock, TrialBlock
+from labkit.results.schema.answer import Answer
+from labkit.results.schema.base import VerdictText
+from labkit.results.store import Run
 
 _HEADLINE = ["workload", "arm", "requests_per_s", "p99_ms"]
 
@@ -77,7 +77,7 @@ def report(run: Run, path: str | Path | None) -> Path:
     if path is not None:
         return catalogue.report_at(run, Path(path).expanduser())
     derived = run.path / layout.DERIVED
-    installed = run.path.resolve().is_relative_to(Path(paths.__file__).resolve().parent)
+    installed = run.path.resolve().is_relative_to(paths.PACKAGE)
     if installed or not os.access(derived if derived.exists() else run.path, os.W_OK):
         return catalogue.report_at(run, paths.data() / "reports" / f"{run.id}{layout.PAGE_SUFFIX}")
     return catalogue.report(run)

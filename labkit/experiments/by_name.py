@@ -15,8 +15,8 @@ from labkit.experiments import catalogue, expecting, quick
 from labkit.experiments.parameters import Parameters
 from labkit.experiments.recorded import recorded
 from labkit.experiments.server_parameters import OnServers
-from labkit.run import labels
-from labkit.run.store import Run
+from labkit.results import labels
+from labkit.results.store import Run
 
 
 def run(

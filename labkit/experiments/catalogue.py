@@ -17,14 +17,14 @@ from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook import Output, display_outputs, html_output
 from labkit.analysis.report import findings as in_short
 from labkit.analysis.words import Sentences
-from labkit.checkers import evidence
 from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
 from labkit.experiments import collected, from_caller
 from labkit.experiments.declared import RUN_KINDS, Experiment, RunKind
 from labkit.experiments.parameters import FailIf
-from labkit.run.schema import Scalar, Summary
-from labkit.run.schema.answer import Answer
-from labkit.run.store import Run
+from labkit.results.checkers import evidence
+from labkit.results.schema import Scalar, Summary
+from labkit.results.schema.answer import Answer
+from labkit.results.store import Run
 
 if TYPE_CHECKING:
     from labkit.analysis.thresholds.results import Decisions

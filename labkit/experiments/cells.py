@@ -11,9 +11,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from labkit import tracebacks
+from labkit._internal import tracebacks
+from labkit.course import outline
 from labkit.errors import BadInput
-from labkit.experiments import course
 
 _INJECTED = "# Parameters"
 _EARLIER_CELL = re.compile(r"(?m)^quick = .*# (the short version|record six short runs now), about")
@@ -89,7 +89,7 @@ def given(namespace: Mapping[str, Any], *names: str) -> list[str]:
 
 def as_they_come() -> set[tuple[str, Any]]:
     """The names and defaults of the parameters of the original lessons."""
-    return {pair for notebook in course.notebooks() for pair in course.defaults(notebook).items()}
+    return {pair for notebook in outline.notebooks() for pair in outline.defaults(notebook).items()}
 
 
 def unknown(name: str, known: Iterable[str]) -> str:

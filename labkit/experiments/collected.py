@@ -15,9 +15,9 @@ import pandas as pd
 
 from labkit.analysis.report import executed, findings
 from labkit.errors import BadInput
-from labkit.run.schema import Scalar
-from labkit.run.schema.answer import Answer, Row
-from labkit.run.store import Run
+from labkit.results.schema import Scalar
+from labkit.results.schema.answer import Answer, Row
+from labkit.results.store import Run
 
 FIGURES_MIME = "application/vnd.labkit.figures+json"
 _OF_A_RUN = ("notebook", "run", "experiment", "valid", "disturbed", "problem")

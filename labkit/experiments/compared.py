@@ -18,12 +18,12 @@ from labkit.analysis.frames.requests import figures
 from labkit.analysis.frames.rows import grouped
 from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.compare import METRICS, one_run
-from labkit.checkers import evidence
 from labkit.errors import BadInput
 from labkit.experiments.asked import losses
-from labkit.run.finding import Given, as_runs
-from labkit.run.schema import LoadBlock
-from labkit.run.store import Run
+from labkit.results.checkers import evidence
+from labkit.results.finding import Given, as_runs
+from labkit.results.schema import LoadBlock
+from labkit.results.store import Run
 
 if TYPE_CHECKING:
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.names import LOAD_TEST
 from labkit.experiments.server_parameters import OnServers
-from labkit.names import LOAD_TEST
-from labkit.run.schema import IMPORTED, Block, LoadBlock
+from labkit.results.schema import IMPORTED, Block, LoadBlock
 
 if TYPE_CHECKING:  # with pandas, which parameters do without
     from labkit.analysis.report.findings import Answers, Findings

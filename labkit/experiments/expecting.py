@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from labkit._internal.names import PRIMARY_ONLY
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.intervals import FEWEST
 from labkit.analysis.thresholds import judging, subjects, written
@@ -19,9 +20,8 @@ from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.managed_failover.parameters import ManagedFailover
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.recorded import recorded
-from labkit.names import PRIMARY_ONLY
-from labkit.run.finding import Given, as_runs, exactly
-from labkit.run.store import Run
+from labkit.results.finding import Given, as_runs, exactly
+from labkit.results.store import Run
 
 if TYPE_CHECKING:
     from labkit.experiments.server_parameters import OnServers

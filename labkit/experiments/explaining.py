@@ -9,22 +9,22 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from labkit._internal.units import count
 from labkit.analysis.statistics.intervals import FEWEST
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.attach.connection_strings import VARIABLE, connection_strings
+from labkit.clusters.providers.attach.node import AttachedNode
 from labkit.errors import BadInput, ClusterError
-from labkit.lab import explain as explains
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.load import limits
-from labkit.lab.providers.attach.connection_strings import VARIABLE, connection_strings
-from labkit.lab.providers.attach.node import AttachedNode
-from labkit.lab.workloads.script import asking, constants
-from labkit.lab.workloads.script.commands import Statement
-from labkit.lab.workloads.script.workload import Scripted
-from labkit.run.schema import LoadBlock
-from labkit.run.schema.events import NotExplained, ServersCompared
-from labkit.run.schema.explained import UnderLoad
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.loadgen import explain as explains
+from labkit.loadgen.generator import limits
+from labkit.loadgen.workloads.script import asking, constants
+from labkit.loadgen.workloads.script.commands import Statement
+from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.results.schema import LoadBlock
+from labkit.results.schema.events import NotExplained, ServersCompared
+from labkit.results.schema.explained import UnderLoad
+from labkit.results.store import Run
 
 if TYPE_CHECKING:
     from labkit.analysis.answers.explained import Explanation

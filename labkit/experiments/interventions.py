@@ -9,8 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import psutil
 
-from labkit.checkers import offered
-from labkit.checkers.host_cpu import pooled
+from labkit.clusters.providers.declared import ProviderName
 from labkit.errors import ClusterError, LoadError
 from labkit.experiments.load_parameters import InRounds
 from labkit.experiments.paired import in_round
@@ -19,12 +18,13 @@ from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.room import most_connections
 from labkit.experiments.rounds import drive
 from labkit.experiments.run_sampling import note_host_cpu
-from labkit.lab.load.arrivals import Arrivals, Closed
-from labkit.lab.load.blocks import Planned
-from labkit.lab.load.shards import Generators
-from labkit.lab.providers.declared import ProviderName
-from labkit.lab.routing import Serving
-from labkit.run.schema import Intervention, LoadBlock
+from labkit.loadgen.generator.arrivals import Arrivals, Closed
+from labkit.loadgen.generator.blocks import Planned
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.routing import Serving
+from labkit.results.checkers import offered
+from labkit.results.checkers.host_cpu import pooled
+from labkit.results.schema import Intervention, LoadBlock
 
 ROUNDS = 4
 """Rounds for each change: with fewer an interval says little, with more each is too short."""

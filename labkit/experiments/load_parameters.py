@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from pydantic import Field
 
-from labkit import paths
-from labkit.checkers import comparisons
+from labkit._internal import paths
+from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
+from labkit._internal.remedies import advice
+from labkit._internal.units import count
+from labkit.clusters.providers.declared import DECLARED
 from labkit.errors import BadInput
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import OnACluster
 from labkit.experiments.values import Several, joined, one_of
-from labkit.lab.dataset.locales import Locale
-from labkit.lab.providers.declared import DECLARED
-from labkit.lab.routing.arms import ALL_NODES, PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE, Arm
-from labkit.lab.workloads import READS, SERVED
-from labkit.lab.workloads.script.mix import Mix, definitions, read_mix, read_setup
-from labkit.names import GET_USER, SEARCH_USERS, Policy
-from labkit.remedies import advice
-from labkit.units import count
+from labkit.loadgen.dataset.locales import Locale
+from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE, Arm
+from labkit.loadgen.workloads import READS, SERVED
+from labkit.loadgen.workloads.script.mix import Mix, definitions, read_mix, read_setup
+from labkit.results.checkers import comparisons
 
 ReadArm = Annotated[Arm, one_of(PRIMARY_ONLY, REPLICAS, ALL_NODES, PRIMARY_ONLY_MORE, REPLICAS_MORE)]
 ReadWorkload = Annotated[str, one_of(*READS)]

@@ -10,7 +10,7 @@ from labkit.experiments.load_parameters import UNLIMITED_PACE, InProcesses, too_
 from labkit.experiments.paired import Interleaving
 from labkit.experiments.parameters import Fit, param
 from labkit.experiments.values import Parsed, TextForm, Values, joined
-from labkit.lab.load.arrivals import ArrivalKind, Arrivals, Closed, Open, Stage, parse_stages
+from labkit.loadgen.generator.arrivals import ArrivalKind, Arrivals, Closed, Open, Stage, parse_stages
 
 
 class OfferedLoad(InProcesses, Interleaving):

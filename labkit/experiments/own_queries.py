@@ -6,31 +6,31 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from labkit._internal.names import INSERT
+from labkit._internal.progress import notice, waiting
+from labkit._internal.remedies import Remedy, advice
+from labkit.clusters import in_use, stalls
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.declared import DECLARED
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.load_parameters import OwnQueries, ReadingUsers, TakesScripts
 from labkit.experiments.room import check_connections, check_sessions, serving_arms
-from labkit.lab import clusters
-from labkit.lab.cluster import in_use, stalls
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.dataset import DatasetSpec, pgbench
-from labkit.lab.load import limits
-from labkit.lab.load.sessions import registers
-from labkit.lab.load.spec import LoadSpec
-from labkit.lab.providers.declared import DECLARED
-from labkit.lab.routing import Serving
-from labkit.lab.routing.arms import Arm
-from labkit.lab.workloads.script import asking
-from labkit.lab.workloads.script.builtins import BUILTINS
-from labkit.lab.workloads.script.commands import Script, ValuesFrom
-from labkit.lab.workloads.script.mix import definitions, read_setup
-from labkit.lab.workloads.script.tables import make_tables, mark_visible
-from labkit.lab.workloads.script.workload import Scripted
-from labkit.names import INSERT
-from labkit.progress import notice, waiting
-from labkit.remedies import Remedy, advice
-from labkit.run.scripts import keep_script
-from labkit.run.store import Run
+from labkit.ha import up_down
+from labkit.loadgen.dataset import DatasetSpec, pgbench
+from labkit.loadgen.generator import limits
+from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.routing import Serving
+from labkit.loadgen.routing.arms import Arm
+from labkit.loadgen.workloads.script import asking
+from labkit.loadgen.workloads.script.builtins import BUILTINS
+from labkit.loadgen.workloads.script.commands import Script, ValuesFrom
+from labkit.loadgen.workloads.script.mix import definitions, read_setup
+from labkit.loadgen.workloads.script.tables import make_tables, mark_visible
+from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.results.scripts import keep_script
+from labkit.results.store import Run
 
 _CATCHUP_S = 600.0
 _SCALE = 10
@@ -269,8 +269,8 @@ def _sent(script: Script) -> list[str]:
 def _there(p: TakesScripts) -> Cluster:
     """The servers, without starting any."""
     if not DECLARED[p.provider].owns:
-        return clusters.up(p.cluster, p.replicas, provider=p.provider, makes_tables=p.makes_tables, seeds=p.seeds)
-    found = clusters.find(p.cluster, provider=p.provider)
+        return up_down.up(p.cluster, p.replicas, provider=p.provider, makes_tables=p.makes_tables, seeds=p.seeds)
+    found = up_down.find(p.cluster, provider=p.provider)
     if found is None or not all(node.control.running() for node in found.nodes):
         helps = Remedy("up", "starts it", name=p.cluster, provider=p.provider, replicas=p.replicas)
         raise ClusterError(f"cluster {p.cluster} does not run", remedy=helps)

@@ -6,9 +6,9 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
 
+from labkit._internal.units import count
 from labkit.experiments.load_parameters import Repeated
 from labkit.experiments.parameters import Fit, param
-from labkit.units import count
 
 LEAST_S = 0.5  # of a round
 _FEWEST = 3  # rounds that give a range

@@ -28,11 +28,11 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticKnownError
 
-from labkit import documents
+from labkit._internal import documents
+from labkit._internal.masking import masked
 from labkit.errors import BadInput, RunError
 from labkit.experiments import cells, from_caller
 from labkit.experiments.values import TextForm, joined
-from labkit.masking import masked
 
 _KINDS: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a text"}
 FailIf = Literal["never", "invalid", "disturbed"]
@@ -253,7 +253,7 @@ def _ignored(p: Parameters, names: Set[str]) -> list[str]:
     }
     if by is None or not asked:
         return []
-    from labkit.run.store import open_run  # with pyarrow, which takes a tenth of a second to load
+    from labkit.results.store import open_run  # with pyarrow, which takes a tenth of a second to load
 
     try:
         run = open_run(values[by], getattr(p, "experiment", None))

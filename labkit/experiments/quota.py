@@ -9,16 +9,16 @@ from collections.abc import Callable, Iterator, Mapping
 
 import psutil
 
-from labkit import interrupts
+from labkit._internal import interrupts
+from labkit.clusters import resource_limits
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.powers import Limitable
+from labkit.clusters.providers.declared import DECLARED, EMBEDDED, ProviderName
+from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
-from labkit.lab import allowance
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Limitable
-from labkit.lab.providers.declared import DECLARED, EMBEDDED, ProviderName
-from labkit.lab.routing import Serving
-from labkit.lab.routing.arms import Arm
-from labkit.lab.system import procfs
+from labkit.loadgen.routing import Serving
+from labkit.loadgen.routing.arms import Arm
 
 _CONNECTIONS_PER_CPU = 16
 """Enough to keep a server at its quota, and few enough to keep it efficient."""
@@ -71,7 +71,7 @@ def why_unavailable(provider: ProviderName, nodes: int, cpus: float) -> str:
         return "labkit does not limit the CPU of attached servers"
     if provider == EMBEDDED.name and not procfs.lists_children():
         return "embedded servers can be throttled only on Linux; use Docker"
-    cores = allowance.given().cores or psutil.cpu_count() or 1
+    cores = resource_limits.given().cores or psutil.cpu_count() or 1
     if (needed := nodes * cpus + 1) > cores:
         return f"the servers and the load generator would need {needed:g} cores, and this machine has {cores:g}"
     return ""

@@ -7,26 +7,26 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor
 
-from labkit.checkers.comparisons import comparisons
+from labkit._internal.progress import Progress, notice, waiting
+from labkit.clusters import configuration
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.declared import DECLARED
 from labkit.experiments import own_queries
 from labkit.experiments.load_parameters import ReadingUsers, Searching
 from labkit.experiments.room import serving_arms
 from labkit.experiments.run_sampling import AlsoSampled, sampled
-from labkit.lab import dataset
-from labkit.lab.cluster import configuration
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.load.blocks import Blocks
-from labkit.lab.load.live_view import view
-from labkit.lab.load.shards import Generators
-from labkit.lab.providers.declared import DECLARED
-from labkit.lab.routing import Serving
-from labkit.lab.routing.arms import Arm
-from labkit.lab.sampling.sampler import Sampler
-from labkit.lab.workloads import workload
-from labkit.lab.workloads.base import Workload
-from labkit.lab.workloads.script.workload import Scripted
-from labkit.progress import Progress, notice, waiting
-from labkit.run.store import Run
+from labkit.loadgen import dataset
+from labkit.loadgen.generator.blocks import Blocks
+from labkit.loadgen.generator.live_view import view
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.routing import Serving
+from labkit.loadgen.routing.arms import Arm
+from labkit.loadgen.workloads import workload
+from labkit.loadgen.workloads.base import Workload
+from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.metrics.sampler import Sampler
+from labkit.results.checkers.comparisons import comparisons
+from labkit.results.store import Run
 
 CATCHUP_S = 60.0
 _ROWS_PER_S = 60_000

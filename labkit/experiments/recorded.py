@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.remedies import advice
 from labkit.errors import BadInput
 from labkit.experiments.server_parameters import OnServers
-from labkit.remedies import advice
-from labkit.run.store import Run, RunStore, open_run
+from labkit.results.store import Run, RunStore, open_run
 
 
 def recorded(p: OnServers) -> Run:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from labkit._internal.remedies import advice
 from labkit.errors import BadInput
 from labkit.experiments.server_parameters import OnServers
-from labkit.lab import clusters
-from labkit.lab.managers.managed_cluster import ManagedCluster
-from labkit.remedies import advice
+from labkit.ha import up_down
+from labkit.ha.managers.managed_cluster import ManagedCluster
 
 
 def check_unmanaged(p: OnServers) -> None:
@@ -14,7 +14,7 @@ def check_unmanaged(p: OnServers) -> None:
 
     Any other uses a managed cluster as it is.
     """
-    found = clusters.find(p.cluster, provider=p.provider) if p.needs() else None
+    found = up_down.find(p.cluster, provider=p.provider) if p.needs() else None
     if isinstance(found, ManagedCluster):
         needs = ", ".join(p.needs().values())
         reason = f"cluster: {found.title} watches {p.cluster}, and would act when this takes servers down ({needs})"

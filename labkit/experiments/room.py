@@ -5,6 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
+from labkit._internal.units import MIB
+from labkit.clusters import resource_limits
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.declared import DECLARED, ProviderName
 from labkit.errors import BadInput
 from labkit.experiments.load_parameters import (
     OBSERVERS,
@@ -14,14 +19,9 @@ from labkit.experiments.load_parameters import (
     too_few_connections,
 )
 from labkit.experiments.server_parameters import OnServers
-from labkit.lab import allowance
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.load import limits
-from labkit.lab.providers.declared import DECLARED, ProviderName
-from labkit.lab.routing import Serving, serving
-from labkit.lab.routing.arms import Arm
-from labkit.units import MIB
+from labkit.loadgen.generator import limits
+from labkit.loadgen.routing import Serving, serving
+from labkit.loadgen.routing.arms import Arm
 
 # The least that each takes, so that nothing is refused that could have run.
 _LAB_BYTES = 200 * MIB
@@ -32,7 +32,7 @@ _SERVER_TASKS = 5
 
 def check_allowance(p: OnServers) -> None:
     """Refuse a run that needs more than this user is given: the system would end it half-way. Raises BadInput."""
-    given, asked = allowance.given(), p.as_dict()
+    given, asked = resource_limits.given(), p.as_dict()
     started = {name: asked[name] for name in ("processes", "service_processes") if name in asked}
     processes = sum(started.values())
     problems = [

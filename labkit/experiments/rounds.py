@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Sequence
 from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.run_sampling import note_host_cpu
-from labkit.lab.load.arrivals import Arrivals
-from labkit.lab.load.blocks import Planned, Serves
-from labkit.lab.routing import Serving
-from labkit.run.schema import Cell, LoadBlock
+from labkit.loadgen.generator.arrivals import Arrivals
+from labkit.loadgen.generator.blocks import Planned, Serves
+from labkit.loadgen.routing import Serving
+from labkit.results.schema import Cell, LoadBlock
 
 Variant = Callable[[Planned[Serving]], Planned[Serving]]
 

@@ -10,13 +10,13 @@ import contextlib
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 
-from labkit.checkers.host_cpu import GENERATOR, disturbed
+from labkit.clusters.cluster import Cluster
 from labkit.errors import ClusterError
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.sampling.probe import Probe
-from labkit.lab.sampling.sampler import Sampler
-from labkit.run.schema import Follower
-from labkit.run.store import Run
+from labkit.metrics.probe import Probe
+from labkit.metrics.sampler import Sampler
+from labkit.results.checkers.host_cpu import GENERATOR, disturbed
+from labkit.results.schema import Follower
+from labkit.results.store import Run
 
 BESIDE = "beside"
 ACCOUNT_INTERVAL_S = 0.1

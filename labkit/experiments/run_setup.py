@@ -15,25 +15,25 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from labkit import interrupts, paths
+from labkit._internal import interrupts, paths, quiet
+from labkit._internal.progress import notice, waiting
+from labkit._internal.remedies import advice
+from labkit._internal.units import count
+from labkit.clusters import folders, host_info, logins, providers, synchronize
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.declared import EMBEDDED
+from labkit.clusters.providers.embedded.prepared import Copies
+from labkit.clusters.providers.provisioning import ClusterSpec
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
 from labkit.experiments.recorded import recorded as recorded
 from labkit.experiments.refusals import check_unmanaged
 from labkit.experiments.room import check_allowance
 from labkit.experiments.server_parameters import OnACluster, OnServers
-from labkit.lab import environment, folders, lending, providers, quiet
-from labkit.lab.cluster import logins, synchronize
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.managers.managed_cluster import ManagedCluster
-from labkit.lab.providers.declared import EMBEDDED
-from labkit.lab.providers.embedded.prepared import Copies
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.progress import notice, waiting
-from labkit.remedies import advice
-from labkit.run import layout
-from labkit.run.schema import Postgresql, Server
-from labkit.run.store import Run, RunStore, open_run
-from labkit.units import count
+from labkit.ha import leases
+from labkit.ha.managers.managed_cluster import ManagedCluster
+from labkit.results import layout
+from labkit.results.schema import Postgresql, Server
+from labkit.results.store import Run, RunStore, open_run
 
 T = TypeVar("T")
 C = TypeVar("C", bound=Cluster)
@@ -56,7 +56,7 @@ def _new(p: OnServers) -> Run:
     for said in p.adapted():
         notice(said)
     folders.private(paths.runs())
-    return RunStore(paths.runs()).create(p.experiment, p.as_dict(), **environment.facts())
+    return RunStore(paths.runs()).create(p.experiment, p.as_dict(), **host_info.facts())
 
 
 @contextlib.contextmanager
@@ -124,14 +124,14 @@ def held(
     check_allowance(p)
     spec = ClusterSpec(p.cluster, p.replicas, makes_tables=p.makes_tables, seeds=p.seeds)
     with (
-        lending.reserved(p.provider, p.cluster),
+        leases.reserved(p.provider, p.cluster),
         _driving(p) as run,
         contextlib.ExitStack() as said,
         contextlib.ExitStack() as lent,
     ):
         with _starting(p, p.replicas + 1):
             beside()
-            cluster = lent.enter_context(lending.lent(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand))
+            cluster = lent.enter_context(leases.lent(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand))
         try:
             _note_cluster(run, p, cluster)
             yield run, cluster
@@ -213,9 +213,9 @@ def made_clusters(
 
     with (
         interrupts.sigterm(),
-        lending.reserved(p.provider, p.cluster, *names),
+        leases.reserved(p.provider, p.cluster, *names),
         _driving(p, resumed) as run,
-        lending.disposable(p.provider, run.id, p.cluster, *names),
+        leases.disposable(p.provider, run.id, p.cluster, *names),
     ):
         try:
             yield run, recreate
@@ -230,7 +230,7 @@ def _note_cluster(run: Run, p: OnServers, cluster: Cluster) -> None:
     run.update(
         provider=p.provider,
         cluster=cluster.name,
-        postgresql=Postgresql(version=cluster.version, binaries=environment.place(cluster.binaries)),
+        postgresql=Postgresql(version=cluster.version, binaries=host_info.place(cluster.binaries)),
         nodes=[
             Server(name=name, role=role, settings=cluster.node(name).settings(_SETTINGS) if role else {})
             for name, role in cluster.roles().items()

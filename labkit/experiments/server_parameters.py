@@ -6,13 +6,13 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Self
 
+from labkit._internal.replication import ASYNC, Replication
+from labkit.clusters.providers import names
+from labkit.clusters.providers.declared import ATTACH, Owned, ProviderName, lacking
 from labkit.errors import BadInput
 from labkit.experiments.parameters import Parameters, param
 from labkit.experiments.values import one_of
-from labkit.lab.failover.fault import FAULTS, NEEDS, PrimaryFault
-from labkit.lab.providers import names
-from labkit.lab.providers.declared import ATTACH, Owned, ProviderName, lacking
-from labkit.replication import ASYNC, Replication
+from labkit.ha.failover.fault import FAULTS, NEEDS, PrimaryFault
 
 AnyFault = Annotated[PrimaryFault, one_of(*FAULTS)]
 Mode = Annotated[Replication, one_of(*map(Replication.parse, (ASYNC, "FIRST 1", "ANY 1", "ANY 2")))]
@@ -48,7 +48,7 @@ class OnACluster(OnServers):
     def build(cls, values: Mapping[str, Any]) -> Self:
         """Of attached servers there are as many replicas as are named, unless a number is given."""
         if values.get("provider") == ATTACH.name and values.get("replicas") is None:
-            from labkit.lab.providers.attach.connection_strings import replicas_named  # brings psycopg along
+            from labkit.clusters.providers.attach.connection_strings import replicas_named  # brings psycopg along
 
             values = {**values, **replicas_named(os.environ)}
         return super().build(values)

@@ -6,11 +6,11 @@ import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput, RunError
 from labkit.experiments import cells
-from labkit.run.store import Run, RunStore
+from labkit.results.store import Run, RunStore
 
 
 def sides_of(namespace: Mapping[str, Any], a: str, b: str) -> tuple[list[Run], list[Run]]:

@@ -13,13 +13,13 @@ from labkit.experiments.quota import current_limit
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.room import most_connections
 from labkit.experiments.rounds import measure
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.blocks import Planned, Sends, Serves, block_spec
-from labkit.lab.load.interleaving import InterleavedSpec, run_interleaved
-from labkit.lab.load.spec import LoadSpec
-from labkit.lab.routing import Serving
-from labkit.run import layout
-from labkit.run.schema import Interleaved
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.blocks import Planned, Sends, Serves, block_spec
+from labkit.loadgen.generator.interleaving import InterleavedSpec, run_interleaved
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.routing import Serving
+from labkit.results import layout
+from labkit.results.schema import Interleaved
 
 _FALLBACK_ROUNDS = 6
 

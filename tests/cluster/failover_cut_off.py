@@ -14,10 +14,10 @@ from collections.abc import Callable
 from typing import Any
 
 from labkit.cli import main
-from labkit.lab.cluster import promotion, sql
-from labkit.lab.cluster.node import Node
-from labkit.lab.failover import FailoverSteps, candidates, faults, rejoining, survivors
-from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.clusters import promotion, sql
+from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.ha.failover import FailoverSteps, candidates, faults, rejoining, survivors
 
 PLACES: dict[str, tuple[Any, str, bool]] = {
     # what stands for the step in the tests: whose attribute, its name, whether it is still called

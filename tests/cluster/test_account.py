@@ -13,13 +13,13 @@ import psutil
 import pytest
 from fix_cluster import from_scratch
 
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.system import account, binaries, processes, procfs
 from labkit.errors import ClusterError, ProviderUnavailable
-from labkit.lab.providers.embedded import state
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.embedded.server import EmbeddedServer
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.system import account, binaries, processes, procfs
 
 root = pytest.mark.skipif(os.geteuid() != 0, reason="only where the lab is root do servers run as another user")
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.system import account, agents
-from labkit.lab.system.agents import Agent
+from labkit.clusters.system import account, agents
+from labkit.clusters.system.agents import Agent
+from labkit.clusters.waiting import wait_until
 
 
 def started(folder: Path) -> tuple[Agent, psutil.Process, psutil.Process]:

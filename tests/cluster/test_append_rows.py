@@ -9,18 +9,18 @@ from pathlib import Path
 
 import pytest
 
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
 from labkit.errors import LoadError, WaitTimeout
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load import writing
-from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import Clients
-from labkit.lab.load.writing import WriteLoad
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.run import ledger
-from labkit.run.schema import WRITE_OUTCOMES
-from labkit.run.store import Run, RunStore
+from labkit.loadgen.generator import writing
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.spec import Clients
+from labkit.loadgen.generator.writing import WriteLoad
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.results import ledger
+from labkit.results.schema import WRITE_OUTCOMES
+from labkit.results.store import Run, RunStore
 
 Begin = Callable[..., WriteLoad]
 

@@ -15,18 +15,18 @@ from fix_cluster import write_wal
 from psycopg.sql import SQL, Literal
 
 import labkit
+from labkit.clusters import sql, stalls
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.powers import Isolatable, Killable, Limitable, Measurable, Repairable, ReplicaKeeper
+from labkit.clusters.providers.attach.provider import AttachProvider
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.lab import dataset
-from labkit.lab.cluster import sql, stalls
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.powers import Isolatable, Killable, Limitable, Measurable, Repairable, ReplicaKeeper
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.dataset import DatasetSpec
-from labkit.lab.failover.steps import FailoverSteps
-from labkit.lab.providers.attach.provider import AttachProvider
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.sampling.node import DISK_METRICS, USAGE_METRICS
-from labkit.run.store import Run
+from labkit.ha.failover.steps import FailoverSteps
+from labkit.loadgen import dataset
+from labkit.loadgen.dataset import DatasetSpec
+from labkit.metrics.node import DISK_METRICS, USAGE_METRICS
+from labkit.results.store import Run
 
 HOSTS = ("127.0.0.1", "localhost")
 
@@ -115,7 +115,7 @@ def test_replicas_of_one_application_name_are_told_apart_in_all_but_lag(owned: C
         kept[name] = node.settings(["primary_conninfo"])["primary_conninfo"]
         node.configure({"primary_conninfo": f"{kept[name]} application_name=walreceiver"})
     try:
-        labkit.lab.cluster.cluster.wait_until(
+        labkit.clusters.cluster.wait_until(
             lambda: [row["application_name"] for row in owned.replication()] == ["walreceiver"] * 2, 30, "the new names"
         )
         found = AttachProvider().up(ClusterSpec())

@@ -30,21 +30,21 @@ from fix_neighbours import User
 from fix_programs import needs
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.powers import Killable
+from labkit.clusters.providers.attach.provider import AttachProvider
+from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.powers import Killable
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import FailoverSteps, rejoining
-from labkit.lab.managers import requirements
-from labkit.lab.providers.attach.provider import AttachProvider
-from labkit.lab.providers.embedded.prepared import Prepared
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.routing.balancers import balancer, workplace
-from labkit.lab.routing.balancers.declared import ADMIN
-from labkit.lab.routing.balancers.known import BALANCERS, haproxy
-from labkit.lab.routing.balancers.runner import Running
+from labkit.ha.failover import FailoverSteps, rejoining
+from labkit.ha.managers import requirements
+from labkit.loadgen.routing.balancers import balancer, workplace
+from labkit.loadgen.routing.balancers.declared import ADMIN
+from labkit.loadgen.routing.balancers.known import BALANCERS, haproxy
+from labkit.loadgen.routing.balancers.runner import Running
 
 NAMES = tuple(BALANCERS)
 pytestmark = needs(*NAMES)
@@ -127,7 +127,7 @@ def listening(process: psutil.Process) -> set[int]:
 
 
 def health_port() -> int:
-    beside = [each for each in psutil.Process().children() if "labkit.lab.routing.balancers" in each.cmdline()]
+    beside = [each for each in psutil.Process().children() if "labkit.loadgen.routing.balancers" in each.cmdline()]
     return min(port for each in beside for port in listening(each))
 
 
@@ -328,8 +328,8 @@ def test_the_command_leads_to_the_cluster_until_ctrl_c(fronted: Cluster) -> None
 LAB = """
 import sys, time
 from pathlib import Path
-from labkit.lab.clusters import find
-from labkit.lab.routing.balancers import balancer
+from labkit.ha.up_down import find
+from labkit.loadgen.routing.balancers import balancer
 cluster = find("fronted")
 logs, *names = sys.argv[1:]
 running = [balancer(name).start(cluster, Path(logs), balancer(name).modes[-1], connections=5) for name in names]

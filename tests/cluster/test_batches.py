@@ -17,13 +17,14 @@ from fix_cli import invoke
 from fix_cluster import insert, rows
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters import reservation
+from labkit.clusters.system import processes
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined, LoadError
 from labkit.experiments import run_setup
-from labkit.lab import clusters, reservation
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.system import processes
-from labkit.run.store import RunStore
+from labkit.ha import up_down
+from labkit.results.store import RunStore
 
 pytestmark = pytest.mark.usefixtures("provider")
 JOB = labkit.Failover.build({"cluster": "night", "replicas": 1, "mode": "async"})
@@ -77,7 +78,7 @@ def test_a_cluster_that_the_user_has_had_is_never_replaced() -> None:
     with pytest.raises(ClusterError, match="data of yours"):
         labkit.durability_matrix(labkit.DurabilityMatrix(cluster="night"))
     assert invoke("down", "--of-runs", "--purge").stdout == ""
-    cluster = clusters.find("night")
+    cluster = up_down.find("night")
     assert cluster is not None
     cluster.node("pg1").control.start()
     cluster.node("pg1").wait_ready()

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from fix_cli import invoke, shell
 
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 
 
 def answer(*words: str) -> Any:

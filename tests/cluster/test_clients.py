@@ -12,20 +12,20 @@ import pytest
 from fix_cluster import paused, taken_port
 from fix_load import a_spec
 
-from labkit.checkers.acknowledged import longest_outage, split_brain
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
 from labkit.errors import LoadError
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import readback
-from labkit.lab.load import writing
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.engine import run_load
-from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import Clients, Target
-from labkit.lab.load.writing import WriteLoad
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.run import ledger
-from labkit.run.store import Run, RunStore
+from labkit.ha.failover import readback
+from labkit.loadgen.generator import writing
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.spec import Clients, Target
+from labkit.loadgen.generator.writing import WriteLoad
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.results import ledger
+from labkit.results.checkers.acknowledged import longest_outage, split_brain
+from labkit.results.store import Run, RunStore
 
 WRITERS = 6
 

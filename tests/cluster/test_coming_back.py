@@ -10,13 +10,13 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, write_wal
 
-from labkit.lab.cluster import history, sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Repairable
-from labkit.lab.failover import FailoverSteps, faults, ghosts, readback
-from labkit.lab.load import writing
-from labkit.lab.workloads.append_rows import AppendRows
+from labkit.clusters import history, sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.powers import Repairable
+from labkit.ha.failover import FailoverSteps, faults, ghosts, readback
+from labkit.loadgen.generator import writing
+from labkit.loadgen.workloads.append_rows import AppendRows
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -157,7 +157,7 @@ def test_a_node_whose_rebuild_was_cut_off_stays_in_the_cluster_at_its_address(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr("labkit.lab.providers.embedded.creation.begin", interrupted)
+        patch.setattr("labkit.clusters.providers.embedded.creation.begin", interrupted)
         assert on_own("replicas", "rebuild", "pg2").exit_code == 130
     assert "`labkit rejoin pg2 --name own`" in on_own("status").output
     assert "(pg_basebackup); replication is ANY 1, on" in on_own("rejoin", "pg2").output

@@ -18,10 +18,10 @@ import psycopg
 import pytest
 from fix_programs import needs
 
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters import waiting
+from labkit.clusters.system import local_ports
 from labkit.errors import WaitTimeout
-from labkit.lab.cluster import waiting
-from labkit.lab.system import local_ports
 
 pytestmark = needs("docker")
 Compose = Callable[..., str]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.configuration import configured
-from labkit.lab.cluster.waiting import wait_until
-from labkit.run.schema import Tuned
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.configuration import configured
+from labkit.clusters.waiting import wait_until
+from labkit.results.schema import Tuned
 
 
 def test_settings_and_indexes_are_noted_without_secrets_and_without_waiting_for_a_lock(cluster: Cluster) -> None:

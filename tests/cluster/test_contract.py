@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from fix_cluster import insert, paused, rows, taken_port
 
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.powers import Killable, Measurable, ReplicaKeeper
+from labkit.clusters.providers.provisioning import ClusterSpec, Provider
 from labkit.errors import BadInput, ClusterError
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.powers import Killable, Measurable, ReplicaKeeper
-from labkit.lab.providers.provisioning import ClusterSpec, Provider
 
 MB = 2**20
 

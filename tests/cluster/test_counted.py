@@ -7,10 +7,10 @@ from dataclasses import replace
 from fix_cluster import MakeCluster
 from fix_load import DATA, drive, targets
 
-from labkit.lab import dataset
-from labkit.lab.load.spec import LoadSpec
-from labkit.lab.workloads.get_user import GetUser
-from labkit.lab.workloads.search_users import SearchUsers
+from labkit.loadgen import dataset
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.workloads.get_user import GetUser
+from labkit.loadgen.workloads.search_users import SearchUsers
 
 
 def test_pg_stat_statements_counts_the_same_calls_and_the_same_rows(load: LoadSpec, make_cluster: MakeCluster) -> None:

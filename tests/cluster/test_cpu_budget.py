@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from fix_programs import needs
 
+from labkit.clusters.providers import provider
 from labkit.errors import BadInput
 from labkit.experiments.cpu_budget import figures
 from labkit.experiments.cpu_budget import findings as speedup
 from labkit.experiments.cpu_budget.drive import cpu_budget
 from labkit.experiments.cpu_budget.parameters import CpuBudget
-from labkit.lab.providers import provider
 
 
 @needs("docker")

@@ -14,8 +14,8 @@ import psutil
 import pytest
 
 import labkit
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.lab.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the quota needs /proc")
 

@@ -18,11 +18,11 @@ from fix_cli import LABKIT
 from fix_cluster import MakeCluster
 from fix_cluster import server as control
 
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.system import one_moment, processes
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.system import one_moment, processes
 
 Labkit = Callable[..., subprocess.Popen[str]]
 
@@ -200,7 +200,7 @@ def test_a_postmaster_that_stays_a_zombie_counts_as_dead(make_cluster: MakeClust
     server.stop()
     script = (
         "import signal, sys\n"
-        "from labkit.lab.providers.embedded.provider import EmbeddedProvider\n"
+        "from labkit.clusters.providers.embedded.provider import EmbeddedProvider\n"
         "EmbeddedProvider().find('own').node('pg1').control.start()\n"
         "print('started', flush=True)\n"
         "signal.pause()\n"

@@ -3,15 +3,15 @@
 import psycopg
 import pytest
 
+from labkit._internal.progress import Progress
+from labkit.clusters import in_use
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, Declined
 from labkit.experiments import own_queries
-from labkit.lab import dataset
-from labkit.lab.cluster import in_use
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.dataset import seeding
-from labkit.lab.load import writing
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.progress import Progress
+from labkit.loadgen import dataset
+from labkit.loadgen.dataset import seeding
+from labkit.loadgen.generator import writing
+from labkit.loadgen.workloads.append_rows import AppendRows
 
 SPEC = dataset.DatasetSpec(users=5_000, locale="ru_RU", seed=11)
 

@@ -10,12 +10,12 @@ from load_conditions import running_load
 import labkit
 from labkit.analysis.frames.outages import outages
 from labkit.analysis.statistics.bottleneck import bottleneck
+from labkit.clusters.waiting import wait_until
 from labkit.experiments.read_load import ReadLoad
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load import records, route
-from labkit.lab.load.arrivals import Closed, Open
-from labkit.lab.workloads.get_user import GetUser
-from labkit.run.schema.events import ProbeFailed
+from labkit.loadgen.generator import records, route
+from labkit.loadgen.generator.arrivals import Closed, Open
+from labkit.loadgen.workloads.get_user import GetUser
+from labkit.results.schema.events import ProbeFailed
 
 ONE_ROUND = {"cluster": "own", "users": 500, "vus": 20, "rounds": 1, "duration_s": 1, "warmup_s": 0.1}
 ONE_ROUND |= {"workloads": "get-user", "repeat_disturbed": 0, "sample_interval_s": 0.25}

@@ -15,11 +15,11 @@ from steady_generator import merge_despite_delay
 
 from labkit.experiments.read_scaling.drive import read_scaling
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.clocks import Clock, host_id
-from labkit.lab.load.shards import _LEAD_NS, Generators, run_elsewhere
-from labkit.lab.load.spec import LoadSpec
-from labkit.run.parts import Tables
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.clocks import Clock, host_id
+from labkit.loadgen.generator.shards import _LEAD_NS, Generators, run_elsewhere
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.results.parts import Tables
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def test_two_workers_of_a_distributed_engine_make_one_run(
     dask_executor: Executor, load: LoadSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All records come back, and every user was there."""
-    monkeypatch.setattr("labkit.lab.load.blocks.merge", merge_despite_delay)
+    monkeypatch.setattr("labkit.loadgen.generator.blocks.merge", merge_despite_delay)
     uneven = replace(load, arrivals=Closed(7, think_s=0.1), targets=with_connections(load, 5))
     with Generators(2, dask_executor) as generators:
         submitted_ns = time.monotonic_ns() - load.epoch_ns

@@ -12,7 +12,7 @@ import steady_generator
 from fix_programs import needs
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
 
 HOSTS = {name: f"10.99.0.{n}" for n, name in enumerate(("servers", "scheduler", "worker1", "worker2", "client"), 1)}
 SLOW = "duration_s=5, think_s=1"
@@ -21,13 +21,13 @@ import sys
 
 sys.path.append({str(Path(steady_generator.__file__).parent)!r})
 import steady_generator
-from labkit.lab.load import blocks
+from labkit.loadgen.generator import blocks
 
 blocks.merge = steady_generator.merge_despite_delay
 """
 SERVERS = f"""
 import labkit
-from labkit.lab.providers.embedded import server
+from labkit.clusters.providers.embedded import server
 
 server.HOST = "*"  # listen_addresses: these servers stand in for somebody's own
 cluster = labkit.up("elsewhere")

@@ -17,14 +17,14 @@ from fix_load import SteadyGenerator
 import labkit
 from labkit.analysis import frames
 from labkit.analysis.statistics.bottleneck import WORDS
-from labkit.checkers.host_cpu import pooled
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.system import procfs
 from labkit.experiments import interventions
 from labkit.experiments.interventions import LEAST_ROUNDS, ROUNDS
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.system import procfs
-from labkit.run.schema import LoadBlock
-from labkit.run.schema import host_cpu as schema
-from labkit.run.store import Run
+from labkit.results.checkers.host_cpu import pooled
+from labkit.results.schema import LoadBlock
+from labkit.results.schema import host_cpu as schema
+from labkit.results.store import Run
 
 pytestmark = pytest.mark.skipif(not procfs.HERE, reason="only Linux says who used its CPU")
 BUSY_FOR_S = 90

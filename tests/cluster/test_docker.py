@@ -15,15 +15,16 @@ import pytest
 from fix_cli import LABKIT
 from fix_programs import needs
 
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters import reservation
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.powers import Isolatable, Limitable
+from labkit.clusters.providers.docker.container import DATA, ContainerServer
+from labkit.clusters.providers.docker.provider import IMAGE, ComposeProvider
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
-from labkit.lab import lending, reservation
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.powers import Isolatable, Limitable
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.docker.container import DATA, ContainerServer
-from labkit.lab.providers.docker.provider import IMAGE, ComposeProvider
-from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.ha import leases
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 NAME = f"docker-{os.getpid()}"
@@ -164,9 +165,9 @@ def test_data_without_containers_is_not_taken_for_a_run_s_own() -> None:
     try:
         ComposeProvider().up(ClusterSpec(name=name, replicas=0))
         docker("rm", "--force", f"{name}-pg1")
-        with pytest.raises(ClusterError, match="data of yours"), lending.disposable("docker", "run", name):
+        with pytest.raises(ClusterError, match="data of yours"), leases.disposable("docker", "run", name):
             pass
-        with lending.lent("docker", ClusterSpec(name=name, replicas=0), "run", stays=False, by_hand=False):
+        with leases.lent("docker", ClusterSpec(name=name, replicas=0), "run", stays=False, by_hand=False):
             assert not reservation.noted("docker", name, "own")
     finally:
         ComposeProvider().down(name, purge=True)

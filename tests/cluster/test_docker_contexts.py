@@ -16,11 +16,11 @@ from pathlib import Path
 import pytest
 from fix_programs import needs
 
+from labkit.cli import doctor
+from labkit.clusters.providers.docker.engine import Engine
+from labkit.clusters.providers.docker.provider import ComposeProvider
+from labkit.clusters.providers.provisioning import ClusterSpec
 from labkit.errors import ProviderUnavailable
-from labkit.lab import doctor
-from labkit.lab.providers.docker.engine import Engine
-from labkit.lab.providers.docker.provider import ComposeProvider
-from labkit.lab.providers.provisioning import ClusterSpec
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 ENGINE_SOCKET = "/var/run/docker.sock"

@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator
 import pytest
 from fix_programs import needs
 
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Usage
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.docker.container import ContainerServer
-from labkit.lab.providers.docker.provider import ComposeProvider
-from labkit.lab.providers.docker.stats import STALE_S
-from labkit.lab.providers.provisioning import ClusterSpec
+from labkit.clusters.node import Node
+from labkit.clusters.powers import Usage
+from labkit.clusters.providers.docker.container import ContainerServer
+from labkit.clusters.providers.docker.provider import ComposeProvider
+from labkit.clusters.providers.docker.stats import STALE_S
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.waiting import wait_until
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 NAME = f"stats-{os.getpid()}"

@@ -15,22 +15,21 @@ from fix_cli import invoke
 from fix_cluster import write_wal
 
 import labkit
+from labkit.clusters import providers, synchronize
+from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.system import procfs
+from labkit.clusters.waiting import wait_until
+from labkit.course.lessons.failover import LESSON
 from labkit.errors import BadInput, ClusterError, RunUnreadable
 from labkit.experiments.failover import findings as recovery
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.step_summary import StepSummary
-from labkit.experiments.lessons.failover import LESSON
-from labkit.lab import providers
-from labkit.lab.cluster import synchronize
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import Refused, faults
-from labkit.lab.providers.embedded.prepared import Prepared
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.system import procfs
-from labkit.run import ledger
-from labkit.run.schema.trial_events import HeldBack
-from labkit.run.store import RunStore
+from labkit.ha.failover import Refused, faults
+from labkit.results import ledger
+from labkit.results.schema.trial_events import HeldBack
+from labkit.results.store import RunStore
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 NAME = "drill-test"
@@ -167,7 +166,7 @@ def test_a_second_drill_of_the_cluster_ends_the_first_and_goes_on_after_a_refusa
 
 ABANDONED = f"""
 import labkit, sys, time
-from labkit.lab.cluster.waiting import wait_until
+from labkit.clusters.waiting import wait_until
 drill = labkit.FailoverDrill(labkit.Failover.build({SMALL!r}))
 drill.write()
 with drill.cluster.primary().session() as connection:

@@ -14,15 +14,15 @@ import psycopg
 import pytest
 from fix_cluster import MakeCluster, server
 
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.powers import Measurable
+from labkit.clusters.providers import checks
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.system import local_ports, processes, procfs
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.powers import Measurable
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers import checks
-from labkit.lab.providers.embedded import state
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.system import local_ports, processes, procfs
 
 
 def pids(cluster: Cluster) -> list[int | None]:

@@ -8,15 +8,15 @@ import numpy as np
 import pytest
 
 import labkit
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
 from labkit.analysis.answers import changes
 from labkit.analysis.statistics import compare, intervals, stopping
-from labkit.checkers import evidence
+from labkit.clusters.cluster import Cluster
 from labkit.experiments.read_scaling.answer import answer
-from labkit.lab.cluster.cluster import Cluster
-from labkit.names import PRIMARY_ONLY, REPLICAS
-from labkit.run.schema.events import RoundsEnded
-from labkit.run.store import Run, open_run
+from labkit.results.checkers import evidence
+from labkit.results.schema.events import RoundsEnded
+from labkit.results.store import Run, open_run
 
 SHORT: dict[str, Any] = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 2, "connections": 2}
 SHORT |= {"workloads": "get-user", "arms": f"{PRIMARY_ONLY},{REPLICAS}", "think_s": 0.02, "rounds": 20}

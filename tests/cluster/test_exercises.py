@@ -12,17 +12,17 @@ import pytest
 from fix_cli import invoke
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.waiting import wait_until
+from labkit.course.exercises.on_servers import EXERCISES
+from labkit.course.exercises.on_servers.exercise import note, unsolved_on
 from labkit.errors import BadInput
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.exercises import EXERCISES
-from labkit.lab.exercises.exercise import note, unsolved_on
-from labkit.lab.providers.embedded.prepared import Prepared
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.provisioning import ClusterSpec
 
 NAME = "classroom"
 NIGHT = "night"

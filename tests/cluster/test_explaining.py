@@ -11,13 +11,13 @@ import pytest
 from fix_cluster import MakeCluster
 
 import labkit
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
 from labkit.experiments import explaining
 from labkit.experiments.read_scaling import findings
 from labkit.experiments.read_scaling.answer import answer
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.explain import ReplayConflict, crowded
+from labkit.loadgen.explain import ReplayConflict, crowded
 
 SLOW = "SELECT count(*), pg_sleep(0.05) FROM towns"
 

@@ -13,22 +13,22 @@ from fix_programs import needs
 from fix_providers import temporary_cluster
 from psycopg.conninfo import conninfo_to_dict
 
-from labkit.checkers import audit
+from labkit._internal.replication import Replication
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import USERS
+from labkit.clusters.powers import Repairable
+from labkit.clusters.providers import provider
 from labkit.errors import BadInput
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import USERS
-from labkit.lab.cluster.powers import Repairable
-from labkit.lab.failover import FailoverSteps, Policy, Refused, faults, ghosts, readback, rejoining
-from labkit.lab.failover.fault import Injection
-from labkit.lab.failover.offline_state import last_lsn
-from labkit.lab.failover.watching import Watch
-from labkit.lab.load import writing
-from labkit.lab.load.shards import Generators
-from labkit.lab.providers import provider
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.replication import Replication
-from labkit.run.event_types import event
-from labkit.run.store import Run, RunStore
+from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, ghosts, readback, rejoining
+from labkit.ha.failover.fault import Injection
+from labkit.ha.failover.offline_state import last_lsn
+from labkit.ha.failover.watching import Watch
+from labkit.loadgen.generator import writing
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.results.checkers import audit
+from labkit.results.event_types import event
+from labkit.results.store import Run, RunStore
 
 
 @pytest.fixture

@@ -11,12 +11,12 @@ import pytest
 from fix_cli import invoke, on_own
 from fix_cluster import MakeCluster, write_wal
 
+from labkit.clusters import synchronize
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.powers import Killable, Repairable
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.lab.cluster import synchronize
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.powers import Killable, Repairable
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import FailoverSteps, Policy, faults
+from labkit.ha.failover import FailoverSteps, Policy, faults
 
 
 def replication(cluster: Cluster, node: str) -> str:

@@ -18,17 +18,17 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, write_wal
 
-from labkit import paths
-from labkit.lab.cluster import sql, synchronize
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.powers import Killable
-from labkit.lab.failover import FailoverSteps, Policy, faults, note
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.embedded.server import EmbeddedServer
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.system import processes
-from labkit.replication import Replication
-from labkit.run.event_types import event
+from labkit._internal import paths
+from labkit._internal.replication import Replication
+from labkit.clusters import sql, synchronize
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.powers import Killable
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.system import processes
+from labkit.ha.failover import FailoverSteps, Policy, faults, note
+from labkit.results.event_types import event
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 STEPS = ("survey", "decide", "preflight", "fence", "promote_called", "promote", "repair", "route", "repoint")

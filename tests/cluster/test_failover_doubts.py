@@ -12,14 +12,14 @@ import pytest
 from fix_cli import invoke, on_own
 from fix_cluster import MakeCluster, paused, write_wal
 
+from labkit._internal.units import MIB
+from labkit.clusters import sql, synchronize
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.powers import Repairable
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.lab.cluster import sql, synchronize
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Repairable
-from labkit.lab.failover import FailoverSteps, Policy, faults, note
-from labkit.lab.failover.watching import Watch
-from labkit.units import MIB
+from labkit.ha.failover import FailoverSteps, Policy, faults, note
+from labkit.ha.failover.watching import Watch
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -178,13 +178,13 @@ def to_pg3(own_cluster: Cluster) -> Iterator[FailoverSteps]:
 @contextlib.contextmanager
 def impatient(seconds: float) -> Iterator[None]:
     """Steps give up on a connection after so long."""
-    with mock.patch("labkit.lab.failover.steps._SPARE_S", seconds - Policy.deadline_s):
+    with mock.patch("labkit.ha.failover.steps._SPARE_S", seconds - Policy.deadline_s):
         yield
 
 
 def test_a_step_that_is_slow_for_another_reason_keeps_its_connections(to_pg3: FailoverSteps) -> None:
     """As a fence is on a busy Docker engine."""
-    with impatient(0.5), mock.patch("labkit.lab.failover.fencing.end", side_effect=lambda _: time.sleep(1)):
+    with impatient(0.5), mock.patch("labkit.ha.failover.fencing.end", side_effect=lambda _: time.sleep(1)):
         to_pg3.fence()
     assert to_pg3.promote().role() == "primary"
 

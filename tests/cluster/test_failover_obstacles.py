@@ -13,11 +13,11 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import break_promotion, commits, insert, lose_disk, restart, rows, write_wal
 
+from labkit.clusters import sql
+from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import FailoverSteps, Policy, Refused, faults
-from labkit.lab.failover.watching import Watch
+from labkit.ha.failover import FailoverSteps, Policy, Refused, faults
+from labkit.ha.failover.watching import Watch
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 NAMES = "synchronous_standby_names"
@@ -277,7 +277,7 @@ def test_a_failover_that_is_interrupted_after_the_crash_goes_on_with_the_next_re
     pg1, pg2, pg3 = own_cluster.nodes
     break_promotion(pg2)
     pg1.stop()
-    interrupted = mock.patch("labkit.lab.failover.fencing.withdraw_crashed_candidate", side_effect=KeyboardInterrupt)
+    interrupted = mock.patch("labkit.ha.failover.fencing.withdraw_crashed_candidate", side_effect=KeyboardInterrupt)
     with interrupted, pytest.raises(KeyboardInterrupt):
         own_cluster.failover()
     wait_until(lambda: not pg2.control.running(), 20, "pg2 to end")

@@ -8,12 +8,12 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import insert, restart
 
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Repairable
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import FailoverSteps, Policy, Refused, faults, offline_state
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.powers import Repairable
+from labkit.clusters.waiting import wait_until
+from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, offline_state
 
 
 def files(node: Node) -> Repairable:

@@ -8,15 +8,15 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import write_wal
 
-from labkit.checkers import audit
+from labkit._internal.replication import Replication
+from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.parameters import Failover
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.failover import FailoverSteps, Policy, Refused, faults, readback
-from labkit.lab.load import writing
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.replication import Replication
+from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, readback
+from labkit.loadgen.generator import writing
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.results.checkers import audit
 
 
 def test_one_failover_at_a_time(own_cluster: Cluster) -> None:

@@ -12,12 +12,12 @@ import pytest
 from fix_cli import invoke, on_own
 from fix_cluster import MakeCluster, commits, insert, restart, rows
 
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.powers import Killable
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.powers import Killable
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import FailoverSteps, Policy, Refused, faults, fencing
+from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, fencing
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 

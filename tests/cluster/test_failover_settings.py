@@ -8,14 +8,14 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, commits, insert, lose_disk, restart, rows
 
+from labkit._internal.replication import Level, Replication
+from labkit.clusters import sql, synchronize
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node, why_detached
+from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.lab.cluster import sql, synchronize
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node, why_detached
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import faults, offline_state
-from labkit.lab.providers.embedded.server import EmbeddedServer
-from labkit.replication import Level, Replication
+from labkit.ha.failover import faults, offline_state
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 

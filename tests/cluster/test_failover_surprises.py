@@ -11,11 +11,11 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, commits, insert, lose_disk, rows, write_wal
 
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Killable, Repairable
-from labkit.lab.failover import FailoverSteps, Policy, Refused, faults
-from labkit.lab.failover.fault import Injection
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.powers import Killable, Repairable
+from labkit.ha.failover import FailoverSteps, Policy, Refused, faults
+from labkit.ha.failover.fault import Injection
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 

@@ -15,21 +15,21 @@ import pytest
 from fix_load import in_background, targets
 from load_conditions import running_load
 
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load import records
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.sessions import registers
-from labkit.lab.load.sessions.driving import sessions
-from labkit.lab.load.sessions.spec import SessionWork
-from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import LoadSpec
-from labkit.lab.managers.external import TABLE, own_table
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.lab.workloads.script.reading import read
-from labkit.lab.workloads.script.workload import Scripted
-from labkit.run.store import RunStore
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
+from labkit.ha.managers.external import TABLE, own_table
+from labkit.loadgen.generator import records
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.sessions.driving import sessions
+from labkit.loadgen.generator.sessions.spec import SessionWork
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.script.reading import read
+from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.results.store import RunStore
 
 WRITERS = 3
 INSERT = "INSERT INTO appended VALUES (1, '');"

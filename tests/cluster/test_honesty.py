@@ -10,16 +10,16 @@ from fix_cluster import paused
 from load_conditions import running_load
 
 from labkit.analysis.frames.single_blocks import blocks
+from labkit.clusters.cluster import Cluster
 from labkit.experiments.max_throughput import findings as search_findings
 from labkit.experiments.max_throughput.drive import max_throughput
 from labkit.experiments.max_throughput.parameters import MaxThroughput
 from labkit.experiments.measuring_honestly import findings
 from labkit.experiments.measuring_honestly.drive import measuring_honestly
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.load.arrivals import Closed, Open
-from labkit.lab.load.spec import LoadSpec
-from labkit.lab.workloads.get_user import GetUserByNumber
+from labkit.loadgen.generator.arrivals import Closed, Open
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.workloads.get_user import GetUserByNumber
 
 pytestmark = pytest.mark.long
 

@@ -14,15 +14,15 @@ import pytest
 from fix_load import DATA, drive, load_on
 
 from labkit.errors import BadInput, LoadError
-from labkit.lab.load import records
-from labkit.lab.load.arrivals import Open
-from labkit.lab.load.engine import run_load
-from labkit.lab.load.spec import LoadSpec, Target
-from labkit.lab.routing import ThroughService
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.lab.workloads.get_user import GetUser
-from labkit.lab.workloads.search_users import SearchUsers
-from labkit.run.parts import Tables
+from labkit.loadgen.generator import records
+from labkit.loadgen.generator.arrivals import Open
+from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.spec import LoadSpec, Target
+from labkit.loadgen.routing import ThroughService
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.get_user import GetUser
+from labkit.loadgen.workloads.search_users import SearchUsers
+from labkit.results.parts import Tables
 
 SERVICE = Path(__file__).parent.parent / "users_service.py"
 

@@ -13,10 +13,10 @@ from fix_http import Behaviour, Echo, Scripted, answer
 from fix_load import drive, load_on
 from load_conditions import running_load
 
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load import records
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.spec import LoadSpec
+from labkit.clusters.waiting import wait_until
+from labkit.loadgen.generator import records
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.spec import LoadSpec
 
 Start = Callable[[Behaviour], Scripted]
 

@@ -13,22 +13,22 @@ import pytest
 from fix_load import DATA, a_spec
 from fix_programs import needs
 
+from labkit._internal.progress import Progress
 from labkit.analysis import frames
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, LoadError
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load import k6
-from labkit.lab.load.arrivals import Closed, Open
-from labkit.lab.load.blocks import Blocks, Planned
-from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import LoadSpec
-from labkit.lab.load.targets import Target
-from labkit.lab.routing import ThroughService
-from labkit.lab.service import Service
-from labkit.lab.workloads.get_user import GetUser
-from labkit.lab.workloads.search_users import SearchUsers
-from labkit.progress import Progress
-from labkit.run.schema import Cell
-from labkit.run.store import RunStore
+from labkit.loadgen.generator import k6
+from labkit.loadgen.generator.arrivals import Closed, Open
+from labkit.loadgen.generator.blocks import Blocks, Planned
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.generator.targets import Target
+from labkit.loadgen.routing import ThroughService
+from labkit.loadgen.service import Service
+from labkit.loadgen.workloads.get_user import GetUser
+from labkit.loadgen.workloads.search_users import SearchUsers
+from labkit.results.schema import Cell
+from labkit.results.store import RunStore
 
 pytestmark = needs("k6")
 

@@ -13,15 +13,16 @@ from fix_cli import LABKIT
 from jupyter_client.manager import start_new_kernel
 
 import labkit
-from labkit import frames, paths
+from labkit import frames
+from labkit._internal import paths
 from labkit.analysis.export import export
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
-from labkit.lab.cluster.waiting import wait_until
 
 BRIEF = {"duration_s": 1, "warmup_s": 0.1}
 IN_BACKGROUND = """
 import time, labkit
-from labkit.lab.cluster.waiting import wait_until
+from labkit.clusters.waiting import wait_until
 cluster, query = labkit.up("shared"), "SELECT key FROM labkit_inserts WHERE load = %s LIMIT 20"
 with labkit.background_load(cluster, "insert", vus=2, rate=None, think_s=0.01) as load:
     wait_until(lambda: len(cluster.primary().sql(query, [load.run.path.name])) == 20, 60, "rows")

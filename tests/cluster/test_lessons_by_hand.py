@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 import labkit
+from labkit.analysis.animation import Frame
+from labkit.course.demos.promotion_crash import CrashScene
+from labkit.course.lessons.failover import LESSON
 from labkit.experiments.failover.drill import FailoverDrill
-from labkit.experiments.lessons.failover import LESSON
-from labkit.experiments.promotion_crash.scene import CrashScene
-from labkit.picture import Frame
 
 pytestmark = pytest.mark.long
 

@@ -12,15 +12,15 @@ import pytest
 import labkit
 from labkit.analysis import frames
 from labkit.analysis.statistics.bottleneck import bottleneck
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.attach.provider import AttachedNode
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
 from labkit.experiments.room import most_connections
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load import limits
-from labkit.lab.managers.external import check_room
-from labkit.lab.providers.attach.provider import AttachedNode
-from labkit.lab.sampling.server import ServerProbe
-from labkit.run.store import Run
+from labkit.ha.managers.external import check_room
+from labkit.loadgen.generator import limits
+from labkit.metrics.server import ServerProbe
+from labkit.results.store import Run
 
 Alter = Callable[[str], None]
 

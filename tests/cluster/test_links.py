@@ -17,12 +17,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from labkit.clusters.system import agents
+from labkit.clusters.system.local_ports import HOST, free_ports
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.managers import callers, links, silent_sockets
-from labkit.lab.managers.links import Relays
-from labkit.lab.system import agents
-from labkit.lab.system.local_ports import HOST, free_ports
+from labkit.ha.managers import callers, links, silent_sockets
+from labkit.ha.managers.links import Relays
 
 SOON_S = 20.0
 SILENT_S = 0.2

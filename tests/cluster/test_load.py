@@ -18,23 +18,23 @@ from fix_records import a_load
 from load_conditions import drive_until, running_load
 from psycopg.conninfo import make_conninfo
 
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.powers import Killable
+from labkit.clusters.waiting import wait_until
 from labkit.errors import LoadError
-from labkit.lab import dataset
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.powers import Killable
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load import records
-from labkit.lab.load.arrivals import Closed, Open
-from labkit.lab.load.engine import run_load
-from labkit.lab.load.shards import Generators, LoadInterrupted
-from labkit.lab.load.spec import LoadSpec, Target, merge
-from labkit.lab.routing import nodes_for
-from labkit.lab.routing.arms import REPLICAS
-from labkit.lab.workloads.get_user import GetUser
-from labkit.lab.workloads.search_users import SearchUsers
-from labkit.run import layout
-from labkit.run.parts import Tables
-from labkit.run.schema import LoadFigures
+from labkit.loadgen import dataset
+from labkit.loadgen.generator import records
+from labkit.loadgen.generator.arrivals import Closed, Open
+from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.shards import Generators, LoadInterrupted
+from labkit.loadgen.generator.spec import LoadSpec, Target, merge
+from labkit.loadgen.routing import nodes_for
+from labkit.loadgen.routing.arms import REPLICAS
+from labkit.loadgen.workloads.get_user import GetUser
+from labkit.loadgen.workloads.search_users import SearchUsers
+from labkit.results import layout
+from labkit.results.parts import Tables
+from labkit.results.schema import LoadFigures
 
 INT4_OID = 23
 ENDING = ("57P01", "57P02", "57P03")

@@ -8,8 +8,8 @@ import psycopg
 import pytest
 from fix_cluster import restart
 
+from labkit.clusters import logins, sql
 from labkit.errors import ClusterError
-from labkit.lab.cluster import logins, sql
 
 
 def used(node) -> psycopg.Connection:

@@ -13,10 +13,10 @@ from fix_cli import LABKIT
 from fix_programs import needs
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS
 from labkit.analysis.report import html_tables
 from labkit.experiments import quota
-from labkit.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 ON_LINUX = sys.platform == "linux"

@@ -9,17 +9,17 @@ from fix_programs import needs
 from load_conditions import WATCH_S, watch_until_written
 
 import labkit
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.waiting import wait_until
 from labkit.experiments.managed_failover import findings, tables
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load import writing
-from labkit.lab.managers.claims import Claims
-from labkit.lab.managers.fault import ManagedFault
-from labkit.lab.managers.managed_cluster import ManagedSpec
-from labkit.lab.managers.repmgr.manager import RepmgrManager
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.run.schema import ManagedBlock
+from labkit.ha.managers.claims import Claims
+from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.repmgr.manager import RepmgrManager
+from labkit.loadgen.generator import writing
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.results.schema import ManagedBlock
 
 
 @needs("repmgr")

@@ -10,17 +10,17 @@ import pytest
 from load_conditions import WATCH_S, watch_until_written
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
+from labkit.analysis.animation import Price
+from labkit.clusters import in_use, marks
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.powers import Killable
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError
 from labkit.experiments.managed_failover import findings
-from labkit.lab.cluster import in_use, marks
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.powers import Killable
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.managers.external import TABLE
-from labkit.picture import Price
-from labkit.run.schema import ManagedBlock, trial_events
-from labkit.run.store import Run, RunStore
+from labkit.ha.managers.external import TABLE
+from labkit.results.schema import ManagedBlock, trial_events
+from labkit.results.store import Run, RunStore
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 WATCHED = {

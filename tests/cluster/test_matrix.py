@@ -6,15 +6,15 @@ import pytest
 from fix_cli import invoke
 
 import labkit
-from labkit import paths
-from labkit.checkers import audit
+from labkit._internal import paths
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.system import procfs
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.experiments.durability_matrix import drive as failover
 from labkit.experiments.durability_matrix import findings as durability
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.system import procfs
-from labkit.run.store import RunStore
+from labkit.results.checkers import audit
+from labkit.results.store import RunStore
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 SMALL = {

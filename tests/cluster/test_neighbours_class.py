@@ -13,10 +13,10 @@ import psutil
 import pytest
 from fix_cli import LABKIT, invoke
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.cli import exercises
-from labkit.lab import allowance, folders
-from labkit.run.store import open_run
+from labkit.clusters import folders, resource_limits
+from labkit.results.store import open_run
 
 SUDO = """#!/bin/sh
 student=$2
@@ -42,11 +42,11 @@ def test_a_run_that_needs_more_than_a_slice_gives_is_refused(member_of, files, t
     for name, text in (files | {"member_of": member_of}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    monkeypatch.setattr(allowance, "CGROUPS", tmp_path)
-    monkeypatch.setattr(allowance, "MEMBER_OF", tmp_path / "member_of")
+    monkeypatch.setattr(resource_limits, "CGROUPS", tmp_path)
+    monkeypatch.setattr(resource_limits, "MEMBER_OF", tmp_path / "member_of")
     monkeypatch.setattr(psutil, "cpu_count", lambda: 8)
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))
-    assert allowance.given() == allowance.Allowance(cores=1.5, memory_bytes=2**30, tasks=100)
+    assert resource_limits.given() == resource_limits.Allowance(cores=1.5, memory_bytes=2**30, tasks=100)
 
     done = invoke("run", "read-scaling", "-p", "processes=32", "-p", "connections=64")
     assert done.exit_code == 2

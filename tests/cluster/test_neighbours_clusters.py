@@ -19,8 +19,8 @@ from fix_cluster import MakeCluster, insert, rows, taken_port
 from fix_neighbours import User
 
 import labkit
-from labkit import paths
-from labkit.lab.system import processes
+from labkit._internal import paths
+from labkit.clusters.system import processes
 
 
 def holds(user: User, lock: Path) -> bool:

@@ -16,7 +16,7 @@ from fix_cli import LABKIT
 from fix_neighbours import User
 from jupyter_client.blocking import BlockingKernelClient
 
-from labkit.lab.cluster.waiting import wait_until
+from labkit.clusters.waiting import wait_until
 
 START_S = 90
 CONNECT = "import socket, sys; socket.socket(socket.AF_UNIX).connect(sys.argv[1])"

@@ -14,17 +14,17 @@ from fix_cluster import MakeCluster
 from fix_neighbours import User
 from psycopg.conninfo import conninfo_to_dict
 
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import USERS
+from labkit.clusters.providers import checks
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.system import processes
+from labkit.clusters.waiting import wait_until
+from labkit.course.exercises.on_servers import connections
 from labkit.errors import ClusterError
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import USERS
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.exercises import connections
-from labkit.lab.failover import faults
-from labkit.lab.providers import checks
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.service.connecting import connect, dsn
-from labkit.lab.system import processes
+from labkit.ha.failover import faults
+from labkit.loadgen.service.connecting import connect, dsn
 
 LISTENER = r"""
 import socket, sys

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from fix_neighbours import User
 
-from labkit.lab.managers import links
-from labkit.lab.system.local_ports import HOST, free_ports
+from labkit.clusters.system.local_ports import HOST, free_ports
+from labkit.ha.managers import links
 
 GREETS = """
 import socket, sys

@@ -7,8 +7,8 @@ import shutil
 
 from fix_neighbours import User
 
-from labkit import paths
-from labkit.run.store import open_run
+from labkit._internal import paths
+from labkit.results.store import open_run
 
 OPEN_ALL = """
 import sys

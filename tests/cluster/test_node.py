@@ -9,14 +9,14 @@ import psycopg
 import pytest
 from fix_cluster import MakeCluster, paused
 
+from labkit._internal.lsn import lsn_text
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import rejoining
-from labkit.lab.failover.watching import Watch
-from labkit.lab.service.connecting import connect, dsn
-from labkit.lsn import lsn_text
+from labkit.ha.failover import rejoining
+from labkit.ha.failover.watching import Watch
+from labkit.loadgen.service.connecting import connect, dsn
 
 
 def test_a_connection_string_is_complete_for_each_user(cluster: Cluster) -> None:

@@ -9,10 +9,10 @@ import pytest
 from click.testing import Result
 from fix_cli import invoke, shell
 
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.provisioning import Provider
 from labkit.errors import ClusterError
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.provisioning import Provider
 
 Command = Callable[..., Result]
 

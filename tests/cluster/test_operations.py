@@ -6,8 +6,8 @@ import pytest
 from fix_cluster import insert, rows
 
 import labkit
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.lab.cluster.waiting import wait_until
 
 
 def test_sql_returns_a_frame_of_plain_values(cluster):

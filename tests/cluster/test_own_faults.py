@@ -18,23 +18,23 @@ import pytest
 from fix_programs import needs
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters import marks
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.system import account, local_ports
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.lab.cluster import marks
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import rejoining
-from labkit.lab.failover.answering import answers
-from labkit.lab.failover.steps import FailoverSteps
-from labkit.lab.load import writing
-from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import Clients
-from labkit.lab.managers.external import TABLE
-from labkit.lab.system import account, local_ports
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.run.schema import ManagedBlock
-from labkit.run.store import Run, RunStore
+from labkit.ha.failover import rejoining
+from labkit.ha.failover.answering import answers
+from labkit.ha.failover.steps import FailoverSteps
+from labkit.ha.managers.external import TABLE
+from labkit.loadgen.generator import writing
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.spec import Clients
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.results.schema import ManagedBlock
+from labkit.results.store import Run, RunStore
 
 FEW = {"manager": "external", "provider": "attach", "writers": 3, "think_s": 0.05, "before_s": 0.2, "after_s": 0.2}
 

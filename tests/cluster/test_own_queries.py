@@ -11,11 +11,11 @@ from fix_cluster import MakeCluster
 from fix_driven import with_parameters
 
 import labkit
+from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput
 from labkit.experiments.routing import figures
 from labkit.experiments.routing.troubles import troubles
-from labkit.lab.cluster.cluster import Cluster
-from labkit.run.schema import LoadBlock
+from labkit.results.schema import LoadBlock
 
 QUICK = {"rounds": 1, "duration_s": 1, "warmup_s": 0.1, "vus": 8, "connections": 8}
 QUICK |= {"think_s": 0.03, "interventions_s": 0, "repeat_disturbed": 0}

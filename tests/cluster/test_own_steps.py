@@ -10,18 +10,18 @@ import pytest
 from fix_cluster import taken_port, write_wal
 from fix_managers import ManagedContract, folder_of, new_primary, rows, to_take_over
 
+from labkit.clusters.node import role_or_none
+from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.system import agents
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.lab import clusters
-from labkit.lab.cluster.node import role_or_none
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover.faults import stop_receiving
-from labkit.lab.managers import found, links, manager
-from labkit.lab.managers.fault import ManagedFault
-from labkit.lab.managers.managed_cluster import ManagedCluster, ManagedSpec
-from labkit.lab.managers.own_steps.cluster import OwnStepsCluster
-from labkit.lab.managers.own_steps.watcher import WORD
-from labkit.lab.providers.embedded.server import EmbeddedServer
-from labkit.lab.system import agents
+from labkit.ha import up_down
+from labkit.ha.failover.faults import stop_receiving
+from labkit.ha.managers import found, links, manager
+from labkit.ha.managers.builtin.cluster import OwnStepsCluster
+from labkit.ha.managers.builtin.watcher import WORD
+from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
 
 NAME = "healing"
 SPEC = ManagedSpec(NAME, links=True)
@@ -228,7 +228,7 @@ def test_faults_do_to_agents_what_they_say(cluster: ManagedCluster, monkeypatch:
 def test_a_node_whose_port_is_taken_gets_another(cluster: ManagedCluster) -> None:
     """The last test: `cluster` has the old port afterwards."""
     before, primary = rows(cluster), cluster.primary()
-    clusters.down(NAME)
+    up_down.down(NAME)
     with taken_port(primary.port):
         again = manager("labkit").up(SPEC)
     assert again.node(primary.name).port != primary.port

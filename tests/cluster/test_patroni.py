@@ -34,27 +34,27 @@ from fix_managers import (
 from fix_programs import needs
 from psycopg.conninfo import conninfo_to_dict
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.replication import Replication
+from labkit.clusters import sql, synchronize
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.attach.connection_strings import connection_strings
+from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.system import agents, processes
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.lab import clusters
-from labkit.lab.cluster import sql, synchronize
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover.candidates import SurveyedReplica, decide
-from labkit.lab.managers import giving_back, record
-from labkit.lab.managers.fault import ManagedFault
-from labkit.lab.managers.managed_cluster import ManagedSpec
-from labkit.lab.managers.patroni import http, parts
-from labkit.lab.managers.patroni.cluster import PatroniCluster
-from labkit.lab.managers.patroni.manager import PatroniManager
-from labkit.lab.providers.attach.connection_strings import connection_strings
-from labkit.lab.providers.embedded.prepared import Prepared
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.embedded.server import server_of
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.routing.balancers import balancer
-from labkit.lab.system import agents, processes
-from labkit.replication import Replication
+from labkit.ha import up_down
+from labkit.ha.failover.candidates import SurveyedReplica, decide
+from labkit.ha.managers import giving_back, record
+from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.patroni import http, parts
+from labkit.ha.managers.patroni.cluster import PatroniCluster
+from labkit.ha.managers.patroni.manager import PatroniManager
+from labkit.loadgen.routing.balancers import balancer
 
 pytestmark = needs("patroni")
 SPEC = ManagedSpec("patroni", preset="fastest")
@@ -72,7 +72,7 @@ def plain(lab_data: Path) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def managed(plain: Cluster) -> PatroniCluster:
     """The same, which Patroni took over. Each test leaves all nodes running."""
-    found = clusters.up(plain.name, manager="patroni", preset=SPEC.preset)
+    found = up_down.up(plain.name, manager="patroni", preset=SPEC.preset)
     assert isinstance(found, PatroniCluster)
     return found
 
@@ -85,9 +85,9 @@ def cluster(managed: PatroniCluster) -> PatroniCluster:
 
 CUT_OFF = """
 import os, signal, sys
-from labkit.lab.managers.patroni import etcd, parts
-from labkit.lab.managers.patroni.manager import PatroniManager
-from labkit.lab.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.patroni import etcd, parts
+from labkit.ha.managers.patroni.manager import PatroniManager
+from labkit.ha.managers.managed_cluster import ManagedSpec
 (name,) = sys.argv[1:]
 for whose, step in (etcd.Etcd, "put"), (parts.Parts, "start"):
     if not (child := os.fork()):
@@ -322,7 +322,7 @@ def test_after_a_killed_lab_a_purge_leaves_nothing(prepared: Prepared) -> None:
         lab.send_signal(signal.SIGKILL)
         lab.wait()
     assert working_in(servers) != []
-    clusters.down(name, purge=True)
+    up_down.down(name, purge=True)
     assert left_of(servers) == []
 
 
@@ -377,7 +377,7 @@ def test_the_server_that_took_writes_last_is_given_back_as_primary(
         embedded.up(ClusterSpec(name, 1)).synchronous("ANY", 1, "remote_apply")
         with pytest.raises(KeyboardInterrupt):
             PatroniManager().up(ManagedSpec(name, 1))
-        again = clusters.up(name, 1)
+        again = up_down.up(name, 1)
         assert (record.read(name), again.primary().name) == (None, last)
         with again.primary().session() as connection:
             assert synchronize.current(connection) == Replication("ANY", 1, "remote_apply")

@@ -11,25 +11,25 @@ from fix_cluster import taken_port, write_wal
 from fix_managers import ManagedContract, another_than, put, put_table, seen, to_take_over
 from fix_programs import needs
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.replication import Replication
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.system import binaries
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover.candidates import decide
-from labkit.lab.failover.survivors import look_at
-from labkit.lab.managers.declared import FASTEST
-from labkit.lab.managers.fault import ManagedFault
-from labkit.lab.managers.managed_cluster import ManagedSpec
-from labkit.lab.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
-from labkit.lab.managers.pg_auto_failover.manager import PgAutoFailoverManager
-from labkit.lab.managers.pg_auto_failover.monitor import EXTENSION
-from labkit.lab.providers.embedded import state
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.system import binaries
-from labkit.replication import Replication
+from labkit.ha.failover.candidates import decide
+from labkit.ha.failover.survivors import look_at
+from labkit.ha.managers.declared import FASTEST
+from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
+from labkit.ha.managers.pg_auto_failover.manager import PgAutoFailoverManager
+from labkit.ha.managers.pg_auto_failover.monitor import EXTENSION
 
 pytestmark = needs("pg_auto_failover")
 NAME = "watched"

@@ -12,7 +12,7 @@ from fix_playground import is_gone, served
 from fix_programs import needs
 
 from benchmarks.visitor import Visitor, verb
-from labkit.lab.cluster.waiting import wait_until
+from labkit.clusters.waiting import wait_until
 
 pytestmark = [needs("chromium"), pytest.mark.long, pytest.mark.usefixtures("lab_data")]
 

@@ -13,7 +13,7 @@ import psutil
 import pytest
 from fix_playground import Served, is_gone, served, story
 
-from labkit.lab.cluster.waiting import wait_until
+from labkit.clusters.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 PATHS = ("/", "/events", "/act", "/lessons/11_failover.ipynb", "/nothing")

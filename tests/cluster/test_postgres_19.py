@@ -15,27 +15,28 @@ import pytest
 from fix_cluster import from_scratch
 from fix_programs import needs, postgres_19
 
+from labkit._internal.lsn import lsn_text, parse_lsn
+from labkit.cli import doctor
+from labkit.clusters import sql, wal
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.system.owned_files import make_folder
+from labkit.clusters.waiting import wait_until
 from labkit.errors import LabkitError
 from labkit.experiments.read_consistency import findings
 from labkit.experiments.read_consistency.drive import read_consistency
 from labkit.experiments.read_consistency.parameters import ReadConsistency
-from labkit.lab import clusters, doctor
-from labkit.lab.cluster import sql, wal
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import FailoverSteps, Policy, faults, ghosts, readback, rejoining, survivors
-from labkit.lab.load import writing
-from labkit.lab.load.sessions.nodes import KnownNodes, NodeConnections
-from labkit.lab.load.targets import Target
-from labkit.lab.managers.own_steps.returning import bring_back
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.embedded.server import server_of
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.system.owned_files import make_folder
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.lsn import lsn_text, parse_lsn
-from labkit.run.schema import ConsistencyBlock
+from labkit.ha import up_down
+from labkit.ha.failover import FailoverSteps, Policy, faults, ghosts, readback, rejoining, survivors
+from labkit.ha.managers.builtin.returning import bring_back
+from labkit.loadgen.generator import writing
+from labkit.loadgen.generator.sessions.nodes import KnownNodes, NodeConnections
+from labkit.loadgen.generator.targets import Target
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.results.schema import ConsistencyBlock
 
 pytestmark = needs("postgres-19")
 NAME = "nineteen"
@@ -52,7 +53,7 @@ def nineteen(lab_data: Path) -> Iterator[Cluster]:
         with from_scratch():
             made = EmbeddedProvider().up(ClusterSpec(NAME, 1))
         yield made
-        clusters.down(NAME, purge=True)
+        up_down.down(NAME, purge=True)
 
 
 def lacks(program: str) -> bool:

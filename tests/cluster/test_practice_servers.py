@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from labkit import paths
-from labkit.experiments.practice import tasks
-from labkit.experiments.practice.desk import Click, Desk
-from labkit.experiments.practice.work import ServerWork
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.exercises import console
+from labkit._internal import paths
+from labkit.clusters.cluster import Cluster
+from labkit.course.exercises.on_servers import console
+from labkit.course.exercises.ui import tasks
+from labkit.course.exercises.ui.desk import Click, Desk
+from labkit.course.exercises.ui.work import ServerWork
 
 
 @pytest.fixture

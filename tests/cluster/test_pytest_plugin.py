@@ -16,10 +16,10 @@ import pytest
 from fix_cluster import data_in, folder_for_servers, in_memory
 
 import labkit
-from labkit import paths
-from labkit.lab import lending
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.system import processes, programs
+from labkit._internal import paths
+from labkit.clusters.system import processes, programs
+from labkit.clusters.waiting import wait_until
+from labkit.ha import leases
 
 # Of the plugins that lie around, only xdist and labkit's are wanted.
 UNWANTED = ("schemathesis", "faker", "locust", "anyio", "hypothesispytest", "platformdirs")
@@ -160,7 +160,7 @@ def test_nothing_stays_of_a_process_that_is_killed(empty_data: Path, with_its_gu
         segment = int(user.stdout.readline())
         assert segment in shared_memory_segments()
         started = psutil.Process(user.pid).children()
-        with lending.temporary("embedded", lending.unique_name()):  # one beside it takes nothing away
+        with leases.temporary("embedded", leases.unique_name()):  # one beside it takes nothing away
             assert all(process.is_running() for process in started)
         if with_its_guard:
             (guard,) = (process for process in started if "labkit-guard" in process.cmdline())
@@ -168,7 +168,7 @@ def test_nothing_stays_of_a_process_that_is_killed(empty_data: Path, with_its_gu
         user.kill()
         user.wait()
         if with_its_guard:
-            with lending.temporary("embedded", lending.unique_name()):  # the next one clears it away
+            with leases.temporary("embedded", leases.unique_name()):  # the next one clears it away
                 pass
         wait_until(lambda: not left_in(empty_data), 60, "the cluster to be gone")
         wait_until(lambda: segment not in shared_memory_segments(), 30, "its shared memory to be freed")

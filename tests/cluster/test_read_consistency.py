@@ -13,26 +13,26 @@ from unittest import mock
 
 import pytest
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.names import Anomaly, ReadPolicy
+from labkit.clusters import in_use
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.marks import is_marked, mark
+from labkit.clusters.node import User
+from labkit.clusters.providers.attach.provider import AttachProvider
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, Declined
 from labkit.experiments import own_queries
 from labkit.experiments.read_consistency import drive, findings, scenarios
 from labkit.experiments.read_consistency.drive import read_consistency
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_consistency.promises import ruled_out
-from labkit.lab import clusters
-from labkit.lab.cluster import in_use
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.marks import is_marked, mark
-from labkit.lab.cluster.node import User
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load.sessions import registers
-from labkit.lab.load.sessions.driving import sessions
-from labkit.lab.load.shards import Generators
-from labkit.lab.providers.attach.provider import AttachProvider
-from labkit.names import Anomaly, ReadPolicy
-from labkit.run.schema import ConsistencyBlock
-from labkit.run.store import Run
+from labkit.ha import up_down
+from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.sessions.driving import sessions
+from labkit.loadgen.generator.shards import Generators
+from labkit.results.schema import ConsistencyBlock
+from labkit.results.store import Run
 
 NAME = "what-users-see"
 QUICK = {"cluster": NAME, "sessions": 8, "registers": 4, "rounds": 1, "warmup_s": 0.1, "block_s": 0.5}
@@ -85,8 +85,8 @@ def steady_sessions(generators: Generators) -> Iterator[None]:
 def servers(lab_data: Path) -> Iterator[Cluster]:
     """A running cluster for the runs of this file. A failover may have changed its primary."""
     assert paths.clusters().is_relative_to(lab_data)
-    yield clusters.up(NAME)
-    clusters.down(NAME, purge=True)
+    yield up_down.up(NAME)
+    up_down.down(NAME, purge=True)
 
 
 @pytest.fixture(scope="module")
@@ -156,7 +156,7 @@ def test_a_token_holds_through_every_other_scenario(servers: Cluster) -> None:
         acknowledged = writes[(writes["op"] == "write") & (writes["outcome"] == "ok")].sort_values("end_ns")
         assert acknowledged["node"].iloc[-1] == (block.promoted or block.primary)
         assert acknowledged["end_ns"].iloc[-1] > block.disturbances[0].from_ns
-    assert clusters.find(NAME) is not None
+    assert up_down.find(NAME) is not None
 
 
 def test_policies_are_priced_with_queries_of_ones_own(servers: Cluster, tmp_path: Path) -> None:

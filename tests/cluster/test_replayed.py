@@ -9,14 +9,14 @@ import pytest
 from fix_cluster import server
 
 import labkit
+from labkit.analysis.animation import Price
 from labkit.analysis.replay import recorded, replay
 from labkit.analysis.replay.lacking import Lacking
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.sampling.positions import PositionRecorder
-from labkit.picture import Price
-from labkit.run.schema import TrialBlock
-from labkit.run.store import RunStore
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
+from labkit.metrics.positions import PositionRecorder
+from labkit.results.schema import TrialBlock
+from labkit.results.store import RunStore
 
 SMALL = {"cluster": "replayed", "writers": 4, "before_s": 0.6, "behind_s": 0.4, "after_s": 0.2, "rejoin": False}
 

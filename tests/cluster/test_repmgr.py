@@ -11,24 +11,24 @@ import pytest
 from fix_managers import ManagedContract, another_than, put, put_table, seen, to_take_over
 from fix_programs import needs
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.replication import Replication
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.powers import Repairable
+from labkit.clusters.system import binaries
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable, WaitTimeout
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Repairable
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import survivors
-from labkit.lab.failover.candidates import SurveyedReplica, decide
-from labkit.lab.failover.faults import stop_receiving
-from labkit.lab.managers.declared import FASTEST
-from labkit.lab.managers.fault import ManagedFault
-from labkit.lab.managers.managed_cluster import ManagedSpec
-from labkit.lab.managers.repmgr.cluster import RepmgrCluster
-from labkit.lab.managers.repmgr.manager import EXTENSION, RepmgrManager
-from labkit.lab.managers.repmgr.programs import DATABASE
-from labkit.lab.system import binaries
-from labkit.replication import Replication
+from labkit.ha.failover import survivors
+from labkit.ha.failover.candidates import SurveyedReplica, decide
+from labkit.ha.failover.faults import stop_receiving
+from labkit.ha.managers.declared import FASTEST
+from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.repmgr.cluster import RepmgrCluster
+from labkit.ha.managers.repmgr.manager import EXTENSION, RepmgrManager
+from labkit.ha.managers.repmgr.programs import DATABASE
 
 pytestmark = needs("repmgr")
 NAME = "watched"

@@ -12,8 +12,13 @@ import pytest
 from fix_load import SteadyGenerator
 from fix_programs import needs
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.frames.routing import trials
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded.prepared import Prepared
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
 from labkit.experiments.routing import conditions, drive, figures, findings, opened, patroni, peace
 from labkit.experiments.routing import trials as failures
@@ -21,12 +26,7 @@ from labkit.experiments.routing.costs import costs
 from labkit.experiments.routing.drive import routing
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.troubles import troubles
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.embedded.prepared import Prepared
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.routing import watch
+from labkit.loadgen.routing import watch
 
 SMALL = {"cluster": "routing", "users": 2000, "workloads": "get-user", "vus": 20, "connections": 8, "pool": 4}
 SHORT = {"block_s": 0.3, "warmup_s": 0.1, "rounds": 1, "repeat_disturbed": 0, "sample_interval_s": 1}

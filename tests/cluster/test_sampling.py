@@ -6,10 +6,10 @@ import psutil
 import pytest
 from fix_cluster import paused, shared_cluster
 
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.sampling import Sampler
-from labkit.lab.sampling import sampler as sampler_module
-from labkit.run.store import RunStore
+from labkit.clusters.waiting import wait_until
+from labkit.metrics import Sampler
+from labkit.metrics import sampler as sampler_module
+from labkit.results.store import RunStore
 
 MB = 1_000_000
 ANSWER_S = 20.0  # the deadline of every wait

@@ -6,15 +6,15 @@ import threading
 
 import pytest
 
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters.waiting import wait_until
+from labkit.course.demos.concurrency_sweep import FillThePool
+from labkit.course.demos.playing import Playing
+from labkit.course.demos.read_scaling import ExplainOnBoth
+from labkit.course.demos.routing import IN_TURN, WATCHED, StopAReplica
+from labkit.course.demos.scene import Sight
 from labkit.errors import BadInput
-from labkit.experiments.concurrency_sweep.scene import FillThePool
 from labkit.experiments.explaining import explain
-from labkit.experiments.hands_on.playing import Playing
-from labkit.experiments.hands_on.scene import Sight
-from labkit.experiments.read_scaling.scene import ExplainOnBoth
-from labkit.experiments.routing.scene import IN_TURN, WATCHED, StopAReplica
-from labkit.lab.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("lab_data")]
 EXPLAIN = "EXPLAIN (ANALYZE, BUFFERS) on both"
@@ -70,7 +70,7 @@ def test_explain_shows_the_same_scan_on_both_servers_and_writes_nothing(monkeypa
         """Shorten the repetitions, which only measure the duration."""
         return explain(*arguments, **named | {"seconds": 0.3})
 
-    monkeypatch.setattr("labkit.experiments.read_scaling.scene.explain", explain_briefly)
+    monkeypatch.setattr("labkit.course.demos.read_scaling.explain", explain_briefly)
     scene = ExplainOnBoth()
     with scene.running():
         scene.look().press(EXPLAIN)

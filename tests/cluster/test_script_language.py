@@ -14,10 +14,10 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from scipy import stats
 
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.workloads.script.evaluation import Evaluator
-from labkit.lab.workloads.script.expressions import Wrong, parse
-from labkit.lab.workloads.script.values import ScriptError, as_text, kind
+from labkit.clusters.cluster import Cluster
+from labkit.loadgen.workloads.script.evaluation import Evaluator
+from labkit.loadgen.workloads.script.expressions import Wrong, parse
+from labkit.loadgen.workloads.script.values import ScriptError, as_text, kind
 
 KNOWN = {"scale": 3, "half": 0.5, "default_seed": 77, "nothing": "null", "word": "ye", "text": "-12"}
 Pgbench = Callable[..., str]

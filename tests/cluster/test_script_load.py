@@ -15,21 +15,21 @@ import pytest
 from fix_load import a_spec, drive, in_background, targets
 from load_conditions import drive_until
 
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.attach.provider import AttachedNode
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, LoadError
 from labkit.experiments import own_queries
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load import records
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.spec import LoadSpec
-from labkit.lab.providers.attach.provider import AttachedNode
-from labkit.lab.workloads.script import asking
-from labkit.lab.workloads.script.mix import definitions
-from labkit.lab.workloads.script.reading import read
-from labkit.lab.workloads.script.workload import Scripted
-from labkit.run.parts import Tables
-from labkit.run.schema import LoadFigures
+from labkit.loadgen.generator import records
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.workloads.script import asking
+from labkit.loadgen.workloads.script.mix import definitions
+from labkit.loadgen.workloads.script.reading import read
+from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.results.parts import Tables
+from labkit.results.schema import LoadFigures
 
 KNOWN = {"scale": 1, "default_seed": 1, "random_seed": 1, "most": 10}
 

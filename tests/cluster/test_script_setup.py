@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.attach.provider import AttachedCluster, AttachedNode
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined
 from labkit.experiments import own_queries
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.attach.provider import AttachedCluster, AttachedNode
-from labkit.lab.workloads.script import asking
-from labkit.lab.workloads.script.reading import read
+from labkit.loadgen.workloads.script import asking
+from labkit.loadgen.workloads.script.reading import read
 
 SHOP = """CREATE SCHEMA shop;
 /* Numbers

@@ -11,11 +11,11 @@ import pytest
 from fix_load import DATA
 from fix_service import metric
 
-from labkit.lab import dataset
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.sampling import Sampler, ServiceProbe
-from labkit.lab.service import Service
-from labkit.run.store import RunStore
+from labkit.clusters.cluster import Cluster
+from labkit.loadgen import dataset
+from labkit.loadgen.service import Service
+from labkit.metrics import Sampler, ServiceProbe
+from labkit.results.store import RunStore
 
 SOMEBODY = uuid.UUID(bytes=dataset.ids(DATA)[:16])
 POOL = {"size": 4, "in_use": 0, "idle": 4, "waiting": 0, "opened_total": 4}

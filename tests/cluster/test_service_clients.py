@@ -20,10 +20,10 @@ from fix_cluster import taken_port
 from fix_service import metric, spec_for
 from psycopg.conninfo import make_conninfo
 
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
 from labkit.errors import LabkitError
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.service import Service, running
+from labkit.loadgen.service import Service, running
 
 ANSWER_S = 20.0
 CLIENTS = 40

@@ -19,12 +19,12 @@ from fix_cluster import paused, write_wal
 from fix_load import DATA
 from fix_service import metric, spec_for
 
-from labkit.lab import dataset
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import USERS, Node
-from labkit.lab.cluster.powers import Killable
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.service import Service, running
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import USERS, Node
+from labkit.clusters.powers import Killable
+from labkit.clusters.waiting import wait_until
+from labkit.loadgen import dataset
+from labkit.loadgen.service import Service, running
 
 RAW = dataset.ids(DATA)
 PATHS = [f"/user/get/{uuid.UUID(bytes=RAW[16 * i : 16 * i + 16])}" for i in range(100)]
@@ -222,7 +222,7 @@ def test_sigterm_lets_requests_end_and_takes_no_more(served: Cluster) -> None:
 
 _PARENT = """
 import sys, time
-from labkit.lab.service import ServiceSpec, running
+from labkit.loadgen.service import ServiceSpec, running
 with running(ServiceSpec.from_json(sys.stdin.readline())) as service:
     print(service.pid, flush=True)
     time.sleep(600)

@@ -7,11 +7,11 @@ from pathlib import Path
 
 from fix_load import DATA, load_on
 
-from labkit.lab.load.shards import Generators
-from labkit.lab.service import Service
-from labkit.lab.workloads.get_user import GetUser
-from labkit.lab.workloads.search_users import SearchUsers
-from labkit.run.parts import Tables
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.service import Service
+from labkit.loadgen.workloads.get_user import GetUser
+from labkit.loadgen.workloads.search_users import SearchUsers
+from labkit.results.parts import Tables
 
 
 def test_two_processes_ask_the_service_and_compare_every_answer(service: Service, tmp_path: Path) -> None:

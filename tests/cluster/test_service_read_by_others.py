@@ -16,9 +16,9 @@ import schemathesis
 from fix_programs import needs
 from fix_service import metric
 
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.service import Service
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
+from labkit.loadgen.service import Service
 
 ANSWER_S = 20.0
 

@@ -8,14 +8,14 @@ import pandas as pd
 import pytest
 
 from labkit import ReadConsistency
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load.sessions import registers
-from labkit.lab.load.sessions.driving import sessions
-from labkit.lab.load.sessions.spec import SessionWork
-from labkit.lab.load.shards import Generators
-from labkit.names import ReadPolicy
-from labkit.run.store import Run, RunStore
+from labkit._internal.names import ReadPolicy
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
+from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.sessions.driving import sessions
+from labkit.loadgen.generator.sessions.spec import SessionWork
+from labkit.loadgen.generator.shards import Generators
+from labkit.results.store import Run, RunStore
 
 ASKED = SessionWork.of(ReadConsistency(sessions=6, registers=3, levels="on,off", warmup_s=0), seed=1, scripts=None)
 

@@ -22,10 +22,10 @@ import pytest
 from fix_cluster import MakeCluster, server
 
 import labkit
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.embedded.server import EmbeddedServer
-from labkit.lab.system import account, processes, procfs, programs, shared_memory
-from labkit.lab.system.agents import Agent
+from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.system import account, processes, procfs, programs, shared_memory
+from labkit.clusters.system.agents import Agent
+from labkit.clusters.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 LIBC = ctypes.CDLL(None)

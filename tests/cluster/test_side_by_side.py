@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 import labkit
-from labkit import paths
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.system import processes
-from labkit.run.store import RunStore
+from labkit._internal import paths
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.system import processes
+from labkit.clusters.waiting import wait_until
+from labkit.results.store import RunStore
 
 SMALL = {
     "manager": "labkit",

@@ -9,12 +9,12 @@ import pytest
 from fix_cluster import data_in, folder_for_servers, in_memory
 from fix_stage import audited, buttons, click, idle, make_whole, settled_price, shown, until, walk
 
-from labkit.lab.failover import readback
-from labkit.lab.playground import onlooker, orders
-from labkit.lab.playground.settings import QUESTS, Settings
-from labkit.lab.playground.stage import LiveStage
-from labkit.picture import Frame, spoken
-from labkit.run import ledger
+from labkit.analysis.animation import Frame, spoken
+from labkit.course.playground import onlooker, orders
+from labkit.course.playground.settings import QUESTS, Settings
+from labkit.course.playground.stage import LiveStage
+from labkit.ha.failover import readback
+from labkit.results import ledger
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("lab_data")]
 

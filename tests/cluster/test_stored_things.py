@@ -16,11 +16,12 @@ from matplotlib.figure import Figure
 from releases import lists, storing
 
 import labkit
-from labkit import Run, paths
+from labkit import Run
+from labkit._internal import paths
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.system import account
 from labkit.experiments import catalogue
 from labkit.experiments.failover import figures, findings
-from labkit.lab.providers.embedded import state
-from labkit.lab.system import account
 
 RELEASES = sorted(file.parent for file in lists.FOLDER.glob("*/cluster.tar.xz"))
 DRAWN: Mapping[str, Callable[[Run], Figure]] = {

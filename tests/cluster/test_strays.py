@@ -10,11 +10,11 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, insert, rows, write_wal
 
-from labkit.lab.cluster import history
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.failover import FailoverSteps, Refused, faults, offline_state, strays
-from labkit.replication import Replication
+from labkit._internal.replication import Replication
+from labkit.clusters import history
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.ha.failover import FailoverSteps, Refused, faults, offline_state, strays
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 

@@ -6,12 +6,12 @@ import os
 
 import pytest
 
+from labkit.clusters.providers.provisioning import Provider
+from labkit.clusters.system import procfs
 from labkit.experiments.streaming_replication import findings as replication
 from labkit.experiments.streaming_replication.drive import streaming_replication
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
-from labkit.lab.providers.provisioning import Provider
-from labkit.lab.system import procfs
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 
 @pytest.fixture(scope="module")

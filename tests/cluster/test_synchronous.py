@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.synchronize import announced
 from labkit.errors import BadInput, WaitTimeout
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.synchronize import announced
-from labkit.lab.failover import faults
+from labkit.ha.failover import faults
 
 
 def standby_names(cluster: Cluster) -> str:

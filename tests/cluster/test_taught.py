@@ -9,11 +9,11 @@ import psycopg
 import pytest
 from fix_cluster import MakeCluster, insert, rows, write_wal
 
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.powers import Repairable
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import faults
-from labkit.lsn import parse_lsn
+from labkit._internal.lsn import parse_lsn
+from labkit.clusters import sql
+from labkit.clusters.powers import Repairable
+from labkit.clusters.waiting import wait_until
+from labkit.ha.failover import faults
 
 WAITING = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 

@@ -20,11 +20,11 @@ from fix_cluster import data_in, folder_for_servers, in_memory, lose_disk, serve
 
 import labkit
 from labkit import BadInput, ClusterError, Node, Refused, TemporaryCluster
+from labkit.clusters import synchronize
+from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
-from labkit.lab.cluster import synchronize
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import FailoverSteps, faults, note
-from labkit.lab.managers import links
+from labkit.ha.failover import FailoverSteps, faults, note
+from labkit.ha.managers import links
 
 ORDER, ORDERS, WHO = "INSERT INTO orders VALUES (1)", "TABLE orders", "SHOW cluster_name"
 WAITS = "SHOW synchronous_standby_names"

@@ -12,9 +12,9 @@ import pytest
 from fix_cluster import MakeCluster, shared_cluster
 from fix_cluster import server as control
 
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.waiting import wait_until
 
 linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from fix_cluster import MakeCluster
 
+from labkit.clusters.system import binaries
 from labkit.errors import ClusterError
-from labkit.lab.system import binaries
 
 
 @pytest.fixture

@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 from fix_cluster import MakeCluster, commits, insert, lose_disk, rows
 
+from labkit.clusters import synchronize
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.powers import Killable
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.lab.cluster import synchronize
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Killable
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import FailoverSteps, Refused, faults, rejoining
-from labkit.lab.failover.watching import Watch
-from labkit.lab.managers.own_steps.watcher import Watcher
+from labkit.ha.failover import FailoverSteps, Refused, faults, rejoining
+from labkit.ha.failover.watching import Watch
+from labkit.ha.managers.builtin.watcher import Watcher
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 TIMINGS = {"interval_ms": 20, "patience_ms": 1000}

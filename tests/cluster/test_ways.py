@@ -10,16 +10,16 @@ from fix_cluster import paused, write_wal
 from fix_load import DATA
 from load_conditions import drive_until, running_load
 
-from labkit.lab import dataset
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.spec import LoadSpec
-from labkit.lab.routing import Serving
-from labkit.lab.routing.watch import watching
-from labkit.lab.routing.ways import WatchedNodes, by_libpq
-from labkit.names import Policy
+from labkit._internal.names import Policy
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
+from labkit.loadgen import dataset
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.routing import Serving
+from labkit.loadgen.routing.watch import watching
+from labkit.loadgen.routing.ways import WatchedNodes, by_libpq
 
 
 def test_by_every_policy_and_by_libpq_all_replicas_answer(load: LoadSpec, seeded: Cluster) -> None:

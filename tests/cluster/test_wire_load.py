@@ -19,19 +19,19 @@ from load_conditions import drive_until
 from psycopg import pq
 from psycopg.conninfo import make_conninfo
 
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load import postgres, records, wire
-from labkit.lab.load.arrivals import Arrivals, Closed, Open
-from labkit.lab.load.clients import pools
-from labkit.lab.load.spec import LoadSpec, Target
-from labkit.lab.load.transports import protocol
-from labkit.lab.routing.balancers import balancer
-from labkit.lab.workloads.get_user import GetUser
-from labkit.lab.workloads.script.reading import read
-from labkit.lab.workloads.script.workload import Scripted
-from labkit.run.schema import LoadFigures
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
+from labkit.loadgen.generator import postgres, records, wire
+from labkit.loadgen.generator.arrivals import Arrivals, Closed, Open
+from labkit.loadgen.generator.clients import pools
+from labkit.loadgen.generator.spec import LoadSpec, Target
+from labkit.loadgen.generator.transports import protocol
+from labkit.loadgen.routing.balancers import balancer
+from labkit.loadgen.workloads.get_user import GetUser
+from labkit.loadgen.workloads.script.reading import read
+from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.results.schema import LoadFigures
 
 REQUESTS = 300
 ODD = r"""

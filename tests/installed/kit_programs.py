@@ -8,14 +8,14 @@ import re
 import subprocess
 import sys
 
-from labkit import paths
+from labkit._internal import paths
 
 SHORTER = {"1_000_000": "100_000", "duration_s=30": "duration_s=4", r"duration_s=(10|5|3)\b": "duration_s=2"}
 SHORTER[r"sleep\(5\)"] = "sleep(2.5)"
 # The sampler needs three seconds to give up on a container that hangs while it dies, and more on a busy machine.
 SHORTER[r"cluster\.replicas\(\)\[0\]\.kill\(\)"] = """(victim := cluster.replicas()[0]).kill()
-    from labkit.lab.cluster.waiting import wait_until
-    from labkit.run.schema.events import ProbeFailed
+    from labkit.clusters.waiting import wait_until
+    from labkit.results.schema.events import ProbeFailed
     failed = lambda: [(event.node, event.probe) for event in reads.run.events_of(ProbeFailed)]
     wait_until(lambda: (victim.name, "server") in failed(), 60, "the sampler to notice")"""
 # A closed loop without think time takes all the CPU it can get. Only the interleaved turns and the index need one.

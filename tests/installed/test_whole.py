@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
 
 PROGRAMS = Path(__file__).with_name("programs")
 

@@ -12,7 +12,7 @@ from fix_notebooks import Jupyter
 from fix_runs import Recipe, build
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.report import report
 from labkit.errors import BadInput, RunError
 
@@ -64,7 +64,7 @@ def test_an_interrupt_and_a_cell_that_is_run_too_early_get_a_sentence(jupyter: J
     assert "parameter cell" in jupyter(CHECK)
     assert "cells above" in jupyter("labkit.verdicts(run)")
     assert "name 'mine' is not defined" in jupyter("mine")
-    waiting = "from labkit.lab.cluster.waiting import wait_until\nimport signal"
+    waiting = "from labkit.clusters.waiting import wait_until\nimport signal"
     said = jupyter(waiting, "wait_until(lambda: signal.raise_signal(signal.SIGINT), 5, 'Ctrl-C')")
     assert [line.split(":")[0] for line in said.splitlines()] == ["line 1", "KeyboardInterrupt"]
 

@@ -17,7 +17,7 @@ from fix_cli import invoke, shell
 from fix_driven import command, interrupted, nodes_running, with_parameters
 
 from labkit.analysis import frames
-from labkit.run.store import Run, RunStore
+from labkit.results.store import Run, RunStore
 
 RUN_S = 240
 BEGIN_S = 120

@@ -11,8 +11,8 @@ import pytest
 from fix_cli import invoke
 from fix_driven import command, interrupted, nodes_running, with_parameters
 
-from labkit.run.schema.trial_events import WritingAgain
-from labkit.run.store import Run, RunStore
+from labkit.results.schema.trial_events import WritingAgain
+from labkit.results.store import Run, RunStore
 
 RUN_S = 150
 BEGIN_S = 90

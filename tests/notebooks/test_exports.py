@@ -15,11 +15,12 @@ from matplotlib.colors import to_rgb
 from matplotlib.image import imread
 from nbconvert import HTMLExporter
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.charts import Bar, Bars
 from labkit.analysis.charts.markup import COLOURS
-from labkit.experiments import catalogue, course
-from labkit.run.store import RUN_MIME, RunStore
+from labkit.course import outline
+from labkit.experiments import catalogue
+from labkit.results.store import RUN_MIME, RunStore
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -60,7 +61,7 @@ def test_a_run_alone_in_a_cell_needs_no_styles_even_with_the_sanitizer_of_nbconv
 @pytest.mark.parametrize(("number", "sample"), [(1, "bda1f1"), (11, "422c93")])
 @pytest.mark.parametrize("in_person", [pytest.param(False, marks=pytest.mark.long), True])
 def test_a_lesson_is_readable_in_every_export(number, sample, in_person, execute):
-    notebook = nbformat.read(course.notebooks()[number], as_version=4)
+    notebook = nbformat.read(outline.notebooks()[number], as_version=4)
     for cell in notebook.cells:
         cell.source = cell.source.replace('run_id = ""', f'run_id = "{sample}"')
     assert images_in_exports(execute(notebook, in_person=in_person)) >= 1

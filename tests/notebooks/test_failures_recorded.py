@@ -7,9 +7,9 @@ import json
 import pandas as pd
 from fix_cli import invoke
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.experiments.failover import findings as recovery
-from labkit.run.store import Run, RunStore
+from labkit.results.store import Run, RunStore
 
 KILLS = ("20261226T123304Z-bfb4b9", "20261225T190339Z-d4942e", "20261221T114825Z-ca98a3")
 """The runs of many kills: too large to be kept, every trial is in the reference."""

@@ -24,12 +24,12 @@ from fix_cluster import data_in, folder_for_servers, in_memory
 from fix_notebooks import figures, smallest_px
 from fix_runs import Recipe, build
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.report.sections import IN_PERSON
-from labkit.experiments import course
+from labkit.course import outline
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.run.schema import Scalar
-from labkit.run.store import RunStore
+from labkit.results.schema import Scalar
+from labkit.results.store import RunStore
 
 ORDINARY = 65534
 DATA = Path(".local/share/labkit")
@@ -150,7 +150,7 @@ def homes() -> Iterator[dict[int, Path]]:
 
 def python(hosted: Path, home: Path, *words: str) -> None:
     """Run it beside copies of the lessons, as whose home it is."""
-    for lesson in course.LESSONS:
+    for lesson in outline.LESSONS:
         shutil.copy(paths.notebooks() / lesson, home)
     user = home.stat().st_uid
     kept = {name: value for name, value in os.environ.items() if name == "LABKIT_PORTS" or "LABKIT" not in name}
@@ -192,7 +192,7 @@ def test_every_lesson_is_drawn(hosted: Path, homes: dict[int, Path], tmp_path: P
     asked["16_compare_runs"] = {"runs_a": str(two[0].path), "runs_b": str(two[1].path)}
     before = statuses(home)
     python(hosted, home, "-c", EXECUTE, json.dumps(asked))
-    assert {f"{name}.ipynb" for name in (FIRST, *asked)} == set(course.LESSONS)
+    assert {f"{name}.ipynb" for name in (FIRST, *asked)} == set(outline.LESSONS)
     assert {name: drawn(home, name) for name in FIGURES} == FIGURES
     assert statuses(home) == before + ["complete"] * len(DRIVEN)
 

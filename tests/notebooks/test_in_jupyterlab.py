@@ -11,8 +11,8 @@ from fix_cli import invoke
 from fix_programs import needs
 
 from benchmarks.jupyterlab import jupyterlab
-from labkit import paths
-from labkit.lab.cluster.waiting import wait_until
+from labkit._internal import paths
+from labkit.clusters.waiting import wait_until
 
 pytestmark = [pytest.mark.long, needs("chromium")]
 CELLS = (

@@ -8,15 +8,15 @@ import nbformat
 import pytest
 from fix_cluster import data_in, folder_for_servers, in_memory, prepare
 
-from labkit import paths
-from labkit.experiments import course
-from labkit.lab.providers.embedded import state
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.temporary.making import SETTINGS
+from labkit._internal import paths
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.course import outline
+from labkit.ha.temporary.making import SETTINGS
 
 CELLS = {
     path.name[:2]: cell.source
-    for path in course.notebooks()
+    for path in outline.notebooks()
     for cell in nbformat.read(path, as_version=4).cells
     if "skip-execution" in cell.metadata.get("tags", [])
 }

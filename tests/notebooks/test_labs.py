@@ -14,9 +14,9 @@ from fix_exports import images_in_exports
 from fix_programs import needs
 
 import labkit
-from labkit.experiments import course
+from labkit.course import outline
 
-READ_REPLICAS, FAILOVER, OWN_EXPERIMENT = course.labs()
+READ_REPLICAS, FAILOVER, OWN_EXPERIMENT = outline.labs()
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -46,7 +46,7 @@ def execute(lab_data, provider, tmp_path):
         labkit.down(name, provider=provider, purge=True)
 
 
-@pytest.mark.parametrize("lab", course.labs(), ids=lambda lab: lab.stem)
+@pytest.mark.parametrize("lab", outline.labs(), ids=lambda lab: lab.stem)
 def test_a_lab_uses_each_of_its_parameters_and_hides_nothing(lab):
     notebook = nbformat.read(lab, as_version=4)
     nbformat.validate(notebook)

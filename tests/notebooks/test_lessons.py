@@ -13,24 +13,25 @@ from fix_cli import invoke
 from fix_notebooks import Jupyter
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
+from labkit.course import outline
+from labkit.course.runtime.declared import declared
 from labkit.errors import BadInput
-from labkit.experiments import course, quick
-from labkit.experiments.teaching.declared import declared
-from labkit.run.store import RUN_MIME, RunStore
+from labkit.experiments import quick
+from labkit.results.store import RUN_MIME, RunStore
 
 CLEAR, UNCLEAR = "bda1f1", "777bd0"
 """Samples of read-scaling: one shows that there is no gain, in the other the machine's speed changed."""
-DRIVING = [notebook for notebook in course.LESSONS if "run_id" in course.defaults(paths.notebooks() / notebook)]
+DRIVING = [notebook for notebook in outline.LESSONS if "run_id" in outline.defaults(paths.notebooks() / notebook)]
 
 
-def cell(notebook: str = course.LESSONS[1]) -> str:
+def cell(notebook: str = outline.LESSONS[1]) -> str:
     """The parameter cell as it comes."""
     cells = nbformat.read(paths.notebooks() / notebook, as_version=4).cells
     return next(each.source for each in cells if "parameters" in each.metadata.get("tags", [])) + "\n"
 
 
-def earlier_cell(notebook: str = course.LESSONS[1]) -> str:
+def earlier_cell(notebook: str = outline.LESSONS[1]) -> str:
     """The parameter cell of a copy that was saved from labkit 0.3."""
     lines = [f"{name} = {value!r}\n" for name, value in declared(notebook).earlier_cell().items()]
     return "".join(["quick = True  # the short version, about 35 s; False: the full one\n", *lines[1:]])
@@ -92,7 +93,7 @@ def test_a_batch_honours_quick_in_the_cell(jupyter):
 def test_a_person_without_docker_gets_the_sample(jupyter, monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/none")
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
-    run = taken(jupyter, cell(course.LESSONS[2]) + "provider = 'docker'", number="02").run()
+    run = taken(jupyter, cell(outline.LESSONS[2]) + "provider = 'docker'", number="02").run()
     assert run.path.is_relative_to(paths.sample_runs())
     assert "Docker" in capsys.readouterr().out
 
@@ -156,7 +157,7 @@ def test_a_run_that_cannot_tell_says_why_beside_the_sample(jupyter: Jupyter, per
 
 
 def test_a_section_is_computed_when_it_is_opened(jupyter: Jupyter, person: list[Any]) -> None:
-    lesson = taken(jupyter, cell(course.LESSONS[2]) + "run_id = 'latest'", number="02")
+    lesson = taken(jupyter, cell(outline.LESSONS[2]) + "run_id = 'latest'", number="02")
     jupyter("run = labkit.open_run('33c641')")
     lesson.more()
     _, _, buttons, *places = person[-1].children

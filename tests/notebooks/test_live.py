@@ -13,10 +13,10 @@ import pytest
 from jupyter_client.kernelspec import KernelSpec, KernelSpecManager
 from jupyter_client.manager import KernelManager
 
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.load.live import LiveReader, LiveWriter
-from labkit.lab.load.records import FAIL, OK, Recorder
-from labkit.run.parts import PartWriter
+from labkit.clusters.cluster import Cluster
+from labkit.loadgen.generator.live import LiveReader, LiveWriter
+from labkit.loadgen.generator.records import FAIL, OK, Recorder
+from labkit.results.parts import PartWriter
 
 RUN = """
 import labkit

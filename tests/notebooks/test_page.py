@@ -12,7 +12,7 @@ from fix_programs import needs
 from fix_runs import Recipe, build
 
 import labkit
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 pytestmark = needs("chromium")
 AREA = "#over-time + div .area"

@@ -15,7 +15,7 @@ from fix_browser import Browser
 from fix_programs import needs
 
 from benchmarks.visitor import Visitor, verb
-from labkit.picture import Doing, Frame, Listing, Offer, Quest, Reel, replay_html, script, to_json
+from labkit.analysis.animation import Doing, Frame, Listing, Offer, Quest, Reel, replay_html, script, to_json
 
 pytestmark = needs("chromium")
 

@@ -13,8 +13,8 @@ import pytest
 from fix_playground import is_gone, story
 from jupyter_client.manager import run_kernel
 
-from labkit import paths
-from labkit.lab.cluster.waiting import wait_until
+from labkit._internal import paths
+from labkit.clusters.waiting import wait_until
 
 
 def until(kernel, kind: str, holds: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
@@ -65,7 +65,7 @@ def test_it_ends_with_the_next_one_with_a_measurement_and_with_the_kernel():
         kernel.shell_channel.send(kernel.session.msg("comm_msg", {"comm_id": widget, "data": click}))
         until(kernel, "comm_msg", lambda message: "pg1 is dead" in told(message))
 
-        kernel.execute("from labkit.lab import quiet\nquiet.make()\nprint('quiet')")
+        kernel.execute("from labkit._internal import quiet\nquiet.make()\nprint('quiet')")
         ended = until(kernel, "comm_msg", lambda message: message["data"].get("state", {}).get("ended"))
         assert "measurement" in ended["data"]["state"]["ended"]
         until(kernel, "stream", bool)

@@ -8,22 +8,22 @@ from pathlib import Path
 import nbformat
 import pytest
 
-from labkit import interrupts
+from labkit._internal import interrupts
+from labkit._internal.remedies import Remedy
 from labkit.analysis.report import report
 from labkit.cli import wording
 from labkit.errors import LabkitError, RunError
-from labkit.remedies import Remedy
 
 RAISES = """
 from labkit.errors import ClusterError
-from labkit.remedies import Remedy
+from labkit._internal.remedies import Remedy
 error = ClusterError("it hangs", node="pg1", remedy=Remedy("rejoin", "helps", node="pg1", name="own"), log_tail="FATAL")
 error.add_note("What was measured is kept.")
 raise error
 """
 INTERRUPTED = """
 import os, signal
-from labkit.lab.load.shards import LoadInterrupted
+from labkit.loadgen.generator.shards import LoadInterrupted
 try:
     os.kill(os.getpid(), signal.SIGTERM)
 except KeyboardInterrupt as interrupt:

@@ -19,11 +19,11 @@ from fix_cli import invoke
 from fix_runs import Recipe, build
 from papermill.exceptions import PapermillExecutionError
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.answers import two_runs
 from labkit.analysis.report import report
-from labkit.run.store import RUN_MIME, Run
-from labkit.site import lessons
+from labkit.course.site import lessons
+from labkit.results.store import RUN_MIME, Run
 
 ANYWHERE_ELSE = re.compile(r"""(?:src|href)\s*=\s*["'](?!data:|\#)|url\(\s*["']?(?!data:|\#)|@import""", re.IGNORECASE)
 

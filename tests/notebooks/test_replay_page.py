@@ -11,11 +11,11 @@ from fix_programs import needs
 from fix_runs import sample_of
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.report import report
+from labkit.clusters.waiting import wait_until
 from labkit.experiments import catalogue
-from labkit.lab.cluster.waiting import wait_until
-from labkit.run.store import Run, read_run
+from labkit.results.store import Run, read_run
 
 pytestmark = needs("chromium")
 PICTURE = "document.querySelector('[data-labkit-replay] labkit-picture').shadowRoot"

@@ -11,19 +11,19 @@ import nbformat
 import pytest
 from papermill.translators import PythonTranslator
 
-from labkit import paths
-from labkit.experiments import course
+from labkit._internal import paths
+from labkit.course import outline
+from labkit.course.runtime.declared import declared
+from labkit.course.runtime.more import cells_of
 from labkit.experiments.catalogue import EXPERIMENTS, defaults
-from labkit.experiments.teaching.declared import declared
-from labkit.experiments.teaching.more import cells_of
-from labkit.lab.load.sessions import registers
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.lab.workloads.get_user import GetUser
-from labkit.lab.workloads.search_users import SearchUsers
+from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.get_user import GetUser
+from labkit.loadgen.workloads.search_users import SearchUsers
 
 NOTEBOOKS = sorted(path for path in paths.notebooks().glob("*.ipynb") if not path.is_symlink())
-DRIVING = [path for path in course.notebooks() if "run_id" in course.defaults(path)]
-EACH = pytest.mark.parametrize("path", course.notebooks(), ids=lambda path: path.stem)
+DRIVING = [path for path in outline.notebooks() if "run_id" in outline.defaults(path)]
+EACH = pytest.mark.parametrize("path", outline.notebooks(), ids=lambda path: path.stem)
 MOST_LINES = 10
 MOST_LINES_OF_KIT_CELL = 16  # with its own imports
 # Showing a frame or a figure: what the sentence before it should prepare for.
@@ -45,7 +45,7 @@ def tagged(notebook: nbformat.NotebookNode, *tags: str) -> list[nbformat.Noteboo
 
 def with_more(path: Path) -> list[nbformat.NotebookNode]:
     """The cells of a lesson, then those that open on request."""
-    more = cells_of(course.more(path.name).read_text(encoding="utf-8"))
+    more = cells_of(outline.more(path.name).read_text(encoding="utf-8"))
     return [*nbformat.read(path, as_version=4).cells, *map(nbformat.from_dict, more)]
 
 
@@ -83,7 +83,7 @@ def test_its_code_cell_of_parameters_begins_with_three_to_five_and_comments_on_a
 def test_papermill_knows_every_parameter(path: Path) -> None:
     (cell,), lesson = tagged(nbformat.read(path, as_version=4), "parameters"), declared(path.name)
     assert {each.name: ast.literal_eval(each.default) for each in PythonTranslator.inspect(cell)} == lesson.cell()
-    assert course.defaults(path) == {"quick": None, **defaults(lesson.experiment), **lesson.defaults}
+    assert outline.defaults(path) == {"quick": None, **defaults(lesson.experiment), **lesson.defaults}
 
 
 @EACH
@@ -120,16 +120,16 @@ def test_a_batch_ends_with_the_verdicts_and_no_cell_takes_the_name_of_a_paramete
     notebook = nbformat.read(path, as_version=4)
     later = ast.parse("\n".join(cell.source for cell in code(notebook) if cell not in tagged(notebook, "parameters")))
     names = {node.id for node in ast.walk(later) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-    assert not course.defaults(path).keys() & names
+    assert not outline.defaults(path).keys() & names
 
 
 @EACH
 def test_it_says_how_long_the_full_version_takes(path: Path) -> None:
-    assert re.search(r"(seconds|minutes?)\b", course.takes(path.name))
+    assert re.search(r"(seconds|minutes?)\b", outline.takes(path.name))
 
 
 def test_the_short_versions_together_take_a_quarter_of_an_hour_at_most() -> None:
-    assert sum(declared(path.name).quick_s for path in course.notebooks()) <= 15 * 60
+    assert sum(declared(path.name).quick_s for path in outline.notebooks()) <= 15 * 60
 
 
 def test_git_holds_no_outputs_and_any_python_runs_it(notebook: nbformat.NotebookNode) -> None:

@@ -24,15 +24,15 @@ from fix_programs import needs
 from nbformat.v4 import new_code_cell, new_notebook, new_output
 from sphinx.search.en import SearchEnglish
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis import frames, plots
 from labkit.analysis.report import report
+from labkit.course.site import build, drawing, gallery
+from labkit.course.site.collect import SAMPLES, CollectedRun, Unreadable, collect
 from labkit.errors import BadInput
 from labkit.experiments import catalogue
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.run.store import Run, RunStore, read_run
-from labkit.site import build, drawing, gallery
-from labkit.site.collect import SAMPLES, CollectedRun, Unreadable, collect
+from labkit.results.store import Run, RunStore, read_run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]  # the first one waits for the site to be built
 WIDTHS = (400, 1200)
@@ -332,7 +332,7 @@ def test_a_run_is_not_judged_before_its_end(make_run: Callable[..., Run], tmp_pa
 def test_a_drawing_is_made_again_after_a_change_of_what_draws(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(drawing, "_PACKAGE", tmp_path)
     digests = [drawing._code.__wrapped__()]
-    for name, draws in (("units.py", True), ("analysis/plots/style.py", True), ("cli/runs.py", False)):
+    for name, draws in (("_internal/units.py", True), ("analysis/plots/style.py", True), ("cli/runs.py", False)):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("changed = True")
         digests.append(drawing._code.__wrapped__())

@@ -31,7 +31,7 @@ def written(thing: Any) -> str:
 
 
 def _has_other_names(function: Any) -> bool:
-    """Whether its arguments may be given by the names that they had (labkit/renamed.py)."""
+    """Whether its arguments may be given by the names that they had (labkit/_internal/deprecation.py)."""
     return inspect.isfunction(function) and "renamed" in function.__code__.co_freevars
 
 

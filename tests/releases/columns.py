@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from releases import python
 from releases.shown import SAMPLES
 
-from labkit.run.store import Run, open_run
+from labkit.results.store import Run, open_run
 
 _METHODS = [f"labkit.Run.{name}" for name in ("table", "requests", "per_second", "trials")]
 

@@ -8,11 +8,11 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from labkit.clusters.providers.embedded import state
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.lab.providers.embedded import state
-from labkit.run import event_types, layout
-from labkit.run.parts import SCHEMAS
-from labkit.run.schema import BLOCKS, RunRecord, Summary
+from labkit.results import event_types, layout
+from labkit.results.parts import SCHEMAS
+from labkit.results.schema import BLOCKS, RunRecord, Summary
 
 
 def parameters() -> Mapping[str, str]:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from labkit.lab.service import openapi
-from labkit.lab.service.app import make_app
-from labkit.lab.service.metrics import Metrics
+from labkit.loadgen.service import openapi
+from labkit.loadgen.service.app import make_app
+from labkit.loadgen.service.metrics import Metrics
 
 
 def routes() -> Mapping[str, str]:

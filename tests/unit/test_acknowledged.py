@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit.checkers.acknowledged import spans
-from labkit.run.schema import Acknowledged
+from labkit.results.checkers.acknowledged import spans
+from labkit.results.schema import Acknowledged
 
 SECOND = 1_000_000_000
 

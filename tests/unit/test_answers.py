@@ -18,9 +18,9 @@ from labkit.analysis.answers import changes, digits, html
 from labkit.analysis.charts import Axis, Bar, Bars, Changes, Grid, GridCell, Mark, Part, Phases, Plot, Series
 from labkit.analysis.words import Sentences
 from labkit.experiments import catalogue
-from labkit.run.schema import LoadBlock, TrialBlock
-from labkit.run.schema.answer import Answer, Doubt, Next, Row
-from labkit.run.store import Run, read_run
+from labkit.results.schema import LoadBlock, TrialBlock
+from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.store import Run, read_run
 
 SHARES = st.floats(-0.95, 20) | st.floats(-0.02, 0.02)
 

@@ -11,11 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from labkit.errors import BadInput
-from labkit.lab.dataset import DatasetSpec
-from labkit.lab.load.arrivals import Closed, Open, Schedule
-from labkit.lab.load.spec import LoadSpec, Target
-from labkit.lab.load.targets import share
-from labkit.lab.workloads.get_user import GetUser
+from labkit.loadgen.dataset import DatasetSpec
+from labkit.loadgen.generator.arrivals import Closed, Open, Schedule
+from labkit.loadgen.generator.spec import LoadSpec, Target
+from labkit.loadgen.generator.targets import share
+from labkit.loadgen.workloads.get_user import GetUser
 
 values = st.floats(0, 1000)
 stages = st.lists(st.tuples(values, st.floats(0, 100)), max_size=5)

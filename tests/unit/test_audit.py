@@ -11,10 +11,10 @@ import pandas as pd
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from labkit.checkers import audit
-from labkit.run import ledger
-from labkit.run.schema import WRITE_OUTCOMES
-from labkit.run.store import RunStore
+from labkit.results import ledger
+from labkit.results.checkers import audit
+from labkit.results.schema import WRITE_OUTCOMES
+from labkit.results.store import RunStore
 
 OUTCOMES = st.sampled_from(WRITE_OUTCOMES)
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from labkit.lab.routing.balancers.declared import READ, Frontend, Plan, Upstream
-from labkit.lab.routing.balancers.known import BALANCERS
+from labkit.loadgen.routing.balancers.declared import READ, Frontend, Plan, Upstream
+from labkit.loadgen.routing.balancers.known import BALANCERS
 
 
 @pytest.mark.parametrize(("version", "setting"), [("4.3.5", "socket_dir"), ("4.6.1", "unix_socket_directories")])

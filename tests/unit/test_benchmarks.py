@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 from benchmarks import evidence, figures, load, scan_tables
 from benchmarks.contenders import Job
-from labkit import paths
-from labkit.lab.cluster.cluster import Cluster
+from labkit._internal import paths
+from labkit.clusters.cluster import Cluster
 
 JOB = Job("host=h port=5 user=u password=hunter2 dbname=d", "SELECT $1", 10, 1, 2, 1, 0.1)
 PGBENCH = """#!/bin/sh

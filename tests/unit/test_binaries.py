@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from labkit.clusters.system import binaries
 from labkit.errors import ProviderUnavailable
-from labkit.lab.system import binaries
 
 
 def pretend(folder: Path, version: str, without: str = "") -> Path:

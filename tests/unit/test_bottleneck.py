@@ -14,9 +14,9 @@ from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.bottleneck import bottleneck, interventions
 from labkit.analysis.words import arm_words, interval
-from labkit.checkers import offered
-from labkit.run.schema import LoadBlock
-from labkit.run.store import Run, read_run
+from labkit.results.checkers import offered
+from labkit.results.schema import LoadBlock
+from labkit.results.store import Run, read_run
 
 BOTH = ("get-user", "search-users")
 USED_UP = a_host_cpu(servers={"pg1": 1.3}, generator=0.6, lab=0.03, others=0.02, idle=0.05)

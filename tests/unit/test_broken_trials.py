@@ -13,8 +13,8 @@ from labkit.experiments.managed_failover import drive, lanes
 from labkit.experiments.managed_failover.lanes import Lane, Queue
 from labkit.experiments.managed_failover.parameters import ManagedFailover
 from labkit.experiments.managed_failover.trial import is_abandoned
-from labkit.run.schema import events
-from labkit.run.store import Run, RunStore
+from labkit.results.schema import events
+from labkit.results.store import Run, RunStore
 
 P = ManagedFailover.build({"manager": "labkit"})
 
@@ -71,7 +71,7 @@ def test_a_cluster_that_cannot_be_removed_yet_keeps_no_other_from_it(monkeypatch
             raise ClusterError("it broke")
 
     made: Any = [Generators(), Generators()]
-    monkeypatch.setattr("labkit.lab.providers.provider", lambda _: Provider())
+    monkeypatch.setattr("labkit.clusters.providers.provider", lambda _: Provider())
     both = [Lane("one", made[0]), Lane("two", made[1])]
     with pytest.raises(ClusterError, match="it broke"):
         lanes.drive(both, work, Queue([], 1))

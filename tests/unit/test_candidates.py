@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.lab.failover.candidates import SurveyedReplica, decide
-from labkit.remedies import advice
-from labkit.replication import Replication
-from labkit.wording import suggest
+from labkit._internal.remedies import advice
+from labkit._internal.replication import Replication
+from labkit._internal.wording import suggest
+from labkit.ha.failover.candidates import SurveyedReplica, decide
 
 ANY_1 = Replication("ANY", 1, "on")
 ASYNC = Replication("off")

@@ -15,8 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from labkit.errors import BadInput
-from labkit.lab.capture import shapes
-from labkit.lab.workloads.script.mix import read_mix
+from labkit.loadgen.capture import shapes
+from labkit.loadgen.workloads.script.mix import read_mix
 
 PREFIX = "2026-01-01 10:00:00.000 UTC [7] app@shop "
 LOG = f"""\tof an entry that began in the file before

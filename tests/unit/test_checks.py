@@ -10,12 +10,12 @@ from fix_cluster import taken_port
 from hypothesis import given
 from hypothesis import strategies as st
 
+from labkit.clusters.providers import checks, names
+from labkit.clusters.providers.attach.connection_strings import connection_strings
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.system import local_ports
+from labkit.clusters.system.conf_files import quoted
 from labkit.errors import BadInput, ClusterError
-from labkit.lab.providers import checks, names
-from labkit.lab.providers.attach.connection_strings import connection_strings
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.lab.system import local_ports
-from labkit.lab.system.conf_files import quoted
 
 
 def test_all_problems_are_in_one_message() -> None:

@@ -20,12 +20,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from releases import commands
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.answers import text, wide_tables
 from labkit.cli import helps, main, showing
 from labkit.experiments import catalogue
-from labkit.run.schema.answer import Answer, Doubt, Next, Row
-from labkit.run.store import RunStore, open_run
+from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.store import RunStore, open_run
 
 SAMPLES = {path.parent.name: path for path in RunStore(paths.sample_runs()).paths()}
 

@@ -12,12 +12,12 @@ from fix_cli import invoke
 from fix_consistency import a_policy
 from fix_records import a_trial
 
-from labkit import paths
-from labkit.checkers import consistency
-from labkit.lab.failover import readback
-from labkit.run import ledger
-from labkit.run.schema import VERDICT_WORDS
-from labkit.run.store import Run, RunStore
+from labkit._internal import paths
+from labkit.ha.failover import readback
+from labkit.results import ledger
+from labkit.results.checkers import consistency
+from labkit.results.schema import VERDICT_WORDS
+from labkit.results.store import Run, RunStore
 
 ASYNC, SAFE = ("async", "on"), ("ANY 1", "on")
 

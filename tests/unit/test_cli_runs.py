@@ -17,10 +17,10 @@ from fix_runs import Recipe, build, shares_samples
 from releases import answers
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
 from labkit.errors import BadInput, RunNotFound
 from labkit.experiments import catalogue, run_setup
-from labkit.run.store import Run, RunStore
+from labkit.results.store import Run, RunStore
 
 
 @pytest.fixture

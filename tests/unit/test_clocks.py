@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from labkit.errors import LoadError
-from labkit.lab.load import clocks, shards
-from labkit.lab.load.clocks import Clock, exchange, host_id, read_clock
+from labkit.loadgen.generator import clocks, shards
+from labkit.loadgen.generator.clocks import Clock, exchange, host_id, read_clock
 
 HOUR_NS = 3_600_000_000_000
 

@@ -11,15 +11,15 @@ import pytest
 from fix_cli import invoke
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
+from labkit.clusters import reservation
+from labkit.clusters.node import USERS
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.providers.embedded.state import ClusterState
+from labkit.clusters.reservation import alone_on
 from labkit.errors import ClusterError
-from labkit.lab import reservation
-from labkit.lab.cluster.node import USERS
-from labkit.lab.managers import record
-from labkit.lab.managers.record import ManagerRecord
-from labkit.lab.providers.embedded import state
-from labkit.lab.providers.embedded.state import ClusterState
-from labkit.lab.reservation import alone_on
+from labkit.ha.managers import record
+from labkit.ha.managers.record import ManagerRecord
 
 IN_USE = "an experiment uses cluster lab now (process "
 

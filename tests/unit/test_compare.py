@@ -17,7 +17,7 @@ from labkit.analysis.report import sentences, tables
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
 from labkit.experiments import catalogue
-from labkit.run.store import Run, open_run
+from labkit.results.store import Run, open_run
 
 RunsAt = Callable[[Sequence[float], int, int], list[Run]]
 BASELINE_RATES = (490.0, 500.0, 510.0)
@@ -216,7 +216,7 @@ def test_the_defaults_compare_the_newest_run_with_the_one_before(
     make_run: MakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = (make_run(**SHORT, rounds=1, seed=seed) for seed in (1, 2))
-    monkeypatch.setattr("labkit.paths.runs", lambda: first.path.parents[1])
+    monkeypatch.setattr("labkit._internal.paths.runs", lambda: first.path.parents[1])
     older, newer = sorted((first, second), key=lambda run: run.path.name)
     with pytest.raises(BadInput, match=r"no run.*read-scaling before"):
         compare.sides("previous", older.id)

@@ -9,11 +9,11 @@ import pytest
 from fix_runs import shares_samples
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.statistics import compare as statistics
 from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 pytestmark = pytest.mark.filterwarnings("ignore:With fewer than three runs", "ignore:No change is ruled out")
 ONE = {"workloads": ("get-user",), "block_s": 1.0, "warmup_s": 0.2}

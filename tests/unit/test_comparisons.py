@@ -13,18 +13,18 @@ from fix_runs import ARMS, MORE_ARMS, MakeRun, edit
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit import names, paths
+from labkit._internal import names, paths
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
-from labkit.checkers.comparisons import CLOSED, OPEN, SELF, comparisons
 from labkit.errors import BadInput, RunUnreadable
 from labkit.experiments.catalogue import EXPERIMENTS, experiment
 from labkit.experiments.load_parameters import ReadingUsers
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
-from labkit.lab.routing import Serving
-from labkit.lab.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE
-from labkit.run.schema import Block, CostBlock, Difference, LoadBlock
-from labkit.run.store import RunStore, read_run
+from labkit.loadgen.routing import Serving
+from labkit.loadgen.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE
+from labkit.results.checkers.comparisons import CLOSED, OPEN, SELF, comparisons
+from labkit.results.schema import Block, CostBlock, Difference, LoadBlock
+from labkit.results.store import RunStore, read_run
 
 FILES = sorted((paths.configs() / "experiments").rglob("*.yaml"))
 

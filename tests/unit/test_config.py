@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.replication import Replication
 from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS, experiment
 from labkit.experiments.cpu_budget.parameters import CpuBudget
@@ -17,7 +18,6 @@ from labkit.experiments.parameters import assignments
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.replication import Replication
 
 
 def test_every_problem_is_named_in_one_error() -> None:

@@ -14,9 +14,9 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit import ReadScaling
+from labkit.clusters.providers.attach.connection_strings import connection_strings
+from labkit.clusters.providers.attach.node import AttachedNode
 from labkit.errors import BadInput
-from labkit.lab.providers.attach.connection_strings import connection_strings
-from labkit.lab.providers.attach.node import AttachedNode
 
 
 def test_attached_servers_are_named_in_order_or_by_a_file(tmp_path: Path) -> None:

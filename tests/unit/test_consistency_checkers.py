@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from labkit.checkers import consistency, long_fork, session_guarantees
-from labkit.checkers.session_guarantees import Missed, Operations
-from labkit.run.schema import Found, Judged
+from labkit.results.checkers import consistency, long_fork, session_guarantees
+from labkit.results.checkers.session_guarantees import Missed, Operations
+from labkit.results.schema import Found, Judged
 
 MS = 1_000_000
 

@@ -14,13 +14,13 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
+from labkit._internal.names import ReadPolicy
 from labkit.analysis.export import export
 from labkit.experiments.read_consistency import figures, findings, tables
 from labkit.experiments.read_consistency.answer import answer, picture
 from labkit.experiments.read_consistency.promises import ANOMALIES, POLICIES, ruled_out
-from labkit.lab.load.records import DEADLINE
-from labkit.names import ReadPolicy
-from labkit.run.schema import ConsistencyBlock, FirstReads, Found, Served
+from labkit.loadgen.generator.records import DEADLINE
+from labkit.results.schema import ConsistencyBlock, FirstReads, Found, Served
 
 OWN, FORK = {"stale-own-write": 460, "long-fork": 64}, {"long-fork": 58}
 

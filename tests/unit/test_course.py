@@ -7,11 +7,12 @@ from pathlib import Path
 
 import nbformat
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.report import links, report
-from labkit.experiments import catalogue, course
-from labkit.lab.exercises import EXERCISES
-from labkit.run.store import open_run
+from labkit.course import outline
+from labkit.course.exercises.on_servers import EXERCISES
+from labkit.experiments import catalogue
+from labkit.results.store import open_run
 
 
 def cells(notebook: str) -> list[nbformat.NotebookNode]:
@@ -19,7 +20,7 @@ def cells(notebook: str) -> list[nbformat.NotebookNode]:
 
 
 def test_every_exercise_belongs_to_a_lesson_and_tells_no_answer() -> None:
-    assert {each.lesson for each in EXERCISES.values()} <= set(course.LESSONS)
+    assert {each.lesson for each in EXERCISES.values()} <= set(outline.LESSONS)
     for name, each in EXERCISES.items():
         assert each.name == name
         assert "pg_" not in each.task
@@ -27,7 +28,7 @@ def test_every_exercise_belongs_to_a_lesson_and_tells_no_answer() -> None:
 
 def test_the_first_lesson_draws_a_recorded_run_that_had_other_parameters_than_its_cell(tmp_path: Path) -> None:
     sample = min((paths.sample_runs() / "failover").iterdir())
-    drawn = report.execute(course.notebooks()[0], {"run_id": str(sample)}, output=tmp_path / "drawn.ipynb")
+    drawn = report.execute(outline.notebooks()[0], {"run_id": str(sample)}, output=tmp_path / "drawn.ipynb")
     assert drawn.run is not None
     assert drawn.run.parameters["writers"] == 10
 
@@ -35,7 +36,7 @@ def test_the_first_lesson_draws_a_recorded_run_that_had_other_parameters_than_it
 def test_a_notebook_is_found_by_the_name_that_it_had_before_lessons_had_numbers() -> None:
     """As `papermill notebooks/read_scaling.ipynb`. Who compares runs gives them as before, too."""
     for path in paths.notebooks().glob("[!0-9]*.ipynb"):
-        (lesson,) = [name for name in course.LESSONS if name.endswith(f"_{path.name}")]
+        (lesson,) = [name for name in outline.LESSONS if name.endswith(f"_{path.name}")]
         assert path.name == "compare_runs.ipynb" or path.resolve().name == lesson
 
 
@@ -44,8 +45,8 @@ def test_terms_lead_to_the_glossary_by_the_name_that_jupyterlab_and_others_give_
     page = (paths.docs() / "glossary.md").read_text(encoding="utf-8")
     headings = {heading.replace(" ", "-") for heading in re.findall(r"(?m)^## (.+)$", page)}
     named = headings | set(re.findall(r'<a id="(.+?)"></a>', page))
-    texts = [cell.source for notebook in course.LESSONS for cell in cells(notebook)]
-    texts += [course.more(notebook).read_text(encoding="utf-8") for notebook in course.LESSONS]
+    texts = [cell.source for notebook in outline.LESSONS for cell in cells(notebook)]
+    texts += [outline.more(notebook).read_text(encoding="utf-8") for notebook in outline.LESSONS]
     used = {found for text in texts for found in re.findall(r"glossary\.md#([^)]+)\)", text)}
     assert len(used) > 10
     assert used <= named & links.terms().keys()

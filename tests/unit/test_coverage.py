@@ -13,10 +13,10 @@ import pandas as pd
 import pytest
 from fix_records import a_load
 
+from labkit._internal.percentiles import percentiles
 from labkit.analysis.frames.recorded import Batch, MeasuredBlock
 from labkit.analysis.statistics import compare, intervals
-from labkit.percentiles import percentiles
-from labkit.run.parts import Place
+from labkit.results.parts import Place
 
 Draw = Callable[[np.random.Generator, tuple[int, ...]], np.ndarray]
 NOISE: dict[str, Draw] = {

@@ -12,7 +12,7 @@ from labkit.analysis.answers import changes
 from labkit.experiments import catalogue
 from labkit.experiments.cpu_budget import figures, findings
 from labkit.experiments.cpu_budget.answer import answer, picture
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 RATIOS = st.lists(st.floats(0.5, 2.0), min_size=1, max_size=8)
 

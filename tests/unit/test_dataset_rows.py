@@ -13,10 +13,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from labkit.errors import BadInput
-from labkit.lab import dataset
-from labkit.lab.dataset import rows
-from labkit.lab.dataset.locales import LOCALES
-from labkit.lab.dataset.rows import BLOCK_ROWS
+from labkit.loadgen import dataset
+from labkit.loadgen.dataset import rows
+from labkit.loadgen.dataset.locales import LOCALES
+from labkit.loadgen.dataset.rows import BLOCK_ROWS
 
 SPEC = dataset.DatasetSpec(users=5000, locale="ru_RU", seed=7)
 # With the versions of Faker and numpy in constraints.txt. If it has to change although they have not, so does _FORMAT.
@@ -39,7 +39,7 @@ def checksum(spec: dataset.DatasetSpec) -> str:
 def test_the_same_spec_gives_the_same_bytes_in_another_process_and_another_year():
     specs = [SPEC, dataset.DatasetSpec(users=20, locale="it_IT")]  # Faker draws Italian cities from a set
     script = (
-        "import hashlib; from labkit.lab import dataset; from labkit.lab.dataset import DatasetSpec;"
+        "import hashlib; from labkit.loadgen import dataset; from labkit.loadgen.dataset import DatasetSpec;"
         f"print(*(hashlib.sha256(b''.join(dataset.copy_text(spec))).hexdigest() for spec in {specs!r}))"
     )
     elsewhere = subprocess.run(

@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from labkit.clusters.providers.docker import compose_cli, limits, stats
+from labkit.clusters.providers.docker.engine import Engine
+from labkit.clusters.providers.docker.limits import Capacity
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
-from labkit.lab.providers.docker import compose_cli, limits, stats
-from labkit.lab.providers.docker.engine import Engine
-from labkit.lab.providers.docker.limits import Capacity
 
 GIB = 2**30
 

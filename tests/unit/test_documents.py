@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from labkit.documents import from_yaml, read_text
+from labkit._internal.documents import from_yaml, read_text
 from labkit.errors import BadInput
 
 TEXT = "town: Köln\nvus: 8\n"

@@ -17,9 +17,9 @@ import pandas as pd
 import pytest
 
 import labkit
-from labkit import paths
-from labkit.earlier.places import MODULES, NAMES
-from labkit.run.store import Run, RunStore
+from labkit._compat.places import MODULES, NAMES
+from labkit._internal import paths
+from labkit.results.store import Run, RunStore
 
 
 def test_an_earlier_name_works_and_is_told_where_it_is_used() -> None:
@@ -39,7 +39,7 @@ def test_todays_names_of_a_module_that_was_there_before_are_no_earlier_ones() ->
 
 
 def test_who_uses_todays_names_loads_none_of_it() -> None:
-    program = "import labkit, sys; labkit.verdicts, labkit.Run; assert 'labkit.earlier' not in sys.modules"
+    program = "import labkit, sys; labkit.verdicts, labkit.Run; assert 'labkit._compat.aliases' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
     assert not {"earlier", "findings", "store"} & {*dir(labkit)}
 
@@ -47,7 +47,7 @@ def test_who_uses_todays_names_loads_none_of_it() -> None:
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_every_earlier_name_leads_somewhere() -> None:
     for module in MODULES:
-        assert dir(importlib.import_module(f"labkit.{module}"))
+        assert importlib.import_module(f"labkit.{module}").__name__.startswith("labkit.")
     for name in NAMES:
         module, _, last = f"labkit.{name}".rpartition(".")
         getattr(importlib.import_module(module), last)

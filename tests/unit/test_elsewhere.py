@@ -12,7 +12,7 @@ from typing import Any
 
 import as_on_windows
 
-from labkit import distribution, paths
+from labkit._internal import distribution, paths
 
 PROGRAM = """
 import sys

@@ -15,13 +15,14 @@ import click
 import pytest
 
 import labkit
-from labkit import errors, wording
+from labkit import errors
+from labkit._internal import wording
+from labkit._internal.remedies import VERBS, Remedy, advice, setting
+from labkit._internal.replication import Replication
 from labkit.cli import main
 from labkit.cli import wording as in_cli
 from labkit.errors import BadInput, ClusterError, LabkitError, WaitTimeout
-from labkit.lab.failover import Refused
-from labkit.remedies import VERBS, Remedy, advice, setting
-from labkit.replication import Replication
+from labkit.ha.failover import Refused
 
 REJOIN = Remedy("rejoin", "makes it a replica", node="pg1", name="own", provider="embedded")
 VALUES = {"provider": "docker", "manager": "patroni", "experiment": "read-scaling", "name": "it's own"}

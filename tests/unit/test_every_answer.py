@@ -11,13 +11,14 @@ import pytest
 from fix_records import a_host_cpu
 from fix_runs import sample_of, shared_run, shares_samples
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.answers import text
 from labkit.analysis.statistics.intervals import FEWEST
+from labkit.course import outline
 from labkit.errors import RunUnreadable
-from labkit.experiments import catalogue, course
-from labkit.run.schema.answer import MOST_SHORT, Answer
-from labkit.run.store import Run, RunStore, read_run
+from labkit.experiments import catalogue
+from labkit.results.schema.answer import MOST_SHORT, Answer
+from labkit.results.store import Run, RunStore, read_run
 
 EVERY_EXPERIMENT = pytest.mark.parametrize("experiment", catalogue.EXPERIMENTS)
 ALSO_SHOWN_IN = {"failover": ["00_start_here.ipynb"], "read-scaling": ["15_your_own_queries.ipynb"]}
@@ -60,7 +61,7 @@ def test_a_sample_has_a_valid_answer_whose_links_lead_somewhere(path: Path) -> N
     assert 2 <= len(answer.next) <= 3
     for lesson in (kind.notebook_path, *(paths.notebooks() / name for name in ALSO_SHOWN_IN.get(run.experiment, ()))):
         texts = [cell.source for cell in nbformat.read(lesson, as_version=4).cells]
-        texts.append(course.more(lesson.name).read_text(encoding="utf-8"))
+        texts.append(outline.more(lesson.name).read_text(encoding="utf-8"))
         headings = set(re.findall(r"(?m)^## (.+)$", "\n".join(texts)))
         assert {each.section for each in answer.next if each.section} <= headings, lesson.name
     shown = run._repr_mimebundle_()

@@ -18,11 +18,11 @@ import pytest
 from fix_runs import SECOND, Recipe, build, shared_run, shares_samples
 
 import labkit
-from labkit import paths
-from labkit.checkers import audit
+from labkit._internal import paths
 from labkit.errors import BadInput, RunDamaged, RunUnreadable
-from labkit.run.schema import CostBlock, TrialBlock
-from labkit.run.store import Run, RunStore
+from labkit.results.checkers import audit
+from labkit.results.schema import CostBlock, TrialBlock
+from labkit.results.store import Run, RunStore
 
 RELEASED = sorted(path.parent for path in (paths.home() / "tests" / "releases").glob("*/runs/*/*/run.json"))
 EVERY = [*RunStore(paths.sample_runs()).paths(), *RELEASED]

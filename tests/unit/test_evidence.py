@@ -18,16 +18,16 @@ from fix_records import a_trial
 from fix_runs import Recipe, build, edit
 from nbformat.v4 import new_markdown_cell, new_notebook
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis import frames
 from labkit.analysis.report import report, tables
-from labkit.checkers import audit, evidence
 from labkit.errors import RunDamaged, RunError, RunUnreadable
 from labkit.experiments.failover import findings
-from labkit.lab.failover import readback
-from labkit.run import digests, ledger
-from labkit.run.schema.events import Stall
-from labkit.run.store import Run, RunStore, read_run
+from labkit.ha.failover import readback
+from labkit.results import digests, ledger
+from labkit.results.checkers import audit, evidence
+from labkit.results.schema.events import Stall
+from labkit.results.store import Run, RunStore, read_run
 
 TRIES = 60
 Damage = Callable[[bytes, random.Random], bytes]

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from labkit.analysis.answers.explained import explanation
-from labkit.run.schema.events import Explained
-from labkit.run.schema.explained import Executions
+from labkit.results.schema.events import Explained
+from labkit.results.schema.explained import Executions
 
 SCAN = {"plan": ("Aggregate", "  Seq Scan on orders"), "hit": 1622, "read": 0, "temporary": 0, "first_read": 0}
 SCAN |= {"all_visible_rows": 300_000}

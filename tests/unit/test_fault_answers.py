@@ -17,8 +17,8 @@ from labkit.experiments import catalogue
 from labkit.experiments.durability_matrix import findings as durability
 from labkit.experiments.quorum_commit import findings as quorum
 from labkit.experiments.quorum_commit.answer import cost
-from labkit.run.schema import AttemptBlock, Block, CostBlock, RowCounts, TrialBlock
-from labkit.run.store import Run
+from labkit.results.schema import AttemptBlock, Block, CostBlock, RowCounts, TrialBlock
+from labkit.results.store import Run
 
 MATRIX, QUORUM, CRASH = "durability-matrix", "quorum-commit", "promotion-crash"
 WAITS: dict[str, Any] = {"mode": "ANY 1", "level": "on"}

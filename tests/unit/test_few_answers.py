@@ -13,8 +13,8 @@ from fix_runs import SECOND, requests
 
 from labkit.analysis import frames
 from labkit.analysis.statistics import intervals
-from labkit.run.schema import LoadBlock
-from labkit.run.store import RunStore
+from labkit.results.schema import LoadBlock
+from labkit.results.store import RunStore
 
 USERS = 10
 Times = npt.NDArray[np.int64]

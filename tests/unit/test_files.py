@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from labkit import files
+from labkit._internal import files
+from labkit.clusters.providers import checks
 from labkit.errors import LabkitError, WaitTimeout
-from labkit.lab.providers import checks
 
 
 @pytest.mark.parametrize("durable", [True, False])
@@ -62,7 +62,7 @@ def test_a_holder_that_was_killed_holds_nothing(tmp_path: Path) -> None:
     lock = tmp_path / "a folder" / ".lock"
     assert not files.is_locked(lock)
     script = (
-        "import os, sys, time; from pathlib import Path; from labkit import files\n"
+        "import os, sys, time; from pathlib import Path; from labkit._internal import files\n"
         f"with files.locked(Path({str(lock)!r}), lambda _: SystemExit(1)): print('held', flush=True); time.sleep(60)"
     )
     with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE, text=True) as process:

@@ -11,12 +11,12 @@ import nbformat
 import pytest
 from fix_cli import invoke
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.report import report
+from labkit.course.site import collect, drawing, gallery
 from labkit.errors import RunUnreadable
-from labkit.run.schema import events
-from labkit.run.store import Run, read_run
-from labkit.site import collect, drawing, gallery
+from labkit.results.schema import events
+from labkit.results.store import Run, read_run
 
 CLEAR = "\x1b[2J"
 

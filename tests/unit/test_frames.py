@@ -20,7 +20,7 @@ from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.errors import RunUnreadable
 from labkit.experiments.catalogue import verdicts
-from labkit.run.store import Run, RunStore
+from labkit.results.store import Run, RunStore
 
 
 def of(frame: pd.DataFrame, workload: str = "get-user", arm: str = "primary-only") -> pd.DataFrame:

@@ -12,17 +12,17 @@ from pathlib import Path
 import pytest
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
 from labkit.errors import BadInput, RunError
 from labkit.experiments.catalogue import EXPERIMENTS
 
 IMPORTS = """
-import labkit.run.store as store, labkit.compare
-from labkit.run import layout
-from labkit.compare import arms
+import labkit.results.store as store, labkit.compare
+from labkit.results import layout
+from labkit._compat.compare import arms
 import labkit.cluster
 assert labkit.cluster.Cluster is labkit.Cluster and callable(labkit.cluster)
-assert labkit.run.store.Run is store.Run is labkit.Run and labkit.compare.arms is arms
+assert labkit.results.store.Run is store.Run is labkit.Run and labkit.compare.arms is arms
 """
 CALLS = """
 from labkit import compare, run
@@ -74,7 +74,7 @@ def test_fail_if_raises_where_it_is_given_in_the_call() -> None:
 
 
 @pytest.mark.parametrize(
-    "looks", ["[*map(inspect.getmembers, (labkit.compare, labkit.run))]", "freezegun.freeze_time().start()"]
+    "looks", ["[*map(inspect.getmembers, (labkit.compare, labkit.audit))]", "freezegun.freeze_time().start()"]
 )
 def test_to_look_up_what_is_listed_loads_no_pandas(looks: str) -> None:
     program = f"import inspect, sys, freezegun, labkit; {looks}; assert 'pandas' not in sys.modules"

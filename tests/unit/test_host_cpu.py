@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 from labkit.analysis import frames
 from labkit.analysis.answers import doubts
 from labkit.analysis.report import tables
-from labkit.checkers.host_cpu import BUSY, IDLE, PIECES, PIECES_CPU, PROCESSES, STOLEN, CpuCounters, pooled
-from labkit.lab.sampling.host import (
+from labkit.clusters.system import procfs
+from labkit.metrics.host import (
     HostProbe,
     KernelProbe,
     LabProbe,
@@ -29,8 +29,8 @@ from labkit.lab.sampling.host import (
     docker_proxies,
     on_this_machine,
 )
-from labkit.lab.system import procfs
-from labkit.run.schema.answer import Doubt
+from labkit.results.checkers.host_cpu import BUSY, IDLE, PIECES, PIECES_CPU, PROCESSES, STOLEN, CpuCounters, pooled
+from labkit.results.schema.answer import Doubt
 
 
 def rising(cores: float, until_s: int = 10) -> tuple[list[int], list[float]]:

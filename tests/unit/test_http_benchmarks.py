@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from benchmarks import http_contenders, http_load
 from benchmarks.http_contenders import HttpJob, as_wrk_corrects
-from labkit.lab import dataset
-from labkit.lab.workloads.get_user import GetUser
+from labkit.loadgen import dataset
+from labkit.loadgen.workloads.get_user import GetUser
 
 JOB = HttpJob("http://127.0.0.1:1", seed=5, users=3, seconds=1.0)
 WRK = """Running 2s test

@@ -15,9 +15,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from labkit.errors import BadInput, LoadError
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.http import Http, HttpSlot
-from labkit.lab.load.spec import LoadSpec, Target
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.http import Http, HttpSlot
+from labkit.loadgen.generator.spec import LoadSpec, Target
 
 
 @dataclass

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 import labkit
 from benchmarks import pieces
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.answers import two_runs
 from labkit.analysis.export import export
 from labkit.analysis.frames import recorded

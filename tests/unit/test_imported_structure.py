@@ -13,7 +13,7 @@ import pytest
 from fix_cli import invoke
 
 import labkit
-from labkit import paths, text_files
+from labkit._internal import paths, text_files
 from labkit.experiments.imported.logs import from_logs
 
 MS = 1_800_000_000_000

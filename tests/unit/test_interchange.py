@@ -17,12 +17,13 @@ from fix_managed import a_managed, lost
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from labkit import open_run, paths
+from labkit import open_run
+from labkit._internal import paths
 from labkit.analysis import export as interchange
 from labkit.analysis import frames, hdr_encoding
 from labkit.analysis.frames.recorded import measured
 from labkit.errors import BadInput
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 
 def new_histogram() -> Any:

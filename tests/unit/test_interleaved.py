@@ -6,14 +6,14 @@ import pytest
 from fix_runs import sample_of
 
 import labkit
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, text
 from labkit.analysis.charts.over_time import overview
 from labkit.analysis.words import Words
 from labkit.experiments import quick
-from labkit.lab.sampling.schedule import TickSchedule
-from labkit.names import PRIMARY_ONLY, REPLICAS
-from labkit.run.schema import WRONG_ANSWER, ArmTurns, Interleaved
+from labkit.metrics.schedule import TickSchedule
+from labkit.results.schema import WRONG_ANSWER, ArmTurns, Interleaved
 
 
 @pytest.mark.parametrize(

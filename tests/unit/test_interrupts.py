@@ -12,8 +12,9 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from labkit import cli, interrupts
-from labkit.lab.load.shards import LoadInterrupted
+from labkit import cli
+from labkit._internal import interrupts
+from labkit.loadgen.generator.shards import LoadInterrupted
 
 
 def terminate() -> None:
@@ -87,7 +88,7 @@ def test_a_program_that_handles_it_keeps_its_handler(another_handler: list[int])
 
 
 IDLE = """
-from labkit import interrupts
+from labkit._internal import interrupts
 interrupts.before_the_end(print)
 """
 DRIVING = """
@@ -115,7 +116,7 @@ def test_a_script_ends_by_it_once_all_is_in_order(script: str, said: list[str]) 
 
 WRITING = """
 import io, os, sys
-from labkit import interrupts
+from labkit._internal import interrupts
 
 class Pipe(io.RawIOBase):
     def writable(self):

@@ -14,14 +14,14 @@ from fix_cli import invoke
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis import export, frames
 from labkit.analysis.frames.reported import percentiles
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
-from labkit.run import k6
-from labkit.run.schema import UNEXPLAINED, Reported
-from labkit.run.store import Run
+from labkit.results import k6
+from labkit.results.schema import UNEXPLAINED, Reported
+from labkit.results.store import Run
 
 TIMES = {"avg": 12.5, "min": 0.5, "med": 11.0, "max": 90.0, "p(90)": 20.0, "p(95)": 25.5}
 """What k6 says by default."""

@@ -20,10 +20,10 @@ from bs4 import BeautifulSoup
 from fix_cli import invoke
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.cli import lab
-from labkit.experiments import course
-from labkit.lab.cluster.waiting import wait_until
+from labkit.clusters.waiting import wait_until
+from labkit.course import outline
 
 START_S = 120
 
@@ -46,10 +46,10 @@ def started(place: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def test_copies_are_made_once_and_never_overwritten(place: Path) -> None:
-    assert lab.copy_missing(place) == len(course.LESSONS) + len(course.LABS)
+    assert lab.copy_missing(place) == len(outline.LESSONS) + len(outline.LABS)
     own = place / "my_notebooks"
-    assert {path.name for path in own.iterdir()} == {*course.LESSONS, "labs"}
-    assert {path.name for path in (own / "labs").iterdir()} == set(course.LABS)
+    assert {path.name for path in own.iterdir()} == {*outline.LESSONS, "labs"}
+    assert {path.name for path in (own / "labs").iterdir()} == set(outline.LABS)
     (own / "11_failover.ipynb").write_text("a typo")
     (own / "01_read_scaling.ipynb").unlink()
     assert lab.copy_missing(place) == 1
@@ -154,7 +154,7 @@ def jupyter(checkout: Path) -> Iterator[Jupyter]:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     code = (
-        f"import sys; from pathlib import Path; from labkit import paths; "
+        f"import sys; from pathlib import Path; from labkit._internal import paths; "
         f"paths.workplace = lambda: Path({str(checkout)!r}); from labkit.cli import main; main()"
     )
     words = ["lab", f"--port={port}", "--ServerApp.port_retries=0", "--IdentityProvider.token=t"]
@@ -178,7 +178,7 @@ def test_in_jupyterlab_an_original_is_read_only_and_a_copy_is_not(jupyter: Jupyt
     shown = {entry["name"] for entry in jupyter.ask("GET", "contents/")["content"]}
     assert {"README.md", "docs", "my_notebooks"} <= shown
     originals = {entry["name"] for entry in jupyter.ask("GET", "contents/notebooks")["content"]}
-    assert originals == {*course.LESSONS, "labs"}
+    assert originals == {*outline.LESSONS, "labs"}
     original = jupyter.ask("GET", "contents/notebooks/01_read_scaling.ipynb")
     copy = jupyter.ask("GET", "contents/my_notebooks/01_read_scaling.ipynb")
     assert not original["writable"]

@@ -7,14 +7,14 @@ import re
 import pytest
 
 import labkit
+from labkit.analysis.animation import Readers, Writers
+from labkit.course.lessons import durability_matrix, your_own_queries
+from labkit.course.playground.quests import QuestBoard
+from labkit.course.playground.settings import Settings
+from labkit.course.playground.situation import Post, Situation
+from labkit.course.runtime.declared import Told
+from labkit.course.runtime.guesses import Reply
 from labkit.experiments.durability_matrix import findings
-from labkit.experiments.lessons import durability_matrix, your_own_queries
-from labkit.experiments.teaching.declared import Told
-from labkit.experiments.teaching.guesses import Reply
-from labkit.lab.playground.quests import QuestBoard
-from labkit.lab.playground.settings import Settings
-from labkit.lab.playground.situation import Post, Situation
-from labkit.picture import Readers, Writers
 
 
 @pytest.mark.parametrize(("guess", "was", "close"), [("100", 82, False), ("90", 82, True), ("100", 97, True)])

@@ -11,10 +11,10 @@ from xml.etree import ElementTree
 
 import pytest
 
-from labkit.lab.load import live_view as live
-from labkit.lab.load.arrivals import Arrivals, Closed, Open, Stage
-from labkit.lab.load.live import _CLASS, Second
-from labkit.run.schema import Cell
+from labkit.loadgen.generator import live_view as live
+from labkit.loadgen.generator.arrivals import Arrivals, Closed, Open, Stage
+from labkit.loadgen.generator.live import _CLASS, Second
+from labkit.results.schema import Cell
 
 USERS = Closed(1000)
 

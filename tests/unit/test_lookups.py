@@ -8,9 +8,9 @@ import itertools
 import numpy as np
 import pytest
 
-from labkit.lab.load.lookups import drawn
-from labkit.lab.workloads.script.reading import read
-from labkit.lab.workloads.script.workload import Scripted
+from labkit.loadgen.generator.lookups import drawn
+from labkit.loadgen.workloads.script.reading import read
+from labkit.loadgen.workloads.script.workload import Scripted
 
 
 def load(*texts: str, weights: tuple[int, ...] = (1,), **known: int | str) -> Scripted:

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.lab.cluster.sql import WalPosition
-from labkit.lab.failover.offline_state import segments
-from labkit.lsn import lsn_text, parse_lsn
+from labkit._internal.lsn import lsn_text, parse_lsn
+from labkit.clusters.sql import WalPosition
+from labkit.ha.failover.offline_state import segments
 
 lsns = st.integers(0, 2**64 - 1)
 

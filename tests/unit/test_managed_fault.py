@@ -6,9 +6,9 @@ from typing import get_args
 
 import pytest
 
-from labkit import names
+from labkit._internal import names
 from labkit.errors import BadInput
-from labkit.lab.managers.fault import KINDS, ManagedFault
+from labkit.ha.managers.fault import KINDS, ManagedFault
 
 
 @pytest.mark.parametrize("text", ["node-killed", "agent-paused-10s", "slow-link-2.5ms", "lossy-link-30%"])

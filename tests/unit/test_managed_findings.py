@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 
 from labkit.analysis.answers import text
 from labkit.experiments.managed_failover import answer, figures, findings, tables
-from labkit.run.schema import Claim, LeftOut, ManagedBlock, PhaseReached
-from labkit.run.store import Run
+from labkit.results.schema import Claim, LeftOut, ManagedBlock, PhaseReached
+from labkit.results.store import Run
 
 SLOW, FAST = {"preset": "default"}, {"preset": "fastest"}
 BOTH = [watched(**SLOW), watched(**FAST)]

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
-from labkit.lab import managers
-from labkit.lab.managers import record, requirements
-from labkit.lab.managers.record import ManagerRecord
+from labkit.ha import managers
+from labkit.ha.managers import record, requirements
+from labkit.ha.managers.record import ManagerRecord
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ from fix_runs import Recipe, as_if_asked, build
 
 from labkit.experiments.max_throughput import findings
 from labkit.experiments.max_throughput.parameters import MaxThroughput
-from labkit.run.store import Run, read_run
+from labkit.results.store import Run, read_run
 
 REASONS = ["p99 1.23e+03 ms", "12345 dropped", "678 failed", "answered 1234/s of 100000/s"]
 

@@ -13,9 +13,9 @@ from labkit.analysis import frames
 from labkit.experiments.measuring_honestly import findings
 from labkit.experiments.measuring_honestly.answer import picture
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
-from labkit.run.schema import LoadBlock
-from labkit.run.schema.events import Stall
-from labkit.run.store import Run, read_run
+from labkit.results.schema import LoadBlock
+from labkit.results.schema.events import Stall
+from labkit.results.store import Run, read_run
 
 
 @pytest.fixture

@@ -7,11 +7,11 @@ from typing import get_args
 
 import pytest
 
+from labkit._internal.names import Policy
 from labkit.experiments.service import mutex
-from labkit.lab.routing import pick_cost
-from labkit.names import Policy
-from labkit.run.schema.events import PickCost
-from labkit.run.store import Run, RunStore
+from labkit.loadgen.routing import pick_cost
+from labkit.results.schema.events import PickCost
+from labkit.results.store import Run, RunStore
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from labkit.analysis import plots
 from labkit.analysis.charts.metrics import METRICS
 from labkit.analysis.charts.over_time import MOST_POINTS, thinned
 from labkit.errors import BadInput
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 
 def test_every_panel_of_the_plots_is_a_metric() -> None:

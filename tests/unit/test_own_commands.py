@@ -9,15 +9,15 @@ import psutil
 import pytest
 from fix_cli import invoke
 
+from labkit._internal.masking import masked
+from labkit.clusters.waiting import wait_until
+from labkit.course.lessons.who_should_promote import LESSON
+from labkit.course.runtime import given
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments import catalogue
-from labkit.experiments.lessons.who_should_promote import LESSON
 from labkit.experiments.managed_failover.parameters import ManagedFailover
-from labkit.experiments.teaching import given
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.managers.own_commands import OwnCommand
-from labkit.masking import masked
-from labkit.run.store import RunStore
+from labkit.ha.managers.own_commands import OwnCommand
+from labkit.results.store import RunStore
 
 EXTERNAL = {"manager": "external", "provider": "attach"}
 OWN = {

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from labkit.lab.managers.managed_cluster import Said
-from labkit.lab.managers.own_steps import log
+from labkit.ha.managers.builtin import log
+from labkit.ha.managers.managed_cluster import Said
 
 AT_S = 1_797_528_951.837274
 RECORDED = """\

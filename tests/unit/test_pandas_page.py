@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from labkit import paths
+from labkit._internal import paths
 
 
 def test_the_examples_give_what_the_page_says() -> None:

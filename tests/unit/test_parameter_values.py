@@ -12,6 +12,7 @@ import yaml
 from hypothesis import HealthCheck, given, reject, settings
 from hypothesis import strategies as st
 
+from labkit._internal.replication import LEVELS, Replication
 from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
@@ -21,9 +22,8 @@ from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.parameters import Parameters
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.lab.failover.fault import PrimaryFault
-from labkit.lab.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, some_replicas
-from labkit.replication import LEVELS, Replication
+from labkit.ha.failover.fault import PrimaryFault
+from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, some_replicas
 
 KINDS = {name: experiment.parameters for name, experiment in EXPERIMENTS.items()}
 WORDS = st.text("abcdefghijklmnopqrstuvwxyz0123456789-_./", max_size=20)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from labkit.lab.managers.patroni.http import HttpRefusal, Silent, ask
+from labkit.ha.managers.patroni.http import HttpRefusal, Silent, ask
 
 Answering = Callable[[bytes], int]
 

@@ -12,14 +12,14 @@ from typing import NoReturn
 import pytest
 import yaml
 
+from labkit._internal.remedies import Remedy
+from labkit._internal.replication import Replication
+from labkit.clusters.providers.embedded.state import NodeState
+from labkit.clusters.system import account
 from labkit.errors import BadInput, ProviderUnavailable
-from labkit.lab.managers.declared import FASTEST, PATRONI
-from labkit.lab.managers.managed_cluster import Said
-from labkit.lab.managers.patroni import configuration, etcd, interpreter, log, view
-from labkit.lab.providers.embedded.state import NodeState
-from labkit.lab.system import account
-from labkit.remedies import Remedy
-from labkit.replication import Replication
+from labkit.ha.managers.declared import FASTEST, PATRONI
+from labkit.ha.managers.managed_cluster import Said
+from labkit.ha.managers.patroni import configuration, etcd, interpreter, log, view
 
 POSTGRES_KILLED = {
     "pg1": """\

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from labkit.lab.managers.pg_auto_failover import log
+from labkit.ha.managers.pg_auto_failover import log
 
 WHOLE_NODE_KILLED = """\
 2026-12-17 17:43:56.021 UTC [23641]  00000 LOG:  Node node 1 "pg1" (127.0.0.1:21741) is marked as unhealthy by the monitor

@@ -8,8 +8,8 @@ from dataclasses import replace
 import made_up_frames as made
 import pytest
 
-from labkit.picture import Price, price_words, spoken
-from labkit.picture.words import holdings
+from labkit.analysis.animation import Price, price_words, spoken
+from labkit.analysis.animation.words import holdings
 
 
 @pytest.mark.parametrize(

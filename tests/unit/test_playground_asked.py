@@ -8,12 +8,12 @@ import time
 import pytest
 
 import labkit
-from labkit import paths, progress
+from labkit._internal import paths, progress
+from labkit._internal.replication import Replication
+from labkit.analysis.animation import Frame, Happening
+from labkit.course.playground.ui import audience
+from labkit.course.playground.ui.show import thinned
 from labkit.errors import BadInput
-from labkit.picture import Frame, Happening
-from labkit.playing import audience
-from labkit.playing.show import thinned
-from labkit.replication import Replication
 
 
 def test_all_mistakes_are_told_at_once():

@@ -20,7 +20,7 @@ from labkit.analysis.plots.style import arm_colour
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.experiments import catalogue
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ import pytest
 from fix_figures import check_legible
 from matplotlib.axes import Axes
 
-from labkit import replication
+from labkit._internal import replication
 from labkit.analysis import plots
 from labkit.analysis.plots.style import level_mark, level_style, mode_colour
 from labkit.experiments.durability_matrix import figures

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.lab.routing.policies import lately, policy
-from labkit.names import Policy
+from labkit._internal.names import Policy
+from labkit.loadgen.routing.policies import lately, policy
 
 
 @dataclass

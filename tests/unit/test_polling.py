@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from labkit.lab.load.polling import Poll, poller
+from labkit.loadgen.generator.polling import Poll, poller
 
 
 @pytest.mark.parametrize("make", [poller, Poll])

@@ -14,12 +14,12 @@ from fix_records import a_load
 from fix_runs import SECOND, requests
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
+from labkit._internal.names import pool_of
 from labkit.analysis.statistics import intervals, queueing
 from labkit.experiments.service import pool_size
 from labkit.experiments.service.answer import connections
 from labkit.experiments.service.pool_size_figure import pool_size as figure
-from labkit.names import pool_of
-from labkit.run.store import Run, RunStore
+from labkit.results.store import Run, RunStore
 
 SIZES = (1, 2, 4, 8, 16, 32, 64)
 ROUNDS = 4

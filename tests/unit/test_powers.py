@@ -9,17 +9,17 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from labkit.clusters import powers
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.attach.provider import AttachedNode, AttachProvider
+from labkit.clusters.providers.declared import DECLARED, Owned, ProviderName, lacking
+from labkit.clusters.providers.docker.container import ContainerServer
+from labkit.clusters.providers.docker.provider import ComposeProvider
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.lab.cluster import powers
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.failover import faults, note
-from labkit.lab.failover.fault import NEEDS, Injection
-from labkit.lab.providers.attach.provider import AttachedNode, AttachProvider
-from labkit.lab.providers.declared import DECLARED, Owned, ProviderName, lacking
-from labkit.lab.providers.docker.container import ContainerServer
-from labkit.lab.providers.docker.provider import ComposeProvider
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.ha.failover import faults, note
+from labkit.ha.failover.fault import NEEDS, Injection
 
 NODE_POWERS = (
     powers.Killable,

@@ -12,14 +12,14 @@ from fix_cli import invoke
 from fix_runs import shares_samples
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
+from labkit.course import outline
+from labkit.course.exercises.on_runs import RUN_EXERCISES
+from labkit.course.exercises.ui import checks, making, tasks
+from labkit.course.exercises.ui.desk import Click, Desk
+from labkit.course.exercises.ui.view import CardView
 from labkit.errors import BadInput
-from labkit.experiments import course
-from labkit.experiments.practice import checks, making, tasks
-from labkit.experiments.practice.desk import Click, Desk
-from labkit.experiments.practice.view import CardView
-from labkit.experiments.run_exercises import RUN_EXERCISES
-from labkit.run.store import open_run
+from labkit.results.store import open_run
 
 
 @pytest.fixture(autouse=True)
@@ -33,14 +33,14 @@ def after(desk: Desk, verb: str, target: str = "", **filled: str) -> CardView:
 
 
 def test_every_lesson_has_exercises_and_each_is_explained_in_three_sentences() -> None:
-    assert {task.lesson for task in tasks.every().values()} == set(course.LESSONS)
+    assert {task.lesson for task in tasks.every().values()} == set(outline.LESSONS)
     for task in tasks.every().values():
         assert len(re.findall(r"\.(?: |$)", task.guide.explanation)) == 3, task.name
 
 
 @shares_samples
 def test_an_answer_is_checked_hinted_and_rewarded() -> None:
-    desk = Desk(course.LESSONS[1], open_run("777bd0"), lambda _: None)
+    desk = Desk(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
     view = after(desk, "open", "find-the-queue")
     assert view.worksheet is not None
     users, connections = (int(cell) for cell in view.worksheet.rows[0][1:3])
@@ -69,7 +69,7 @@ def test_a_worksheet_has_figures(name: str) -> None:
 
 
 def test_a_run_that_cannot_judge_is_not_taken() -> None:
-    desk = Desk(course.LESSONS[11], open_run(min((paths.sample_runs() / "failover").iterdir())), lambda _: None)
+    desk = Desk(outline.LESSONS[11], open_run(min((paths.sample_runs() / "failover").iterdir())), lambda _: None)
     view = after(desk, "open", "promote-the-other")
     assert re.search("not show.*other replica", view.about)
     assert view.offers.keys() == {"make", "sample"}
@@ -125,7 +125,7 @@ def test_progress_outlasts_writers_beside_each_other_and_damage() -> None:
 @shares_samples
 def test_a_verdict_stands_where_progress_cannot_be_kept() -> None:
     os.mkfifo(checks.file())
-    desk = Desk(course.LESSONS[1], open_run("777bd0"), lambda _: None)
+    desk = Desk(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
     after(desk, "open", "more-or-not")
     view = after(desk, "check", ANSWER="unknown")
     assert view.reward is not None

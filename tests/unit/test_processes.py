@@ -6,7 +6,7 @@ import sys
 
 import psutil
 
-from labkit.lab.system import processes
+from labkit.clusters.system import processes
 
 LISTENS = """
 import socket, threading, time

@@ -10,8 +10,8 @@ import IPython.display
 import nbformat
 import pytest
 
-from labkit import progress
-from labkit.progress import Progress
+from labkit._internal import progress
+from labkit._internal.progress import Progress
 
 
 class Terminal(io.StringIO):
@@ -51,7 +51,7 @@ def test_time_is_told_in_plain_seconds_and_a_total_always(monkeypatch):
     assert "2.28" not in shown
 
 
-@pytest.mark.parametrize("module", ["labkit.cli", "labkit.lab.load.shards", "labkit.lab.dataset"])
+@pytest.mark.parametrize("module", ["labkit.cli", "labkit.loadgen.generator.shards", "labkit.loadgen.dataset"])
 def test_a_command_and_a_load_generator_start_without_what_only_some_need(module):
     heavy = sorted({"pandas", "matplotlib", "scipy", "IPython", "faker", "docker"})
     script = f"import sys, {module}; print(sorted(set({heavy}) & set(sys.modules)))"
@@ -109,7 +109,7 @@ def test_a_file_gets_a_few_plain_lines_of_the_outermost_work_that_takes_long(mon
 
 def test_a_notice_in_a_batch_reaches_the_job_s_log_and_the_notebook(tmp_path, monkeypatch) -> None:
     monkeypatch.delenv("PYTEST_CURRENT_TEST")  # with it, ipykernel's streams have no descriptor
-    cell = nbformat.v4.new_code_cell("from labkit.progress import notice\nnotice('waiting for the cluster')")
+    cell = nbformat.v4.new_code_cell("from labkit._internal.progress import notice\nnotice('waiting for the cluster')")
     nbformat.write(nbformat.v4.new_notebook(cells=[cell]), job := tmp_path / "job.ipynb")
     words = [sys.executable, "-m", "papermill", job, job, "-k", "python3", "-l", "python"]
     log = subprocess.run(words, capture_output=True, text=True, timeout=120, check=True).stderr

@@ -12,9 +12,9 @@ import yaml
 from packaging.requirements import Requirement
 
 import labkit
-from labkit import paths
+from labkit._internal import paths
 from labkit.cli import main
-from labkit.lab.managers.declared import DECLARED
+from labkit.ha.managers.declared import DECLARED
 
 ROOT = paths.home()
 MODULES = sorted((ROOT / "labkit").rglob("*.py"))

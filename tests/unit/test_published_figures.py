@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from labkit import paths
-from labkit.run.store import RunStore
-from labkit.site import sources
+from labkit._internal import paths
+from labkit.course.site import sources
+from labkit.results.store import RunStore
 
 RUN = re.compile(r"\b([a-z-]+/\d{8}T\d{6}Z-[0-9a-f]{6})\b")
 RESULTS = (paths.home() / "docs" / "results.md").read_text(encoding="utf-8")

@@ -6,7 +6,8 @@ import re
 
 import pandas as pd
 
-from labkit import open_run, paths
+from labkit import open_run
+from labkit._internal import paths
 from labkit.analysis.statistics.intervals import share
 
 README = (paths.home() / "README.md").read_text(encoding="utf-8")

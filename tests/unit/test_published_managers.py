@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from benchmarks import manager_tables
-from labkit import ManagedFailover, paths
+from labkit import ManagedFailover
+from labkit._internal import paths
 
 README, RESULTS, MANAGERS = (
     (paths.home() / name).read_text(encoding="utf-8") for name in ("README.md", "docs/results.md", "docs/managers.md")

@@ -9,10 +9,10 @@ import pandas as pd
 import pytest
 
 from benchmarks.read_tables import TABLES, ratio, rounds
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct, several
 from labkit.analysis.words import rate
 from labkit.experiments.read_consistency import waiting
-from labkit.names import PRIMARY_ONLY, REPLICAS, direct, several
 
 README, RESULTS = (
     " ".join((paths.home() / name).read_text(encoding="utf-8").split()) for name in ("README.md", "docs/results.md")

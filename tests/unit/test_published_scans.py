@@ -5,7 +5,7 @@ from __future__ import annotations
 import pandas as pd
 
 from benchmarks.scan_tables import CAUSES, case, cases, tables
-from labkit import paths
+from labkit._internal import paths
 
 RESULTS = (paths.home() / "docs" / "results.md").read_text(encoding="utf-8")
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from labkit._internal.replication import Replication
 from labkit.errors import BadInput
-from labkit.replication import Replication
 
 REPLICAS = ["pg2", "pg3"]
 

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from labkit import ReadConsistency
-from labkit.lab.routing.sessions import UNKNOWN, Memory, route
-from labkit.names import ReadPolicy
+from labkit._internal.names import ReadPolicy
+from labkit.loadgen.routing.sessions import UNKNOWN, Memory, route
 
 
 @dataclass

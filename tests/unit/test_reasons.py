@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from labkit.experiments.read_scaling import findings, reasons
-from labkit.run.schema.events import Event, Explained, NotExplained, ServersCompared
-from labkit.run.store import RunStore
+from labkit.results.schema.events import Event, Explained, NotExplained, ServersCompared
+from labkit.results.store import RunStore
 
 TURNS = [1.0, 1.02, 0.99, 1.01, 1.03, 1.0]
 WARM = {"hit": 9000, "read": 0, "crowd_ms": TURNS}

@@ -19,7 +19,7 @@ from labkit.analysis.frames import recorded
 from labkit.analysis.frames.selection import Counts, Selection
 from labkit.analysis.frames.single_blocks import blocks
 from labkit.experiments.measuring_honestly import findings as honesty
-from labkit.run.store import Run, RunStore, read_run
+from labkit.results.store import Run, RunStore, read_run
 
 FRAMES: dict[str, Callable[[Run], pd.DataFrame]] = {
     **{name: getattr(frames, name) for name in ("headline", "rounds", "per_second", "ecdf", "errors", "littles_law")},

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.lab.load import records
-from labkit.run.parts import PartWriter, Tables
-from labkit.run.schema import OUTCOMES
+from labkit.loadgen.generator import records
+from labkit.results.parts import PartWriter, Tables
+from labkit.results.schema import OUTCOMES
 
 record = st.tuples(
     st.integers(0, 2**60),

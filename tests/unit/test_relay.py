@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.managers.relay import DOORS, OBEYED, RULES, Door, Passage, Rules
-from labkit.lab.system import local_ports
+from labkit.clusters.system import local_ports
+from labkit.clusters.waiting import wait_until
+from labkit.ha.managers.relay import DOORS, OBEYED, RULES, Door, Passage, Rules
 
 DEADLINE_S = 20
 
@@ -36,7 +36,7 @@ def client(behind: socket.socket, tmp_path: Path) -> Iterator[socket.socket]:
     front = ("127.0.0.1", local_ports.free_ports(1, 0, [])[0])
     (tmp_path / DOORS).write_text(json.dumps([asdict(Door("pg1", "server", front, behind.getsockname()))]))
     (tmp_path / RULES).write_text(json.dumps(asdict(Rules())))
-    relay = subprocess.Popen([sys.executable, "-m", "labkit.lab.managers.relay"], cwd=tmp_path)
+    relay = subprocess.Popen([sys.executable, "-m", "labkit.ha.managers.relay"], cwd=tmp_path)
     try:
         wait_until((tmp_path / OBEYED).exists, DEADLINE_S, "the relay")
         with socket.create_connection(front, timeout=DEADLINE_S) as calling:

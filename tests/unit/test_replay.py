@@ -13,15 +13,15 @@ from fix_runs import sample_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.replication import Replication
+from labkit.analysis.animation import Frame, Price, Reel, spoken
 from labkit.analysis.replay import replay
 from labkit.analysis.replay.facts import MS, Confirmed, Harm, NodeSample, Takeover, numbers
 from labkit.analysis.replay.reel import reel
 from labkit.errors import BadInput, RunDamaged
-from labkit.picture import Frame, Price, Reel, spoken
-from labkit.replication import Replication
-from labkit.run.schema import AuditedBlock, TrialBlock
-from labkit.run.store import Run, open_run, read_run
+from labkit.results.schema import AuditedBlock, TrialBlock
+from labkit.results.store import Run, open_run, read_run
 
 RELEASED = sorted((Path(__file__).parents[1] / "releases").glob("*/runs/failover/2*"), key=lambda run: run.name)
 WITHOUT_POSITIONS = [run for run in RELEASED if not (run / "positions").exists()]

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from labkit.lab.managers.managed_cluster import Member
-from labkit.lab.managers.repmgr import log
-from labkit.lab.managers.repmgr.cluster import shown, take_notes
+from labkit.ha.managers.managed_cluster import Member
+from labkit.ha.managers.repmgr import log
+from labkit.ha.managers.repmgr.cluster import shown, take_notes
 
 GIVES_UP = """\
 [2026-12-17 17:39:43] [WARNING] unable to connect to upstream node "pg1" (ID: 1)

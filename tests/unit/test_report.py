@@ -17,8 +17,8 @@ from labkit.analysis.report import figures, html_tables, report, tables
 from labkit.analysis.report.page import Front
 from labkit.analysis.words import Table, Words
 from labkit.experiments import catalogue
-from labkit.run.schema.answer import Answer, Doubt, Next
-from labkit.run.store import Run, read_run
+from labkit.results.schema.answer import Answer, Doubt, Next
+from labkit.results.store import Run, read_run
 
 SVG = '<?xml version="1.0"?><svg xmlns="http://www.w3.org/2000/svg"><text>drawn</text></svg>'
 

@@ -19,11 +19,11 @@ from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.rounds import measure
-from labkit.lab.load.arrivals import Arrivals, Closed, Open
-from labkit.lab.load.blocks import Planned
-from labkit.lab.routing import Serving
-from labkit.run.schema import Cell, LoadBlock
-from labkit.run.store import RunStore
+from labkit.loadgen.generator.arrivals import Arrivals, Closed, Open
+from labkit.loadgen.generator.blocks import Planned
+from labkit.loadgen.routing import Serving
+from labkit.results.schema import Cell, LoadBlock
+from labkit.results.store import RunStore
 
 ARMS = ("primary-only", "replicas-round-robin")
 A_HUNDRED = Closed(100)

@@ -13,7 +13,7 @@ from fix_records import a_host, a_host_cpu, a_load, a_server
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis import export
 from labkit.analysis.statistics import compare
 from labkit.experiments.routing import figures, findings
@@ -21,8 +21,8 @@ from labkit.experiments.routing.answer import picture
 from labkit.experiments.routing.costs import costs
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.troubles import of_writes, routes, troubles
-from labkit.run.schema import OUTCOMES, RouteBlock, Through
-from labkit.run.store import Run, RunStore, read_run
+from labkit.results.schema import OUTCOMES, RouteBlock, Through
+from labkit.results.store import Run, RunStore, read_run
 
 SECOND = 1_000_000_000
 BALANCED = "haproxy-leastconn"

@@ -14,21 +14,21 @@ import pytest
 from fix_cli import invoke, judged
 from fix_consistency import a_policy
 
-from labkit import names, paths
+from labkit._internal import names, paths
 from labkit.analysis import frames
 from labkit.analysis.frames.single_blocks import blocks
 from labkit.analysis.statistics import compare
+from labkit.course.exercises.on_runs import RUN_EXERCISES, failovers, users
 from labkit.errors import BadInput, RunError
 from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.experiments.failover import findings as failover
 from labkit.experiments.managed_failover import findings as managed
 from labkit.experiments.read_consistency.promises import ANOMALIES, DEFAULT_POLICIES
 from labkit.experiments.read_consistency.rates import anomalies
-from labkit.experiments.run_exercises import RUN_EXERCISES, failovers, users
 from labkit.experiments.service import pool_size
-from labkit.run import store
-from labkit.run.scripts import keep_script
-from labkit.run.store import Run, open_run, read_run
+from labkit.results import store
+from labkit.results.scripts import keep_script
+from labkit.results.store import Run, open_run, read_run
 
 
 def sample(experiment: str) -> str:

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from labkit.errors import RunNotFound
-from labkit.run.store import RunStore, open_run
+from labkit.results.store import RunStore, open_run
 
 
 @pytest.mark.parametrize("drawn", ["123456", "230e76", "0b0101"])

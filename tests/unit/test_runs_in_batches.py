@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from fix_cli import invoke
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.experiments import catalogue
-from labkit.run.store import Run, RunStore, read_run
+from labkit.results.store import Run, RunStore, read_run
 
 
 @pytest.fixture

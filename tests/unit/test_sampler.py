@@ -8,10 +8,10 @@ import psutil
 import pytest
 
 from labkit.errors import ClusterError
-from labkit.lab.sampling import Sampler, sampler
-from labkit.lab.sampling.probe import Dated
-from labkit.lab.sampling.schedule import TickSchedule
-from labkit.run.store import RunStore
+from labkit.metrics import Sampler, sampler
+from labkit.metrics.probe import Dated
+from labkit.metrics.schedule import TickSchedule
+from labkit.results.store import RunStore
 
 
 class Probe:

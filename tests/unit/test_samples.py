@@ -12,10 +12,10 @@ import pytest
 from fix_runs import as_if_asked
 
 from benchmarks import samples
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis import frames
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.run.store import Run, RunStore, read_run
+from labkit.results.store import Run, RunStore, read_run
 
 SHARED = {"managed-failover", "read-consistency"}
 """Recorded on a machine that others used too, or clusters side by side used up, which their reports say."""

@@ -16,14 +16,14 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 from releases import lists
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.errors import RunUnreadable
 from labkit.experiments import catalogue
 from labkit.experiments.declared import RUN_KINDS
 from labkit.experiments.quorum_commit import findings as quorum_commit
-from labkit.run import event_types, steps
-from labkit.run.schema import BLOCKS, AttemptBlock, Event, Record, RunRecord, TrialBlock, events, trial_events
-from labkit.run.store import Run, RunStore, read_run
+from labkit.results import event_types, steps
+from labkit.results.schema import BLOCKS, AttemptBlock, Event, Record, RunRecord, TrialBlock, events, trial_events
+from labkit.results.store import Run, RunStore, read_run
 
 README = paths.home() / "data" / "README.md"
 SAMPLES = sorted(path.parent for path in paths.sample_runs().glob("*/*/run.json"))

@@ -9,9 +9,9 @@ from random import Random
 import pytest
 
 from labkit.errors import BadInput
-from labkit.lab.workloads.script.evaluation import Evaluator
-from labkit.lab.workloads.script.expressions import MAX_DEPTH, parse
-from labkit.lab.workloads.script.reading import read
+from labkit.loadgen.workloads.script.evaluation import Evaluator
+from labkit.loadgen.workloads.script.expressions import MAX_DEPTH, parse
+from labkit.loadgen.workloads.script.reading import read
 
 NESTED: dict[str, Callable[[int], str]] = {
     "parentheses": lambda depth: "(" * depth + ":scale" + ")" * depth,

@@ -11,7 +11,7 @@ import pytest
 from labkit.errors import BadInput
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.lab.workloads.script.mix import read_mix, read_setup
+from labkit.loadgen.workloads.script.mix import read_mix, read_setup
 
 
 @pytest.fixture

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from labkit.errors import BadInput
-from labkit.lab.workloads.script.builtins import BUILTINS
-from labkit.lab.workloads.script.commands import (
+from labkit.loadgen.workloads.script.builtins import BUILTINS
+from labkit.loadgen.workloads.script.commands import (
     ExpectedRows,
     Jump,
     NotNull,
@@ -16,8 +16,8 @@ from labkit.lab.workloads.script.commands import (
     Statement,
     ValuesFrom,
 )
-from labkit.lab.workloads.script.reading import read
-from labkit.lab.workloads.script.setup import read_statements
+from labkit.loadgen.workloads.script.reading import read
+from labkit.loadgen.workloads.script.setup import read_statements
 
 GOOD = r"""-- values id, city from SELECT id, city FROM users LIMIT 10;
 /* a comment /* within another */ */

@@ -22,7 +22,7 @@ from labkit.errors import BadInput
 from labkit.experiments.service import attribution, figures, findings
 from labkit.experiments.service.answer import picture
 from labkit.experiments.service.parameters import ThroughAService
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 
 @pytest.fixture(scope="session")

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry, Histogram, generate_latest
 
-from labkit.lab.service.metrics import BUCKETS_S, NodeDurations
+from labkit.loadgen.service.metrics import BUCKETS_S, NodeDurations
 
 NAME, TEXT = "labkit_query_seconds", "How long."
 

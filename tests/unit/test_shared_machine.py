@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 from fix_records import a_host_cpu
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis import frames
 from labkit.experiments import run_sampling
-from labkit.lab.sampling import Sampler
-from labkit.run.schema import BLOCKS, Block, HostCpu
-from labkit.run.schema.answer import Answer
-from labkit.run.store import Run, RunStore, read_run
+from labkit.metrics import Sampler
+from labkit.results.schema import BLOCKS, Block, HostCpu
+from labkit.results.schema.answer import Answer
+from labkit.results.store import Run, RunStore, read_run
 
 SECOND = 1_000_000_000
 QUIET, BUSY = a_host_cpu(), a_host_cpu(others=0.9, idle=0.0)

@@ -9,8 +9,8 @@ import pandas as pd
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.checkers.acknowledged import split_brain
-from labkit.run.schema import SplitBrain
+from labkit.results.checkers.acknowledged import split_brain
+from labkit.results.schema import SplitBrain
 
 LONG = 10_000
 Write = tuple[str, int, int]

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 from psycopg import pq
 
+from labkit.clusters import sql
 from labkit.errors import ClusterError
-from labkit.lab.cluster import sql
 
 
 class HalfAnAnswer:

@@ -8,14 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from labkit import BadInput, paths
+from labkit import BadInput
+from labkit._internal import paths
+from labkit.analysis.animation import Readers, Writers, spoken
+from labkit.course.playground import framing, story, verbs
+from labkit.course.playground.quests import GOALS, QuestBoard
+from labkit.course.playground.settings import QUESTS, Settings
+from labkit.course.playground.situation import Post, Situation
 from labkit.errors import RunUnreadable
-from labkit.lab.playground import framing, story, verbs
-from labkit.lab.playground.quests import GOALS, QuestBoard
-from labkit.lab.playground.settings import QUESTS, Settings
-from labkit.lab.playground.situation import Post, Situation
-from labkit.picture import Readers, Writers, spoken
-from labkit.run.ledger import INTENT, OK, Ledger, LedgerTail
+from labkit.results.ledger import INTENT, OK, Ledger, LedgerTail
 
 
 def test_a_tail_sees_each_record_once_while_the_ledger_stays_small(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from labkit.clusters.providers.embedded import state
 from labkit.errors import ClusterError
-from labkit.lab.providers.embedded import state
 
 
 @pytest.mark.parametrize("content", ["", "[]", "{", '{"schema": 99}', '{"schema": 1}', '{"schema": 1, "nodes": [{}]}'])

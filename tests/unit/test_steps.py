@@ -14,10 +14,10 @@ from labkit.experiments.failover.answer import answer
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.trial import TrialSteps
-from labkit.lab.failover import FailoverSteps
-from labkit.run import steps
-from labkit.run.event_types import event
-from labkit.run.store import Run, RunStore
+from labkit.ha.failover import FailoverSteps
+from labkit.results import steps
+from labkit.results.event_types import event
+from labkit.results.store import Run, RunStore
 
 
 def test_each_step_needs_only_steps_before_it_and_notes_that_it_ended() -> None:

@@ -16,8 +16,8 @@ import pytest
 from fix_runs import edit
 
 from labkit.errors import RunNotFound, RunUnreadable
-from labkit.run.parts import PartWriter
-from labkit.run.store import Run, RunStore
+from labkit.results.parts import PartWriter
+from labkit.results.store import Run, RunStore
 
 OPS = {
     "block": [0, 0],
@@ -35,9 +35,9 @@ FIRST_WRITE = f"""
 import sys
 from pathlib import Path
 import numpy as np
-import labkit.lab.load.engine
-from labkit.run.layout import Table, View
-from labkit.run.parts import SCHEMAS, PartWriter, Tables
+import labkit.loadgen.generator.engine
+from labkit.results.layout import Table, View
+from labkit.results.parts import SCHEMAS, PartWriter, Tables
 rows = {OPS!r}
 with PartWriter(Path(sys.argv[1]), "ops") as writer:
     known = set(sys.modules)

@@ -15,8 +15,8 @@ from labkit.analysis.plots.style import BLACK
 from labkit.experiments.streaming_replication import figures, findings
 from labkit.experiments.streaming_replication.answer import answer, picture
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
-from labkit.run.schema.events import Commits, Conflict, Position, Rebuilt, SlotStep, Visibility
-from labkit.run.store import Run, RunStore
+from labkit.results.schema.events import Commits, Conflict, Position, Rebuilt, SlotStep, Visibility
+from labkit.results.store import Run, RunStore
 
 LEVELS = ("off", "local", "remote_write", "on", "remote_apply")
 REPLICAS = ("pg2", "pg3")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from labkit.lab.failover.sync_history import parse, time_in
+from labkit.ha.failover.sync_history import parse, time_in
 
 START = "starting PostgreSQL 18.1"
 SYNC = 'standby "pg2" is now a candidate for quorum synchronous standby'

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from fix_cli import invoke
 
-from labkit import paths
-from labkit.run.store import Run
+from labkit._internal import paths
+from labkit.results.store import Run
 
 SUDO = '#!/bin/sh\nshift 2\nexec "$@"\n'
 LABKIT = '#!/bin/sh\ncat "$ANSWERS/$(basename "${LABKIT_DATA%/labkit}")"\n'

@@ -20,9 +20,9 @@ from labkit.analysis.statistics import compare
 from labkit.analysis.thresholds import written
 from labkit.analysis.thresholds.results import Decisions
 from labkit.errors import BadInput, RunError, RunNotFound
-from labkit.run import labels
-from labkit.run.schema import Configured, HostCpu, Tuned
-from labkit.run.store import Run
+from labkit.results import labels
+from labkit.results.schema import Configured, HostCpu, Tuned
+from labkit.results.store import Run
 
 ONE = ("get-user",)
 PRIMARY, REPLICAS = (("get-user", arm) for arm in ARMS)

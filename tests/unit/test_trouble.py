@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.checkers.trouble import RouteRequests, through
+from labkit.results.checkers.trouble import RouteRequests, through
 
 MS = 1_000_000
 TROUBLE, BACK, END = 1000 * MS, 3000 * MS, 6000 * MS

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from labkit.lab.service.turns import Turns
+from labkit.loadgen.service.turns import Turns
 
 
 async def waiting(turns: Turns, names: str, had: list[str]) -> list[asyncio.Task[None]]:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from labkit import paths
+from labkit._internal import paths
 
 PROGRAMS = paths.home() / "tests" / "installed" / "programs"
 

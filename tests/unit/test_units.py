@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from labkit import units
+from labkit._internal import units
 from labkit.analysis.words import percent
 
 

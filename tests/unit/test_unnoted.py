@@ -18,14 +18,14 @@ from nbformat.v4 import new_markdown_cell, new_notebook
 
 from labkit.analysis import frames
 from labkit.analysis.report import report, tables
-from labkit.checkers import audit, evidence
 from labkit.errors import RunDamaged, RunUnreadable
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover import findings
 from labkit.experiments.streaming_replication import findings as streaming
-from labkit.lab.failover import readback
-from labkit.run.schema.events import NodeSeen, Stall
-from labkit.run.store import Run, RunStore, read_run
+from labkit.ha.failover import readback
+from labkit.results.checkers import audit, evidence
+from labkit.results.schema.events import NodeSeen, Stall
+from labkit.results.store import Run, RunStore, read_run
 
 PROMOTED = "survivors/block-00000-promoted.parquet"
 

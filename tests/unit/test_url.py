@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from labkit.lab.cluster.url import Url
-from labkit.lab.providers.attach.node import AttachedNode
+from labkit.clusters.providers.attach.node import AttachedNode
+from labkit.clusters.url import Url
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "/run/Sockets"])

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.lab.routing.asking import Seen
-from labkit.lab.routing.watch import fit
+from labkit.loadgen.routing.asking import Seen
+from labkit.loadgen.routing.watch import fit
 
 REPLICAS = ["pg2", "pg3", "pg4"]
 SEEN = st.builds(Seen, at_s=st.floats(0, 10), is_replica=st.booleans(), lsn=st.integers(0, 100))

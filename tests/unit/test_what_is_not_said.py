@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from labkit.experiments.concurrency_sweep import figures as sweep_figures
 from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.experiments.concurrency_sweep.answer import answer
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 STEEP = {1: 3000, 2: 6100, 5: 14_000, 10: 19_000, 20: 21_544, 50: 9000, 100: 7500, 200: 7000, 500: 6900}
 """A peak and a fall to a third, as no law of this form has it."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.lab.failover import rules
-from labkit.lab.failover.candidates import Evidence, decide
-from labkit.lab.failover.rules import Loss, SurveyedReplica
-from labkit.replication import Replication, strictest
+from labkit._internal.replication import Replication, strictest
+from labkit.ha.failover import rules
+from labkit.ha.failover.candidates import Evidence, decide
+from labkit.ha.failover.rules import Loss, SurveyedReplica
 
 ANY_1, ANY_2, ASYNC = Replication("ANY", 1), Replication("ANY", 2), Replication("off")
 PROMISES = st.sampled_from([ANY_1, ANY_2, ASYNC])

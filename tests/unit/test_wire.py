@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from labkit.lab.load.wire import AFTER_ONE_ROW, MOST_ROWS, PlainAnswer, is_in_the_clear
+from labkit.loadgen.generator.wire import AFTER_ONE_ROW, MOST_ROWS, PlainAnswer, is_in_the_clear
 
 Rows = list[list[bytes | None]]
 

@@ -11,7 +11,7 @@ import pytest
 SCRIPT = """
 import os
 from dataclasses import dataclass
-from labkit.lab.system.workers import Workers
+from labkit.clusters.system.workers import Workers
 
 print("executed", flush=True)
 

@@ -10,13 +10,15 @@ import sys
 import numpy as np
 import pytest
 
-from labkit.lab.dataset import DatasetSpec
-from labkit.lab.workloads import SERVED, workload
-from labkit.lab.workloads.base import CHUNK, OverHttp
+from labkit.loadgen.dataset import DatasetSpec
+from labkit.loadgen.workloads import SERVED, workload
+from labkit.loadgen.workloads.base import CHUNK, OverHttp
 
 
 def test_parameters_and_the_service_import_all_workloads_without_numpy_or_a_driver() -> None:
-    script = "import sys, labkit.lab.workloads; assert not {'numpy', 'faker', 'pandas', 'psycopg'} & set(sys.modules)"
+    script = (
+        "import sys, labkit.loadgen.workloads; assert not {'numpy', 'faker', 'pandas', 'psycopg'} & set(sys.modules)"
+    )
     subprocess.run([sys.executable, "-c", script], check=True)
 
 

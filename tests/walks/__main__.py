@@ -10,7 +10,7 @@ from concurrent.futures import as_completed
 
 from fix_cluster import data_in, folder_for_servers, in_memory
 
-from labkit import interrupts
+from labkit._internal import interrupts
 from walks.side_by_side import again_one, draw_one, shorten_one, walkers
 from walks.walk import Walk
 

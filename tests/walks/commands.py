@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from labkit.cli import main
-from labkit.lab import clusters
-from labkit.lab.cluster import sql, waiting
-from labkit.lab.failover import note
-from labkit.lab.providers.embedded.server import EmbeddedServer
+from labkit.clusters import sql, waiting
+from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.ha import up_down
+from labkit.ha.failover import note
 
 SIDE_EFFECTS: tuple[tuple[Any, str], ...] = (
     *((EmbeddedServer, name) for name in ("start", "stop", "kill", "put", "clear", "program")),
@@ -153,7 +153,7 @@ def _expect(surprise: Surprise, cluster: str) -> None:
 def _happen(surprise: Surprise, cluster: str) -> None:
     if not surprise.node:
         os.kill(os.getpid(), signal.SIGKILL)
-    found = clusters.find(cluster)
+    found = up_down.find(cluster)
     assert found is not None
     node = found.node(surprise.node)
     node.control.start()  # one that hangs goes on

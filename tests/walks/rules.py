@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from labkit.clusters import synchronize
+from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.lab.cluster import synchronize
-from labkit.lab.cluster.node import Node
 from walks.world import SOON_S, World
 
 LATE_S = 0.5

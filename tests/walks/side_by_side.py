@@ -9,8 +9,8 @@ from concurrent.futures import Executor, ProcessPoolExecutor
 from multiprocessing import get_context
 from multiprocessing.sharedctypes import Synchronized
 
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.system.local_ports import PORTS
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.system.local_ports import PORTS
 from walks.walk import Walk, again, draw, shorten
 from walks.world import Worlds
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from fix_cluster import break_promotion
 
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.node import Node
-from labkit.replication import Replication
+from labkit._internal.replication import Replication
+from labkit.clusters import sql
+from labkit.clusters.node import Node
 from walks import commands
 from walks.commands import Surprise
 from walks.world import World, server

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 
+from labkit.clusters import sql
 from labkit.errors import ClusterError
-from labkit.lab.cluster import sql
-from labkit.lab.failover import note
+from labkit.ha.failover import note
 from walks.rules import Broken, Judge
 from walks.world import World, server
 

@@ -11,18 +11,18 @@ import psutil
 import psycopg
 from fix_cluster import prepare, restart
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.replication import Replication
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.sql import Role
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LabkitError, WaitTimeout
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.sql import Role
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import faults, note
-from labkit.lab.providers.embedded.provider import EmbeddedProvider
-from labkit.lab.providers.embedded.server import EmbeddedServer
-from labkit.lab.providers.provisioning import ClusterSpec
-from labkit.replication import Replication
+from labkit.ha.failover import faults, note
 from walks.commands import Commands, Ended, Surprise
 from walks.writers import TABLE, Writers
 

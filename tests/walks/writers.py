@@ -12,10 +12,10 @@ from dataclasses import dataclass
 import psycopg
 from psycopg import pq
 
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
 from labkit.errors import ClusterError
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
 
 PATIENCE_S = 1.0
 PAUSE_S = 0.004

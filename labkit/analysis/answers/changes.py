@@ -11,14 +11,14 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from labkit._internal.units import count, named
 from labkit.analysis import frames
 from labkit.analysis.answers import digits
 from labkit.analysis.frames import interleaved_turns, searches
 from labkit.analysis.frames.recorded import counted
 from labkit.analysis.statistics import intervals
-from labkit.run.schema.answer import MOST_SHORT, Better, Row
-from labkit.run.store import Run
-from labkit.units import count, named
+from labkit.results.schema.answer import MOST_SHORT, Better, Row
+from labkit.results.store import Run
 
 MOST_ROWS = 6
 """The most rows that an answer has."""

@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable, Iterable
 from decimal import Decimal
 
-from labkit.run.schema.answer import Row
-from labkit.units import UNKNOWN
+from labkit._internal.units import UNKNOWN
+from labkit.results.schema.answer import Row
 
 Rounding = Callable[[float], int]
 _FINEST = 0.001  # percent: what is rarer is said to be below it

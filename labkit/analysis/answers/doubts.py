@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits
 from labkit.analysis.answers.lines import cut
@@ -14,9 +15,8 @@ from labkit.analysis.frames.recorded import counted
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_in_prose
-from labkit.run.schema.answer import Doubt
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema.answer import Doubt
+from labkit.results.store import Run
 
 _LONGEST = 140  # characters of a phrase that quotes a server
 BY_HAND = "by hand"

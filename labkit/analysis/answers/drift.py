@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from labkit.run.schema.answer import Row
+from labkit.results.schema.answer import Row
 
 _NOTICEABLE = 0.005
 

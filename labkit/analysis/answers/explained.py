@@ -12,14 +12,14 @@ from typing import Literal
 import numpy as np
 from markupsafe import Markup
 
+from labkit._internal.units import count
 from labkit.analysis.answers import digits
 from labkit.analysis.charts import Bar, Bars, Chart, Tone
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook import Output, html_output
 from labkit.analysis.statistics import intervals
-from labkit.run.schema.events import Explained
-from labkit.run.schema.explained import CONTROL_ROWS, FEWEST_TURNS, Executions
-from labkit.units import count
+from labkit.results.schema.events import Explained
+from labkit.results.schema.explained import CONTROL_ROWS, FEWEST_TURNS, Executions
 
 Cause = Literal[
     "no difference", "another plan", "colder cache", "visibility check", "replay conflicts", "less CPU", "cannot tell"

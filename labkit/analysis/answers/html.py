@@ -11,7 +11,7 @@ from labkit.analysis.charts import Chart, styled
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook import Output, html_output
 from labkit.analysis.words import not_valid
-from labkit.run.schema.answer import Answer, Next
+from labkit.results.schema.answer import Answer, Next
 
 _LONG = 160  # characters of a heading that needs smaller type
 

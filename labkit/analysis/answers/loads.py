@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Sequence
 
+from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits
 from labkit.analysis.charts import Bar, Bars, Chart
@@ -16,12 +17,11 @@ from labkit.analysis.report.tables import original_differences
 from labkit.analysis.statistics.bottleneck import UNKNOWN, WORDS, bottleneck
 from labkit.analysis.statistics.intervals import FEWEST
 from labkit.analysis.words import arm_in_prose, capital
-from labkit.checkers import offered
-from labkit.run.schema import DROPPED
-from labkit.run.schema.answer import Answer, Next, Row
-from labkit.run.schema.events import RoundsEnded
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.checkers import offered
+from labkit.results.schema import DROPPED
+from labkit.results.schema.answer import Answer, Next, Row
+from labkit.results.schema.events import RoundsEnded
+from labkit.results.store import Run
 
 _KNOWN_BY = {
     "offered": "All of it was answered.",

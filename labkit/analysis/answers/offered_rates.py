@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from labkit.analysis.statistics import pieces
-from labkit.run.schema import ImportedBlock
-from labkit.run.schema.answer import Doubt, Row
+from labkit.results.schema import ImportedBlock
+from labkit.results.schema.answer import Doubt, Row
 
 OTHER_LOADS = Doubt(
     phrase="The sides seem to have had different loads: throughput does not tell which is faster", tag="other loads"

@@ -5,12 +5,12 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 
+from labkit._internal.units import count
 from labkit.analysis.answers import digits
 from labkit.analysis.answers.drift import drift_note
 from labkit.analysis.answers.lines import WIDTH, cut, wrapped
 from labkit.analysis.words import Sentences, not_valid
-from labkit.run.schema.answer import Answer, Next, Row
-from labkit.units import count
+from labkit.results.schema.answer import Answer, Next, Row
 
 _TRACKS = (21, 16, 11)  # characters of the picture of a range: the longest that fits
 _SCALE = "less │ more"

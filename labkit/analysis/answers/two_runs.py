@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, offered_rates
 from labkit.analysis.answers.changes import MOST_ROWS
@@ -20,10 +21,9 @@ from labkit.analysis.statistics.compare import FEWEST, Side
 from labkit.analysis.thresholds.ranges import BETWEEN_RUNS
 from labkit.analysis.thresholds.results import Decisions
 from labkit.analysis.words import arm_words
-from labkit.run.schema import IMPORTED, ImportedBlock
-from labkit.run.schema.answer import Answer, Better, Doubt, Next, Row
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema import IMPORTED, ImportedBlock
+from labkit.results.schema.answer import Answer, Better, Doubt, Next, Row
+from labkit.results.store import Run
 
 _MOST_NAMED = 3
 _OF_THE_LOAD = ("vus", "rate", "users", "connections", "workloads", "workload", "think_s", "hit_ratio", "replicas")

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from labkit.run.schema.answer import Doubt
-from labkit.run.store import Run
+from labkit.results.schema.answer import Doubt
+from labkit.results.store import Run
 
 
 def unflushed_commits(run: Run) -> list[Doubt]:

@@ -12,7 +12,7 @@ from labkit.analysis.charts.changes import Changes
 from labkit.analysis.charts.markup import Below, Beside, Chart, arm_tones
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.words import arm_words
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 
 def throughput_chart(run: Run) -> Chart:

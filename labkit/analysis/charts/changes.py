@@ -12,7 +12,7 @@ from labkit.analysis.answers import digits
 from labkit.analysis.answers.drift import drift_note
 from labkit.analysis.charts.markup import Chart, Tone, at, legend, tag
 from labkit.analysis.charts.scales import Scale
-from labkit.run.schema.answer import Row
+from labkit.results.schema.answer import Row
 
 _TITLES = {
     "requests/s": "Requests per second",

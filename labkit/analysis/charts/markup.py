@@ -12,7 +12,7 @@ from typing import Literal
 
 from markupsafe import Markup, escape
 
-from labkit import names
+from labkit._internal import names
 from labkit.analysis.charts.notebook import Output, display_outputs
 
 Tone = Literal["blue", "red", "green", "purple", "yellow", "sky", "grey"]

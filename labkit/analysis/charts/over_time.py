@@ -23,8 +23,8 @@ from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_words
 from labkit.errors import BadInput
-from labkit.run.schema import IMPORTED, LoadBlock
-from labkit.run.store import Run
+from labkit.results.schema import IMPORTED, LoadBlock
+from labkit.results.store import Run
 
 Values = npt.NDArray[np.float64]
 Place = tuple[str, str]  # of a plot: its row and its column

@@ -30,7 +30,7 @@ answered rightly; the others are counted as errors.
     reference()        the original report's figures in the shape of headline
 """
 
-from labkit import renamed
+from labkit._internal import deprecation
 from labkit.analysis.frames.any_blocks import faults
 from labkit.analysis.frames.by_script import scripts
 from labkit.analysis.frames.diagnosis import littles_law, piled_up, utilisation, validity, validity_problems
@@ -70,4 +70,4 @@ __all__ = [
     "validity_problems",
 ]
 
-renamed.names(__name__)
+deprecation.names(__name__)

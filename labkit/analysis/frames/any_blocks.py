@@ -6,12 +6,12 @@ from typing import Any
 
 import pandas as pd
 
+from labkit._internal.names import APPEND_ROWS
 from labkit.analysis.frames import managed
 from labkit.analysis.frames.rows import each
-from labkit.names import APPEND_ROWS
-from labkit.run.schema import Block, ConsistencyBlock, CostBlock, LessonBlock, LoadBlock, ManagedBlock, TrialBlock
-from labkit.run.schema.events import Operation, Stall
-from labkit.run.store import Run
+from labkit.results.schema import Block, ConsistencyBlock, CostBlock, LessonBlock, LoadBlock, ManagedBlock, TrialBlock
+from labkit.results.schema.events import Operation, Stall
+from labkit.results.store import Run
 
 _COLUMNS = ["block", "workload", "arm", "round", "phase", "from_ns", "to_ns", "fault_ns"]
 _ASKED = ["vus", "offered_per_s"]

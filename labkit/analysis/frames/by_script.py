@@ -8,11 +8,11 @@ from collections.abc import Iterator
 import numpy as np
 import pandas as pd
 
+from labkit._internal.percentiles import between, neighbours
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.recorded import counted
 from labkit.analysis.frames.selection import Counts, Floats, Selection
-from labkit.percentiles import between, neighbours
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 _COLUMNS = ("block", "script", "start_ns", "latency_ns", "outcome")
 _PERCENTS = (50, 95, 99)

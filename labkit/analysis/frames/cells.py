@@ -9,11 +9,11 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from labkit._internal.names import APPEND_ROWS
+from labkit._internal.replication import Replication
+from labkit._internal.units import count
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics.intervals import share_at_most
-from labkit.names import APPEND_ROWS
-from labkit.replication import Replication
-from labkit.units import count
 
 _MOST_NAMED = 3
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pandas as pd
 
-from labkit.run.schema import ConsistencyBlock
-from labkit.run.store import Run
+from labkit.results.schema import ConsistencyBlock
+from labkit.results.store import Run
 
 _FACTS = ("block", "scenario", "policy", "round", "mode", "disturbed", "reads_per_s", "commit_p50_ms", "on_primary")
 _COSTS = ("read_p50_ms", "read_p99_ms", "commit_p99_ms", "write_read_p50_ms", "write_read_p99_ms")

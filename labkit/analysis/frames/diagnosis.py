@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit._internal.units import count
 from labkit.analysis.frames import interleaved_turns, outages
 from labkit.analysis.frames.host_cpu import account_of, in_cores
 from labkit.analysis.frames.recorded import MeasuredBlock, counted, groups
@@ -16,11 +17,10 @@ from labkit.analysis.frames.requests import errors, headline
 from labkit.analysis.frames.rows import each, grouped
 from labkit.analysis.frames.samples import resources
 from labkit.analysis.words import percent
-from labkit.checkers import evidence, offered
-from labkit.checkers.offered import ERROR_LIMIT as ERROR_LIMIT
-from labkit.run.schema import WRONG_ANSWER, LoadBlock
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.checkers import evidence, offered
+from labkit.results.checkers.offered import ERROR_LIMIT as ERROR_LIMIT
+from labkit.results.schema import WRONG_ANSWER, LoadBlock
+from labkit.results.store import Run
 
 GENERATOR_LIMIT = 90.0  # percent of the one core that the load generator's event loop can use
 DEVIATION_LIMIT = 5.0  # percent

@@ -7,13 +7,13 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import pandas as pd
 
+from labkit._internal.units import count
 from labkit.analysis.frames.per_run_cache import read_once
 from labkit.analysis.words import cores, number
-from labkit.checkers import host_cpu as checker
-from labkit.checkers.host_cpu import BUSY, HOST, IDLE, PROCESSES, CpuCounters, Series, pooled
-from labkit.run.schema import IMPORTED, Block, HostCpu, LoadBlock
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.checkers import host_cpu as checker
+from labkit.results.checkers.host_cpu import BUSY, HOST, IDLE, PROCESSES, CpuCounters, Series, pooled
+from labkit.results.schema import IMPORTED, Block, HostCpu, LoadBlock
+from labkit.results.store import Run
 
 STEADY = 0.8
 """A round in which a processor had less than this share of its highest speed may change a conclusion."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit.checkers.offered import ERROR_LIMIT
-from labkit.run.schema import WRONG_ANSWER, ArmTurns
-from labkit.run.store import Run
+from labkit.results.checkers.offered import ERROR_LIMIT
+from labkit.results.schema import WRONG_ANSWER, ArmTurns
+from labkit.results.store import Run
 
 _COLUMNS = {"workload": "str", "node_cpus": "float64", "arm": "str", "batch": "int64"}
 _COLUMNS |= dict.fromkeys(["turn_s", "measured_s", "requests_per_s"], "float64")

@@ -6,8 +6,8 @@ import numpy as np
 import pandas as pd
 
 from labkit.errors import RunUnreadable
-from labkit.run.schema import TrialBlock
-from labkit.run.store import Run
+from labkit.results.schema import TrialBlock
+from labkit.results.store import Run
 
 
 def trials(run: Run) -> pd.DataFrame:

@@ -9,13 +9,13 @@ from typing import Any, get_args
 import numpy as np
 import pandas as pd
 
-from labkit import names
+from labkit._internal import names
+from labkit._internal.replication import Replication
 from labkit.analysis.frames.host_cpu import disturbed_blocks
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.errors import RunUnreadable
-from labkit.replication import Replication
-from labkit.run.schema import Claim, ManagedBlock, Watched
-from labkit.run.store import Run
+from labkit.results.schema import Claim, ManagedBlock, Watched
+from labkit.results.store import Run
 
 PHASES: tuple[names.Phase, ...] = get_args(names.Phase)
 FLOOR = "labkit"

@@ -13,9 +13,9 @@ from labkit.analysis.frames import any_blocks, single_requests
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.rows import each, matching
 from labkit.analysis.frames.samples import during, resources
-from labkit.run.schema import LoadBlock, TrialBlock
-from labkit.run.schema.events import Event, ProbeFailed, ProbeRecovered
-from labkit.run.store import Run
+from labkit.results.schema import LoadBlock, TrialBlock
+from labkit.results.schema.events import Event, ProbeFailed, ProbeRecovered
+from labkit.results.store import Run
 
 Values = npt.NDArray[np.float64]
 

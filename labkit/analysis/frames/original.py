@@ -7,11 +7,11 @@ import io
 
 import pandas as pd
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.names import SEARCH_USERS
 from labkit.analysis.frames.searches import hit_ratio
 from labkit.errors import RunUnreadable
-from labkit.names import SEARCH_USERS
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 _LATENCY = {"mean": "mean_ms", "p50": "p50_ms", "p90": "p90_ms", "p95": "p95_ms", "p99": "p99_ms", "max": "max_ms"}
 

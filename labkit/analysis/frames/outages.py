@@ -16,9 +16,9 @@ import numpy as np
 
 from labkit.analysis.frames.per_run_cache import read_once
 from labkit.analysis.frames.rows import grouped
-from labkit.run.schema import LoadBlock, RouteBlock
-from labkit.run.schema.events import Event, Operation, ProbeFailed, ProbeRecovered, Stall
-from labkit.run.store import Run
+from labkit.results.schema import LoadBlock, RouteBlock
+from labkit.results.schema.events import Event, Operation, ProbeFailed, ProbeRecovered, Stall
+from labkit.results.store import Run
 
 _PATIENCE_NS = 2_000_000_000
 """How long the sampler waits for a response. A gap of this length is an outage even if no request failed."""

@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 
 import pandas as pd
 
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 T = TypeVar("T")
 

@@ -16,16 +16,16 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from labkit._internal.percentiles import between, neighbours
 from labkit.analysis.frames import reported
 from labkit.analysis.frames.per_run_cache import read_once
 from labkit.analysis.frames.rows import grouped
 from labkit.analysis.frames.selection import Counts, Selection
 from labkit.analysis.statistics.pieces import PIECES, SLICES, widening
 from labkit.errors import RunUnreadable
-from labkit.percentiles import between, neighbours
-from labkit.run.parts import Place, Tables
-from labkit.run.schema import DROPPED, UNEXPLAINED, LoadBlock, Reported
-from labkit.run.store import Run
+from labkit.results.parts import Place, Tables
+from labkit.results.schema import DROPPED, UNEXPLAINED, LoadBlock, Reported
+from labkit.results.store import Run
 
 Floats = npt.NDArray[np.float32]
 Flags = npt.NDArray[np.bool_]
@@ -370,7 +370,7 @@ def order_statistics(
 
 
 def percentiles(blocks: Sequence[MeasuredBlock], wanted: dict[Column, Sequence[float]]) -> dict[Column, list[float]]:
-    """Percentiles of the right answers of some blocks pooled, as `labkit.percentiles` defines them; NaN if there is
+    """Percentiles of the right answers of some blocks pooled, as `labkit._internal.percentiles` defines them; NaN if there is
     none, and for what a load generator that only sums up did not say."""
     unknown = {name: [float("nan")] * len(percents) for name, percents in wanted.items()}
     if summed_up := reports(blocks):

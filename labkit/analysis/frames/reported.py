@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from labkit.run.schema import Reported
+from labkit.results.schema import Reported
 
 _STEP = 1.0  # percent
 

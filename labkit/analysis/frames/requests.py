@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit._internal.percentiles import percentiles
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.recorded import Column, MeasuredBlock, Rows, counted, groups, measured, widths
 from labkit.analysis.frames.recorded import percentiles as of_blocks
 from labkit.analysis.frames.rows import grouped
-from labkit.percentiles import percentiles
-from labkit.run.schema import DROPPED
-from labkit.run.store import Run
+from labkit.results.schema import DROPPED
+from labkit.results.store import Run
 
 
 @once_a_run

@@ -6,8 +6,8 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.frames.per_run_cache import once_a_run
-from labkit.run.schema import RouteBlock
-from labkit.run.store import Run
+from labkit.results.schema import RouteBlock
+from labkit.results.store import Run
 
 _LONG_ENOUGH_NS = 1_500_000_000
 """A node that was back for less than this hardly had time to get its share."""
@@ -20,7 +20,7 @@ def trials(run: Run) -> pd.DataFrame:
     trouble: str, with `-writes` appended where writes are meant. route: str. trial, block: int. disturbed: bool, other
     programs left no CPU. requests, errors, hanging: int. bad_s, longest_s: float. misled: float, NaN where every answer
     was welcome. even_s: float, inf if the load was not even again by the end, NaN if no node was back long enough to
-    tell. See `labkit.run.schema.Through`.
+    tell. See `labkit.results.schema.Through`.
     """
     rows = []
     for block in run.blocks_of(RouteBlock):

@@ -9,8 +9,8 @@ import pandas as pd
 
 from labkit.analysis.frames.per_run_cache import once_a_run, read_once
 from labkit.analysis.frames.recorded import Flags, counted, timeline, widths
-from labkit.run.schema import LoadBlock
-from labkit.run.store import Run
+from labkit.results.schema import LoadBlock
+from labkit.results.store import Run
 
 # Counter -> name and factor of the rate that is made of it.
 _RATES = {

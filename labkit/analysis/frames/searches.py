@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit.names import SEARCH_USERS
-from labkit.run.schema import LoadBlock
-from labkit.run.store import Run
+from labkit._internal.names import SEARCH_USERS
+from labkit.results.schema import LoadBlock
+from labkit.results.store import Run
 
 
 def hit_ratio(run: Run) -> float:

@@ -11,7 +11,7 @@ from labkit.analysis.frames.host_cpu import accounts
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.recorded import MeasuredBlock, measured
 from labkit.analysis.frames.samples import resources
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 Part = Literal["wait", "way_in", "handler", "pool", "query", "way_out"]
 PARTS: tuple[Part, ...] = get_args(Part)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
+from labkit._internal.units import count
 from labkit.analysis.frames.diagnosis import GENERATOR_LIMIT
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.recorded import measured
 from labkit.analysis.frames.requests import figures
 from labkit.analysis.frames.rows import each
-from labkit.run.schema import IMPORTED
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema import IMPORTED
+from labkit.results.store import Run
 
 
 @once_a_run

@@ -11,15 +11,15 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit._internal.percentiles import percentiles
 from labkit.analysis.frames import any_blocks
 from labkit.analysis.frames.recorded import counted
 from labkit.analysis.frames.requests import per_second as of_loads
 from labkit.analysis.frames.rows import each
-from labkit.percentiles import percentiles
-from labkit.run import ledger
-from labkit.run.schema import ConsistencyBlock, LessonBlock, LoadBlock
-from labkit.run.schema.events import Commits
-from labkit.run.store import Run
+from labkit.results import ledger
+from labkit.results.schema import ConsistencyBlock, LessonBlock, LoadBlock
+from labkit.results.schema.events import Commits
+from labkit.results.store import Run
 
 BEFORE, AFTER = "before the fault", "after the fault"
 _COMMIT = "commit"

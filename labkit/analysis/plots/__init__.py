@@ -13,7 +13,7 @@ These return a sheet, which shows itself as SVG in a notebook; `sheet.savefig("x
 Only `side_by_side` uses pyplot, and nothing here changes matplotlib's settings for others.
 """
 
-from labkit import renamed
+from labkit._internal import deprecation
 from labkit.analysis.plots.grid import Panel, beside
 from labkit.analysis.plots.over_time import side_by_side
 from labkit.analysis.plots.panels import (
@@ -82,4 +82,4 @@ __all__ = [
     "side_by_side",
 ]
 
-renamed.names(__name__)
+deprecation.names(__name__)

@@ -14,6 +14,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from labkit._internal.units import MIB
 from labkit.analysis import frames
 from labkit.analysis.frames import single_requests
 from labkit.analysis.frames.node_seconds import OF_HOST, OF_NODES
@@ -21,9 +22,8 @@ from labkit.analysis.frames.rows import each, matching
 from labkit.analysis.plots.style import BLACK, GREY, Sheet, drawing, node_style, wrapped
 from labkit.analysis.words import SMALL_PT, arm_words
 from labkit.errors import BadInput
-from labkit.run.finding import Given, open_run
-from labkit.run.store import Run
-from labkit.units import MIB
+from labkit.results.finding import Given, open_run
+from labkit.results.store import Run
 
 
 @dataclass(frozen=True)

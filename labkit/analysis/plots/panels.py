@@ -10,10 +10,10 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
+from labkit._internal.units import MIB
 from labkit.analysis.plots.grid import Draw, Panel
 from labkit.analysis.plots.style import PLAIN, arm_colour, counts, ink, logarithmic, node_style
 from labkit.analysis.words import number
-from labkit.units import MIB
 
 _TIME = "measured time, s"
 _QUANTILES = {"p50_ms": ("p50", "-"), "p90_ms": ("p90", "--"), "p99_ms": ("p99", ":")}

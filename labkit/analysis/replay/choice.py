@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-from labkit.run.schema import AuditedBlock, Block, ManagedBlock, TrialBlock
+from labkit.results.schema import AuditedBlock, Block, ManagedBlock, TrialBlock
 
 MOST = 6
 

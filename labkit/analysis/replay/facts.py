@@ -9,9 +9,9 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from labkit.picture import Sign
-from labkit.replication import Replication
-from labkit.run.schema import Claim
+from labkit._internal.replication import Replication
+from labkit.analysis.animation import Sign
+from labkit.results.schema import Claim
 
 Numbers = npt.NDArray[np.int64]
 NEVER = 2**62

@@ -9,15 +9,15 @@ from collections.abc import Mapping
 
 import pandas as pd
 
-from labkit import names
+from labkit._internal import names
 from labkit.analysis.replay import tables
 from labkit.analysis.replay.facts import NEVER, Confirmed, Harm, NodeSample, NotFound, Takeover
-from labkit.checkers import audit
-from labkit.run import steps
-from labkit.run.layout import View
-from labkit.run.schema import Block, ConsistencyBlock, ManagedBlock, RouteBlock, TrialBlock
-from labkit.run.schema import trial_events as happened
-from labkit.run.store import Run
+from labkit.results import steps
+from labkit.results.checkers import audit
+from labkit.results.layout import View
+from labkit.results.schema import Block, ConsistencyBlock, ManagedBlock, RouteBlock, TrialBlock
+from labkit.results.schema import trial_events as happened
+from labkit.results.store import Run
 
 _KILLED = Harm("{} is dead", "kill", "dead")
 _SILENT = Harm("{} answers nobody", "freeze", "frozen")

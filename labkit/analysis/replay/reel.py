@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from labkit.analysis.animation import Frame, Reel, ServerView, Writers
 from labkit.analysis.replay import story
 from labkit.analysis.replay.facts import MS, SECOND, Takeover
 from labkit.analysis.replay.lacking import Lacking
 from labkit.analysis.replay.scene import Tableau
-from labkit.picture import Frame, Reel, ServerView, Writers
 
 _EVENLY = 70
 _STEP_NS = 50 * MS

@@ -5,9 +5,9 @@ from __future__ import annotations
 import dataclasses
 import itertools
 
+from labkit.analysis.animation import Phrase, Price, ServerView, bad, counted
 from labkit.analysis.replay.facts import MS, NEVER, Takeover
 from labkit.analysis.replay.lacking import Bounds, Lacking
-from labkit.picture import Phrase, Price, ServerView, bad, counted
 
 _DEMOTED = "no longer the primary"
 _AWAY_NS = 300 * MS

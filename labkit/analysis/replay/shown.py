@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape
 
+from labkit.analysis.animation import Reel, replay_html, replay_output, spoken
 from labkit.analysis.charts.notebook import Output, display_outputs, html_output
 from labkit.analysis.replay import choice, recorded
 from labkit.analysis.replay.reel import reel
 from labkit.errors import BadInput
-from labkit.picture import Reel, replay_html, replay_output, spoken
-from labkit.run.store import Run, open_run
+from labkit.results.store import Run, open_run
 
 _MOST_NAMED = 12
 
@@ -27,7 +27,7 @@ class Replay:
         return bool(self.reels)
 
     def html(self, *, with_script: bool = True) -> str:
-        """Markup that needs no network. A page that leaves the script out has `labkit.picture.script()` below it."""
+        """Markup that needs no network. A page that leaves the script out has `labkit.analysis.animation.script()` below it."""
         return replay_html(self.reels, with_script=with_script) if self else f"<p>{escape(repr(self))}</p>"
 
     def _repr_html_(self) -> str:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from labkit._internal.units import all_of, count
+from labkit.analysis.animation import Happening, Phrase, Piece, ServerView, bad, good, spoken, strong
 from labkit.analysis.answers.digits import duration
 from labkit.analysis.replay.facts import MS, NEVER, Takeover
 from labkit.analysis.replay.lacking import Bounds
 from labkit.analysis.replay.scene import Tableau
-from labkit.picture import Happening, Phrase, Piece, ServerView, bad, good, spoken, strong
-from labkit.units import all_of, count
 
 
 def told(scene: Tableau, servers: Sequence[ServerView], at_ns: int) -> tuple[Phrase, Phrase]:

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.replay.facts import Confirmed, NodeSample, numbers
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 
 def confirmed(writes: pd.DataFrame, present: np.ndarray | None = None) -> dict[str, Confirmed]:

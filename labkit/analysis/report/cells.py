@@ -15,11 +15,11 @@ from typing import Any
 
 import pandas as pd
 
-from labkit import progress
+from labkit._internal import progress
 from labkit.analysis.charts import Chart
 from labkit.analysis.report import executed
 from labkit.errors import LabkitError
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 _REPRESENTATIONS = {"text/html": "_repr_html_", "text/markdown": "_repr_markdown_", "image/svg+xml": "_repr_svg_"}
 

@@ -12,8 +12,8 @@ import pandas as pd
 from labkit.analysis import export, frames
 from labkit.analysis.charts.over_time import has_time, per_second
 from labkit.analysis.statistics import compare
-from labkit.run.schema import Summary
-from labkit.run.store import Run
+from labkit.results.schema import Summary
+from labkit.results.store import Run
 
 _ROWS = {"blocks": "one row for each block of the load", "trials": "one row for each trial"}
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from labkit import interrupts
+from labkit._internal import interrupts
 from labkit.analysis.report.cells import Cells
 
 _NOT_BEGUN = {"exception": None, "start_time": None, "end_time": None, "duration": None}

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from labkit import files
-from labkit.run.store import RUN_MIME, Run, read_run
+from labkit._internal import files
+from labkit.results.store import RUN_MIME, Run, read_run
 
 Document = Mapping[str, Any]
 

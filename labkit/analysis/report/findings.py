@@ -9,10 +9,10 @@ import pandas as pd
 from labkit.analysis.answers import changes, doubts, text
 from labkit.analysis.charts import Chart
 from labkit.analysis.frames import disturbed_blocks, outages, searches, unaccounted
-from labkit.checkers import evidence
-from labkit.run.schema import IMPORTED, Summary
-from labkit.run.schema.answer import Answer
-from labkit.run.store import Run
+from labkit.results.checkers import evidence
+from labkit.results.schema import IMPORTED, Summary
+from labkit.results.schema.answer import Answer
+from labkit.results.store import Run
 
 
 class Findings(Protocol):

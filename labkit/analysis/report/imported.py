@@ -9,7 +9,7 @@ from typing import Any
 
 import pandas as pd
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis import frames
 from labkit.analysis.frames import requests
 from labkit.analysis.frames.recorded import MeasuredBlock
@@ -17,9 +17,9 @@ from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_words
 from labkit.errors import RunUnreadable
-from labkit.run.k6 import Iterations
-from labkit.run.schema import LoadBlock, Reported
-from labkit.run.store import Run, RunStore, read_run
+from labkit.results.k6 import Iterations
+from labkit.results.schema import LoadBlock, Reported
+from labkit.results.store import Run, RunStore, read_run
 
 _SAME_QUESTION = ("service", "read-scaling")
 

@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from labkit import paths
+from labkit._internal import paths
+from labkit._internal.remedies import advice
 from labkit.analysis.report import engine, executed
 from labkit.analysis.report.cells import Cells, runs_in
 from labkit.analysis.report.executed import Executed
 from labkit.errors import LabkitError, RunError
-from labkit.remedies import advice
-from labkit.run.store import Run, RunStore, read_run
+from labkit.results.store import Run, RunStore, read_run
 
 _RECORDED = ("run_id", "runs_a", "runs_b")  # parameters with which a notebook drives nothing
 _NEED_SERVERS = {"hands-on", "exercises"}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from labkit import paths
+from labkit._internal import paths
 
 # [text](place), where the place is no address and no heading of the page itself.
 _LINK = re.compile(r"\[([^\]]+)\]\((?!https?://|#)([^)#\s]*)(?:#([^)\s]+))?\)")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from markupsafe import Markup
 
-from labkit import picture
+from labkit.analysis import animation
 from labkit.analysis.answers import html
 from labkit.analysis.charts import Chart, style
 from labkit.analysis.charts.markup import tag
@@ -21,7 +21,7 @@ from labkit.analysis.report.downloads import Download
 from labkit.analysis.report.executed import Document
 from labkit.analysis.report.sections import INTRODUCTION, REPLAYED, Section, sections
 from labkit.analysis.thresholds.results import Decisions
-from labkit.run.schema.answer import Answer
+from labkit.results.schema.answer import Answer
 
 _HERE = Path(__file__).parent
 _REPEATS_THE_ANSWER = "What we learned"
@@ -85,7 +85,7 @@ def page(notebook: Document, front: Front) -> str:
 
 def _document(title: str, body: Markup) -> str:
     css, script = ((_HERE / name).read_text(encoding="utf-8") for name in ("page.css", "page.js"))
-    scripts = [script, *([picture.script()] if REPLAYED in body else [])]
+    scripts = [script, *([animation.script()] if REPLAYED in body else [])]
     digests = (base64.b64encode(hashlib.sha256(each.encode()).digest()).decode() for each in scripts)
     allowed = " ".join(f"'sha256-{digest}'" for digest in digests)
     policy = f"default-src 'none'; img-src data:; style-src 'unsafe-inline'; script-src {allowed}"

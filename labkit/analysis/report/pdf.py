@@ -8,8 +8,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+from labkit._internal.remedies import Remedy
 from labkit.errors import LabkitError
-from labkit.remedies import Remedy
 
 _BROWSERS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable", "chrome")
 _DEADLINE_S = 120

@@ -7,7 +7,8 @@ import datetime as dt
 from collections.abc import Sequence
 from pathlib import Path
 
-from labkit import files, paths
+from labkit._internal import files, paths
+from labkit._internal.units import count
 from labkit.analysis.answers import two_runs
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.over_time import has_time, over_time, overview
@@ -20,10 +21,9 @@ from labkit.analysis.report.page import Front
 from labkit.analysis.statistics.compare import label_of
 from labkit.analysis.thresholds.results import Decisions
 from labkit.errors import RunUnreadable
-from labkit.run.schema import Summary
-from labkit.run.schema.answer import Answer
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema import Summary
+from labkit.results.schema.answer import Answer
+from labkit.results.store import Run
 
 _FIRST = ("throughput", "latency")
 

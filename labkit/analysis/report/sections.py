@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 import mistune
 from markupsafe import Markup
 
-from labkit import picture
+from labkit.analysis import animation
 from labkit.analysis.charts.markup import tag, unstyled
 from labkit.analysis.report import executed, figures, html_tables, links
 from labkit.analysis.report.executed import Document
 from labkit.analysis.words import OMITTED
-from labkit.run.store import RUN_MIME
+from labkit.results.store import RUN_MIME
 
 INTRODUCTION = "About this experiment"
 """The heading of what stands before a notebook's first section."""
@@ -118,7 +118,7 @@ def _output(output: Document, embedded: Callable[[str, str], str]) -> Markup:
 
 def _html(shown: str) -> Markup:
     if shown.startswith(REPLAYED):  # the page has the script once
-        return Markup(shown.removesuffix(f"<script>{picture.script()}</script>"))
+        return Markup(shown.removesuffix(f"<script>{animation.script()}</script>"))
     if (chart := unstyled(shown)) != shown:
         return Markup(chart)
     least = html_tables.width(shown)

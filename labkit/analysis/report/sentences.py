@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from labkit import renamed
+from labkit._internal import deprecation
 from labkit.analysis.answers import text
 from labkit.analysis.answers.two_runs import answer
 from labkit.analysis.statistics.compare import Side
 from labkit.analysis.words import Sentences
 
-renamed.names(__name__)
+deprecation.names(__name__)
 
 
 def two_runs(a: Side, b: Side, metrics: Sequence[str] = ()) -> Sentences:

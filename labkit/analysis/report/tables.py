@@ -10,6 +10,7 @@ from typing import Any
 
 import pandas as pd
 
+from labkit._internal.units import MIB, count, gib
 from labkit.analysis import frames
 from labkit.analysis.answers import changes
 from labkit.analysis.frames.diagnosis import DEVIATION_LIMIT
@@ -21,9 +22,8 @@ from labkit.analysis.statistics.bottleneck import WORDS, interventions, more_con
 from labkit.analysis.statistics.bottleneck import bottleneck as find_bottleneck
 from labkit.analysis.statistics.compare import Side
 from labkit.analysis.words import UNKNOWN, Omitted, Table, Words, arm_words, cores, instead, interval, number, percent
-from labkit.checkers import evidence
-from labkit.run.store import Run
-from labkit.units import MIB, count, gib
+from labkit.results.checkers import evidence
+from labkit.results.store import Run
 
 FIGURES = {
     "requests": "requests",

@@ -30,6 +30,7 @@ from typing import Any, Literal, get_args
 import numpy as np
 import pandas as pd
 
+from labkit._internal.units import all_of
 from labkit.analysis.frames import outages
 from labkit.analysis.frames.diagnosis import busy_percent
 from labkit.analysis.frames.host_cpu import account_of
@@ -38,11 +39,10 @@ from labkit.analysis.frames.recorded import MeasuredBlock, counted, short, short
 from labkit.analysis.frames.rows import each, grouped, matching
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.words import cores, count, interval, number, percent
-from labkit.checkers import offered
-from labkit.checkers.comparisons import CONNECTIONS
-from labkit.run.schema import SHARE_THAT_MATTERS, HostCpu, Intervention, LoadBlock
-from labkit.run.store import Run
-from labkit.units import all_of
+from labkit.results.checkers import offered
+from labkit.results.checkers.comparisons import CONNECTIONS
+from labkit.results.schema import SHARE_THAT_MATTERS, HostCpu, Intervention, LoadBlock
+from labkit.results.store import Run
 
 UNKNOWN = "unknown"
 GAIN_THAT_MATTERS = SHARE_THAT_MATTERS

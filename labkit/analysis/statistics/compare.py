@@ -17,7 +17,8 @@ from typing import Any, ParamSpec, TypeVar
 import numpy as np
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
 from labkit.analysis.frames import interleaved_turns
 from labkit.analysis.frames.per_run_cache import once_a_run
@@ -25,15 +26,14 @@ from labkit.analysis.frames.recorded import MeasuredBlock, groups
 from labkit.analysis.frames.requests import distribution, figures
 from labkit.analysis.statistics import intervals, servers
 from labkit.analysis.statistics.intervals import FEWEST as FEWEST
-from labkit.checkers.comparisons import comparisons as of_blocks
 from labkit.errors import BadInput, RunUnreadable
-from labkit.names import PRIMARY_ONLY, REPLICAS
-from labkit.run.finding import labelled
-from labkit.run.labels import PREVIOUS
-from labkit.run.schema import Comparison, LoadBlock
-from labkit.run.schema.record import BLOCKS
-from labkit.run.store import Run, open_run
-from labkit.run.store import runs as recorded
+from labkit.results.checkers.comparisons import comparisons as of_blocks
+from labkit.results.finding import labelled
+from labkit.results.labels import PREVIOUS
+from labkit.results.schema import Comparison, LoadBlock
+from labkit.results.schema.record import BLOCKS
+from labkit.results.store import Run, open_run
+from labkit.results.store import runs as recorded
 
 ARMS = (PRIMARY_ONLY, REPLICAS)  # those of the original report, the baseline first
 METRICS = ("requests_per_s", "mean_ms", "p50_ms", "p90_ms", "p95_ms", "p99_ms", "max_ms", "errors")
@@ -45,7 +45,7 @@ Side = Sequence[Run]
 P = ParamSpec("P")
 R = TypeVar("R")
 
-renamed.names(__name__)
+deprecation.names(__name__)
 
 
 def of_sides(function: Callable[P, R]) -> Callable[P, R]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from labkit.run.schema import Configured
-from labkit.run.store import Run
+from labkit.results.schema import Configured
+from labkit.results.store import Run
 
 VERSION, NO_INDEX = "PostgreSQL", "none"
 

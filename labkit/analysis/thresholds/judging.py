@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
+from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.answers import digits
 from labkit.analysis.frames.diagnosis import ERROR_LIMIT, too_many_errors
@@ -18,10 +19,9 @@ from labkit.analysis.thresholds.results import Decided, Decision, Decisions
 from labkit.analysis.thresholds.subjects import Subject
 from labkit.analysis.thresholds.written import Threshold
 from labkit.analysis.words import arm_words
-from labkit.checkers import evidence
 from labkit.errors import BadInput
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.checkers import evidence
+from labkit.results.store import Run
 
 T = TypeVar("T")
 Side = Sequence[Run]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from labkit._internal.names import LOAD_TEST
+from labkit._internal.units import count
 from labkit.analysis.frames import any_blocks, interleaved_turns, recorded
 from labkit.analysis.frames.per_run_cache import read_once
 from labkit.analysis.frames.recorded import MeasuredBlock
@@ -15,10 +17,8 @@ from labkit.analysis.thresholds import ranges
 from labkit.analysis.thresholds.ranges import Ranged
 from labkit.analysis.thresholds.subjects import Subject
 from labkit.analysis.thresholds.written import Threshold
-from labkit.names import LOAD_TEST
-from labkit.run.schema import AuditedBlock, ManagedBlock
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema import AuditedBlock, ManagedBlock
+from labkit.results.store import Run
 
 Blocks = Sequence[MeasuredBlock]
 

@@ -12,12 +12,12 @@ from xml.etree import ElementTree
 
 import pandas as pd
 
-from labkit import files
+from labkit._internal import files
+from labkit._internal.units import UNKNOWN
+from labkit._internal.wording import printable
 from labkit.analysis.answers import digits
 from labkit.analysis.thresholds.written import Threshold
-from labkit.run.schema.answer import Answer, Doubt
-from labkit.units import UNKNOWN
-from labkit.wording import printable
+from labkit.results.schema.answer import Answer, Doubt
 
 Decision = Literal["broken", "cannot tell", "held"]
 _ORDER: tuple[Decision, ...] = ("broken", "cannot tell", "held")

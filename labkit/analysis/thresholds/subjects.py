@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from labkit._internal.names import PRIMARY_ONLY
+from labkit._internal.units import count
 from labkit.analysis.thresholds.written import OF_TRIALS, Threshold, about
 from labkit.analysis.words import arm_words
-from labkit.names import PRIMARY_ONLY
-from labkit.run.schema import BLOCKS, AuditedBlock, Block, LoadBlock, RouteBlock
-from labkit.units import count
+from labkit.results.schema import BLOCKS, AuditedBlock, Block, LoadBlock, RouteBlock
 
 _MOST_NAMED = 12
 _IN_ONE_RUN = "that is compared with nothing in this run; for a change between runs use `labkit compare`"

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import pandas as pd
 
+from labkit._internal.units import count
 from labkit.analysis.answers import digits, doubts, loads
 from labkit.analysis.charts import Axis, Chart, Plot, Series
 from labkit.analysis.charts.markup import TONES
@@ -16,10 +17,9 @@ from labkit.analysis.frames.single_blocks import blocks
 from labkit.analysis.statistics import intervals, usl
 from labkit.analysis.words import arm_in_prose, arm_words
 from labkit.experiments.concurrency_sweep import findings
-from labkit.run.schema import LoadBlock
-from labkit.run.schema.answer import Answer, Next, Row
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema import LoadBlock
+from labkit.results.schema.answer import Answer, Next, Row
+from labkit.results.store import Run
 
 NEARLY = 0.9
 """The share of the highest throughput from which a curve is taken to be flat."""

@@ -6,14 +6,14 @@ import dataclasses
 import functools
 from concurrent.futures import Executor
 
+from labkit._internal.units import count
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.interventions import intervene
 from labkit.experiments.read_load import reading
 from labkit.experiments.rounds import measure, plan_rounds
 from labkit.experiments.run_setup import on_cluster, recorded
-from labkit.lab.load.arrivals import Closed
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.results.store import Run
 
 
 def concurrency_sweep(parameters: ConcurrencySweep, executor: Executor | None = None) -> Run:

@@ -6,10 +6,10 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
+from labkit._internal.units import count
 from labkit.analysis.plots.style import BLACK, BLUE, GREY, PLAIN, Sheet, arm_colour, counts, logarithmic, new_sheet
 from labkit.analysis.statistics import usl
 from labkit.analysis.words import arm_words
-from labkit.units import count
 
 
 def sweep(levels: pd.DataFrame, laws: dict[str, usl.Fit] | None = None) -> Sheet:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
 from labkit.analysis import frames
 from labkit.analysis.frames.recorded import groups
 from labkit.analysis.frames.requests import figures
@@ -14,8 +14,8 @@ from labkit.analysis.frames.single_blocks import blocks
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare, intervals, usl
 from labkit.analysis.words import UNKNOWN, Words, arm_in_prose, arm_words, count, number, percent, span
-from labkit.checkers.comparisons import NODES
-from labkit.run.store import Run
+from labkit.results.checkers.comparisons import NODES
+from labkit.results.store import Run
 
 headline = frames.headline
 validity = frames.validity
@@ -153,4 +153,4 @@ def _best_rates(run: Run, arm: str) -> tuple[int, pd.Series[float]]:
     return int(mine["nodes"].iloc[0]), mine[mine["vus"] == mean.idxmax()].set_index("round")["requests_per_s"]
 
 
-renamed.names(__name__)
+deprecation.names(__name__)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 
-from labkit import renamed
+from labkit._internal import deprecation
+from labkit._internal.units import count
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import (
     InProcesses,
@@ -16,11 +17,10 @@ from labkit.experiments.load_parameters import (
 )
 from labkit.experiments.parameters import Fit, param
 from labkit.experiments.values import Several, Values, joined
-from labkit.lab.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
-from labkit.units import count
+from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 
 
-class ConcurrencySweep(renamed.Members, OneWorkload, InProcesses, InRounds):
+class ConcurrencySweep(deprecation.Members, OneWorkload, InProcesses, InRounds):
     """Throughput and latency from one user to a thousand, on each arm."""
 
     experiment = "concurrency-sweep"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from labkit._internal.names import PRIMARY_ONLY
+from labkit._internal.units import count
 from labkit.analysis.answers import changes, digits, doubts, loads
 from labkit.analysis.answers.changes import MOST_ROWS
 from labkit.analysis.charts import Bar, Bars, Below, Beside, Chart, Tone
@@ -14,10 +16,8 @@ from labkit.analysis.report.tables import original_differences
 from labkit.analysis.statistics.bottleneck import UNKNOWN, WORDS, bottleneck
 from labkit.analysis.words import arm_words, capital
 from labkit.experiments.cpu_budget import findings
-from labkit.names import PRIMARY_ONLY
-from labkit.run.schema.answer import Answer, Next, Row
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema.answer import Answer, Next, Row
+from labkit.results.store import Run
 
 _QUESTION = "When do more nodes answer more reads than the primary alone?"
 _TONES: dict[str, Tone] = {"better": "blue", "worse": "red", "nothing": "grey"}

@@ -6,6 +6,7 @@ import dataclasses
 import functools
 from collections.abc import Callable
 
+from labkit._internal.units import count
 from labkit.experiments import quota
 from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.experiments.interventions import intervene
@@ -15,10 +16,9 @@ from labkit.experiments.read_load import ReadLoad, reading
 from labkit.experiments.rounds import measure, plan_rounds
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.experiments.turns import compare_arms
-from labkit.lab.load.blocks import Planned
-from labkit.lab.routing import Serving
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.loadgen.generator.blocks import Planned
+from labkit.loadgen.routing import Serving
+from labkit.results.store import Run
 
 
 def cpu_budget(parameters: CpuBudget) -> Run:

@@ -6,13 +6,13 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from labkit import names
+from labkit._internal import names
 from labkit.analysis.frames.rows import each
 from labkit.analysis.frames.searches import labelled
 from labkit.analysis.plots.style import BLACK, BLUE, GREY, Sheet, new_sheet, wrapped
 from labkit.analysis.words import SMALL_PT, arm_lines, number
 from labkit.experiments.cpu_budget.findings import speedup
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 
 def ratios(frame: pd.DataFrame, ax: Axes) -> Axes:

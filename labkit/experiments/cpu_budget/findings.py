@@ -5,13 +5,13 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit import names, renamed
+from labkit._internal import deprecation, names
 from labkit.analysis import frames
 from labkit.analysis.frames.recorded import counted
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_words, number, span
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 headline = frames.headline
 differences = compare.arms
@@ -71,4 +71,4 @@ def table(run: Run) -> pd.DataFrame:
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
-renamed.names(__name__)
+deprecation.names(__name__)

@@ -6,15 +6,15 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Annotated, ClassVar, Literal
 
+from labkit._internal.names import GET_USER
+from labkit.clusters.powers import Limitable
+from labkit.clusters.providers.declared import EMBEDDED
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import ReadWorkload
 from labkit.experiments.parameters import Fit, like, param
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.values import Several, joined, one_of
-from labkit.lab.cluster.powers import Limitable
-from labkit.lab.providers.declared import EMBEDDED
-from labkit.lab.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, Arm, some_replicas
-from labkit.names import GET_USER
+from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, Arm, some_replicas
 
 MOST_REPLICAS = 8
 BudgetArm = Annotated[Arm, one_of(PRIMARY_ONLY, *map(some_replicas, range(1, MOST_REPLICAS)), REPLICAS, ALL_NODES)]

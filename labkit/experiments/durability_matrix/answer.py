@@ -6,6 +6,7 @@ import math
 
 import pandas as pd
 
+from labkit._internal.units import count
 from labkit.analysis.answers import digits
 from labkit.analysis.answers.wal_flush import unflushed_commits
 from labkit.analysis.charts import Below, Beside, Chart, Grid, GridCell, Tone
@@ -15,9 +16,8 @@ from labkit.analysis.frames.lost_primaries import trials
 from labkit.analysis.statistics.intervals import share_at_most
 from labkit.experiments.durability_matrix import findings
 from labkit.experiments.durability_matrix.findings import KINDS
-from labkit.run.schema.answer import Answer, Doubt, Next, Row
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.store import Run
 
 QUESTION = "Which commits survive a failover?"
 _LOST = "What is lost, and what does it cost?"

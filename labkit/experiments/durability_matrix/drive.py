@@ -6,17 +6,17 @@ import random
 import time
 from collections import Counter
 
+from labkit._internal.progress import Progress
+from labkit._internal.replication import Replication
+from labkit._internal.units import count
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.trial import Trial, run_trial
 from labkit.experiments.run_sampling import accounted
 from labkit.experiments.run_setup import cut_off, fresh_clusters, recorded
-from labkit.lab.failover import Policy
-from labkit.lab.failover.fault import PrimaryFault
-from labkit.lab.load.shards import Generators
-from labkit.progress import Progress
-from labkit.replication import Replication
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.ha.failover import Policy
+from labkit.ha.failover.fault import PrimaryFault
+from labkit.loadgen.generator.shards import Generators
+from labkit.results.store import Run
 
 _BESIDES_S = 2.0
 """What a trial takes besides its writing."""

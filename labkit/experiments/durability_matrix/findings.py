@@ -7,17 +7,17 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
+from labkit._internal.percentiles import percentile
+from labkit._internal.units import amount
 from labkit.analysis import frames
 from labkit.analysis.frames.cells import as_headline, by_cell, problems, waiting
 from labkit.analysis.frames.lost_primaries import trials
 from labkit.analysis.frames.rows import each
 from labkit.analysis.words import UNKNOWN, Words, number, percent
-from labkit.percentiles import percentile
-from labkit.run.store import Run
-from labkit.units import amount
+from labkit.results.store import Run
 
-renamed.names(__name__)
+deprecation.names(__name__)
 
 _TAIL = 30
 """Fewer trials give no 99th percentile: it would lie between the two longest."""

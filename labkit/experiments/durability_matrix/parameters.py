@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from labkit._internal.replication import LEVELS, Level, Replication
 from labkit.experiments.declared import Experiment
 from labkit.experiments.failover.parameters import LosesPrimary
 from labkit.experiments.parameters import Fit, like, param
 from labkit.experiments.server_parameters import AnyFault, Mode, impossible_modes, powers_for
 from labkit.experiments.values import Several, Values, joined
-from labkit.lab.failover.fault import PrimaryFault
-from labkit.replication import LEVELS, Level, Replication
-from labkit.run.schema import TrialBlock
+from labkit.ha.failover.fault import PrimaryFault
+from labkit.results.schema import TrialBlock
 
 
 class DurabilityMatrix(LosesPrimary):

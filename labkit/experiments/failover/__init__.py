@@ -1,3 +1,3 @@
-from labkit import renamed
+from labkit._internal import deprecation
 
-renamed.names(__name__)
+deprecation.names(__name__)

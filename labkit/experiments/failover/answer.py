@@ -6,17 +6,17 @@ import itertools
 
 import numpy as np
 
+from labkit._internal.units import count
 from labkit.analysis.answers import digits, doubts
 from labkit.analysis.charts import Axis, Below, Chart, Mark, Part, Phases, Plot, Series
-from labkit.checkers import audit
 from labkit.experiments.failover import findings
-from labkit.run import ledger
-from labkit.run.schema import TrialBlock
-from labkit.run.schema import trial_events as happened
-from labkit.run.schema.answer import Answer, Doubt, Next, Row
-from labkit.run.steps import FENCE, PROMOTE
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results import ledger
+from labkit.results.checkers import audit
+from labkit.results.schema import TrialBlock
+from labkit.results.schema import trial_events as happened
+from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.steps import FENCE, PROMOTE
+from labkit.results.store import Run
 
 QUESTION = "What is lost when the primary dies?"
 _PHASES = {happened.Detected.named(): "noticed", FENCE.name: "successor chosen", PROMOTE.name: "promoted"}

@@ -11,23 +11,23 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from labkit import interrupts
+from labkit._internal import interrupts
+from labkit._internal.progress import Progress, notice, waiting
+from labkit._internal.remedies import advice
 from labkit.errors import BadInput, ClusterError, LabkitError, RunError
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.step_summary import DrillLook, StepSummary, step_summary
 from labkit.experiments.recorded import recorded
-from labkit.lab.failover import Policy
-from labkit.progress import Progress, notice, waiting
-from labkit.remedies import advice
-from labkit.run import steps
-from labkit.run.schema.events import ClosingFailed
-from labkit.run.schema.trial_events import Decide
-from labkit.run.steps import Step
-from labkit.run.store import Run
+from labkit.ha.failover import Policy
+from labkit.results import steps
+from labkit.results.schema.events import ClosingFailed
+from labkit.results.schema.trial_events import Decide
+from labkit.results.steps import Step
+from labkit.results.store import Run
 
 if TYPE_CHECKING:
+    from labkit.clusters.cluster import Cluster
     from labkit.experiments.failover.trial import Trial, TrialSteps
-    from labkit.lab.cluster.cluster import Cluster
 
 _LONG = {steps.WRITE: "starting the writers", steps.REJOIN: "reading the old primary, and rewinding it"}
 """The steps that take seconds, and what is said meanwhile."""
@@ -83,11 +83,11 @@ class FailoverDrill:
             self.run = recorded(parameters)
             return
         # Not before: a recorded drill is also shown where there is no psycopg.
+        from labkit.clusters import logins
         from labkit.experiments.failover.trial import TrialSteps
         from labkit.experiments.run_sampling import sampled
         from labkit.experiments.run_setup import held, replication_restored
-        from labkit.lab.cluster import logins
-        from labkit.lab.load.shards import Generators
+        from labkit.loadgen.generator.shards import Generators
 
         if parameters.cluster in _left_open:
             _left_open[parameters.cluster].leave()

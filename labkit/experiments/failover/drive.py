@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.parameters import Failover
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 
 def run_failover(parameters: Failover) -> Run:

@@ -8,7 +8,7 @@ import pandas as pd
 from labkit.analysis.frames.rows import each
 from labkit.analysis.plots.style import BLACK, GREY, WIDTH_IN, Sheet, counts, drawing, node_style
 from labkit.analysis.words import SMALL_PT
-from labkit.run.steps import moments
+from labkit.results.steps import moments
 
 
 def outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:

@@ -7,22 +7,22 @@ from collections.abc import Sequence
 import numpy as np
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
+from labkit._internal.lsn import lsn_text
+from labkit._internal.names import APPEND_ROWS
+from labkit._internal.replication import Replication
 from labkit.analysis.frames.per_run_cache import read_once
 from labkit.analysis.words import UNKNOWN, Words, number, whole
-from labkit.checkers import audit, evidence
 from labkit.errors import RunUnreadable
-from labkit.lsn import lsn_text
-from labkit.names import APPEND_ROWS
-from labkit.replication import Replication
-from labkit.run import ledger
-from labkit.run.layout import View
-from labkit.run.schema import CANNOT_CONNECT, VERDICT_WORDS, Event, Standing, TrialBlock
-from labkit.run.schema import trial_events as happened
-from labkit.run.steps import DECIDE, LOSE_PRIMARY, READ_BACK, REJOIN, Step, at_ns, moments
-from labkit.run.store import Run
+from labkit.results import ledger
+from labkit.results.checkers import audit, evidence
+from labkit.results.layout import View
+from labkit.results.schema import CANNOT_CONNECT, VERDICT_WORDS, Event, Standing, TrialBlock
+from labkit.results.schema import trial_events as happened
+from labkit.results.steps import DECIDE, LOSE_PRIMARY, READ_BACK, REJOIN, Step, at_ns, moments
+from labkit.results.store import Run
 
-renamed.names(__name__)
+deprecation.names(__name__)
 
 VIEW_WORDS: dict[View, str] = {
     "promoted": "the promoted replica",

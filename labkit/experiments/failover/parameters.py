@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated
 
+from labkit._internal.replication import Level, Replication
 from labkit.experiments.declared import Experiment
 from labkit.experiments.parameters import like, param
 from labkit.experiments.server_parameters import AnyFault, OnACluster, OnServers, impossible_modes, powers_for
 from labkit.experiments.values import Parsed, TextForm
-from labkit.lab.failover.policy import Policy
-from labkit.replication import Level, Replication
-from labkit.run.schema import TrialBlock
+from labkit.ha.failover.policy import Policy
+from labkit.results.schema import TrialBlock
 
 AnyMode = Annotated[Replication, TextForm(Replication.parse)]
 

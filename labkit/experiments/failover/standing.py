@@ -8,18 +8,18 @@ import time
 import numpy as np
 import psycopg
 
-from labkit.checkers import audit
+from labkit._internal.units import count
+from labkit.analysis.animation import Frame, Phrase, ServerView, Writers, bad, good, strong
+from labkit.clusters import sql
+from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.experiments.failover.trial import TrialSteps
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.node import Node
-from labkit.lab.failover import readback
-from labkit.picture import Frame, Phrase, ServerView, Writers, bad, good, strong
-from labkit.run import ledger, steps
-from labkit.run.schema import LAB_KILLED
-from labkit.run.schema import trial_events as happened
-from labkit.run.steps import Step
-from labkit.units import count
+from labkit.ha.failover import readback
+from labkit.results import ledger, steps
+from labkit.results.checkers import audit
+from labkit.results.schema import LAB_KILLED
+from labkit.results.schema import trial_events as happened
+from labkit.results.steps import Step
 
 _WATCHED_S = 0.5
 """The writers are watched for so long, so that their rate is that after the step."""

@@ -7,16 +7,16 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from labkit import renamed
+from labkit._internal import deprecation
+from labkit.analysis.animation import Frame, Reel, replay_html, replay_output, spoken
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook import Output, display_outputs, html_output
 from labkit.analysis.words import number
-from labkit.picture import Frame, Reel, replay_html, replay_output, spoken
-from labkit.run import steps
-from labkit.run.schema import Event
-from labkit.run.schema.trial_events import Synchronous
-from labkit.run.steps import Step
-from labkit.run.store import Run
+from labkit.results import steps
+from labkit.results.schema import Event
+from labkit.results.schema.trial_events import Synchronous
+from labkit.results.steps import Step
+from labkit.results.store import Run
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class Line:
 
 
 @dataclass(frozen=True)
-class StepSummary(renamed.Members):
+class StepSummary(deprecation.Members):
     """What a step did; shows itself as a table."""
 
     step: Step

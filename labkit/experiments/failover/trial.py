@@ -10,29 +10,29 @@ from typing import Any, Self
 
 import psycopg
 
-from labkit.checkers import audit
+from labkit._internal.replication import Replication
+from labkit.clusters import logins
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.experiments.failover.parameters import LosesPrimary
-from labkit.lab.cluster import logins
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.failover import faults, ghosts, readback, rejoining, rules, survivors
-from labkit.lab.failover.fault import PrimaryFault
-from labkit.lab.failover.policy import Policy
-from labkit.lab.failover.steps import FailoverSteps
-from labkit.lab.failover.watching import Watch
-from labkit.lab.load import writing
-from labkit.lab.load.shards import Generators
-from labkit.lab.load.writing import WriteLoad
-from labkit.lab.sampling.positions import PositionRecorder
-from labkit.lab.sampling.sampler import Sampler
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.replication import Replication
-from labkit.run import steps
-from labkit.run.schema import TrialBlock
-from labkit.run.schema import trial_events as happened
-from labkit.run.steps import Step
-from labkit.run.store import Run
+from labkit.ha.failover import faults, ghosts, readback, rejoining, rules, survivors
+from labkit.ha.failover.fault import PrimaryFault
+from labkit.ha.failover.policy import Policy
+from labkit.ha.failover.steps import FailoverSteps
+from labkit.ha.failover.watching import Watch
+from labkit.loadgen.generator import writing
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.writing import WriteLoad
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.metrics.positions import PositionRecorder
+from labkit.metrics.sampler import Sampler
+from labkit.results import steps
+from labkit.results.checkers import audit
+from labkit.results.schema import TrialBlock
+from labkit.results.schema import trial_events as happened
+from labkit.results.steps import Step
+from labkit.results.store import Run
 
 _DEADLINE_S = 60.0
 
@@ -65,7 +65,7 @@ def run_trial(trial: Trial, cluster: Cluster, run: Run, generators: Generators, 
 
 
 class TrialSteps:
-    """A trial step by step, on a healthy cluster: `take` takes each of labkit.run.steps.TRIAL, in that order.
+    """A trial step by step, on a healthy cluster: `take` takes each of labkit.results.steps.TRIAL, in that order.
 
     A context manager: at its end no writer is left. `facts` are there after `read_back`.
     """

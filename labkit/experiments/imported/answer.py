@@ -6,6 +6,7 @@ import itertools
 import math
 from collections.abc import Iterator, Sequence
 
+from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts, loads, offered_rates
 from labkit.analysis.charts import Bar, Bars, Changes, Chart
@@ -15,10 +16,9 @@ from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.thresholds import measures, written
 from labkit.experiments.imported.findings import blocks
 from labkit.experiments.imported.recording import WHOLE
-from labkit.run.schema import ImportedBlock
-from labkit.run.schema.answer import Answer, Better, Doubt, Next, Row
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema import ImportedBlock
+from labkit.results.schema.answer import Answer, Better, Doubt, Next, Row
+from labkit.results.store import Run
 
 _RATE, _MEAN, _P50, _P99 = "requests/s", "mean, ms", "p50, ms", "p99, ms"
 _MEASURES: dict[str, tuple[str, Better]] = {

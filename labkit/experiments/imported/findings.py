@@ -8,8 +8,8 @@ from labkit.analysis import frames
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import Table, number
-from labkit.run.schema import ImportedBlock
-from labkit.run.store import Run
+from labkit.results.schema import ImportedBlock
+from labkit.results.store import Run
 
 differences = compare.arms
 validity = frames.validity

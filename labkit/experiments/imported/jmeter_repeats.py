@@ -14,9 +14,9 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from labkit._internal.units import count
 from labkit.experiments.imported.recording import coarse_tick_ns
 from labkit.experiments.imported.texts import LogColumns
-from labkit.units import count
 
 Numbers = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]

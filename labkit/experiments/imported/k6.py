@@ -14,11 +14,11 @@ from typing import TextIO
 
 import numpy as np
 
+from labkit._internal.units import count
 from labkit.errors import BadInput
 from labkit.experiments.imported import over_http, texts
 from labkit.experiments.imported.recording import Log
 from labkit.experiments.imported.texts import ColumnBuilder, LogColumns
-from labkit.units import count
 
 _REQUEST, _DROPPED = "http_req_duration", "dropped_iterations"
 _NEEDED = ["metric_name", "timestamp", "metric_value"]

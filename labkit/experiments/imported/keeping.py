@@ -11,16 +11,16 @@ from collections.abc import Mapping
 import numpy as np
 import pandas as pd
 
-from labkit import files, paths
-from labkit.distribution import __version__
+from labkit._internal import files, paths
+from labkit._internal.distribution import __version__
+from labkit._internal.units import count
 from labkit.errors import BadInput
 from labkit.experiments.imported import cutting
 from labkit.experiments.imported.cutting import Rounds, Stretch
 from labkit.experiments.imported.recording import ONLY_SIDE, SECOND_NS, UNKNOWN_NS, Recording, check_size, too_long
-from labkit.run import layout
-from labkit.run.schema import DROPPED, IMPORTED, Comparison, Difference, ImportedBlock
-from labkit.run.store import Run, RunStore
-from labkit.units import count
+from labkit.results import layout
+from labkit.results.schema import DROPPED, IMPORTED, Comparison, Difference, ImportedBlock
+from labkit.results.store import Run, RunStore
 
 MOST_SIDES, MOST_WORKLOADS, MOST_BLOCKS = 12, 30, 2000
 _ROW_GROUP = 250_000

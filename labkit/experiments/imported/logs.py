@@ -10,12 +10,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TextIO
 
-from labkit import paths, text_files
+from labkit._internal import paths, text_files
 from labkit.errors import BadInput
 from labkit.experiments.imported import jmeter, k6, keeping, pgbench, recording
 from labkit.experiments.imported.other_files import NotALog
 from labkit.experiments.imported.recording import ONLY_SIDE, Log, Recording, as_name
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 READERS: dict[str, Callable[[Path, TextIO, str], Log]] = {
     "pgbench": pgbench.read,

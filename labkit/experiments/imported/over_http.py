@@ -10,11 +10,11 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from labkit._internal.units import count
 from labkit.experiments.imported import recording, texts
 from labkit.experiments.imported.recording import SECOND_NS, WHOLE, Log, Recording
 from labkit.experiments.imported.texts import LogColumns
-from labkit.run.schema import UNEXPLAINED
-from labkit.units import count
+from labkit.results.schema import UNEXPLAINED
 
 Numbers = npt.NDArray[np.int64]
 _BETWEEN_TESTS_NS = 600 * SECOND_NS

@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from labkit._internal.units import count
 from labkit.errors import BadInput
 from labkit.experiments.imported import other_files, texts
 from labkit.experiments.imported.recording import (
@@ -29,8 +30,7 @@ from labkit.experiments.imported.recording import (
     check_size,
     requests,
 )
-from labkit.run.schema import DROPPED, UNEXPLAINED
-from labkit.units import count
+from labkit.results.schema import DROPPED, UNEXPLAINED
 
 Numbers = npt.NDArray[np.int64]
 _FAILURES = {

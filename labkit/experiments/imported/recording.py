@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import pandas as pd
 
+from labkit._internal.wording import printable
 from labkit.errors import BadInput
-from labkit.wording import printable
 
 SECOND_NS = 1_000_000_000
 UNKNOWN_NS = -1

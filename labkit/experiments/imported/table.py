@@ -15,9 +15,9 @@ from pandas.api import types
 from labkit.errors import BadInput
 from labkit.experiments.imported import keeping, recording
 from labkit.experiments.imported.recording import ONLY_SIDE, SECOND_NS, UNKNOWN_NS, WHOLE, Recording, as_name
-from labkit.run import labels
-from labkit.run.schema import UNEXPLAINED
-from labkit.run.store import Run
+from labkit.results import labels
+from labkit.results.schema import UNEXPLAINED
+from labkit.results.store import Run
 
 Unit = Literal["s", "ms", "us", "ns"]
 Nanoseconds = npt.NDArray[np.int64]

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts, loads
 from labkit.analysis.charts import Changes, Chart
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_in_prose, arm_words, capital
-from labkit.run.schema.answer import Answer, Row
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema.answer import Answer, Row
+from labkit.results.store import Run
 
 _MAX_OPERATIONS = 3
 

@@ -9,7 +9,7 @@ from labkit.analysis.frames.diagnosis import too_many_errors
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import Omitted, Table, instead, number
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 headline = frames.headline
 differences = compare.arms

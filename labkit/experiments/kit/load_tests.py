@@ -13,7 +13,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from labkit import interrupts, names
+from labkit._internal import interrupts, names
+from labkit._internal.progress import Progress, notice
+from labkit.clusters import announcements, logins
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.declared import DECLARED
 from labkit.errors import LabkitError, LoadError
 from labkit.experiments import own_queries
 from labkit.experiments.kit.request import LoadRequest, On, check_request
@@ -23,18 +27,14 @@ from labkit.experiments.read_load import ReadLoad, measuring
 from labkit.experiments.rounds import measure, plan_rounds
 from labkit.experiments.run_setup import keep_logs, on_others
 from labkit.experiments.turns import compare_arms
-from labkit.lab.cluster import announcements, logins
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.dataset import DatasetSpec
-from labkit.lab.load import spare_generators, writing
-from labkit.lab.providers.declared import DECLARED
-from labkit.lab.workloads import workload as read_workload
-from labkit.lab.workloads.append_rows import Inserts
-from labkit.lab.workloads.base import Workload
-from labkit.progress import Progress, notice
-from labkit.run import labels, layout
-from labkit.run.schema.events import Inserting, Operation
-from labkit.run.store import Run
+from labkit.loadgen.dataset import DatasetSpec
+from labkit.loadgen.generator import spare_generators, writing
+from labkit.loadgen.workloads import workload as read_workload
+from labkit.loadgen.workloads.append_rows import Inserts
+from labkit.loadgen.workloads.base import Workload
+from labkit.results import labels, layout
+from labkit.results.schema.events import Inserting, Operation
+from labkit.results.store import Run
 
 _LOG_LINES = 1000
 

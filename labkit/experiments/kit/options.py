@@ -9,14 +9,14 @@ from typing import Any
 
 from pydantic import Field
 
+from labkit._internal.names import INSERT, LOAD_TEST, Policy
 from labkit.experiments.load_parameters import InRounds, OwnQueries, Searching
 from labkit.experiments.offered_load import OfferedLoad
 from labkit.experiments.parameters import like, param
-from labkit.lab.routing.arms import Arm
-from labkit.lab.workloads import READS
-from labkit.lab.workloads.script.mix import Mix, definitions
-from labkit.lab.workloads.script.reading import read
-from labkit.names import INSERT, LOAD_TEST, Policy
+from labkit.loadgen.routing.arms import Arm
+from labkit.loadgen.workloads import READS
+from labkit.loadgen.workloads.script.mix import Mix, definitions
+from labkit.loadgen.workloads.script.reading import read
 
 SCRIPT = "script"
 """The workload's name if it is given as text. All such runs have one name, so that two versions can be compared."""

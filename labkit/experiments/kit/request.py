@@ -9,23 +9,23 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 from typing import Any
 
-from labkit import names
+from labkit._internal import names
+from labkit._internal.wording import printable
+from labkit.clusters import logins
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.sql import Role
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments import cells
 from labkit.experiments.kit.options import SCRIPT, LoadTestOptions, is_script_text
 from labkit.experiments.room import check_connections
-from labkit.lab import dataset
-from labkit.lab.cluster import logins
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.sql import Role
-from labkit.lab.load.spec import Clients, LoadSpec, Target
-from labkit.lab.routing import Serving
-from labkit.lab.routing.arms import Arm
-from labkit.lab.workloads import READS
-from labkit.run import labels
-from labkit.run.schema import Seeding
-from labkit.wording import printable
+from labkit.loadgen import dataset
+from labkit.loadgen.generator.spec import Clients, LoadSpec, Target
+from labkit.loadgen.routing import Serving
+from labkit.loadgen.routing.arms import Arm
+from labkit.loadgen.workloads import READS
+from labkit.results import labels
+from labkit.results.schema import Seeding
 
 Nodes = str | Node | Sequence[str | Node]
 On = Nodes | Mapping[str, Nodes]

@@ -7,18 +7,18 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from labkit.checkers.audit import Keys, judge
+from labkit._internal.remedies import advice
+from labkit._internal.units import count
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import readback
-from labkit.remedies import advice
-from labkit.run import ledger
-from labkit.run.finding import Given, open_run
-from labkit.run.schema.events import Inserting
-from labkit.units import count
+from labkit.ha.failover import readback
+from labkit.results import ledger
+from labkit.results.checkers.audit import Keys, judge
+from labkit.results.finding import Given, open_run
+from labkit.results.schema.events import Inserting
 
 _REPLAY_S, _TORN_RECORD_S = 10.0, 1.0
 _WAITS_FOR_WAL = """

@@ -5,14 +5,14 @@ from __future__ import annotations
 import numbers
 from collections.abc import Callable
 
+from labkit._internal.progress import Progress
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.declared import DECLARED
 from labkit.errors import BadInput
-from labkit.lab import dataset
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.dataset import DatasetSpec
-from labkit.lab.load.spare_generators import start_spares
-from labkit.lab.providers.declared import DECLARED
-from labkit.progress import Progress
-from labkit.run.schema import Seeding
+from labkit.loadgen import dataset
+from labkit.loadgen.dataset import DatasetSpec
+from labkit.loadgen.generator.spare_generators import start_spares
+from labkit.results.schema import Seeding
 
 _MAX_PRECOMPUTED_USERS = 5_000_000
 

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit._internal.units import count
 from labkit.analysis.answers import digits
 from labkit.analysis.charts import Bar, Bars, Beside, Chart, Part
 from labkit.analysis.frames.cells import waiting
@@ -22,9 +23,8 @@ from labkit.analysis.statistics.intervals import share_at_most
 from labkit.experiments.managed_failover import yours
 from labkit.experiments.managed_failover.choice import SOONEST, UNDECIDED, choices
 from labkit.experiments.managed_failover.findings import arms, cells
-from labkit.run.schema.answer import Answer, Doubt, Next, Row
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.store import Run
 
 QUESTION = "How long do writes stop after a fault, with each cluster manager?"
 _USUAL = "node-killed"

@@ -8,12 +8,12 @@ from typing import Any
 
 import pandas as pd
 
+from labkit._internal.units import count
 from labkit.analysis.frames.managed import FLOOR
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics.intervals import share_at_most
 from labkit.analysis.words import percent
 from labkit.experiments.managed_failover.findings import in_words
-from labkit.units import count
 
 _NOT_OFFERED = (FLOOR, "external")
 """labkit's own steps are the floor, and the manager of somebody else's servers is not a choice."""

@@ -7,18 +7,18 @@ import itertools
 import random
 import time
 
-from labkit import interrupts
+from labkit._internal import interrupts
+from labkit._internal.progress import notice
+from labkit._internal.remedies import advice
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.powers import Signalled
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.experiments.managed_failover.parameters import ManagedFailover
 from labkit.experiments.managed_failover.trial import Observed
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.powers import Signalled
-from labkit.lab.managers.external import last_primary, wait_whole
-from labkit.lab.managers.own_commands import OwnCommand, about
-from labkit.progress import notice
-from labkit.remedies import advice
-from labkit.run import layout, ledger
-from labkit.run.schema import events
+from labkit.ha.managers.external import last_primary, wait_whole
+from labkit.ha.managers.own_commands import OwnCommand, about
+from labkit.results import layout, ledger
+from labkit.results.schema import events
 
 _LOOK_S = 0.1
 _PAUSE_S = 1.0

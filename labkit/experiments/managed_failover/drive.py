@@ -9,6 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
 
+from labkit._internal.names import Manager
+from labkit._internal.progress import Progress, notice
+from labkit._internal.units import count
 from labkit.errors import BadInput, ClusterError, LoadError, ProviderUnavailable
 from labkit.experiments.managed_failover import lanes
 from labkit.experiments.managed_failover.external import watch_external
@@ -17,16 +20,13 @@ from labkit.experiments.managed_failover.parameters import EXTERNAL, ManagedFail
 from labkit.experiments.managed_failover.trial import ManagedTrial
 from labkit.experiments.run_sampling import accounted
 from labkit.experiments.run_setup import cut_off, keep_logs, made_clusters, recorded
-from labkit.lab import managers
-from labkit.lab.load.shards import Generators
-from labkit.lab.managers.declared import DECLARED
-from labkit.lab.managers.managed_cluster import ManagedCluster, ManagedSpec
-from labkit.names import Manager
-from labkit.progress import Progress, notice
-from labkit.run.places import place
-from labkit.run.schema import FaultKind, LeftOut, Watched, events
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.ha import managers
+from labkit.ha.managers.declared import DECLARED
+from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
+from labkit.loadgen.generator.shards import Generators
+from labkit.results.places import place
+from labkit.results.schema import FaultKind, LeftOut, Watched, events
+from labkit.results.store import Run
 
 _ATTEMPTS = 3
 _ACCOUNT_S = 1.0

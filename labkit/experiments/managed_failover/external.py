@@ -5,25 +5,25 @@ from __future__ import annotations
 import random
 import time
 
+from labkit._internal.progress import Progress, notice
+from labkit.clusters import in_use, stalls, synchronize
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.powers import Signalled
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, WaitTimeout
 from labkit.experiments.managed_failover.commanded import CommandedTrial, commands
 from labkit.experiments.managed_failover.parameters import BY_COMMAND, EXTERNAL, ManagedFailover
 from labkit.experiments.managed_failover.trial import Observed
 from labkit.experiments.run_sampling import accounted
 from labkit.experiments.run_setup import on_others
-from labkit.lab.cluster import in_use, stalls, synchronize
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Signalled
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load import limits
-from labkit.lab.load.shards import Generators
-from labkit.lab.managers import front
-from labkit.lab.managers.declared import DECLARED, DEFAULT
-from labkit.lab.managers.external import TABLE, attached, check_room, last_primary, own_table
-from labkit.progress import Progress, notice
-from labkit.run.schema import FaultKind, ManagedBlock, Watched
-from labkit.run.store import Run
+from labkit.ha.managers import front
+from labkit.ha.managers.declared import DECLARED, DEFAULT
+from labkit.ha.managers.external import TABLE, attached, check_room, last_primary, own_table
+from labkit.loadgen.generator import limits
+from labkit.loadgen.generator.shards import Generators
+from labkit.results.schema import FaultKind, ManagedBlock, Watched
+from labkit.results.store import Run
 
 _BY_HAND = FaultKind(
     fault="operator-action", does="whatever the operator of the servers, or a tool of theirs, does", serves=False

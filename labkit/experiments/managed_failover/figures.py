@@ -10,6 +10,8 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
+from labkit._internal.replication import ASYNC
+from labkit._internal.units import count
 from labkit.analysis.frames.managed import FLOOR, PHASES, overlap_ns
 from labkit.analysis.frames.rows import each
 from labkit.analysis.plots.style import (
@@ -29,9 +31,7 @@ from labkit.analysis.plots.style import (
 )
 from labkit.analysis.words import SMALL_PT, UNKNOWN, number, whole
 from labkit.experiments.managed_failover.findings import in_words, outcomes
-from labkit.replication import ASYNC
-from labkit.run.schema import Acknowledged, Claim, ManagedBlock, SplitBrain
-from labkit.units import count
+from labkit.results.schema import Acknowledged, Claim, ManagedBlock, SplitBrain
 
 _LANE_IN = 0.28
 _PALE = 0.35

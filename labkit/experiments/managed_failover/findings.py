@@ -8,17 +8,17 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
 from labkit.analysis.frames.cells import as_headline, by_cell, losses, problems, waiting
 from labkit.analysis.frames.managed import FLOOR, PHASES, overlap_ns, trials, watched
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import intervals
 from labkit.analysis.words import UNKNOWN, Words, number
-from labkit.run.schema import ManagedBlock, Watched
-from labkit.run.store import Run
+from labkit.results.schema import ManagedBlock, Watched
+from labkit.results.store import Run
 
-renamed.names(__name__)
+deprecation.names(__name__)
 
 __all__ = ["arms", "cells", "headline", "most_divided", "outcomes", "restarts", "table", "trials", "validity"]
 _KEY = ["manager", "preset", "arm", "fault", "mode", "level"]

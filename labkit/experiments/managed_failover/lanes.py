@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 
-from labkit import interrupts, names, paths
+from labkit._internal import interrupts, names, paths
+from labkit.clusters import providers
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.system import processes
 from labkit.errors import ClusterError
 from labkit.experiments.managed_failover.parameters import ManagedFailover, TrialKind
-from labkit.lab import providers
-from labkit.lab.load.shards import Generators
-from labkit.lab.managers.managed_cluster import ManagedCluster
-from labkit.lab.providers.embedded import state
-from labkit.lab.system import processes
+from labkit.ha.managers.managed_cluster import ManagedCluster
+from labkit.loadgen.generator.shards import Generators
 
 Arm = tuple[names.Manager, str]
 """A manager and its preset: what a cluster is made for."""

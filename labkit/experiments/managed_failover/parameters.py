@@ -10,18 +10,18 @@ from typing import Annotated
 
 from pydantic import Field, PlainSerializer
 
-from labkit import names
+from labkit._internal import names
+from labkit._internal.replication import Level, Replication
+from labkit._internal.units import count
 from labkit.experiments import from_caller
 from labkit.experiments.declared import Experiment
 from labkit.experiments.failover.parameters import LosesPrimary
 from labkit.experiments.parameters import like, param
 from labkit.experiments.server_parameters import Mode, OnServers, impossible_modes
 from labkit.experiments.values import Several, TextForm, joined, one_of
-from labkit.lab.managers.declared import DECLARED, FASTEST, FENCED
-from labkit.lab.managers.fault import KINDS, ManagedFault
-from labkit.replication import Level, Replication
-from labkit.run.schema import LeftOut, ManagedBlock
-from labkit.units import count
+from labkit.ha.managers.declared import DECLARED, FASTEST, FENCED
+from labkit.ha.managers.fault import KINDS, ManagedFault
+from labkit.results.schema import LeftOut, ManagedBlock
 
 EXTERNAL: names.Manager = "external"
 BY_COMMAND = "your-command"

@@ -14,7 +14,7 @@ from labkit.analysis.words import UNKNOWN, Words, number, percent, whole
 from labkit.experiments.managed_failover.choice import choices
 from labkit.experiments.managed_failover.findings import arms, as_table, median_outage, seconds, so_many
 from labkit.experiments.managed_failover.findings import restarts as restarted
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 
 def outages(run: Run) -> pd.DataFrame:

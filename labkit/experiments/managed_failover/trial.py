@@ -7,26 +7,26 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from labkit.checkers import acknowledged
+from labkit._internal.replication import Replication
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
 from labkit.errors import ClusterError, LoadError, WaitTimeout
 from labkit.experiments.managed_failover.parameters import ManagedFailover, TrialKind
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.failover import readback
-from labkit.lab.load import writing
-from labkit.lab.load.shards import Generators
-from labkit.lab.load.spec import Clients
-from labkit.lab.managers import front
-from labkit.lab.managers.claims import Claims
-from labkit.lab.managers.declared import DECLARED
-from labkit.lab.managers.managed_cluster import ManagedCluster, streaming_from
-from labkit.lab.sampling.positions import PositionRecorder
-from labkit.lab.sampling.sampler import Sampler
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.replication import Replication
-from labkit.run.schema import ManagedBlock, PhaseReached, events
-from labkit.run.schema import trial_events as happened
-from labkit.run.store import Run
+from labkit.ha.failover import readback
+from labkit.ha.managers import front
+from labkit.ha.managers.claims import Claims
+from labkit.ha.managers.declared import DECLARED
+from labkit.ha.managers.managed_cluster import ManagedCluster, streaming_from
+from labkit.loadgen.generator import writing
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.spec import Clients
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.metrics.positions import PositionRecorder
+from labkit.metrics.sampler import Sampler
+from labkit.results.checkers import acknowledged
+from labkit.results.schema import ManagedBlock, PhaseReached, events
+from labkit.results.schema import trial_events as happened
+from labkit.results.store import Run
 
 _PREPARED_S, _BEGUN_S = 60.0, 40.0
 _SLICE_S, _AGAIN_S = 5.0, 0.5

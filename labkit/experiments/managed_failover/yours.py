@@ -7,17 +7,17 @@ from typing import Any
 
 import numpy as np
 
+from labkit._internal.units import count
 from labkit.analysis.answers import digits
 from labkit.analysis.charts import Bar, Bars, Chart, Part
 from labkit.analysis.frames.managed import trials
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics.intervals import share_at_most
-from labkit.checkers.acknowledged import PAUSE_NS
 from labkit.experiments.managed_failover.findings import cells
-from labkit.run.schema import ManagedBlock
-from labkit.run.schema.answer import Answer, Doubt, Next
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.checkers.acknowledged import PAUSE_NS
+from labkit.results.schema import ManagedBlock
+from labkit.results.schema.answer import Answer, Doubt, Next
+from labkit.results.store import Run
 
 QUESTION = "How long do writes stop when your cluster fails, and what is lost?"
 _MOST_BARS = 12

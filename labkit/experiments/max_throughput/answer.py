@@ -6,6 +6,8 @@ from typing import Any
 
 import pandas as pd
 
+from labkit._internal.names import SEARCH_USERS
+from labkit._internal.units import count
 from labkit.analysis.answers import digits, doubts
 from labkit.analysis.charts import Axis, Chart, Mark, Plot, Series, Tone
 from labkit.analysis.frames import searches
@@ -13,10 +15,8 @@ from labkit.analysis.frames.rows import each
 from labkit.analysis.frames.single_blocks import blocks
 from labkit.analysis.words import arm_in_prose
 from labkit.experiments.max_throughput import findings
-from labkit.names import SEARCH_USERS
-from labkit.run.schema.answer import Answer, Next, Row
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema.answer import Answer, Next, Row
+from labkit.results.store import Run
 
 _TRIALS = "Which rates held the limit?"
 _HIGHER = Next(question="Would a higher rate hold?", answer="To find out, raise `rate_high`.", section=_TRIALS)

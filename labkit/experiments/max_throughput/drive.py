@@ -7,16 +7,16 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from dataclasses import replace
 
-from labkit.checkers import offered
+from labkit._internal.percentiles import percentile
+from labkit._internal.units import number
 from labkit.experiments.max_throughput.parameters import MaxThroughput
 from labkit.experiments.read_load import reading
 from labkit.experiments.run_setup import on_cluster, recorded
-from labkit.lab.load.arrivals import Open
-from labkit.lab.load.blocks import Planned, latencies_ms
-from labkit.percentiles import percentile
-from labkit.run.schema import DROPPED, Cell, LoadBlock
-from labkit.run.store import Run
-from labkit.units import number
+from labkit.loadgen.generator.arrivals import Open
+from labkit.loadgen.generator.blocks import Planned, latencies_ms
+from labkit.results.checkers import offered
+from labkit.results.schema import DROPPED, Cell, LoadBlock
+from labkit.results.store import Run
 
 
 def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) -> Run:

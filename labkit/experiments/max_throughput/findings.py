@@ -7,14 +7,14 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
 from labkit.analysis import frames
 from labkit.analysis.frames.recorded import groups
 from labkit.analysis.frames.requests import figures
 from labkit.analysis.frames.single_blocks import blocks
 from labkit.analysis.report import tables
 from labkit.analysis.words import Table, number
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 
 def asked_for(offered_per_s: Any, rate: float) -> Any:
@@ -61,4 +61,4 @@ def table(run: Run) -> pd.DataFrame:
     ).set_index("trial")
 
 
-renamed.names(__name__)
+deprecation.names(__name__)

@@ -13,8 +13,8 @@ from labkit.experiments.load_parameters import (
 )
 from labkit.experiments.parameters import Fit, param
 from labkit.experiments.values import Parsed
-from labkit.lab.load.arrivals import ArrivalKind
-from labkit.lab.routing.arms import PRIMARY_ONLY, Arm
+from labkit.loadgen.generator.arrivals import ArrivalKind
+from labkit.loadgen.routing.arms import PRIMARY_ONLY, Arm
 
 
 class MaxThroughput(InProcesses, OneWorkload):

@@ -5,16 +5,16 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.answers import digits
 from labkit.analysis.charts import Axis, Beside, Chart, Mark, Plot, Series, Tone
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics.intervals import most_by_chance
-from labkit.checkers.comparisons import CLOSED, OPEN
 from labkit.experiments.measuring_honestly import findings
-from labkit.run.schema.answer import Answer, Doubt, Next, Row
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.checkers.comparisons import CLOSED, OPEN
+from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.store import Run
 
 SLOW = 0.1
 """A latency below this share of a stall's length shows nothing of the stall."""

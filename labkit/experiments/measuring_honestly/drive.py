@@ -8,21 +8,21 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 
-from labkit.checkers.comparisons import CLOSED, OPEN, SELF
+from labkit._internal.units import count
+from labkit.clusters.node import Node
+from labkit.clusters.powers import Killable
 from labkit.errors import BadInput
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
 from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import reading
 from labkit.experiments.run_setup import on_cluster, recorded
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Killable
-from labkit.lab.load.arrivals import Arrivals, Closed, Open
-from labkit.lab.load.blocks import Planned
-from labkit.lab.routing.arms import PRIMARY_ONLY
-from labkit.run.schema import Cell
-from labkit.run.schema.events import Stall
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.loadgen.generator.arrivals import Arrivals, Closed, Open
+from labkit.loadgen.generator.blocks import Planned
+from labkit.loadgen.routing.arms import PRIMARY_ONLY
+from labkit.results.checkers.comparisons import CLOSED, OPEN, SELF
+from labkit.results.schema import Cell
+from labkit.results.schema.events import Stall
+from labkit.results.store import Run
 
 _READY_S = 60.0
 

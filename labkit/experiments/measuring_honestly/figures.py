@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
+from labkit._internal.percentiles import percentile
+from labkit._internal.units import count
 from labkit.analysis.frames.rows import each
 from labkit.analysis.plots.style import BLACK, BLUE, ORANGE, PLAIN, VERMILLION, Sheet, logarithmic, new_sheet
-from labkit.percentiles import percentile
-from labkit.units import count
 
 
 def moments(sides: dict[str, pd.DataFrame], stall: tuple[float, float] | None = None) -> Sheet:

@@ -5,19 +5,19 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
+from labkit._internal.percentiles import percentile
+from labkit._internal.percentiles import percentiles as of_values
 from labkit.analysis import frames
 from labkit.analysis.frames.recorded import MeasuredBlock, groups, measured, percentiles
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import number
-from labkit.checkers.comparisons import CLOSED as CLOSED
-from labkit.checkers.comparisons import OPEN, SELF
 from labkit.errors import RunUnreadable
-from labkit.percentiles import percentile
-from labkit.percentiles import percentiles as of_values
-from labkit.run.schema.events import Stall
-from labkit.run.store import Run
+from labkit.results.checkers.comparisons import CLOSED as CLOSED
+from labkit.results.checkers.comparisons import OPEN, SELF
+from labkit.results.schema.events import Stall
+from labkit.results.store import Run
 
 headline = frames.headline
 validity = frames.validity
@@ -144,4 +144,4 @@ def self_comparisons(run: Run, metric: str = "requests_per_s") -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["comparison", "metric", *compare.FIELDS, "differs"])
 
 
-renamed.names(__name__)
+deprecation.names(__name__)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from labkit.clusters.powers import Killable
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import OneWorkload, Users
 from labkit.experiments.parameters import Fit, like, param
 from labkit.experiments.values import Several
-from labkit.lab.cluster.powers import Killable
 
 
 class MeasuringHonestly(OneWorkload):

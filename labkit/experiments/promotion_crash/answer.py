@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from labkit._internal.units import count
 from labkit.analysis.charts import Chart, Grid, GridCell, Tone
 from labkit.analysis.words import UNKNOWN
 from labkit.experiments.promotion_crash import findings
-from labkit.run.schema import AttemptBlock, Cause
-from labkit.run.schema.answer import Answer, Doubt, Next, Row
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema import AttemptBlock, Cause
+from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.store import Run
 
 QUESTION = "Why does pg_promote() say that another server process crashed?"
 _LABELS: dict[Cause, str] = {

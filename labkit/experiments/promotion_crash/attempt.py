@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 import psycopg
 
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
+from labkit.clusters import sql
+from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
 
 
 @dataclass(frozen=True)

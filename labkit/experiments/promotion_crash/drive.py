@@ -9,19 +9,19 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
+from labkit._internal.progress import Progress
+from labkit._internal.remedies import advice
+from labkit._internal.units import count
+from labkit.clusters import promotion
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.powers import Damageable, Repairable
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.promotion_crash.attempt import attempt
 from labkit.experiments.promotion_crash.parameters import CAUSES, PromotionCrash
 from labkit.experiments.run_setup import fresh_clusters, recorded
-from labkit.lab.cluster import promotion
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import Damageable, Repairable
-from labkit.progress import Progress
-from labkit.remedies import advice
-from labkit.run.schema import AttemptBlock, Cause
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema import AttemptBlock, Cause
+from labkit.results.store import Run
 
 _DAMAGES: dict[Cause, tuple[str, str]] = {
     # cause: what sets it up, and what sets it right again, whether or not the server has crashed meanwhile

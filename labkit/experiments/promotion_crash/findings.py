@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
 from labkit.analysis.words import UNKNOWN, Words
-from labkit.run.schema import AttemptBlock, Cause
-from labkit.run.store import Run
+from labkit.results.schema import AttemptBlock, Cause
+from labkit.results.store import Run
 
-renamed.names(__name__)
+deprecation.names(__name__)
 
 MEANING: dict[Cause, str] = {
     "deleted": "standby.signal was deleted by hand",

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import get_args
 
+from labkit.clusters.powers import Damageable
 from labkit.experiments.declared import Experiment
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import OnServers
 from labkit.experiments.values import Several
-from labkit.lab.cluster.powers import Damageable
-from labkit.run.schema import AttemptBlock, Cause
+from labkit.results.schema import AttemptBlock, Cause
 
 CAUSES: tuple[Cause, ...] = get_args(Cause)
 

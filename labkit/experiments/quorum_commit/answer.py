@@ -6,6 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from labkit._internal.replication import ASYNC
+from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts
 from labkit.analysis.answers.changes import MOST_ROWS
@@ -15,10 +17,8 @@ from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import intervals
 from labkit.experiments.quorum_commit import findings
 from labkit.experiments.quorum_commit.findings import ALONE
-from labkit.replication import ASYNC
-from labkit.run.schema.answer import Answer, Next, Row
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema.answer import Answer, Next, Row
+from labkit.results.store import Run
 
 QUESTION = "What does it cost to wait for a replica?"
 _MEASURE = "commit p50, ms"

@@ -7,24 +7,24 @@ from collections import Counter
 
 from psycopg import pq
 
-from labkit.checkers import acknowledged
-from labkit.checkers.comparisons import comparisons
+from labkit._internal.progress import Progress, waiting
+from labkit._internal.replication import Replication
+from labkit._internal.units import count
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
 from labkit.experiments.paired import in_round
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.run_sampling import accounted
 from labkit.experiments.run_setup import on_cluster, recorded, replication_restored
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.load import writing
-from labkit.lab.load.shards import Generators
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.progress import Progress, waiting
-from labkit.replication import Replication
-from labkit.run.schema import CostBlock, Demonstration, WriteFigures
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.loadgen.generator import writing
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.results.checkers import acknowledged
+from labkit.results.checkers.comparisons import comparisons
+from labkit.results.schema import CostBlock, Demonstration, WriteFigures
+from labkit.results.store import Run
 
 _DEADLINE_S = 60.0
 _BETWEEN_S = 0.3

@@ -5,17 +5,17 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
+from labkit._internal.names import APPEND_ROWS
+from labkit._internal.replication import Level
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.words import Words, count, number, span
 from labkit.errors import RunUnreadable
-from labkit.names import APPEND_ROWS
-from labkit.replication import Level
-from labkit.run.schema import CostBlock
-from labkit.run.store import Run
+from labkit.results.schema import CostBlock
+from labkit.results.store import Run
 
-renamed.names(__name__)
+deprecation.names(__name__)
 
 _SAFETY: dict[Level, tuple[str, str, str, str]] = {
     # synchronous_commit -> what may be lost after each failure; the replica with the most WAL is promoted.

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from labkit._internal.replication import LEVELS, REMOTE_LEVELS, Level, Replication
+from labkit.clusters.providers.declared import Owned
 from labkit.experiments.declared import Experiment
 from labkit.experiments.parameters import like, param
 from labkit.experiments.server_parameters import Mode, OnACluster, impossible_modes
 from labkit.experiments.values import Several, joined
-from labkit.lab.providers.declared import Owned
-from labkit.replication import LEVELS, REMOTE_LEVELS, Level, Replication
-from labkit.run.schema import CostBlock
+from labkit.results.schema import CostBlock
 
 
 class QuorumCommit(OnACluster):

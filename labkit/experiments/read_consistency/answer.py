@@ -9,6 +9,9 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit._internal.names import PRIMARY_ONLY, REGISTERS, Anomaly
+from labkit._internal.replication import Replication
+from labkit._internal.units import all_of, count
 from labkit.analysis.answers import changes, digits
 from labkit.analysis.answers.changes import MOST_ROWS
 from labkit.analysis.answers.wal_flush import unflushed_commits
@@ -16,7 +19,6 @@ from labkit.analysis.charts import Chart, Grid, GridCell
 from labkit.analysis.frames.diagnosis import GENERATOR_LIMIT
 from labkit.analysis.frames.host_cpu import shared
 from labkit.analysis.frames.rows import each
-from labkit.checkers.comparisons import IN_TURN
 from labkit.experiments.read_consistency.promises import ANOMALIES, WORDS
 from labkit.experiments.read_consistency.rates import (
     anomalies,
@@ -28,11 +30,9 @@ from labkit.experiments.read_consistency.rates import (
     stalls,
     times_as_often,
 )
-from labkit.names import PRIMARY_ONLY, REGISTERS, Anomaly
-from labkit.replication import Replication
-from labkit.run.schema.answer import Answer, Doubt, Next, Row
-from labkit.run.store import Run
-from labkit.units import all_of, count
+from labkit.results.checkers.comparisons import IN_TURN
+from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.store import Run
 
 _OWN: Anomaly = "stale-own-write"
 _FORK: Anomaly = "long-fork"

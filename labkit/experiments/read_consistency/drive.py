@@ -7,8 +7,15 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 
-from labkit import interrupts
-from labkit.checkers import consistency
+from labkit._internal import interrupts
+from labkit._internal.names import REGISTERS, ReadPolicy, ReadScenario
+from labkit._internal.progress import Progress, notice
+from labkit._internal.replication import Level, Replication
+from labkit._internal.units import count
+from labkit.clusters import in_use, stalls, synchronize
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.declared import DECLARED, EMBEDDED
+from labkit.clusters.system import binaries
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments import own_queries
 from labkit.experiments.paired import in_round
@@ -17,23 +24,16 @@ from labkit.experiments.read_consistency.scenarios import DEADLINE_S, Scenario
 from labkit.experiments.room import check_sessions
 from labkit.experiments.run_sampling import accounted
 from labkit.experiments.run_setup import on_cluster, recorded, replication_restored
-from labkit.lab import clusters
-from labkit.lab.cluster import in_use, stalls, synchronize
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.load.sessions import registers
-from labkit.lab.load.sessions.driving import sessions
-from labkit.lab.load.sessions.spec import SessionWork
-from labkit.lab.load.shards import Generators
-from labkit.lab.providers.declared import DECLARED, EMBEDDED
-from labkit.lab.sampling.positions import PositionRecorder
-from labkit.lab.system import binaries
-from labkit.lab.workloads.script.workload import Scripted
-from labkit.names import REGISTERS, ReadPolicy, ReadScenario
-from labkit.progress import Progress, notice
-from labkit.replication import Level, Replication
-from labkit.run.schema import ConsistencyBlock
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.ha import up_down
+from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.sessions.driving import sessions
+from labkit.loadgen.generator.sessions.spec import SessionWork
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.metrics.positions import PositionRecorder
+from labkit.results.checkers import consistency
+from labkit.results.schema import ConsistencyBlock
+from labkit.results.store import Run
 
 _WAITS_FOR_LSN = 19
 """The first version of PostgreSQL that has WAIT FOR LSN."""
@@ -190,11 +190,11 @@ def _delayed(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
 def _check_servers(p: ReadConsistency) -> None:
     """Raises BadInput for what these servers cannot do, before there is a run."""
     if DECLARED[p.provider].owns:
-        found = clusters.find(p.cluster, provider=p.provider)
+        found = up_down.find(p.cluster, provider=p.provider)
         version = found.version if found else binaries.find().version if p.provider == EMBEDDED.name else ""
         problems = _too_old(p, version)
     else:
-        theirs = clusters.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds)  # which changes nothing there
+        theirs = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds)  # which changes nothing there
         problems = _too_old(p, theirs.version)
         registers.check_table(theirs)
         stalls.check_commits(theirs.primary())

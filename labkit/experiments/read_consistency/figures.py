@@ -13,6 +13,8 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import FuncFormatter
 
+from labkit._internal.names import REGISTERS, Anomaly
+from labkit._internal.units import number
 from labkit.analysis.frames.rows import each
 from labkit.analysis.plots.style import (
     BLACK,
@@ -34,9 +36,7 @@ from labkit.analysis.words import SMALL_PT
 from labkit.experiments.read_consistency.promises import WORDS
 from labkit.experiments.read_consistency.rates import pauses
 from labkit.experiments.read_consistency.witnesses import Witness
-from labkit.names import REGISTERS, Anomaly
-from labkit.run.schema import ConsistencyBlock, Moment
-from labkit.units import number
+from labkit.results.schema import ConsistencyBlock, Moment
 
 _MARKS: dict[Anomaly, tuple[str, str]] = {
     "stale-own-write": (VERMILLION, "o"),

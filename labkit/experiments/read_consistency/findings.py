@@ -5,14 +5,14 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
+from labkit._internal.names import PRIMARY_ONLY
 from labkit.analysis.frames.rows import each
 from labkit.experiments.read_consistency.promises import ANOMALIES
 from labkit.experiments.read_consistency.rates import anomalies, blocks, costs, failure, first_scenario, gone, pauses
 from labkit.experiments.read_consistency.tables import table as table
 from labkit.experiments.read_consistency.witnesses import witness as witness
-from labkit.names import PRIMARY_ONLY
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 __all__ = ["anomalies", "blocks", "costs", "headline", "pauses", "table", "validity", "witness"]
 
@@ -49,4 +49,4 @@ def _failed(run: Run) -> list[str]:
     return [*lost, *filter(None, map(failure, blocks(run)))]
 
 
-renamed.names(__name__)
+deprecation.names(__name__)

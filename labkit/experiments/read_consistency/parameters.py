@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Literal
 
+from labkit._internal.names import PRIMARY_ONLY, ReadPolicy, ReadScenario
+from labkit._internal.replication import Level
+from labkit.clusters.powers import Killable, Repairable
+from labkit.clusters.providers.declared import DECLARED, Owned
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import OBSERVERS, SCRIPTS, TakesScripts
 from labkit.experiments.parameters import Fit, like, param
 from labkit.experiments.read_consistency.promises import DEFAULT_POLICIES
 from labkit.experiments.server_parameters import Mode, impossible_modes
 from labkit.experiments.values import AnyNumber, Parsed, Several, joined
-from labkit.lab.cluster.powers import Killable, Repairable
-from labkit.lab.providers.declared import DECLARED, Owned
-from labkit.names import PRIMARY_ONLY, ReadPolicy, ReadScenario
-from labkit.replication import Level
-from labkit.run.schema import ConsistencyBlock
+from labkit.results.schema import ConsistencyBlock
 
 Expected = AnyNumber[ReadPolicy]
 _NEEDS: dict[ReadScenario, type] = {

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Set
 from typing import get_args
 
-from labkit.names import PRIMARY_ONLY, Anomaly, ReadPolicy
-from labkit.replication import Replication
-from labkit.run.schema import ConsistencyBlock
+from labkit._internal.names import PRIMARY_ONLY, Anomaly, ReadPolicy
+from labkit._internal.replication import Replication
+from labkit.results.schema import ConsistencyBlock
 
 ANOMALIES: tuple[Anomaly, ...] = get_args(Anomaly)
 POLICIES: tuple[ReadPolicy, ...] = get_args(ReadPolicy)

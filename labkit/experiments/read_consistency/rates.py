@@ -9,15 +9,15 @@ from typing import Any, Literal
 import numpy as np
 import pandas as pd
 
+from labkit._internal.names import PRIMARY_ONLY, Anomaly
 from labkit.analysis.frames.diagnosis import ERROR_LIMIT
 from labkit.analysis.frames.rows import grouped
 from labkit.analysis.statistics import intervals
-from labkit.checkers.consistency import PAUSE_NS
 from labkit.errors import RunUnreadable
 from labkit.experiments.read_consistency.promises import ANOMALIES, ruled_out
-from labkit.names import PRIMARY_ONLY, Anomaly
-from labkit.run.schema import WRONG_ANSWER, ConsistencyBlock, Found
-from labkit.run.store import Run
+from labkit.results.checkers.consistency import PAUSE_NS
+from labkit.results.schema import WRONG_ANSWER, ConsistencyBlock, Found
+from labkit.results.store import Run
 
 RARE = 1e-3
 """An anomaly that was not seen is called absent once it is shown to be rarer than this."""

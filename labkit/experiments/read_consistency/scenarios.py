@@ -10,15 +10,15 @@ from typing import assert_never
 
 import psycopg
 
-from labkit.lab.cluster import sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import FailoverSteps, Policy, faults, rejoining
-from labkit.lab.failover.watching import Watch
-from labkit.names import ReadScenario
-from labkit.replication import Replication
-from labkit.run.schema import Disturbance
+from labkit._internal.names import ReadScenario
+from labkit._internal.replication import Replication
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
+from labkit.ha.failover import FailoverSteps, Policy, faults, rejoining
+from labkit.ha.failover.watching import Watch
+from labkit.results.schema import Disturbance
 
 DEADLINE_S = 60.0
 _HELD = "labkit_held"

@@ -9,7 +9,7 @@ from typing import Any
 
 import pandas as pd
 
-from labkit import names
+from labkit._internal import names
 from labkit.analysis.answers import digits
 from labkit.analysis.frames.rows import each
 from labkit.analysis.words import UNKNOWN, Words, instead, number, span, whole
@@ -17,7 +17,7 @@ from labkit.experiments.read_consistency.promises import ANOMALIES, WORDS, depen
 from labkit.experiments.read_consistency.rates import anomalies, costs, first_reads, first_scenario, staleness, stalls
 from labkit.experiments.read_consistency.witnesses import Witness
 from labkit.experiments.read_consistency.witnesses import witness as worst
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 NONE = "none"
 _LEVEL = "synchronous_commit"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit import paths
+from labkit._internal import paths
 from labkit.analysis.answers import digits
 from labkit.analysis.charts import Bar, Bars, Below, Beside, Chart
 from labkit.analysis.frames.rows import matching

@@ -7,10 +7,10 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from labkit._internal.names import Anomaly, ReadPolicy
 from labkit.experiments.read_consistency.rates import blocks
-from labkit.names import Anomaly, ReadPolicy
-from labkit.run.schema import ConsistencyBlock, Moment
-from labkit.run.store import Run
+from labkit.results.schema import ConsistencyBlock, Moment
+from labkit.results.store import Run
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts, loads
 from labkit.analysis.charts import Changes, Chart
@@ -9,13 +10,12 @@ from labkit.analysis.frames.recorded import counted
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_in_prose, arm_words
-from labkit.checkers.comparisons import NODES
 from labkit.experiments.read_scaling import heading, reasons
-from labkit.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS
-from labkit.run.schema import Comparison
-from labkit.run.schema.answer import Answer, Next, Row
-from labkit.run.schema.events import NotExplained
-from labkit.run.store import Run
+from labkit.results.checkers.comparisons import NODES
+from labkit.results.schema import Comparison
+from labkit.results.schema.answer import Answer, Next, Row
+from labkit.results.schema.events import NotExplained
+from labkit.results.store import Run
 
 _HELP = Next(
     question="When do replicas help?",

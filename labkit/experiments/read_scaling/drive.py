@@ -6,6 +6,10 @@ import dataclasses
 import math
 from concurrent.futures import Executor
 
+from labkit._internal.progress import waiting
+from labkit._internal.units import count
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.declared import DECLARED
 from labkit.errors import ClusterError
 from labkit.experiments import explaining, quota
 from labkit.experiments.interventions import intervene
@@ -16,16 +20,12 @@ from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.rounds import measure, measure_in_parts, plan_rounds
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.experiments.turns import compare_arms, take_turns
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.load.blocks import Planned
-from labkit.lab.providers.declared import DECLARED
-from labkit.lab.routing.arms import PRIMARY_ONLY, REPLICAS
-from labkit.lab.workloads.script.workload import Scripted
-from labkit.progress import waiting
-from labkit.run.schema import Cell, Interleaved
-from labkit.run.schema.events import NotExplained
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.loadgen.generator.blocks import Planned
+from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS
+from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.results.schema import Cell, Interleaved
+from labkit.results.schema.events import NotExplained
+from labkit.results.store import Run
 
 
 def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> Run:

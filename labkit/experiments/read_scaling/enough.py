@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from labkit._internal.progress import aside
+from labkit._internal.units import count
 from labkit.analysis.answers import changes, digits
 from labkit.analysis.statistics import intervals, stopping
-from labkit.checkers import offered
-from labkit.checkers.comparisons import NODES, comparisons
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.lab.load.blocks import Planned, Serves
-from labkit.progress import aside
-from labkit.run.schema import Comparison, LoadBlock
-from labkit.run.schema.events import RoundsEnded, WhyEnded
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.loadgen.generator.blocks import Planned, Serves
+from labkit.results.checkers import offered
+from labkit.results.checkers.comparisons import NODES, comparisons
+from labkit.results.schema import Comparison, LoadBlock
+from labkit.results.schema.events import RoundsEnded, WhyEnded
+from labkit.results.store import Run
 
 Rates = tuple[list[float], list[float]]
 """Requests per second in each round: of the arm that is compared with, and of the other."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
 from labkit.analysis import frames
 from labkit.analysis.answers.explained import scans
 from labkit.analysis.report import tables
@@ -12,8 +12,8 @@ from labkit.analysis.statistics import compare
 from labkit.analysis.words import Omitted, Words, instead
 from labkit.experiments.read_scaling import reasons
 from labkit.experiments.read_scaling.reasons import explanations as explanations
-from labkit.run.schema.events import NotExplained
-from labkit.run.store import Run
+from labkit.results.schema.events import NotExplained
+from labkit.results.store import Run
 
 headline = frames.headline
 table = tables.headline
@@ -39,4 +39,4 @@ def explained(run: Run) -> pd.DataFrame:
     return Words([row[1:] for row in rows], index=[row[0] for row in rows], columns=["cause", "evidence"])
 
 
-renamed.names(__name__)
+deprecation.names(__name__)

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS
+from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits
 from labkit.analysis.frames import interleaved_turns, searches
 from labkit.analysis.frames.recorded import counted
-from labkit.names import PRIMARY_ONLY, REPLICAS
-from labkit.run.schema import Interleaved
-from labkit.run.schema.answer import Doubt, Row
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema import Interleaved
+from labkit.results.schema.answer import Doubt, Row
+from labkit.results.store import Run
 
 _MAX_UNCHANGED = 0.15
 """An interval around zero that reaches further than this is inconclusive."""

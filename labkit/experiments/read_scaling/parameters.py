@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from labkit.clusters.powers import MIN_CPUS
+from labkit.clusters.providers.declared import DECLARED
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import (
     SPARE_CONNECTIONS,
@@ -13,9 +15,7 @@ from labkit.experiments.load_parameters import (
 from labkit.experiments.offered_load import OfferedLoad
 from labkit.experiments.parameters import param
 from labkit.experiments.values import Several, joined
-from labkit.lab.cluster.powers import MIN_CPUS
-from labkit.lab.providers.declared import DECLARED
-from labkit.lab.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
+from labkit.loadgen.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
 
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
 

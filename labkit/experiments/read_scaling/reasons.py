@@ -6,14 +6,14 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from labkit._internal.units import count
 from labkit.analysis.answers import digits
 from labkit.analysis.answers.explained import UNNAMED, Cause, Explanation, explanation
 from labkit.analysis.frames.recorded import counted
 from labkit.analysis.statistics import intervals
-from labkit.run.schema.answer import Next
-from labkit.run.schema.events import Explained, NotExplained, ServersCompared
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema.answer import Next
+from labkit.results.schema.events import Explained, NotExplained, ServersCompared
+from labkit.results.store import Run
 
 SECTION = "Why do your queries differ?"
 _CONFLICT = "40001"

@@ -6,17 +6,17 @@ from collections.abc import Sequence
 
 import pandas as pd
 
+from labkit._internal.units import count, named
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts, loads
 from labkit.analysis.charts import Axis, Changes, Chart, Plot, Series, Tone
 from labkit.analysis.frames.rows import each
-from labkit.checkers.comparisons import IN_TURN
 from labkit.experiments.routing.costs import costs, is_balancer
 from labkit.experiments.routing.troubles import bad_seconds, of_writes, routes, troubles
 from labkit.experiments.service import mutex
-from labkit.run.schema.answer import Answer, Doubt, Next, Row
-from labkit.run.store import Run
-from labkit.units import count, named
+from labkit.results.checkers.comparisons import IN_TURN
+from labkit.results.schema.answer import Answer, Doubt, Next, Row
+from labkit.results.store import Run
 
 _MOST_ROWS = 6
 _NORMAL, _TROUBLE = "What does each route cost in normal operation?", "What does each route do in trouble?"

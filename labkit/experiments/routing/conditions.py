@@ -9,11 +9,11 @@ import threading
 import time
 from collections.abc import Iterator
 
+from labkit._internal.names import Condition
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.system import procfs
-from labkit.names import Condition
 
 _PERIOD_S = 0.02
 _CATCHUP_S = 60.0

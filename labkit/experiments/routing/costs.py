@@ -9,15 +9,15 @@ from typing import Any, get_args
 import numpy as np
 import pandas as pd
 
-from labkit import names
+from labkit._internal import names
 from labkit.analysis import frames
 from labkit.analysis.frames.host_cpu import account_of
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.recorded import MeasuredBlock, groups, percentiles
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
-from labkit.checkers.comparisons import IN_TURN
-from labkit.run.store import Run
+from labkit.results.checkers.comparisons import IN_TURN
+from labkit.results.store import Run
 
 _RELATIVE = ("relative", "relative_low", "relative_high")
 _DIRECT = {names.LIBPQ, *get_args(names.Policy), *map(names.watched, get_args(names.Policy))}

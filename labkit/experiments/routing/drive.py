@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from labkit.checkers.host_cpu import SERVICE
+from labkit._internal.names import Trouble
+from labkit._internal.units import count
+from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput
 from labkit.experiments.read_load import ReadLoad, reading
 from labkit.experiments.routing import patroni
@@ -14,13 +16,11 @@ from labkit.experiments.routing.peace import measure_routes
 from labkit.experiments.routing.trials import FAILOVERS, trial
 from labkit.experiments.run_sampling import AlsoSampled
 from labkit.experiments.run_setup import on_cluster, recorded
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.routing.pick_cost import pick_costs
-from labkit.lab.routing.routes import ReadRoute
-from labkit.lab.workloads.script.workload import Scripted
-from labkit.names import Trouble
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.loadgen.routing.pick_cost import pick_costs
+from labkit.loadgen.routing.routes import ReadRoute
+from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.results.checkers.host_cpu import SERVICE
+from labkit.results.store import Run
 
 
 def routing(parameters: Routing) -> Run:

@@ -9,10 +9,10 @@ from matplotlib.axes import Axes
 from labkit.analysis.frames.rows import each
 from labkit.analysis.plots.style import BLACK, BLUE, GREEN, GREY, VERMILLION, Sheet, new_sheet, say, wrapped
 from labkit.analysis.words import SMALL_PT, number
-from labkit.checkers.comparisons import IN_TURN
 from labkit.experiments.routing.costs import costs
 from labkit.experiments.routing.troubles import routes, timeline, title
-from labkit.run.store import Run
+from labkit.results.checkers.comparisons import IN_TURN
+from labkit.results.store import Run
 
 _LANE_IN = 0.26
 _CONDITIONS = {"alike": (BLUE, "replicas alike"), "slowed": (VERMILLION, "one slowed"), "behind": (GREEN, "one behind")}

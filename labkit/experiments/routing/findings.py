@@ -7,18 +7,18 @@ from typing import Any
 
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
+from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.answers import digits
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import UNKNOWN, Words, number
-from labkit.checkers.comparisons import IN_TURN
 from labkit.experiments.routing.costs import costs
 from labkit.experiments.routing.troubles import choices, title, troubles
 from labkit.experiments.service.attribution import change_of
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.checkers.comparisons import IN_TURN
+from labkit.results.store import Run
 
 headline = frames.headline
 differences = compare.arms
@@ -78,4 +78,4 @@ def decision(run: Run) -> pd.DataFrame:
     return Words(pd.DataFrame.from_dict(made or {"nothing to choose": {"take": UNKNOWN}}, orient="index"))
 
 
-renamed.names(__name__)
+deprecation.names(__name__)

@@ -7,20 +7,20 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from labkit._internal.progress import notice
+from labkit.clusters.cluster import Cluster
 from labkit.errors import ClusterError, ProviderUnavailable
 from labkit.experiments.routing.parameters import Routing
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.load.blocks import Serves
-from labkit.lab.routing import Serving
-from labkit.lab.routing.balancers import balancer
-from labkit.lab.routing.balancers.runner import Running
-from labkit.lab.routing.routes import ReadRoute
-from labkit.lab.routing.watch import watching
-from labkit.lab.routing.ways import WatchedNodes, by_libpq, through, to_primary_by_libpq
-from labkit.progress import notice
-from labkit.run import layout
-from labkit.run.schema import LeftOut
-from labkit.run.store import Run
+from labkit.loadgen.generator.blocks import Serves
+from labkit.loadgen.routing import Serving
+from labkit.loadgen.routing.balancers import balancer
+from labkit.loadgen.routing.balancers.runner import Running
+from labkit.loadgen.routing.routes import ReadRoute
+from labkit.loadgen.routing.watch import watching
+from labkit.loadgen.routing.ways import WatchedNodes, by_libpq, through, to_primary_by_libpq
+from labkit.results import layout
+from labkit.results.schema import LeftOut
+from labkit.results.store import Run
 
 
 def installed(routes: Sequence[ReadRoute]) -> tuple[dict[ReadRoute, str], list[LeftOut]]:

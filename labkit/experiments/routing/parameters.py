@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from labkit.checkers.comparisons import IN_TURN
+from labkit._internal.names import GET_USER, SEARCH_USERS, Condition, Trouble
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import (
     ReadWorkload,
@@ -13,10 +13,10 @@ from labkit.experiments.load_parameters import (
 )
 from labkit.experiments.parameters import like, param
 from labkit.experiments.values import Several, joined, one_of
-from labkit.lab.routing.arms import REPLICAS, Arm
-from labkit.lab.routing.routes import BALANCED, ROUTES, ReadRoute
-from labkit.names import GET_USER, SEARCH_USERS, Condition, Trouble
-from labkit.run.schema import RouteBlock
+from labkit.loadgen.routing.arms import REPLICAS, Arm
+from labkit.loadgen.routing.routes import BALANCED, ROUTES, ReadRoute
+from labkit.results.checkers.comparisons import IN_TURN
+from labkit.results.schema import RouteBlock
 
 AnyRoute = Annotated[ReadRoute, one_of(*ROUTES.values())]
 

@@ -6,20 +6,22 @@ import contextlib
 import dataclasses
 from collections.abc import Iterator, Sequence
 
-from labkit import interrupts
+from labkit._internal import interrupts
+from labkit._internal.progress import notice
+from labkit.clusters import providers
+from labkit.clusters.reservation import alone_on, left_by, will_take_down
 from labkit.errors import ProviderUnavailable
 from labkit.experiments.own_queries import set_up
 from labkit.experiments.read_load import CATCHUP_S, ReadLoad
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.run_sampling import accounted
 from labkit.experiments.run_setup import keep_logs
-from labkit.lab import clusters, dataset, managers, providers
-from labkit.lab.managers.declared import FASTEST, PATRONI
-from labkit.lab.managers.managed_cluster import ManagedCluster, ManagedSpec
-from labkit.lab.reservation import alone_on, left_by, will_take_down
-from labkit.lab.workloads.script.workload import Scripted
-from labkit.progress import notice
-from labkit.run.schema import LeftOut
+from labkit.ha import managers, up_down
+from labkit.ha.managers.declared import FASTEST, PATRONI
+from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
+from labkit.loadgen import dataset
+from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.results.schema import LeftOut
 
 
 def missing(p: Routing) -> list[LeftOut]:
@@ -27,7 +29,7 @@ def missing(p: Routing) -> list[LeftOut]:
     reason, name = "", _name(p)
     if not p.makes_tables and not (p.own and p.own.is_built_in):
         reason = "your queries need tables on a cluster of its own; `setup` makes them"
-    if clusters.find(name, provider=p.provider) and not left_by(p.provider, name):
+    if up_down.find(name, provider=p.provider) and not left_by(p.provider, name):
         reason = f"it would take the name of your cluster {name}"
     try:
         managers.manager(PATRONI.name).check()

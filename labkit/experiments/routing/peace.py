@@ -8,20 +8,20 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
+from labkit._internal.names import Condition
 from labkit.analysis.statistics import intervals
-from labkit.checkers.comparisons import IN_TURN
 from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.rounds import measure
 from labkit.experiments.routing.conditions import condition
 from labkit.experiments.routing.opened import Routes
 from labkit.experiments.routing.parameters import Routing
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.blocks import Planned, Serves
-from labkit.lab.routing.routes import ReadRoute
-from labkit.lab.workloads.base import Workload
-from labkit.names import Condition
-from labkit.run.schema import Cell, LoadBlock
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.blocks import Planned, Serves
+from labkit.loadgen.routing.routes import ReadRoute
+from labkit.loadgen.workloads.base import Workload
+from labkit.results.checkers.comparisons import IN_TURN
+from labkit.results.schema import Cell, LoadBlock
 
 NOTICED_S = 1.5
 """What balancers and the watch are given to notice that a replica is behind: they look every few tenths of a second."""

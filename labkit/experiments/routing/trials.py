@@ -13,35 +13,35 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from labkit.checkers import trouble as checker
+from labkit._internal.names import Trouble
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.powers import Killable
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LoadError
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.routing.conditions import behind
 from labkit.experiments.routing.opened import Routes
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.run_sampling import note_host_cpu
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node, role_or_none
-from labkit.lab.cluster.powers import Killable
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lab.failover import FailoverSteps
-from labkit.lab.failover.rejoining import rejoin
-from labkit.lab.load import blocks, writing
-from labkit.lab.load.arrivals import Open
-from labkit.lab.load.background import Background
-from labkit.lab.load.blocks import Sends, Serves
-from labkit.lab.load.side_by_side import SideBySide, run_side_by_side
-from labkit.lab.load.spec import LoadSpec
-from labkit.lab.managers.managed_cluster import ManagedCluster
-from labkit.lab.routing.routes import ReadRoute
-from labkit.lab.sampling.positions import PositionRecorder
-from labkit.lab.workloads.append_rows import AppendRows
-from labkit.lab.workloads.base import Workload
-from labkit.names import Trouble
-from labkit.run import layout
-from labkit.run.schema import Cell, LoadBlock, Through
-from labkit.run.schema.events import TrialBroken
-from labkit.run.store import Run
+from labkit.ha.failover import FailoverSteps
+from labkit.ha.failover.rejoining import rejoin
+from labkit.ha.managers.managed_cluster import ManagedCluster
+from labkit.loadgen.generator import blocks, writing
+from labkit.loadgen.generator.arrivals import Open
+from labkit.loadgen.generator.background import Background
+from labkit.loadgen.generator.blocks import Sends, Serves
+from labkit.loadgen.generator.side_by_side import SideBySide, run_side_by_side
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.routing.routes import ReadRoute
+from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.base import Workload
+from labkit.metrics.positions import PositionRecorder
+from labkit.results import layout
+from labkit.results.checkers import trouble as checker
+from labkit.results.schema import Cell, LoadBlock, Through
+from labkit.results.schema.events import TrialBroken
+from labkit.results.store import Run
 
 _BEGUN_S = 60.0
 _WHOLE_S = 60.0

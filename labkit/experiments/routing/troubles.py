@@ -8,18 +8,18 @@ from dataclasses import dataclass
 import numpy as np
 import pandas as pd
 
+from labkit._internal.names import Trouble
+from labkit._internal.units import count
 from labkit.analysis.answers import digits
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.routing import trials
 from labkit.analysis.frames.rows import each
-from labkit.checkers.comparisons import IN_TURN
-from labkit.checkers.trouble import BIN_NS, HANGS_NS
 from labkit.experiments.routing.costs import costs
-from labkit.names import Trouble
-from labkit.run.schema import RouteBlock
-from labkit.run.schema.routing import WRITES
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.checkers.comparisons import IN_TURN
+from labkit.results.checkers.trouble import BIN_NS, HANGS_NS
+from labkit.results.schema import RouteBlock
+from labkit.results.schema.routing import WRITES
+from labkit.results.store import Run
 
 _WORDS: Mapping[str, str] = {
     "killed": "a replica is killed, and back",

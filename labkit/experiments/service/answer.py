@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from labkit._internal.names import direct, several
+from labkit._internal.units import count
 from labkit.analysis.answers import changes, digits, doubts, loads
 from labkit.analysis.charts import Bar, Bars, Below, Changes, Chart, Part, Tone
 from labkit.analysis.frames import service
@@ -12,10 +14,8 @@ from labkit.analysis.frames.rows import each
 from labkit.analysis.words import arm_words, capital
 from labkit.experiments.service import attribution, mutex, pool_size
 from labkit.experiments.service.findings import PRIMARY, REPLICAS, its_processes, through
-from labkit.names import direct, several
-from labkit.run.schema.answer import Answer, Doubt, Next
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.schema.answer import Answer, Doubt, Next
+from labkit.results.store import Run
 
 _RATE = "requests_per_s"
 _SIDES = (arm_words(PRIMARY), arm_words(REPLICAS))

@@ -7,13 +7,13 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit._internal.names import direct
 from labkit.analysis.answers import digits
 from labkit.analysis.frames import service
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.words import arm_words, instead, number, percent, span
-from labkit.names import direct
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 ADDS_UP = 0.02
 """The sum of the parts may differ from the latency by this share, as only some requests are timed."""

@@ -10,7 +10,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Executor
 
-from labkit.checkers.host_cpu import SERVICE
+from labkit._internal.names import Policy, direct, pool_of, several
+from labkit._internal.progress import notice
 from labkit.experiments.paired import in_round
 from labkit.experiments.read_load import reading
 from labkit.experiments.rounds import measure
@@ -18,22 +19,21 @@ from labkit.experiments.run_sampling import AlsoSampled
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.experiments.service.parameters import ARMS, ThroughAService
 from labkit.experiments.turns import compare_arms
-from labkit.lab.load import k6
-from labkit.lab.load.arrivals import Closed
-from labkit.lab.load.blocks import Planned
-from labkit.lab.load.targets import Target, share
-from labkit.lab.routing import Serving, ThroughService
-from labkit.lab.routing.arms import REPLICAS
-from labkit.lab.routing.pick_cost import pick_costs
-from labkit.lab.sampling.service import ServiceProbe
-from labkit.lab.service import ServedNode, ServiceSpec, running
-from labkit.lab.service.spec import OPEN_TO_ALL
-from labkit.lab.workloads.base import Workload
-from labkit.names import Policy, direct, pool_of, several
-from labkit.progress import notice
-from labkit.run import layout
-from labkit.run.schema import Cell
-from labkit.run.store import Run
+from labkit.loadgen.generator import k6
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.blocks import Planned
+from labkit.loadgen.generator.targets import Target, share
+from labkit.loadgen.routing import Serving, ThroughService
+from labkit.loadgen.routing.arms import REPLICAS
+from labkit.loadgen.routing.pick_cost import pick_costs
+from labkit.loadgen.service import ServedNode, ServiceSpec, running
+from labkit.loadgen.service.spec import OPEN_TO_ALL
+from labkit.loadgen.workloads.base import Workload
+from labkit.metrics.service import ServiceProbe
+from labkit.results import layout
+from labkit.results.checkers.host_cpu import SERVICE
+from labkit.results.schema import Cell
+from labkit.results.store import Run
 
 _DOING = "asking through the service and past it, in turns"
 _STEP_WARMUP_S = 0.5

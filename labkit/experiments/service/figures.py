@@ -11,7 +11,7 @@ from labkit.analysis.frames.searches import labelled
 from labkit.analysis.plots.style import BLACK, BLUE, GREEN, GREY, ORANGE, PURPLE, SKY, VERMILLION, Sheet, new_sheet, say
 from labkit.analysis.words import SMALL_PT, arm_lines, number, percent
 from labkit.experiments.service import attribution
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 _PARTS = dict(zip(attribution.PARTS.values(), (GREY, PURPLE, ORANGE, BLUE, SKY), strict=True))
 _PROCESSES = {"servers": BLUE, "service": VERMILLION, "load generator": GREEN}

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
+from labkit._internal.names import several
 from labkit.analysis import frames
 from labkit.analysis.frames import searches, service
 from labkit.analysis.frames.rows import each, matching
@@ -12,8 +13,7 @@ from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import instead, number
 from labkit.experiments.service.attribution import change_of
-from labkit.names import several
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 headline = frames.headline
 differences = compare.arms
@@ -84,4 +84,4 @@ def pools(run: Run) -> pd.DataFrame:
     return tables.by_arm(found, columns, "node")
 
 
-renamed.names(__name__)
+deprecation.names(__name__)

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 import pandas as pd
 
-from labkit import names
+from labkit._internal import names
+from labkit._internal.names import Policy
 from labkit.analysis import frames
 from labkit.analysis.answers import digits
 from labkit.analysis.frames.rows import each
@@ -15,9 +16,8 @@ from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.queueing import least_added_s
 from labkit.analysis.words import Words, count, instead, number, span
 from labkit.experiments.service.attribution import change_of
-from labkit.names import Policy
-from labkit.run.schema.events import PickCost
-from labkit.run.store import Run
+from labkit.results.schema.events import PickCost
+from labkit.results.store import Run
 
 LOCKED: Policy = "round-robin-locked"
 

@@ -8,8 +8,9 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from labkit import paths
-from labkit.checkers.comparisons import IN_TURN
+from labkit._internal import paths
+from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
+from labkit.clusters.providers.declared import DECLARED
 from labkit.experiments.declared import Experiment
 from labkit.experiments.load_parameters import (
     SPARE_CONNECTIONS,
@@ -22,10 +23,9 @@ from labkit.experiments.load_parameters import (
 from labkit.experiments.paired import Interleaving, Paired
 from labkit.experiments.parameters import like, param
 from labkit.experiments.values import Several, joined
-from labkit.lab.load import k6_program
-from labkit.lab.providers.declared import DECLARED
-from labkit.lab.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
-from labkit.names import GET_USER, SEARCH_USERS, Policy
+from labkit.loadgen.generator import k6_program
+from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
+from labkit.results.checkers.comparisons import IN_TURN
 
 ARMS = (PRIMARY_ONLY, REPLICAS)
 PoolSize = Annotated[int, Field(ge=1)]

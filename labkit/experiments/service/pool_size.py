@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 import pandas as pd
 
+from labkit._internal.names import pool_of
 from labkit.analysis.answers import digits
 from labkit.analysis.frames.per_run_cache import read_once
 from labkit.analysis.frames.recorded import MeasuredBlock, measured
@@ -16,8 +17,7 @@ from labkit.analysis.report import tables
 from labkit.analysis.statistics import intervals, queueing
 from labkit.analysis.statistics.curves import FAR
 from labkit.analysis.words import Words, count, instead, number, span
-from labkit.names import pool_of
-from labkit.run.store import Run
+from labkit.results.store import Run
 
 WORTH = 0.10
 """More connections are worth having if they give more throughput by this share."""

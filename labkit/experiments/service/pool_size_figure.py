@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from labkit._internal.units import count
 from labkit.analysis.plots.style import (
     BLUE,
     GREEN,
@@ -18,8 +19,7 @@ from labkit.analysis.plots.style import (
     say,
 )
 from labkit.experiments.service.pool_size import WORTH, enough, levels, rates, theory
-from labkit.run.store import Run
-from labkit.units import count
+from labkit.results.store import Run
 
 
 def pool_size(run: Run) -> Sheet:

@@ -9,16 +9,16 @@ from typing import TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from labkit._internal.percentiles import percentile
+from labkit._internal.units import MIB, count
 from labkit.analysis.answers import digits
 from labkit.analysis.answers.wal_flush import unflushed_commits
 from labkit.analysis.charts import Axis, Bar, Bars, Beside, Chart, Plot, Series, Tone
 from labkit.experiments.streaming_replication.findings import missed_for_ms, noted
-from labkit.percentiles import percentile
-from labkit.run.schema import Event
-from labkit.run.schema.answer import Answer, Next, Row
-from labkit.run.schema.events import Commits, Conflict, Rebuilt, SlotStep, Visibility
-from labkit.run.store import Run
-from labkit.units import MIB, count
+from labkit.results.schema import Event
+from labkit.results.schema.answer import Answer, Next, Row
+from labkit.results.schema.events import Commits, Conflict, Rebuilt, SlotStep, Visibility
+from labkit.results.store import Run
 
 E = TypeVar("E", bound=Event)
 _QUESTION = "Does a read on a replica find the row that was just committed?"

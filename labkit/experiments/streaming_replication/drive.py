@@ -12,21 +12,21 @@ import psycopg
 from psycopg.errors import Diagnostic
 from psycopg.sql import SQL, Literal
 
+from labkit._internal.lsn import parse_lsn
+from labkit._internal.progress import waiting
+from labkit._internal.replication import Level
+from labkit._internal.units import MIB, count
+from labkit.clusters import marks, providers, sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.powers import ReplicaKeeper
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.experiments.run_sampling import accounted
 from labkit.experiments.run_setup import on_cluster, recorded
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
-from labkit.lab import providers
-from labkit.lab.cluster import marks, sql
-from labkit.lab.cluster.cluster import Cluster
-from labkit.lab.cluster.node import Node
-from labkit.lab.cluster.powers import ReplicaKeeper
-from labkit.lab.cluster.waiting import wait_until
-from labkit.lsn import parse_lsn
-from labkit.progress import waiting
-from labkit.replication import Level
-from labkit.run.schema import LessonBlock
-from labkit.run.schema.events import (
+from labkit.results.schema import LessonBlock
+from labkit.results.schema.events import (
     Broken,
     Commits,
     Conflict,
@@ -38,8 +38,7 @@ from labkit.run.schema.events import (
     SlotStep,
     Visibility,
 )
-from labkit.run.store import Run
-from labkit.units import MIB, count
+from labkit.results.store import Run
 
 DEADLINE_S = 60.0
 WATCH_INTERVAL_S = 0.05

@@ -10,12 +10,12 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
+from labkit._internal.units import MIB
 from labkit.analysis.frames.rows import grouped
 from labkit.analysis.plots.style import BLACK, BLUE, GREEN, ORANGE, PLAIN, VERMILLION, Sheet, level_style, new_sheet
 from labkit.experiments.streaming_replication.findings import missed_for_ms, noted
-from labkit.run.schema.events import Commits, Position, Visibility
-from labkit.run.store import Run
-from labkit.units import MIB
+from labkit.results.schema.events import Commits, Position, Visibility
+from labkit.results.store import Run
 
 T = TypeVar("T")
 _POSITIONS = {"sent": (BLUE, "-"), "write": (ORANGE, "--"), "flush": (GREEN, "-."), "replay": (VERMILLION, ":")}

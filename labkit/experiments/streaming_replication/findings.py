@@ -8,14 +8,15 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit import renamed
+from labkit._internal import deprecation
+from labkit._internal.percentiles import percentile, percentiles
+from labkit._internal.units import MIB
 from labkit.analysis.frames.rows import each
 from labkit.analysis.words import UNKNOWN, Words, number
-from labkit.checkers import evidence
 from labkit.errors import RunDamaged, RunUnreadable
-from labkit.percentiles import percentile, percentiles
-from labkit.run.schema import Event
-from labkit.run.schema.events import (
+from labkit.results.checkers import evidence
+from labkit.results.schema import Event
+from labkit.results.schema.events import (
     Broken,
     Commits,
     Conflict,
@@ -26,8 +27,7 @@ from labkit.run.schema.events import (
     SlotStep,
     Visibility,
 )
-from labkit.run.store import Run
-from labkit.units import MIB
+from labkit.results.store import Run
 
 E = TypeVar("E", bound=Event)
 _STATUS = {
@@ -175,4 +175,4 @@ def validity(run: Run) -> list[str]:
     return [] if last == "lost" else [f"the slot was never lost, its status stayed {last}"]
 
 
-renamed.names(__name__)
+deprecation.names(__name__)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from labkit._internal.replication import LEVELS, Level
+from labkit.clusters.powers import ReplicaKeeper
 from labkit.experiments.declared import Experiment
 from labkit.experiments.parameters import like, param
 from labkit.experiments.server_parameters import OnACluster
 from labkit.experiments.values import Several, joined
-from labkit.lab.cluster.powers import ReplicaKeeper
-from labkit.replication import LEVELS, Level
-from labkit.run.schema import LessonBlock
+from labkit.results.schema import LessonBlock
 
 
 class StreamingReplication(OnACluster):

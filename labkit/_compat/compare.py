@@ -1,0 +1,35 @@
+"""`labkit.compare(before, after)`, with the functions of the module that had this name in earlier releases."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from typing import Any
+
+from labkit._internal import deprecation, frozen_time
+
+_STATISTICS = "labkit.analysis.statistics.compare"  # by its name: `import labkit` loads no pandas
+
+
+def __dir__() -> list[str]:
+    """Tools look up all names of every module, and must not load pandas by that."""
+    is_harmless = _STATISTICS in sys.modules or ("pandas" in sys.modules and not frozen_time.in_force())
+    return _public() if is_harmless else []
+
+
+def _public() -> list[str]:
+    public = {name: value for name, value in vars(importlib.import_module(_STATISTICS)).items() if name[0] != "_"}
+    globals().update(public)  # `inspect.getattr_static` finds what is listed
+    return list(public)
+
+
+def __getattr__(name: str) -> Any:
+    if name == "__all__":
+        return _public()
+    if name.startswith("_"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(_STATISTICS), name)
+
+
+sys.modules["labkit.compare"] = sys.modules[__name__]
+deprecation.also_a_function(__name__, "labkit.experiments.compared")

@@ -1,0 +1,60 @@
+"""What earlier releases had that is not there any more as it was, in terms of what is there today."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+import pandas as pd
+
+from labkit._internal.replication import ASYNC, Replication
+from labkit.analysis import frames
+from labkit.analysis.report import tables
+from labkit.analysis.statistics import intervals, usl
+from labkit.experiments.concurrency_sweep import findings as sweep
+from labkit.ha.failover import fault
+from labkit.loadgen.workloads import READS
+from labkit.results.store import Run
+
+FAULTS = get_args(fault.Injection)
+KILL, POSTMASTER, PAUSE, ISOLATE, SWITCHOVER = FAULTS
+MODES = (ASYNC, "FIRST 1", "ANY 1", "ANY 2")
+WORKLOADS = tuple(READS)
+
+parse_names = Replication.from_setting
+
+INSTEAD = {
+    "conditions": "labkit.tables.conditions_of([a], [b])",
+    "more_nodes": "labkit.experiments.concurrency_sweep.findings.more_nodes",
+    "parse_names": "labkit._internal.replication.Replication.from_setting",
+    "scalability": "labkit.experiments.concurrency_sweep.findings.scalability",
+    "upper_bound": "labkit.analysis.statistics.intervals.share_at_most(0, trials)",
+}
+"""What is written today; for the others their value."""
+
+
+def upper_bound(trials: int) -> float:
+    """The largest rate of losing trials that so many trials without one leave likely, at 95 %."""
+    return intervals.share_at_most(0, trials)
+
+
+def conditions(run: Run, *others: Run) -> pd.DataFrame:
+    """Where and with what runs were made: one row per fact, one column per run."""
+    return tables.conditions_of([run], others) if others else tables.conditions(run)
+
+
+def scalability(run: Run) -> pd.DataFrame:
+    """What the law says of each arm, and r_squared: float, the share of the variance of its blocks that it explains."""
+    found, blocks, laws = sweep.scalability(run), frames.blocks(run), sweep.laws(run)
+    explained = []
+    for arm in found["arm"]:
+        measured = blocks[blocks["arm"] == arm]
+        rates = measured["requests_per_s"].to_numpy()
+        missed = rates - laws[arm].throughput(measured["vus"])
+        explained.append(1 - float((missed**2).sum() / ((rates - rates.mean()) ** 2).sum()))
+    return found.assign(r_squared=explained)
+
+
+def more_nodes(run: Run, up_to: int) -> usl.Nodes | None:
+    """What more nodes would give; None where nothing is extrapolated."""
+    found = sweep.more_nodes(run, up_to)
+    return None if isinstance(found, str) else found

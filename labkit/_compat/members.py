@@ -1,0 +1,44 @@
+"""What objects had under other names, and how it is read today. Imports nothing that errors need."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+
+def _event(run: Any) -> Callable[..., None]:
+    def event(kind: str, **details: Any) -> None:
+        """Append an event to events.jsonl, stamped with the run's clock."""
+        from labkit.results.schema import Event
+
+        run.note(Event(kind=kind, **details))
+
+    return event
+
+
+def _in_a_terminal(error: Any) -> str:
+    from labkit.cli import wording
+
+    return wording.explain(error)
+
+
+def _astray(cluster: Any) -> Callable[[], dict[str, str]]:
+    def astray() -> dict[str, str]:
+        """Nodes that do not follow the primary, and what to do with each."""
+        return {name: _in_a_terminal(error) for name, error in cluster.detached_replicas().items()}
+
+    return astray
+
+
+MEMBERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
+    "Cluster.astray": ("Cluster.detached_replicas", _astray),
+    "Cluster.when_stopped": ("Cluster.stopped", lambda cluster: _in_a_terminal(cluster.stopped)),
+    "ClusterError.message": ("ClusterError.reason", lambda error: error.reason),
+    "ConcurrencySweep.user_levels": ("ConcurrencySweep.levels", lambda parameters: list(parameters.levels)),
+    "Run.abandoned": ("Run.state == 'cut off'", lambda run: run.state == "cut off"),
+    "Run.event": ("Run.note(…)", _event),
+    "Run.meta": ("Run.record", lambda run: run.record.as_json()),
+    "Run.part": ("Run.tables.new(…)", lambda run: lambda table, name: run.tables.new(table, name)),
+    "StepSummary.verb": ("StepSummary.step.name", lambda summary: summary.step.name),
+}
+"""Class and earlier name -> what to write today, and how the object gives it."""

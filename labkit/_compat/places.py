@@ -1,0 +1,235 @@
+"""Where the modules and names of earlier releases are today, without the `labkit.` before each."""
+
+from pathlib import Path
+
+MODULES = {
+    "audit": "results.checkers.audit",
+    "bootstrap": "analysis.statistics.intervals",
+    "catalogue": "experiments.catalogue analysis.report.findings",
+    "checkers.outage": "results.checkers.acknowledged",
+    "checkers.split_brain": "results.checkers.acknowledged",
+    "cluster": "clusters.node clusters.cluster clusters.waiting",
+    "compare": "analysis.statistics.compare",
+    "config": "config.load config.reading config.failover config.parameters config.shared",
+    "config.failover": (
+        "experiments.failover.parameters experiments.durability_matrix.parameters "
+        "experiments.promotion_crash.parameters experiments.quorum_commit.parameters ha.failover.fault "
+        "_internal.replication"
+    ),
+    "config.load": (
+        "experiments.max_throughput.parameters experiments.concurrency_sweep.parameters "
+        "experiments.measuring_honestly.parameters"
+    ),
+    "config.parameters": "experiments.parameters",
+    "config.reading": (
+        "experiments.read_scaling.parameters experiments.cpu_budget.parameters "
+        "experiments.streaming_replication.parameters"
+    ),
+    "config.shared": (
+        "experiments.load_parameters experiments.server_parameters clusters.providers loadgen.dataset.locales"
+    ),
+    "dataset": "loadgen.dataset",
+    "doctor": "cli.doctor",
+    "environment": "clusters.host_info",
+    "experiments.blocks": "loadgen.generator.blocks",
+    "experiments.budgets": "experiments.cpu_budget.drive",
+    "experiments.crashes": "experiments.promotion_crash.drive",
+    "experiments.drill": "experiments.failover.drill",
+    "experiments.load": (
+        "experiments.max_throughput.drive experiments.concurrency_sweep.drive experiments.measuring_honestly.drive"
+    ),
+    "experiments.managed_failover.cells": "experiments.managed_failover.findings analysis.frames.managed",
+    "experiments.managed_failover.observing": "experiments.managed_failover.trial",
+    "experiments.quorum": "experiments.quorum_commit.drive",
+    "experiments.running": (
+        "experiments.run_setup experiments.run_sampling experiments.read_load experiments.room clusters.reservation"
+    ),
+    "experiments.streaming": "experiments.streaming_replication.drive",
+    "failover": "ha.failover",
+    "failover.promotion": ("clusters.promotion experiments.promotion_crash.attempt ha.failover.survivors"),
+    "failover.rejoining": "ha.failover.rejoining ha.failover.ghosts",
+    "failover.remains": "ha.failover.offline_state",
+    "failover.steps": "ha.failover.steps ha.failover.policy",
+    "failover.telling": "experiments.failover.step_summary results.schema",
+    "failover.trials": "experiments.failover.trial results.steps",
+    "faults": "ha.failover.faults ha.failover.fault",
+    "findings": "analysis.report",
+    "findings.conclusions": "experiments.read_scaling.findings analysis.report.sentences analysis.words",
+    "findings.conclusions_load": "analysis.statistics.intervals",
+    "findings.crash": "experiments.promotion_crash.findings",
+    "findings.durability": "experiments.durability_matrix.findings",
+    "findings.quorum": "experiments.quorum_commit.findings",
+    "findings.recovery": "experiments.failover.findings",
+    "findings.replication": "experiments.streaming_replication.findings experiments.streaming_replication.figures",
+    "findings.speedup": "experiments.cpu_budget.findings experiments.cpu_budget.figures",
+    "findings.tables": "analysis.report.tables analysis.words",
+    "findings.tables_load": "analysis.report.tables",
+    "frames": "analysis.frames",
+    "frames.diagnosis": "analysis.frames.diagnosis analysis.frames",
+    "frames.honesty": "experiments.measuring_honestly.findings",
+    "frames.kept": "analysis.frames.per_run_cache",
+    "frames.requests": "analysis.frames.requests analysis.frames.recorded",
+    "frames.trials": "experiments.concurrency_sweep.findings analysis.frames.diagnosis",
+    "interchange": "analysis.export",
+    "lab": "ha.up_down",
+    "ledger": "results.ledger results.schema",
+    "live": "loadgen.generator.live_view",
+    "load": "loadgen.generator",
+    "load.connections": "loadgen.generator.connections loadgen.generator.postgres",
+    "load.intents": "loadgen.generator.ledger_entries",
+    "load.records": "loadgen.generator.records results.schema",
+    "load.spec": "loadgen.generator.spec loadgen.generator.targets",
+    "outage": "results.checkers.acknowledged",
+    "plots": "analysis.plots",
+    "plots.load": "analysis.plots.style",
+    "plots.recovery": (
+        "experiments.failover.figures experiments.durability_matrix.figures experiments.quorum_commit.figures"
+    ),
+    "plots.style": "analysis.plots.style analysis.words",
+    "postgres": "clusters.sql clusters.promotion _internal.lsn",
+    "project": "_internal.paths",
+    "providers": "clusters.providers",
+    "providers.account": "clusters.system.account",
+    "providers.attach": "clusters.providers.attach.provider",
+    "providers.base": "clusters.powers clusters.providers.provisioning",
+    "providers.binaries": "clusters.system.binaries",
+    "providers.checks": "clusters.providers.checks clusters.system.local_ports",
+    "providers.compose": "clusters.providers.docker.provider",
+    "providers.compose_cli": "clusters.providers.docker.compose_cli",
+    "providers.connection_strings": "clusters.providers.attach.connection_strings",
+    "providers.container": "clusters.providers.docker.container",
+    "providers.creation": "clusters.providers.embedded.creation clusters.system.owned_files",
+    "providers.embedded": "clusters.providers.embedded.provider",
+    "providers.engine": "clusters.providers.docker.engine",
+    "providers.limits": "clusters.providers.docker.limits",
+    "providers.passwords": "clusters.providers.docker.passwords",
+    "providers.processes": "clusters.system.processes",
+    "providers.server": "clusters.providers.embedded.server clusters.system.conf_files",
+    "providers.state": "clusters.providers.embedded.state _internal.files",
+    "providers.stats": "clusters.providers.docker.stats",
+    "providers.usage": "clusters.providers.embedded.usage",
+    "sampling": "metrics",
+    "store": "results.store results.schema results.parts",
+    "synchronous": "_internal.replication clusters.synchronize",
+    "usl": "analysis.statistics.usl",
+    "workloads": (
+        "loadgen.workloads loadgen.workloads.base loadgen.workloads.get_user loadgen.workloads.append_rows "
+        "loadgen.workloads.search_users"
+    ),
+}
+"""Earlier module -> the modules in which its names are, in the order in which they are asked. A module of a package
+that is listed and that is not itself listed has kept its name in the package of today."""
+
+NAMES = {
+    "analysis.frames.Block": "analysis.frames.recorded.MeasuredBlock",
+    "analysis.statistics.compare.Block": "analysis.frames.recorded.MeasuredBlock",
+    "analysis.frames.bottleneck": "analysis.statistics.bottleneck.bottleneck",
+    "analysis.frames.spoiled": "analysis.frames.validity_problems",
+    "analysis.plots.durability": "experiments.durability_matrix.figures.durability",
+    "analysis.plots.outage": "experiments.failover.figures.outage",
+    "analysis.plots.quorum": "experiments.quorum_commit.figures.quorum",
+    "analysis.statistics.compare.same_experiment": "analysis.statistics.compare.comparable",
+    "audit.ledger_of": "results.ledger.written",
+    "audit.upper_bound": "_compat.functions.upper_bound",
+    "checkers.outage.figures": "results.checkers.acknowledged.outage",
+    "checkers.outage.longest": "results.checkers.acknowledged.longest_outage",
+    "checkers.split_brain.find": "results.checkers.acknowledged.split_brain",
+    "config.ARMS": "analysis.statistics.compare.ARMS",
+    "config.as_list": "experiments.values.items",
+    "config.failover.FAULTS": "_compat.functions.FAULTS",
+    "config.failover.MODES": "_compat.functions.MODES",
+    "config.failover.TRIAL_FAULTS": "ha.failover.fault.FAULTS",
+    "config.parameters.as_list": "experiments.values.items",
+    "config.reading.COMMIT_LEVELS": "_internal.replication.LEVELS",
+    "config.shared.ARMS": "analysis.statistics.compare.ARMS",
+    "config.shared.WORKLOADS": "_compat.functions.WORKLOADS",
+    "dataset.SeedReport": "results.schema.record.Seeding",
+    "dataset.seeding.SeedReport": "results.schema.record.Seeding",
+    "experiments.failover.durability_matrix": "experiments.durability_matrix.drive.durability_matrix",
+    "experiments.failover.run_failover": "experiments.failover.drive.run_failover",
+    "experiments.read_scaling.arrivals_of": "experiments.read_scaling.drive.arrivals_of",
+    "experiments.read_scaling.read_scaling": "experiments.read_scaling.drive.read_scaling",
+    "failover.candidates.Survivor": "ha.failover.rules.SurveyedReplica",
+    "failover.promotion.Attempt": "experiments.promotion_crash.attempt.SeenPromotion",
+    "failover.rejoining.ghosts": "ha.failover.ghosts.find",
+    "failover.survivors.check_lost": "ha.failover.failed_primary.check",
+    "failover.telling.Step": "experiments.failover.step_summary.StepSummary",
+    "faults.FAULTS": "_compat.functions.FAULTS",
+    "faults.ISOLATE": "_compat.functions.ISOLATE",
+    "faults.KILL": "_compat.functions.KILL",
+    "faults.PAUSE": "_compat.functions.PAUSE",
+    "faults.POSTMASTER": "_compat.functions.POSTMASTER",
+    "faults.SWITCHOVER": "_compat.functions.SWITCHOVER",
+    "findings.conclusions_load.honesty_sentences": "experiments.catalogue.verdicts",
+    "findings.conclusions_load.lead_of_honesty": "experiments.catalogue.verdicts",
+    "findings.conclusions_load.lead_of_search": "experiments.catalogue.verdicts",
+    "findings.conclusions_load.lead_of_sweep": "experiments.catalogue.verdicts",
+    "findings.conclusions_load.search": "experiments.catalogue.verdicts",
+    "findings.conclusions_load.search_problems": "experiments.max_throughput.findings.validity",
+    "findings.conclusions_load.sweep": "experiments.catalogue.verdicts",
+    "findings.crash.outcomes": "experiments.promotion_crash.findings.table",
+    "findings.durability.bound": "analysis.statistics.intervals.share_at_most",
+    "findings.recovery.classes": "experiments.failover.findings.table",
+    "findings.replication.staleness": "experiments.streaming_replication.findings.differences",
+    "findings.replication.staleness_table": "experiments.streaming_replication.findings.table",
+    "findings.tables.conditions": "_compat.functions.conditions",
+    "findings.tables_load.averaged": "experiments.measuring_honestly.findings.averaged_table",
+    "findings.tables_load.honestly": "experiments.measuring_honestly.findings.table",
+    "findings.tables_load.scalability": "experiments.concurrency_sweep.findings.scalability_table",
+    "findings.tables_load.search": "experiments.max_throughput.findings.table",
+    "findings.tables_load.sweep": "experiments.concurrency_sweep.findings.table",
+    "frames.requests.Block": "analysis.frames.recorded.MeasuredBlock",
+    "frames.trials.found": "experiments.max_throughput.findings.headline",
+    "frames.trials.generator_limited": "analysis.frames.single_blocks.generator_busy",
+    "frames.trials.more_nodes": "_compat.functions.more_nodes",
+    "frames.trials.scalability": "_compat.functions.scalability",
+    "frames.trials.trials": "analysis.frames.blocks",
+    "interchange.trials": "analysis.export.trials_csv",
+    "lab.down": "ha.up_down.down",
+    "lab.load.spec.LoadResult": "results.schema.LoadFigures",
+    "lab.open_run": "results.store.open_run",
+    "lab.runs": "results.store.runs",
+    "lab.up": "ha.up_down.up",
+    "load.route.Route": "loadgen.generator.route.RouteFile",
+    "load.shards.stop_file": "results.layout.stop",
+    "load.spec.LoadResult": "results.schema.LoadFigures",
+    "outage.figures": "results.checkers.acknowledged.outage",
+    "plots.load.moments": "experiments.measuring_honestly.figures.moments",
+    "plots.load.nodes": "experiments.concurrency_sweep.figures.nodes",
+    "plots.load.search": "experiments.max_throughput.figures.search",
+    "plots.load.self_comparisons": "experiments.measuring_honestly.figures.self_comparisons",
+    "plots.load.sweep": "experiments.concurrency_sweep.figures.sweep",
+    "store.part_name": "results.layout.of_block",
+    "synchronous.Synchronous": "_internal.replication.Replication",
+    "synchronous.parse_names": "_compat.functions.parse_names",
+}
+"""Earlier name -> today's, where it is not found by MODULES or was another one."""
+
+_SENTENCES = "compared confounded difference generator_busy limits no_interval of_arms piled_up what_of"
+_EXPERIMENTS = (
+    "concurrency_sweep cpu_budget durability_matrix failover managed_failover max_throughput measuring_honestly "
+    "promotion_crash quorum_commit read_consistency read_scaling routing service streaming_replication"
+)
+NAMES |= {
+    f"experiments.{folder}.findings.{name}": "experiments.catalogue.verdicts"
+    for folder in _EXPERIMENTS.split()
+    for name in ("lead", "verdicts")
+}
+_BESIDE_THEM = "Run arm_in_prose capital count each interval percent"  # that module had imported them
+NAMES |= {
+    f"analysis.report.sentences.{name}": f"_compat.sentences.{name}" for name in f"{_SENTENCES} {_BESIDE_THEM}".split()
+}
+
+for _line in Path(__file__).with_name("moved.txt").read_text(encoding="utf-8").splitlines():
+    if _line and not _line.startswith("#"):
+        _kind, _old, _today = _line.split(maxsplit=2)
+        {"module": MODULES, "name": NAMES}[_kind][_old] = _today
+
+PUBLIC = {
+    "labkit.analysis.frames": "labkit.frames",
+    "labkit.analysis.plots": "labkit.plots",
+    "labkit.analysis.report.sentences": "labkit.sentences",
+    "labkit.analysis.report.tables": "labkit.tables",
+    "labkit.analysis.statistics.compare": "labkit.compare",
+}
+"""What the front door calls some of today's modules."""

@@ -1,0 +1,427 @@
+"""Cluster: its nodes, which of them is primary, and what applies to all of them."""
+
+from __future__ import annotations
+
+import contextlib
+import numbers
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from labkit._internal import deprecation
+from labkit._internal.lsn import lsn_text
+from labkit._internal.progress import log
+from labkit._internal.remedies import Argument, Remedy, Verb, advice
+from labkit._internal.replication import Level, Mode, Replication
+from labkit.clusters import logins, missed, sql, stalls, standstill, synchronize
+from labkit.clusters.announcements import announced
+from labkit.clusters.node import Node, replay_is_paused, role_or_none, why_detached, why_never
+from labkit.clusters.powers import Network
+from labkit.clusters.providers.declared import DECLARED, ProviderName
+from labkit.clusters.sql import Connection, Role
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput, ClusterError, WaitTimeout
+
+
+@dataclass(frozen=True)
+class ReplicaLag:
+    """How far a replica's replay is behind the primary; None where it is unknown.
+
+    lag_s is the primary's replay_lag; it is 0 for a replica that has replayed everything. A cascading replica
+    has the state that its upstream reports. One that is connected to no node has state `disconnected`; an attached one
+    that reports no state has `unknown`.
+    """
+
+    name: str
+    lag_bytes: int | None
+    lag_s: float | None
+    state: str
+    sync_state: str | None
+
+
+class Cluster(deprecation.Members):
+    """A primary and its replicas, from `labkit.up()`. The servers are asked for their roles each time.
+
+    Operations take a node or its name. They return when the change is in force, and raise ClusterError if it cannot be
+    made. A load test that is running records them as events.
+
+    Attributes:
+        name: what `labkit.up` and `labkit.down` know it by.
+        provider: where its servers come from.
+        nodes: all servers in order, pg1 first, whichever role they have now.
+        version: that of their PostgreSQL; `binaries` says where that comes from.
+        lost_commits: how many commits the last `failover` has lost; None if they could not be counted.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        provider: ProviderName,
+        nodes: list[Node],
+        *,
+        binaries: str,
+        version: str,
+        network: Network | None = None,
+    ) -> None:
+        self.name, self.provider, self.nodes = name, provider, nodes
+        self.binaries, self.version, self.network = binaries, version, network
+        self.lost_commits: int | None = 0
+
+    when_stopped = deprecation.member("when_stopped")
+
+    @property
+    def stopped(self) -> ClusterError:
+        """The error to report when none of its servers runs; returned, not raised."""
+        return ClusterError("stopped", remedy=self.remedy("up", "starts it"))
+
+    def remedy(self, verb: Verb, effect: str = "", **arguments: Argument) -> Remedy:
+        """A remedy for an error: one of labkit's commands, for this cluster."""
+        return Remedy(verb, effect, **arguments, name=self.name, provider=self.provider)
+
+    def check_owned(self, verb: str) -> None:
+        """Raises ClusterError if labkit may not change the roles of these servers; `verb` is what was asked for."""
+
+    def __repr__(self) -> str:
+        return f"Cluster({self.name!r}, {self.provider!r}, {self.nodes!r})"
+
+    def node(self, name: str | Node) -> Node:
+        """Return the node of that name. Raises ClusterError if there is none, BadInput for another cluster's node."""
+        if isinstance(name, Node):
+            if (name.name, name.host, name.port) not in {(node.name, node.host, node.port) for node in self.nodes}:
+                raise BadInput(f"node: {name!r} is not a node of cluster {self.name}")
+            name = name.name
+        for node in self.nodes:
+            if node.name == name:
+                return node
+        raise ClusterError(f"cluster {self.name} has no node {name}; there are {', '.join(n.name for n in self.nodes)}")
+
+    def without(self, name: str) -> Cluster:
+        """The same cluster, one node left out."""
+        others = [node for node in self.nodes if node.name != name]
+        return Cluster(self.name, self.provider, others, binaries=self.binaries, version=self.version)
+
+    def source_for(self, name: str) -> Node:
+        """The primary that a node's data can be copied from. Raises ClusterError if no other node is one."""
+        target, others = self.node(name), self.without(name)
+        primaries = [node for node, role in others.roles().items() if role == "primary"]
+        if not primaries:
+            if role_or_none(target) == "primary":
+                helps = advice("promote another node first")
+                raise ClusterError("it cannot become a replica: it is the primary itself", node=name, remedy=helps)
+            helps = self.remedy("failover", "promotes one", old="NODE")
+            raise ClusterError("it cannot become a replica: no other node is primary", node=name, remedy=helps)
+        return self.node(primaries[0]) if len(primaries) == 1 else others.primary()
+
+    def roles(self) -> dict[str, Role | None]:
+        """Node name -> role as the server says; None if it does not answer."""
+        return {node.name: role_or_none(node) for node in self.nodes}
+
+    def primary(self) -> Node:
+        """The one node that is not in recovery. Raises ClusterError if there is none, or more than one."""
+        roles = self.roles()
+        primaries = [node for node in self.nodes if roles[node.name] == "primary"]
+        if len(primaries) == 1:
+            return primaries[0]
+        said = ", ".join(f"{name} {role or 'does not answer'}" for name, role in roles.items())
+        if not primaries:
+            old = {"old": "NODE"} if list(roles.values()).count(None) > 1 else {}
+            helps = [self.remedy("up", "starts what is stopped")] if None in roles.values() else []
+            helps.append(self.remedy("failover", "promotes a replica", **old))
+            raise ClusterError(f"cluster {self.name} has no primary ({said})", remedy=helps)
+        raise ClusterError(
+            f"cluster {self.name} has more than one primary ({said})",
+            remedy=[
+                self.remedy("status", "counts the commits that only each has"),
+                self.remedy("rejoin", "makes NODE a replica and discards its own commits", node="NODE"),
+            ],
+        )
+
+    def replicas(self) -> list[Node]:
+        """The nodes that answer and are in recovery, in order."""
+        roles = self.roles()
+        return [node for node in self.nodes if roles[node.name] == "replica"]
+
+    @logins.shared()
+    def replication(self) -> list[dict[str, Any]]:
+        """The primary's pg_stat_replication, one plain dict per connected replica. Raises ClusterError."""
+        with self.primary().session() as connection:
+            return sql.replication(connection)
+
+    @logins.shared()
+    def lag(self) -> list[ReplicaLag]:
+        """How far every other node's replay is behind the primary, in node order. Raises ClusterError."""
+        primary = self.primary()
+        with primary.session() as connection:
+            connected = {row["application_name"]: row for row in sql.replication(connection)}
+            written = sql.wal_position(connection).written or 0
+        if any(node is not primary and node.application_name not in connected for node in self.nodes):
+            for replica in self.replicas():
+                with contextlib.suppress(ClusterError), replica.session() as connection:
+                    connected = {row["application_name"]: row for row in sql.cascading(connection, written)} | connected
+        found = []
+        for node in self.nodes:
+            row = connected.get(node.application_name)
+            if node is primary:
+                continue
+            if row is None:
+                found.append(ReplicaLag(node.name, None, None, "disconnected", None))
+                continue
+            lag_bytes, lag_s = row["replay_lag_bytes"], row["replay_lag_s"]
+            if lag_s is None and lag_bytes is not None and lag_bytes <= 0:
+                lag_s = 0.0  # the primary forgets replay_lag of a replica that idles, caught up
+            found.append(ReplicaLag(node.name, lag_bytes, lag_s, row["state"], row["sync_state"]))
+        return found
+
+    @logins.shared()
+    def synchronous(
+        self, mode: Mode | str = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 15.0, *, wait: bool = True
+    ) -> dict[str, str]:
+        """Have commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
+
+            cluster.synchronous("ANY", 1)  # or "ANY 1", as the experiments write it
+
+        Applied by reload, on every node that runs; a node that was down does not bring its old setting back when it
+        rejoins. Returns once earlier commits are on k replicas too: replica -> sync_state as the primary shows it.
+        Raises BadInput (k greater than the replicas that run), ClusterError, WaitTimeout if that takes too long; the
+        previous settings are then restored.
+
+        Without `wait` it returns nothing and at once, and stays in force if too few replicas are there: commits hang.
+        """
+        wanted = Replication.of_arguments(mode, k, level)
+        if not DECLARED[self.provider].owns:
+            self.check_owned("configured")
+        with self._operation(f"synchronous {wanted}"):
+            if not wait:
+                missed.record(self, wanted, told=synchronize.tell_at_once(self.nodes, wanted))
+                return {}
+            primary = self.primary()
+            states = synchronize.apply(self.nodes, primary, wanted, deadline_s, self.cut_from(primary))
+            missed.record(self, wanted, told={primary.name, *states})
+            return states
+
+    @logins.shared()
+    def wait_streaming(self, deadline_s: float = 60.0) -> None:
+        """Until every other node streams from the primary for good.
+
+        Raises WaitTimeout; ClusterError if one never will.
+        """
+        primary = self.primary()
+        with primary.session() as connection:
+            since = sql.wal_position(connection).flushed or 0
+            for node in [other for other in self.nodes if other is not primary]:
+
+                def streams(name: str | None = node.application_name) -> bool:
+                    return name in sql.followers(connection, since)
+
+                what = f"streaming from {primary.name}"
+                soon_s = min(deadline_s, 2.0)  # within this a server acts on a setting that it was told to reload
+                with contextlib.suppress(WaitTimeout):
+                    wait_until(streams, soon_s, what, node)
+                    continue
+                if detached := self.detached_replicas().get(node.name):
+                    raise detached
+                try:
+                    wait_until(streams, deadline_s - soon_s, what, node)
+                except WaitTimeout as error:
+                    if node.control.running() and replay_is_paused(node):
+                        with node.session() as replica:
+                            lacks = standstill.too_low(node.control, replica)
+                        error.reason += f": {standstill.why(lacks)}"
+                        error.remedies = (standstill.ends_with(lacks, "lets it follow"), *error.remedies)
+                    raise
+
+    @logins.shared()
+    def detached_replicas(self) -> dict[str, ClusterError]:
+        """Nodes that do not follow the primary, or would not if `up` started them, such as an old primary.
+
+        Node -> what is wrong and what helps, an error that is not raised. Empty without one primary to be followed.
+        """
+        roles = self.roles()
+        if list(roles.values()).count("primary") != 1:
+            return {}
+        primary = next(node for node in self.nodes if roles[node.name] == "primary")
+        others = [node for node in self.nodes if node is not primary]
+        reasons = {node.name: why_detached(node, others) for node in others}
+        told = [node for node in others if roles[node.name] == "replica" and reasons[node.name] is None]
+        with contextlib.suppress(ClusterError):  # the primary has failed meanwhile
+            reasons |= why_never(primary, told)
+        return {
+            name: ClusterError(reason, node=name, remedy=self.remedy("rejoin", "makes it a replica", node=name))
+            for name, reason in reasons.items()
+            if reason
+        }
+
+    @logins.shared()
+    def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
+        """Wait until the replicas have replayed all that is committed now; not those that are down or partitioned.
+
+        Raises WaitTimeout; ClusterError if the primary is partitioned.
+        """
+        self.check_connected(primary := self.primary(), "no replica catches up")
+        with primary.session() as connection:
+            target = sql.flush_wal(connection)
+        give_up = time.monotonic() + deadline_s
+        partitioned = self.partitioned()
+        for node in [node for node in self.replicas() if node.name not in partitioned]:
+            with node.session() as connection:
+
+                def caught_up(connection: Connection = connection) -> bool:
+                    return (sql.wal_position(connection).replayed or 0) >= target
+
+                self._check_catches_up(node, connection, target, deadline_s)
+                try:
+                    wait_until(
+                        caught_up, max(0.0, give_up - time.monotonic()), f"replay up to {lsn_text(target)}", node
+                    )
+                except WaitTimeout as error:
+                    if why := stalls.why_behind(connection, target, 0.0):
+                        error.reason += f": {why}"
+                    raise
+
+    def _check_catches_up(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:
+        """Subclasses raise ClusterError if waiting is of no use. Here labkit or a manager may yet mend the node."""
+
+    # --- the network between the nodes ------------------------------------------------------------------------------
+
+    def delay(self, node: Node | str, delay_ms: float) -> None:
+        """Delay the traffic between `node` and the other nodes by `delay_ms` in each direction; 0 ends the delay.
+
+            cluster.delay("pg2", 25)  # a synchronous commit on pg2 now takes 50 ms more
+
+        Clients are not delayed. Needs embedded servers. Raises BadInput unless `delay_ms` is between 0 and an hour.
+        """
+        if isinstance(delay_ms, bool) or not isinstance(delay_ms, numbers.Real) or not 0 <= float(delay_ms) <= 3.6e6:
+            raise BadInput(f"delay_ms: {delay_ms!r} is out of range, it must be a number from 0 to 3,600,000")
+        name = self.node(node).name
+        with self._operation(f"delay {name} {delay_ms:g} ms"):
+            self._network("delayed").slow(name, float(delay_ms))
+
+    def partition(self, node: Node | str) -> None:
+        """Let nothing pass between `node` and the other nodes, until `heal`.
+
+            cluster.partition(cluster.replicas()[0])
+
+        Clients still reach an embedded server. A container leaves its network, so clients lose it too.
+        """
+        name = self.node(node).name
+        with self._operation(f"partition {name}"):
+            self._network("partitioned").cut_off(name)
+
+    def heal(self, node: Node | str | None = None) -> None:
+        """End the partition and the delay of `node`, or of all nodes. What is in flight still arrives late.
+
+        For example, `cluster.heal("pg2")`.
+        """
+        name = self._name(node)
+        with self._operation(f"heal {name}".strip()):
+            self._network("healed").mend(name)
+
+    def cut(self, node: Node | str) -> None:
+        """The same as `partition`."""
+        self.partition(node)
+
+    def mend(self, node: Node | str) -> None:
+        """The same as `heal`."""
+        self.heal(node)
+
+    def partitioned(self) -> set[str]:
+        """Return the names of the nodes that `partition` has separated from the others."""
+        return self.network.are_cut() if self.network else set()
+
+    def cut_from(self, primary: Node) -> set[str]:
+        """Return the nodes that a partition separates from `primary`, which lists them as streaming for a while."""
+        cut = self.partitioned()
+        return {node.name for node in self.nodes if node.name != primary.name and cut & {node.name, primary.name}}
+
+    def check_connected(self, node: Node, consequence: str) -> None:
+        """Raise ClusterError, ending with `consequence`, if `node` is partitioned."""
+        if node.name in self.partitioned():
+            helps = advice(f"`cluster.heal({node.name!r})` ends that")
+            raise ClusterError(f"it is cut off, so {consequence}", node=node.name, remedy=helps)
+
+    def _network(self, verb: str) -> Network:
+        if self.network is None:
+            self.check_owned(verb)
+            raise ClusterError(f"cluster {self.name} cannot be {verb}: it has no relays between its nodes")
+        return self.network
+
+    # --- which node is primary --------------------------------------------------------------------------------------
+    # The steps are imported on use: they need this class.
+
+    def failover(
+        self,
+        to: Node | str | None = None,
+        *,
+        accept_data_loss: bool = False,
+        old: Node | str | None = None,
+        fence: bool = True,
+        on_promoted: Callable[[Node], None] | None = None,
+    ) -> Node:
+        """Replace a primary that is down, frozen or cut off; returns the new one, which the other replicas follow.
+
+            cluster.primary().kill()
+            new = cluster.failover()
+
+        The replica with the most WAL is promoted, or `to`. The old primary is fenced first: it is killed, and would
+        start as a replica. A replica that is down, frozen or cut off is left behind until its `rejoin`. `old` names the
+        old primary where a replica was promoted by hand.
+
+        Commits that waited for no replica may be lost, as in production: `lost_commits` counts them. Raises Refused,
+        with nothing changed, if synchronous commits may be lost, another replica has more than `to`, or more than
+        16 MiB of WAL are missing; `accept_data_loss` promotes all the same.
+
+        Afterwards commits wait for no more replicas than follow, with a warning if that is fewer, until `rejoin`.
+
+        Without `fence` the old primary is left as it is: once it answers there are two primaries, until the `rejoin` of
+        one. `on_promoted` is called with the new primary as soon as it takes writes, before the replicas follow it.
+        """
+        from labkit.ha.failover import Policy, operations, switchover
+
+        self.check_owned("failed over")
+        successor, failed = self._name(to), self._name(old)
+        policy = Policy(accept_data_loss=accept_data_loss, priorities=switchover.only(self, successor), fences=fence)
+        with self._operation("failover"):
+            return operations.fail_over(self, successor, failed, policy, on_promoted)
+
+    def switchover(self, to: Node | str | None = None) -> Node:
+        """Make `to`, or any replica, the primary without losing a commit; returns it. The old primary follows it.
+
+            new = cluster.switchover("pg2")
+
+        Connections to the old primary end. Synchronous commits stay so throughout. Raises ClusterError, with nothing
+        changed, if a node is frozen or cut off, or if fewer replicas stream than commits wait for.
+        """
+        from labkit.ha.failover import operations
+
+        self.check_owned("switched over")
+        with self._operation("switchover"):
+            return operations.switch_over(self, self._name(to))
+
+    def rejoin(self, node: Node | str) -> str:
+        """Make `node` a replica of the primary again, whatever was done to it, and wait until it streams.
+
+            cluster.rejoin(old)
+
+        It is healed, resumed, started or rewound as needed. Commits that only it has are thrown away. Returns what was
+        done, in words, with the number of those commits.
+        """
+        from labkit.ha.failover import operations
+
+        self.check_owned("changed")
+        found = self.node(node)
+        with self._operation(f"rejoin {found.name}"):
+            return operations.rejoin(self, found)
+
+    def _name(self, node: Node | str | None) -> str:
+        return "" if node is None or node == "" else self.node(node).name
+
+    @contextlib.contextmanager
+    def _operation(self, what: str) -> Iterator[None]:
+        log.info("cluster %s: %s", self.name, what)
+        with self._in_use(), announced(self.nodes[0], what):
+            yield
+
+    def _in_use(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which operations run; subclasses set up their environment there."""
+        return contextlib.nullcontext()

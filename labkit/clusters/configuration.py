@@ -1,0 +1,84 @@
+"""How the servers are set up, so that a comparison of two runs can name what was changed. Only SELECTs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from labkit._internal.progress import notice
+from labkit._internal.wording import printable
+from labkit.clusters import sql
+from labkit.clusters.node import Node
+from labkit.errors import ClusterError
+from labkit.results.schema import Configured, Tuned
+
+MOST_INDEXES = 2000
+_TEXTS = ["shared_preload_libraries", "session_preload_libraries", "synchronous_standby_names", "search_path"]
+"""The only texts that are noted: others, such as primary_conninfo and archive_command, may hold a password."""
+_SETTINGS = """
+    SELECT name, setting, boot_val, unit FROM pg_catalog.pg_settings
+    WHERE source NOT IN ('default', 'override', 'session') AND context <> 'internal' AND name <> 'port'
+      AND (vartype <> 'string' OR name = ANY(%s)) AND setting IS DISTINCT FROM boot_val
+"""
+# Not pg_get_indexdef, which waits for a lock on the table and shows the values in a condition.
+_INDEXES = """
+    SELECT n.nspname || '.' || c.relname, t.relname || ' (' || (
+        SELECT string_agg(coalesce(a.attname, 'expression') || CASE WHEN k.place > i.indnkeyatts THEN ' included'
+            WHEN i.indoption[k.place::int - 1] & 1 = 1 THEN ' desc' ELSE '' END, ', ' ORDER BY k.place)
+        FROM unnest(i.indkey::int2[]) WITH ORDINALITY k(number, place)
+        LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = t.oid AND a.attnum = k.number
+    ) || ')' || CASE WHEN m.amname <> 'btree' THEN ' ' || m.amname ELSE '' END
+      || CASE WHEN i.indisunique THEN ' unique' ELSE '' END
+      || CASE WHEN i.indpred IS NOT NULL THEN ' partial' ELSE '' END
+    FROM pg_catalog.pg_index i
+    JOIN pg_catalog.pg_class c ON c.oid = i.indexrelid JOIN pg_catalog.pg_class t ON t.oid = i.indrelid
+    JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace JOIN pg_catalog.pg_am m ON m.oid = c.relam
+    WHERE i.indisvalid AND n.nspname !~ '^pg_' AND n.nspname <> 'information_schema'
+    ORDER BY 1 LIMIT %s
+"""
+_UNITS = (
+    {"TB": 2**40, "GB": 2**30, "MB": 2**20, "kB": 2**10, "B": 1},
+    {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1000, "ms": 1},
+)
+
+
+def configured(nodes: Iterable[Node]) -> dict[str, Configured]:
+    """Of each server by its name. One that refuses to say is left out, with a notice: the run can do without."""
+    found = {}
+    for node in nodes:
+        try:
+            with node.session() as connection:
+                found[node.name] = _asked(connection)
+        except ClusterError as error:
+            notice(f"{node.name}: its settings are not noted: {error.reason}")
+    return found
+
+
+def _asked(connection: sql.Connection) -> Configured:
+    asked = "SELECT current_setting('server_version'), pg_is_in_recovery()"
+    ((version, is_replica),) = connection.execute(asked).fetchall()
+    # A quoted name may hold a control character, and a run with such a name cannot be opened.
+    indexes = (
+        None
+        if is_replica
+        else {printable(name, ""): of for name, of in connection.execute(_INDEXES, [MOST_INDEXES + 1])}
+    )
+    return Configured(
+        version=version.partition(" ")[0],
+        tls=connection.pgconn.ssl_in_use,
+        settings={
+            name: Tuned(value=_shown(value, unit), default=_shown(default or "", unit))
+            for name, value, default, unit in connection.execute(_SETTINGS, [_TEXTS])
+        },
+        indexes=None if indexes is None or len(indexes) > MOST_INDEXES else indexes,
+    )
+
+
+def _shown(value: str, unit: str | None) -> str:
+    """As SHOW has it, which does not tell defaults: 16384 of 8kB are 128MB."""
+    times, name = re.findall(r"(\d*)(.*)", unit or "")[0]
+    sizes = next((each for each in _UNITS if name in each), None)
+    if sizes is None or not value.isdecimal() or not int(value):
+        return value
+    amount = int(value) * int(times or 1) * sizes[name]
+    return next(f"{amount // size}{word}" for word, size in sizes.items() if amount % size == 0)

@@ -1,0 +1,48 @@
+"""What commits were last told to wait for, noted for each node that was away then: its own files say something older.
+
+The notes are kept in the folder that a purge removes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Collection
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from labkit._internal import files
+from labkit._internal.replication import Replication
+from labkit.clusters.providers.declared import DECLARED
+
+if TYPE_CHECKING:
+    from labkit.clusters.cluster import Cluster
+
+
+def record(cluster: Cluster, wanted: Replication, told: Collection[str]) -> None:
+    """The nodes in `told` are set to `wanted`; the others have missed it."""
+    if not DECLARED[cluster.provider].owns:
+        return
+    for node in cluster.nodes:
+        if node.name in told:
+            forget(cluster, node.name)
+        else:
+            file = _file(cluster, node.name)
+            file.parent.mkdir(parents=True, exist_ok=True)
+            files.replace(file, json.dumps(asdict(wanted)), durable=False)
+
+
+def by(cluster: Cluster, node: str) -> Replication | None:
+    """The setting that this node has missed; None if there is none."""
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        return Replication(**json.loads(_file(cluster, node).read_text(encoding="utf-8")))
+    return None
+
+
+def forget(cluster: Cluster, node: str) -> None:
+    _file(cluster, node).unlink(missing_ok=True)
+
+
+def _file(cluster: Cluster, node: str) -> Path:
+    return DECLARED[cluster.provider].root() / cluster.name / f"missed-{node}.json"

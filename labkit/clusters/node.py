@@ -1,0 +1,452 @@
+"""Node: one server, how to reach it, and the verbs that change it. Roles and LSNs are asked, never stored."""
+
+from __future__ import annotations
+
+import contextlib
+import numbers
+import os
+import re
+import time
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+from labkit._internal.remedies import advice
+from labkit.clusters import environment, logins, promotion, sql, standstill
+from labkit.clusters.announcements import announced
+from labkit.clusters.following import Following
+from labkit.clusters.powers import MIN_CPUS, Killable, Limitable, NodeControl, Repairable
+from labkit.clusters.sql import Connection, Role, WalPosition
+from labkit.clusters.url import Url
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput, ClusterError, WaitTimeout
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+User = Literal["app", "admin", "replication"]
+
+
+USERS: Mapping[User, str] = {"app": "labkit_app", "admin": "labkit_admin", "replication": "labkit_replication"}
+
+
+DATABASE = "labkit"
+SCRAM = "scram-sha-256"
+_CONNECT_S = 5
+_FOLLOWS_S = 0.1  # most replicas follow within this; asking meanwhile why they do not would take CPU from them
+_AUTO_CONF = "postgresql.auto.conf"
+_RECONNECT_S = 10.0
+_OWN_OPTIONS = ("application_name", "connect_timeout")
+
+
+class Node:
+    """One server of a cluster, such as `cluster.primary()` or `cluster.node("pg2")`.
+
+    Attributes:
+        name: pg1, pg2 and so on; it stays when the role changes.
+        host: with `port`, where clients reach it; `url` has the login too.
+        control: its provider's handle on the process or container, which `kill`, `stop` and the like use.
+    """
+
+    _heeds_service = False
+
+    def __init__(
+        self,
+        name: str,
+        host: str,
+        port: int,
+        control: NodeControl,
+        passwords: Mapping[str, str],
+        connection_options: Mapping[str, str] | None = None,
+        peer: tuple[str, int] | None = None,
+        passfile: str | None = None,
+        socket: str | None = None,
+    ) -> None:
+        self.name, self.host, self.port, self.control = name, host, port, control
+        self._peer = peer or (host, port)
+        self.relay: Callable[[], tuple[str, int] | None] | None = None
+        """Returns the address of a relay that stands in front of this node for the time being, if there is one."""
+        self._socket = {self._peer: (socket, port)} if socket else {}
+        self.passfile = passfile
+        """Where this node's server finds the password of the replication user; None if it must be told."""
+        self._passwords = passwords
+        self._options = dict(connection_options or {})
+        self.application_name: str | None = name
+        """This node's name in the primary's pg_stat_replication; None if that name does not identify it."""
+
+    def __repr__(self) -> str:
+        return f"Node({self.name!r}, {self.host!r}, {self.port})"
+
+    @property
+    def peer(self) -> tuple[str, int]:
+        """Host and port under which the other nodes reach this one."""
+        return (self.relay() if self.relay else None) or self._peer
+
+    @peer.setter
+    def peer(self, address: tuple[str, int]) -> None:
+        self._peer = address
+
+    @property
+    def upstream(self) -> tuple[str, int]:
+        """Host and port for its replicas, pg_basebackup and pg_rewind: `peer`, or the folder of its `socket`.
+
+        A libpq before 16 gives its password to whoever listens on a port and asks. In that folder no other user can
+        listen. Where a manager has put a relay in the place of `peer`, the relay is used.
+        """
+        return self._socket.get(self.peer, self.peer)
+
+    @property
+    def addresses(self) -> set[tuple[str, int]]:
+        """Every host and port by which a replica may know it."""
+        return {self.peer, self.upstream}
+
+    @property
+    def url(self) -> Url:
+        """The application's URL for this server, whichever role it has: for psycopg, asyncpg, SQLAlchemy, Django."""
+        return self.url_for("app")
+
+    def url_for(self, user: User) -> Url:
+        """The URL for `user`; `admin` is a superuser. It has none of the options that labkit chooses for itself."""
+        keywords = conninfo_to_dict(self.conninfo(user))
+        return Url.of({name: value for name, value in keywords.items() if name not in (*_OWN_OPTIONS, *self._options)})
+
+    def sql(self, query: str, params: Sequence[Any] | Mapping[str, Any] | None = None) -> pd.DataFrame | Any:
+        """Run SQL as the administrator, in autocommit mode; return its rows as a DataFrame, or None if it has none.
+
+            node.sql("SELECT city, count(*) FROM users WHERE first_name = %s GROUP BY city", ["Anna"])
+
+        `params` fill the placeholders `%s` or `%(name)s`, as in psycopg. Without them, `query` may hold several
+        statements, which run as one transaction. Every call is a new session; `connect()` opens one that lasts.
+        A `numeric` becomes an int or a float. Raises ClusterError with the server's message.
+        """
+        from labkit.clusters.query import to_frame  # loads pandas
+
+        with self.session() as connection:
+            return to_frame(connection, query, params)
+
+    def kill(self) -> None:
+        """End the server as a crash does, with SIGKILL to all its processes: `cluster.primary().kill()`.
+
+        `start()` brings it back. Raises ClusterError if it does not run.
+        """
+        with announced(self, f"kill {self.name}"):
+            self.control.kill()
+
+    def stop(self) -> None:
+        """Shut the server down cleanly, which disconnects its clients: `node.stop()`. Raises WaitTimeout."""
+        with announced(self, f"stop {self.name}"):
+            self.control.stop("fast")
+
+    def start(self, deadline_s: float = 60.0) -> None:
+        """Start the server in the role that its data has, and wait up to `deadline_s` for it: `node.start()`.
+
+        For an old primary after a failover, use `cluster.rejoin(node)` instead. Raises ClusterError.
+        """
+        with announced(self, f"start {self.name}"):
+            self.control.start()
+            self.wait_ready(deadline_s)
+
+    def freeze(self) -> None:
+        """Make the server hang, with its connections open: `node.freeze(); time.sleep(2); node.resume()`.
+
+        Raises ClusterError if it does not run.
+        """
+        with announced(self, f"freeze {self.name}"):
+            self.control.pause()
+
+    def resume(self) -> None:
+        """Let a frozen server go on. Raises ClusterError if it does not run."""
+        with announced(self, f"resume {self.name}"):
+            self.control.resume()
+
+    def is_frozen(self) -> bool:
+        """Return whether `freeze` is in force."""
+        return isinstance(self.control, Killable) and self.control.is_paused()
+
+    def limit_cpu(self, cpus: float | None) -> None:
+        """Limit the server to a number of CPUs, as `docker update --cpus` does; None lifts the limit.
+
+            node.limit_cpu(0.25)
+
+        The limit of an embedded server needs Linux, and ends with this Python process. Raises BadInput unless `cpus` is
+        a number of at least 0.01, and ClusterError for an attached server, or for more CPUs than its machine has.
+        """
+        if cpus is not None and (isinstance(cpus, bool) or not isinstance(cpus, numbers.Real) or not cpus >= MIN_CPUS):
+            raise BadInput(f"cpus: {cpus!r} is not a number of CPUs from {MIN_CPUS} on; None lifts the limit")
+        if not isinstance(self.control, Limitable):
+            raise ClusterError("labkit does not limit the CPU of an attached server", node=self.name)
+        with announced(self, f"limit {self.name} to {cpus:g} CPU" if cpus else f"lift the CPU limit of {self.name}"):
+            self.control.limit(cpus)
+
+    def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
+        """`conninfo` for labkit's own connections: whoever has taken the port of a dead server gets no password,
+        and the PG* variables of this process have no say. The load alone takes its settings from PGOPTIONS."""
+        own, overruled = self.conninfo(user, **{"require_auth": SCRAM} | options), environment.overruled()
+        if user == "app":
+            overruled.pop("options", None)
+        return make_conninfo("", **overruled | conninfo_to_dict(own))
+
+    def conninfo(self, user: User = "admin", **options: str | int) -> str:
+        """A connection string that any libpq takes, for `user`, with its password; `options` are more keywords."""
+        keywords: dict[str, Any] = {
+            "host": self.host,
+            "port": self.port,
+            "dbname": DATABASE,
+            "user": USERS[user],
+            "password": self._passwords[USERS[user]],
+            "application_name": "labkit",
+            "connect_timeout": _CONNECT_S,
+        }
+        return make_conninfo(**(keywords | self._options | options))
+
+    def connect(self, user: User = "admin", **kwargs: Any) -> Connection:
+        """An open connection in autocommit mode; `kwargs` go to psycopg.connect.
+
+        A `connect_timeout`, given alone, may be below two seconds. Raises ClusterError with the server's own message if
+        it cannot be reached or refuses.
+        """
+        try:
+            return self._open(self.own_conninfo(user), **kwargs)
+        except psycopg.OperationalError as error:
+            raise ClusterError(f"no connection to port {self.port}: {error}".rstrip(), node=self.name) from error
+
+    def _open(self, conninfo: str, **kwargs: Any) -> Connection:
+        patience_s = kwargs.get("connect_timeout", _CONNECT_S)
+        hide_service = environment.SERVICE in os.environ and not self._heeds_service
+        if kwargs.keys() <= {"connect_timeout", "dbname"} and patience_s > 0 and (patience_s < 2 or hide_service):
+            conninfo = make_conninfo(conninfo, dbname=kwargs.get("dbname"))
+            return sql.connect_within(conninfo, patience_s, hide_service=hide_service)
+        return psycopg.connect(conninfo, **({"autocommit": True} | kwargs))
+
+    @contextlib.contextmanager
+    def session(self, **kwargs: Any) -> Iterator[Connection]:
+        """An administrator's connection for a few statements, closed at the end.
+
+        Whatever the server refuses in it, or a connection that breaks, becomes a ClusterError naming this node.
+        """
+        plain, log_in = kwargs.keys() <= {"connect_timeout"}, partial(self.connect, **kwargs)
+        try:
+            with logins.lent(self, log_in, sql.is_open) if plain else log_in() as connection:
+                yield connection
+        except psycopg.Error as error:
+            raise ClusterError(str(error).strip(), node=self.name) from error
+        except ClusterError as error:
+            error.node = error.node or self.name
+            raise
+
+    def role(self) -> Role:
+        """The node's role, as the server reports it. Raises ClusterError if it cannot be reached."""
+        with self.session() as connection:
+            return sql.role(connection)
+
+    def lsn(self) -> WalPosition:
+        """How far this server's WAL has come. Raises ClusterError if it cannot be reached."""
+        with self.session() as connection:
+            return sql.wal_position(connection)
+
+    def settings(self, names: Iterable[str]) -> dict[str, str]:
+        """Current values as the server shows them. Raises ClusterError for a name that does not exist."""
+        with self.session() as connection:
+            return sql.settings(connection, names)
+
+    def configure(self, settings: Mapping[str, str | float | None], *, restart: bool = False) -> None:
+        """Change `settings` with ALTER SYSTEM, and reload; None resets one.
+
+            node.configure({"work_mem": "64MB"})
+            node.configure({"shared_buffers": "16MB"}, restart=True)
+
+        Without `restart`, a warning names the settings that take effect only after a restart. Raises ClusterError if
+        the server refuses a setting, or does not start with it; it then runs with the earlier settings again.
+        """
+        values = {name: None if value is None else str(value) for name, value in settings.items()}
+        # A longer value, such as a connection string, may hold a password.
+        shown = (f"{name}={value}" if re.fullmatch(r"[\w.]+", value or "") else name for name, value in values.items())
+        with announced(self, f"configure {self.name} {', '.join(shown)}"):
+            if restart:
+                self._restart_with(values)
+                return
+            with self.session() as connection:
+                sql.configure(connection, values)
+                pending = sql.pending_restart(connection, values)
+        if pending:
+            problem = f"{self.name}: a change of {', '.join(pending)} takes effect only after a restart"
+            warnings.warn(f"{problem}; pass restart=True", stacklevel=2)
+
+    def _restart_with(self, settings: Mapping[str, str | None]) -> None:
+        """Restart the server with new settings, or else with the old ones, and wait for its replicas to reconnect."""
+        assert isinstance(self.control, Repairable)
+        with self.session() as connection:
+            before, replicas = self.control.read(_AUTO_CONF, 0, 2**20).decode(), sql.followers(connection, 0)
+            sql.configure(connection, settings)
+        self.stop()
+        try:
+            self.start()
+        except ClusterError as error:
+            self.control.put(_AUTO_CONF, before)
+            self.start()
+            error.reason += "; it runs with its earlier settings again"
+            raise
+        finally:
+            with contextlib.suppress(ClusterError, WaitTimeout), self.session() as connection:
+                wait_until(lambda: sql.followers(connection, 0) >= replicas, _RECONNECT_S, "replicas to reconnect")
+
+    def reload(self) -> None:
+        """Have the server read its configuration files again."""
+        with self.session() as connection:
+            sql.reload(connection)
+
+    def wait_ready(self, deadline_s: float = 60.0, database: str = DATABASE) -> None:
+        """Until the server answers a query in `database`. Raises WaitTimeout; ClusterError at once if it has ended."""
+
+        def answers() -> bool:
+            if not self.control.running():
+                raise ClusterError(
+                    "the server ended while it was starting", node=self.name, log_tail=self.control.log_tail()
+                )
+            try:
+                with self._open(self.own_conninfo(dbname=database), connect_timeout=2) as connection:
+                    connection.execute("SELECT 1")
+            except psycopg.OperationalError:
+                return False
+            return True
+
+        wait_until(answers, deadline_s, "the server to accept connections", self)
+
+    def promote(self, deadline_s: float = 30.0) -> None:
+        """End recovery: this replica becomes a primary on a new timeline.
+
+        Raises ClusterError, with nothing promoted if the preflight finds anything; WaitTimeout.
+        """
+        with self.session() as connection:
+            if problems := promotion.preflight(connection):
+                raise ClusterError("; ".join(problems), node=self.name)
+            if lacks := standstill.ahead(self.control, connection):
+                helps = standstill.ends_with(lacks, "lets it be promoted")
+                raise ClusterError(standstill.why(lacks, yet=False), node=self.name, remedy=helps)
+            with announced(self, f"promote {self.name}"):
+                promotion.promote(self, connection, deadline_s)
+
+    def repoint(self, to: Node, deadline_s: float = 30.0) -> None:
+        """Have this replica stream from `to`, through a slot of its own there, and wait until it does.
+
+        No restart: since version 13 primary_conninfo takes effect on reload. Raises ClusterError if this node is no
+        replica, WaitTimeout.
+        """
+        with announced(self, f"repoint {self.name}"), to.session() as source, self.session() as connection:
+            if sql.role(connection) == "primary":
+                helps = advice("rewind it or rebuild it as a replica first")
+                raise ClusterError("a primary cannot be repointed", remedy=helps)
+            self.follow(to, connection, source)
+            self.wait_following(to, connection, deadline_s, source)
+
+    def follow(self, to: Node, connection: Connection, source: Connection | None = None) -> None:
+        """Tell this replica, over an administrator's connection to it, to stream from `to` through its slot there.
+
+        Slots do not follow a promotion: over `source`, a connection to `to`, the slot is made first. Without `source`
+        the slot must exist.
+        """
+        if source is not None:
+            sql.create_slot(source, self.name)
+        sql.configure(connection, self.following(to))
+
+    def following(self, to: Node) -> dict[str, str]:
+        """The settings of a replica that streams from `to`."""
+        return {"primary_conninfo": self.source(to), "primary_slot_name": self.name}
+
+    def source(self, primary: Node) -> str:
+        """What this node's primary_conninfo must be to stream from `primary`.
+
+        Servers write it into their logs whenever it changes, so the password stays in the file where there is one.
+        """
+        host, port = primary.upstream
+        keywords = conninfo_to_dict(primary.conninfo("replication", application_name=self.name, host=host, port=port))
+        if self.passfile is not None:
+            del keywords["password"]
+            keywords["passfile"] = self.passfile
+        return make_conninfo("", **keywords)
+
+    def wait_following(
+        self, to: Node, connection: Connection, deadline_s: float = 30.0, source: Connection | None = None
+    ) -> None:
+        """Until this replica streams from `to` for good. `source` is a connection to `to`, if there is one already.
+
+        Raises WaitTimeout; ClusterError within moments if it never can: it has WAL that `to` never had, or `to` no
+        longer has the WAL that it needs.
+        """
+        if source is None:
+            with to.session() as own:
+                self.wait_following(to, connection, deadline_s, own)
+            return
+        seen = Following(self.name, connection, source, to.addresses)
+        overdue = time.monotonic() + min(_FOLLOWS_S, deadline_s / 2)
+
+        def follows() -> bool:
+            if seen.lasts():
+                return True
+            if time.monotonic() >= overdue and (problem := seen.never(to.name)):
+                raise ClusterError(problem, node=self.name, log_tail=self.control.log_tail())
+            return False
+
+        wait_until(follows, deadline_s, f"WAL streaming from {to.name}", self)
+
+
+def replay_is_paused(node: Node) -> bool:
+    """Whether it answers, as a replica whose replay is paused."""
+    with contextlib.suppress(ClusterError), node.session() as connection:
+        return sql.role(connection) == "replica" and sql.replay_paused(connection)
+    return False
+
+
+def why_detached(node: Node, others: Iterable[Node]) -> str | None:
+    """Why it does not follow the primary, or would not if it were started; None if nothing keeps it from that.
+
+    `others` are the nodes that are no primary. A node that answers is asked directly; for a stopped one, its files are
+    read. Being unreachable does not count as a reason.
+    """
+    told = None
+    is_up = "runs, but follows" if (running := node.control.running()) else "is stopped, and would follow"
+    with contextlib.suppress(ClusterError):
+        if running:
+            with node.session() as connection:
+                if sql.role(connection) == "replica":
+                    told = sql.settings(connection, ["primary_conninfo"]).get("primary_conninfo")  # hidden from some
+        elif isinstance(control := node.control, Repairable):
+            if "standby.signal" not in control.names("."):
+                return "it is stopped, and would start as a second primary"
+            told = control.setting("primary_conninfo")
+    if told == "":
+        return f"it {is_up} no primary, as a failover leaves an old primary"
+    other = named_by(told or "", others)
+    return f"it {is_up} {other.name}, which is not the primary" if other else None
+
+
+def named_by(primary_conninfo: str, nodes: Iterable[Node]) -> Node | None:
+    """The node that a replica with this setting follows."""
+    keywords = conninfo_to_dict(primary_conninfo)
+    told = str(keywords.get("host")), str(keywords.get("port"))
+    return next((node for node in nodes if told in {(host, str(port)) for host, port in node.addresses}), None)
+
+
+def why_never(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:
+    """Why replicas that are told to follow the primary never will; those that may are left out. Raises ClusterError."""
+    found = {}
+    with primary.session() as source:
+        for node in replicas:
+            with contextlib.suppress(ClusterError), node.session() as connection:
+                seen = Following(node.name, connection, source, primary.addresses)
+                if problem := seen.never_for_sure(primary.name):
+                    found[node.name] = problem
+    return found
+
+
+def role_or_none(node: Node) -> Role | None:
+    """The role that the server reports; None if it lets nobody log in within two seconds."""
+    try:
+        with node.session(connect_timeout=2) as connection:  # one that hangs would take its whole deadline
+            return sql.role(connection)
+    except ClusterError:
+        return None

@@ -1,0 +1,89 @@
+"""CPU quotas of embedded servers. Each is enforced by a `cpu_throttle` process, which ends when this process does."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+import tempfile
+import weakref
+from pathlib import Path
+
+from labkit._internal.remedies import advice
+from labkit.clusters.system import procfs
+from labkit.errors import ClusterError
+
+_PROGRAM = Path(procfs.__file__).with_name("cpu_throttle.py")
+
+
+class Quota:
+    """The quota of the server in one data directory. The setting outlasts a restart of the server."""
+
+    def __init__(self, cpus: float) -> None:
+        self.cpus = cpus
+        self._throttle: subprocess.Popen[bytes] | None = None
+        self._counter, path = tempfile.mkstemp(prefix="labkit-throttled-")
+        Path(path).unlink()
+        weakref.finalize(self, os.close, self._counter)
+
+    @property
+    def is_enforced(self) -> bool:
+        return self._throttle is not None and self._throttle.poll() is None
+
+    @property
+    def throttled_s(self) -> float:
+        """The seconds for which the throttle has kept the server stopped."""
+        return float(os.pread(self._counter, 64, 0) or 0)
+
+    def enforce(self, postmaster: int) -> None:
+        """Start the throttle, and return once it is working. Raises ClusterError."""
+        self.release()
+        self._throttle = throttle = subprocess.Popen(
+            [sys.executable, "-I", "-S", str(_PROGRAM), str(postmaster), repr(float(self.cpus)), str(self._counter)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            pass_fds=[self._counter],
+            start_new_session=True,  # Ctrl-Z must not suspend the throttle while the server is stopped
+        )
+        assert throttle.stdout is not None
+        try:
+            if (first := throttle.stdout.readline()) != b"ready\n":
+                output = (first + throttle.stdout.read()).decode(errors="replace")
+                raise ClusterError("the CPU quota could not be set", log_tail=output)
+        except BaseException:  # also Ctrl-C: nothing else could end this throttle
+            self.release()
+            raise
+
+    def release(self) -> None:
+        """End the throttle, and return once the server runs freely."""
+        if (throttle := self._throttle) is not None:
+            self._throttle = None
+            with contextlib.suppress(BrokenPipeError):  # it has ended with its server
+                throttle.communicate(b"\n")  # closing the pipe is not enough if a forked child has inherited it
+
+
+_QUOTAS: dict[Path, Quota] = {}
+"""By data directory, because one server can have several handles in a process."""
+
+
+def find(data: Path) -> Quota | None:
+    return _QUOTAS.get(data)
+
+
+def apply(data: Path, postmaster: int | None, cpus: float) -> None:
+    """Replace a server's quota. If the server is down, the quota takes effect when it starts. Raises ClusterError."""
+    if not procfs.lists_children():
+        raise ClusterError("embedded servers can be throttled only on Linux", remedy=advice("use the provider docker"))
+    lift(data)
+    quota = Quota(cpus)
+    if postmaster is not None:
+        quota.enforce(postmaster)
+    _QUOTAS[data] = quota
+
+
+def lift(data: Path) -> None:
+    """Remove a server's quota, if it has one."""
+    if (quota := _QUOTAS.pop(data, None)) is not None:
+        quota.release()

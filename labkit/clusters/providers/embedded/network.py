@@ -1,0 +1,96 @@
+"""Delay or partition the replication links of embedded servers.
+
+Replicas normally connect straight to their primary. The first delay or partition starts relays (managers/relay.py), and
+points every `primary_conninfo` at them. The next `up` removes the relays again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+
+from psycopg.conninfo import conninfo_to_dict
+
+from labkit.clusters import sql
+from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.system import conf_files
+from labkit.errors import ClusterError
+from labkit.ha.managers import links
+
+_MARKER = "links.on_demand"
+"""Exists while a `primary_conninfo` may name one of these relays. Managers and temporary clusters have their own."""
+
+
+class OnDemandRelays:
+    """The network between `nodes`, whose folders are in `folder`."""
+
+    def __init__(self, folder: Path, nodes: Sequence[Node]) -> None:
+        self._folder, self._nodes = folder, nodes
+
+    def address(self, node: str) -> tuple[str, int] | None:
+        """Return the address of a node's relay; None while no relays run."""
+        return relays.peer(node) if (relays := self._running()) else None
+
+    def cut_off(self, node: str) -> None:
+        self._started().cut_off(node)
+
+    def slow(self, node: str, delay_ms: float) -> None:
+        self._started().slow(node, delay_ms)
+
+    def mend(self, node: str = "") -> None:
+        if relays := self._running():
+            relays.mend(node)
+
+    def are_cut(self) -> set[str]:
+        return relays.are_cut() if (relays := self._running()) else set()
+
+    def remove(self) -> None:
+        """Stop the relays, if there are any, and let the replicas connect directly again."""
+        if relays := self._installed():
+            relays.agent.kill()
+            self._readdress({node.name: [relays.peer(node.name)] for node in self._nodes})
+            relays.forget()
+        (self._folder / _MARKER).unlink(missing_ok=True)
+
+    def _installed(self) -> links.Relays | None:
+        return links.find(self._folder) if (self._folder / _MARKER).exists() else None
+
+    def _running(self) -> links.Relays | None:
+        return relays if (relays := self._installed()) and relays.agent.running() else None
+
+    def _started(self) -> links.Relays:
+        if relays := self._running():
+            return relays
+        self.remove()  # relays that have died
+        direct = {node.name: node.addresses for node in self._nodes}
+        streaming = [node for node in self._nodes if _is_streaming(node)]
+        (self._folder / _MARKER).touch()
+        relays = links.up(self._folder, {node.name: node.port for node in self._nodes})
+        for replica, upstream in self._readdress(direct).items():
+            if replica in streaming and not server_of(upstream).is_paused():
+                with replica.session() as connection:
+                    replica.wait_following(upstream, connection)
+        return relays
+
+    def _readdress(self, before: Mapping[str, Collection[tuple[str, int]]]) -> dict[Node, Node]:
+        """Rewrite each `primary_conninfo` that names an address of `before`; return replica -> its upstream node."""
+        known = {(host, str(port)): node for node in self._nodes for host, port in before[node.name]}
+        upstreams = {}
+        for node in (node for node in self._nodes if server_of(node).state.has_data):
+            server = server_of(node)
+            current = conninfo_to_dict(server.setting("primary_conninfo"))
+            if upstream := known.get((str(current.get("host")), str(current.get("port")))):
+                # Not ALTER SYSTEM: the server may be stopped or frozen.
+                line = conf_files.text({"primary_conninfo": node.source(upstream)})
+                server.put("postgresql.auto.conf", line, append=True)
+                server.reload()
+                upstreams[node] = upstream
+        return upstreams
+
+
+def _is_streaming(node: Node) -> bool:
+    with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
+        return sql.receives(connection)
+    return False

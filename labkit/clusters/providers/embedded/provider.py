@@ -1,0 +1,378 @@
+"""Servers as plain processes on this machine: no Docker, no root, nothing to install.
+
+State on disk (state.py) says what there should be; the processes themselves say what runs. Servers outlive the
+process that started them, and another one finds them again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import shutil
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+
+from labkit._internal import interrupts, paths
+from labkit._internal.progress import notice
+from labkit._internal.remedies import Remedy, advice
+from labkit._internal.units import count
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import USERS, Node
+from labkit.clusters.powers import StopMode
+from labkit.clusters.providers import checks
+from labkit.clusters.providers.declared import EMBEDDED
+from labkit.clusters.providers.embedded import copying, cpu_quota, creation, first_start, state
+from labkit.clusters.providers.embedded.network import OnDemandRelays
+from labkit.clusters.providers.embedded.server import EmbeddedServer, server_of
+from labkit.clusters.providers.embedded.state import ClusterState, NodeState
+from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.system import account, agents, binaries, local_ports, owned_files, processes
+from labkit.errors import ClusterError, WaitTimeout
+
+READY_DEADLINE_S = 60.0
+
+
+class EmbeddedProvider:
+    """Brings clusters up below data/clusters/ with the binaries that binaries.py finds.
+
+    `extension`: what the PostgreSQL of the clusters that `up` makes must have; the clusters keep to it from then on.
+    """
+
+    declared = EMBEDDED
+    name = EMBEDDED.name
+    lock_deadline_s = 120.0
+    """How long `up` and `down` wait for another process that works on the same cluster."""
+
+    def __init__(self, extension: str = "") -> None:
+        self.extension = extension
+
+    def up(self, spec: ClusterSpec) -> Cluster:
+        """Bring the cluster up, or find it running and add what is missing; idempotent.
+
+        Raises BadInput, ProviderUnavailable or ClusterError. A new cluster that fails on the way is removed again;
+        of an existing one whatever runs keeps running.
+        """
+        checks.check_spec(spec)
+        with checks.alone_on(paths.clusters(), spec.name, self.lock_deadline_s):
+            recorded = state.read(paths.clusters(), spec.name)
+            if recorded is not None and recorded.phase == "creating":
+                self._remove(recorded)
+                recorded = None
+            return self._create(spec) if recorded is None else self._resume(recorded, spec)
+
+    def find(self, name: str) -> Cluster | None:
+        """The cluster as it is now, running or not; None if there is none, or it was cut off while being made."""
+        checks.check_spec(ClusterSpec(name))
+        recorded = state.read(paths.clusters(), name)
+        if recorded is None or recorded.phase == "creating":
+            return None
+        return self._cluster(recorded, [node for node in recorded.nodes if node.ready])
+
+    def names(self) -> list[str]:
+        """The existing clusters, in alphabetical order."""
+        return sorted(file.parent.name for file in paths.clusters().glob("*/cluster.json"))
+
+    def down(self, name: str, *, purge: bool = False) -> None:
+        """Stop every server; with `purge` delete their data too. No error if there is nothing."""
+        checks.check_spec(ClusterSpec(name))
+        with checks.alone_on(paths.clusters(), name, self.lock_deadline_s):
+            try:
+                recorded = state.read(paths.clusters(), name)
+            except ClusterError:
+                if not purge:
+                    raise
+                recorded = None
+            for node in recorded.nodes if recorded else ():
+                cpu_quota.lift(node.data)
+            if recorded is None:
+                if purge:
+                    self._remove_unrecorded(name)
+            elif purge or recorded.phase == "creating":
+                # From here on it is not whole: if this is cut off, the next up or down goes on with it.
+                recorded.phase = "creating"
+                state.write(paths.clusters(), recorded)
+                self._stop(recorded, "immediate")  # what a clean shutdown would write is deleted next
+                self._remove(recorded)
+            else:
+                self._stop(recorded)
+
+    # --- replicas -------------------------------------------------------------------------------------------------
+
+    def rebuild(self, name: str, node: str) -> None:
+        """Replace a node's data, whatever it was, by a copy of the current primary's; the node is a replica then.
+
+        Raises ClusterError if the node is the only primary, or there is none that can be copied.
+        """
+        with checks.alone_on(paths.clusters(), name, self.lock_deadline_s):
+            recorded = self._recorded(name)
+            cluster = self._cluster(recorded, recorded.nodes)
+            target = cluster.node(node)
+            primary = cluster.source_for(node)
+            user = account.choose()
+            chosen = account.reachable(binaries.find(recorded.extension), user)
+            known = server_of(target).state
+            with primary.session() as connection:
+                server_of(target).check_copy(connection)
+            server_of(target).stop("immediate")
+            # It stays in the record: if this is cut off it may stream, and have the only copy of a commit.
+            server_of(target).clear()
+            pair = self._cluster(recorded, [server_of(primary).state, known])
+            self._add_replicas(recorded, pair, [known], chosen, user)
+            state.write(paths.clusters(), recorded)
+
+    def remove_replicas(self, name: str) -> list[str]:
+        """Remove every node that is not the primary, with its data and its slot; returns their names."""
+        with checks.alone_on(paths.clusters(), name, self.lock_deadline_s):
+            recorded = self._recorded(name)
+            cluster = self._cluster(recorded, recorded.nodes)
+            primary = cluster.primary()
+            gone = [node for node in recorded.nodes if node.name != primary.name]
+            for node in gone:
+                node.ready = False
+            state.write(paths.clusters(), recorded)
+            for node in gone:
+                owned_files.remove(node.folder)
+            with primary.session() as connection:
+                for node in gone:
+                    sql.drop_slot(connection, node.name)
+            recorded.nodes = [server_of(primary).state]
+            state.write(paths.clusters(), recorded)
+            return [node.name for node in gone]
+
+    def _recorded(self, name: str) -> ClusterState:
+        recorded = state.read(paths.clusters(), name)
+        if recorded is None or recorded.phase == "creating":
+            raise ClusterError(f"there is no cluster {name}", remedy=Remedy("up", "makes one", name=name))
+        return recorded
+
+    # --- making ---------------------------------------------------------------------------------------------------
+
+    def _create(self, spec: ClusterSpec) -> Cluster:
+        user = account.choose()
+        chosen = account.reachable(binaries.find(self.extension), user)
+        ports = local_ports.free_ports(len(spec.node_names), spec.base_port, spec.node_names)
+        clusters = paths.clusters()
+        servers = account.server_folder(state.folder(clusters, spec.name) / "servers", user)
+        made = ClusterState(
+            name=spec.name,
+            phase="creating",
+            servers=servers,
+            binaries=chosen.folder,
+            version=chosen.version,
+            base_port=spec.base_port,
+            extension=self.extension,
+            settings={key: str(value) for key, value in spec.settings.items()},
+            nodes=[NodeState(name, port, servers / name) for name, port in zip(spec.node_names, ports, strict=True)],
+        )
+        try:
+            checks.check_disk(servers, checks.NODE_BYTES * len(made.nodes), count(len(made.nodes), "server"))
+            state.write(clusters, made)
+            owned_files.remove(servers)  # of a cluster whose record was lost
+            passwords = state.make_passwords(clusters, spec.name, list(USERS.values()))
+            creation.initdb(made.nodes[0], chosen, user, USERS["admin"], passwords[USERS["admin"]], sync=False)
+            unsynced = replace(made, settings=made.settings | first_start.SETTINGS)
+            first_start.fill(self._cluster(unsynced, made.nodes[:1]).nodes[0], passwords, READY_DEADLINE_S)
+            first_start.copy(made.nodes[0], made.nodes[1:], user)
+            cluster = self._cluster(made, made.nodes)
+            first_start.make_replicas(cluster)
+            with first_start.syncing(made.nodes if made.syncs else []):
+                first_start.start(cluster, READY_DEADLINE_S)
+            for node in made.nodes:
+                node.ready = True
+            made.phase = "created"
+            state.write(clusters, made)
+        except BaseException:
+            self._remove(made)
+            raise
+        return cluster
+
+    def _add_replicas(
+        self,
+        recorded: ClusterState,
+        cluster: Cluster,
+        nodes: Sequence[NodeState],
+        chosen: binaries.Binaries,
+        user: account.Account,
+    ) -> None:
+        """Copy the primary into `nodes`, start them, and wait until every one streams."""
+        primary = cluster.primary()
+        if nodes:
+            with primary.session() as connection:
+                for node in nodes:
+                    sql.drop_slot(connection, node.name)
+                    # Before any copy begins: the checkpoint of one may recycle the WAL of another.
+                    sql.create_slot(connection, node.name)
+            login = USERS["replication"], state.read_passwords(paths.clusters(), recorded.name)[USERS["replication"]]
+            if "pg_basebackup" in chosen.lacks:
+                for node in nodes:
+                    owned_files.make_folder(node.folder, user)
+                    creation.write_passfile(node, user, *login)
+                    with primary.session() as connection:
+                        replica = cluster.node(node.name)
+                        server_of(replica).copy_from(connection, replica.following(primary))
+            else:
+                host, port = primary.upstream
+                creation.base_backup(nodes, port, *login, chosen, user, host, sync=recorded.syncs)
+            for node in nodes:
+                cluster.node(node.name).control.start()
+        for node in nodes:
+            cluster.node(node.name).wait_ready(READY_DEADLINE_S)
+        cluster.wait_streaming(READY_DEADLINE_S)
+        for node in recorded.nodes:
+            node.ready = node.ready or node in nodes or node.name == primary.name
+
+    # --- finding again --------------------------------------------------------------------------------------------
+
+    def _resume(self, recorded: ClusterState, spec: ClusterSpec) -> Cluster:
+        user = account.choose()
+        recorded.extension = self.extension or recorded.extension
+        chosen = account.reachable(binaries.find(recorded.extension), user)
+        clusters = paths.clusters()
+        creation.check_same(recorded, spec, chosen)
+        without_data = [node.name for node in recorded.nodes if node.ready and not node.has_data]
+        for node in [node for node in recorded.nodes if not node.ready]:
+            owned_files.remove(node.folder)  # cut off while it was being added
+            recorded.nodes.remove(node)
+        recorded.binaries, recorded.version = chosen.folder, chosen.version
+        OnDemandRelays(recorded.servers, self._cluster(recorded, recorded.nodes).nodes).remove()
+        # Before the roles are checked: an old primary needs a port to rejoin. A manager has the ports in its store.
+        if not (state.folder(clusters, recorded.name) / "manager.json").exists():
+            self.leave_taken_ports(recorded, spec)
+        changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
+        cluster = self._cluster(recorded, recorded.nodes)
+        whole = [node for node in cluster.nodes if node.name not in without_data]
+        checks.check_one_primary(cluster, [node.name for node in whole if server_of(node).is_primary_by_data])
+        if changed and not without_data:
+            self._apply_settings(recorded, spec)
+        cluster = self._cluster(recorded, recorded.nodes)
+        checks.start_all(cluster, READY_DEADLINE_S, without_data)
+        if chosen.major >= 16 and (old := [node.name for node in recorded.nodes if processes.is_unguarded(node.data)]):
+            with contextlib.redirect_stdout(sys.stderr):
+                notice(
+                    f"{', '.join(old)}: started by an earlier labkit. As replicas they give their password to whoever "
+                    "takes the port of a dead primary; take the cluster down and bring it up again"
+                )
+        missing = [name for name in spec.node_names if name not in {node.name for node in recorded.nodes}]
+        if missing:
+            with cluster.primary().session() as connection:
+                copying.check(connection, missing[0])
+            taken = [node.port for node in recorded.nodes]
+            size = max(server_of(node).disk_usage()["data_directory_bytes"] for node in cluster.nodes)
+            checks.check_disk(
+                recorded.servers, len(missing) * (size + checks.NODE_BYTES), count(len(missing), "more replica")
+            )
+            if spec.base_port:
+                ports = [spec.base_port + spec.node_names.index(name) for name in missing]
+                for name, port in zip(missing, ports, strict=True):
+                    local_ports.check_port(name, port)
+            else:
+                ports = local_ports.free_ports(len(missing), 0, missing, taken)
+            added = [NodeState(name, port, recorded.servers / name) for name, port in zip(missing, ports, strict=True)]
+            recorded.nodes = sorted([*recorded.nodes, *added], key=lambda node: node.name)
+            state.write(clusters, recorded)
+            for node in added:
+                owned_files.remove(node.folder)
+            cluster = self._cluster(recorded, recorded.nodes)
+            self._add_replicas(recorded, cluster, added, chosen, user)
+        else:
+            cluster.wait_streaming(READY_DEADLINE_S)
+        state.write(clusters, recorded)
+        return cluster
+
+    def leave_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
+        """Give another port to each stopped node whose own is taken. Raises ClusterError if that one is asked for."""
+        servers = [server_of(node) for node in self._cluster(recorded, recorded.nodes).nodes]
+        for node in [server.state for server in servers if not server.running()]:
+            try:
+                local_ports.check_port(node.name, node.port)
+            except ClusterError as taken:
+                if spec.base_port:
+                    taken.remedies = (advice("end that process"), advice("leave the base port out: it gets another"))
+                    raise
+                [port] = local_ports.free_ports(1, 0, [], [each.port for each in recorded.nodes])
+                with interrupts.shielded():
+                    for server in servers:
+                        server.follow_to(node.port, port)
+                    node.port, recorded.base_port = port, 0
+                    state.write(paths.clusters(), recorded)
+                with contextlib.redirect_stdout(sys.stderr):
+                    notice(f"{node.name}: {taken.reason}; it listens on {port} from now on")
+
+    def _apply_settings(self, recorded: ClusterState, spec: ClusterSpec) -> None:
+        """Have every node use the experiment's settings; those that need a restart restart the servers.
+
+        Raises ClusterError if the servers would refuse them; the old ones then stay in use.
+        """
+        before, after = recorded.settings, {key: str(value) for key, value in spec.settings.items()}
+        differing = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
+        checks.check_fixed(self._cluster(recorded, recorded.nodes), differing)
+        recorded.settings = after
+        nodes = self._cluster(recorded, recorded.nodes).nodes
+        try:
+            for node in nodes:
+                server_of(node).write_settings()
+        except ClusterError:
+            recorded.settings = before
+            for node in self._cluster(recorded, recorded.nodes).nodes:
+                server_of(node).write_settings()
+            raise
+        restart = checks.need_restart([node for node in nodes if node.control.running()], differing)
+        state.write(paths.clusters(), recorded)
+        if restart:
+            self._stop(recorded)
+
+    def _cluster(self, recorded: ClusterState, nodes: Sequence[NodeState]) -> Cluster:
+        user = account.choose()
+        passwords = state.read_passwords(paths.clusters(), recorded.name)
+        for node in nodes:
+            if node.folder.exists():  # else it is about to be made, with its password file
+                creation.write_passfile(node, user, USERS["replication"], passwords[USERS["replication"]])
+        made = [
+            Node(
+                node.name,
+                local_ports.HOST,
+                node.port,
+                server := EmbeddedServer(node, recorded.binaries, user, recorded.settings),
+                passwords,
+                checks.CONNECTION_OPTIONS,
+                passfile=str(node.passfile),
+                socket=server.socket if int(recorded.version.split(".")[0]) < 16 else None,
+            )
+            for node in nodes
+        ]
+        network = OnDemandRelays(recorded.servers, made)
+        for each in made:
+            each.relay = functools.partial(network.address, each.name)
+        return Cluster(
+            recorded.name, self.name, made, binaries=str(recorded.binaries), version=recorded.version, network=network
+        )
+
+    # --- taking away ----------------------------------------------------------------------------------------------
+
+    def _stop(self, recorded: ClusterState, mode: StopMode = "fast") -> None:
+        """Stop every server, primaries first: in mode `fast` they send their last WAL before they end."""
+        agents.end_all(recorded.servers)  # a manager would start or promote what is stopped here
+        user = account.choose()
+        servers = [EmbeddedServer(node, recorded.binaries, user, recorded.settings) for node in recorded.nodes]
+        for server in servers:
+            with contextlib.suppress(ClusterError):  # not running
+                server.resume()  # a primary waits for a paused replica until wal_sender_timeout
+        for server in sorted(servers, key=lambda server: not server.is_primary_by_data):
+            try:
+                server.stop(mode)
+            except WaitTimeout:  # it does not react any more; its WAL recovers what is committed
+                server.kill()
+            server.end_orphans()
+
+    def _remove(self, recorded: ClusterState) -> None:
+        owned_files.remove(recorded.servers)
+        shutil.rmtree(state.folder(paths.clusters(), recorded.name), ignore_errors=True)
+
+    def _remove_unrecorded(self, name: str) -> None:
+        """Remove a cluster whose record is lost or unreadable from where its files must be."""
+        home = state.folder(paths.clusters(), name)
+        if home.exists():
+            owned_files.remove(account.server_folder(home / "servers", account.choose()))
+            owned_files.remove(home)

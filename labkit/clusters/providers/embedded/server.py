@@ -1,0 +1,388 @@
+"""One embedded server: start, stop, kill, pause and measure it."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import re
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+import psutil
+
+from labkit._internal import files, paths
+from labkit._internal.remedies import Remedy, advice
+from labkit.clusters import sql
+from labkit.clusters.node import Node
+from labkit.clusters.powers import MIN_CPUS, KillScope, Signalled, StopMode, Usage
+from labkit.clusters.providers.embedded import copying, cpu_quota, usage
+from labkit.clusters.providers.embedded.state import NodeState
+from labkit.clusters.system import conf_files, processes, shared_memory
+from labkit.clusters.system.account import Account
+from labkit.clusters.system.binaries import has_program
+from labkit.clusters.system.local_ports import HOST, check_port
+from labkit.clusters.system.one_moment import signal_together
+from labkit.errors import ClusterError
+
+STOP_DEADLINE_S = 60.0
+_COPIED = "backup_label"
+"""Only a copy of another server's data has it. Without standby.signal, as pg_rewind leaves it until a rejoin has gone
+on, it would start as a second primary on the same timeline."""
+_MORE_HBA = "more_hba.conf"
+_SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.SIGQUIT}
+
+
+class EmbeddedServer:
+    """NodeControl, Killable, Limitable, Measurable, Repairable and Damageable for one server on this machine."""
+
+    not_measured: Mapping[str, str] = usage.NOT_MEASURED
+    can_move = True
+    """Whether `up` can give it another port. It cannot where a manager has the port in its store."""
+
+    def __init__(self, state: NodeState, binaries: Path, account: Account, settings: Mapping[str, str]) -> None:
+        self.state, self.binaries, self.account, self.settings = state, binaries, account, settings
+        self._meter: usage.UsageMeter | None = None
+
+    @property
+    def data_directory(self) -> Path:
+        return self.state.data
+
+    @property
+    def is_primary_by_data(self) -> bool:
+        """What the server would be if it started now; a running one is asked instead."""
+        return not any((self.state.data / name).exists() for name in ("standby.signal", _COPIED))
+
+    @property
+    def socket(self) -> str | None:
+        """The folder of its Unix socket, which only its user can enter; None if it has none."""
+        file = self._socket_file
+        return str(file.parent) if file and (file.exists() or not self.running()) else None
+
+    @property
+    def _socket_file(self) -> Path | None:
+        file = self.state.folder / f".s.PGSQL.{self.state.port}"
+        # The longest path that macOS takes; Linux takes 107 bytes. To libpq a comma parts two hosts.
+        return file if len(bytes(file)) <= 103 and not set(str(file)) & set(',"') else None
+
+    def pid(self) -> int | None:
+        """The postmaster's pid; None if it is not running."""
+        process = processes.postmaster(self.state.data)
+        return process.pid if process else None
+
+    def running(self) -> bool:
+        return self.pid() is not None
+
+    def start(self) -> None:
+        """Start the server process, as whatever its data says; Node.wait_ready waits for it to answer.
+
+        No error if it runs already; if it is paused, it is resumed. Raises ClusterError if its port is taken or its
+        settings are refused.
+        """
+        running = processes.postmaster(self.state.data)
+        if running is not None:
+            if running.status() == psutil.STATUS_STOPPED:
+                self.resume()
+            return
+        self._clear_remains()
+        if (self.state.data / _COPIED).exists():
+            self.put("standby.signal", "")
+        try:
+            check_port(self.state.name, self.state.port)
+        except ClusterError as taken:
+            if self.can_move:
+                taken.remedies = (Remedy("up", "gives it another port, with its rows", name="NAME"), *taken.remedies)
+            raise
+        self.write_settings()
+        pid = processes.launch(self._command(), self.account, self.state.log, self.state.folder)
+        # The pid file appears a moment after the process. Until then `running` would say no.
+        give_up = time.monotonic() + 30.0
+        while processes.recorded_pid(self.state.data) != pid:
+            processes.collect()
+            if not psutil.pid_exists(pid) or time.monotonic() > give_up:
+                raise ClusterError("the server did not start", node=self.state.name, log_tail=self.log_tail())
+            time.sleep(0.002)
+        if quota := cpu_quota.find(self.state.data):
+            quota.enforce(pid)
+
+    def write_settings(self) -> None:
+        """Put configs/postgresql/ and the experiment's settings where the server reads them, and have them checked.
+
+        Raises ClusterError with the server's own message if it would refuse them.
+        """
+        source = paths.configs() / "postgresql" / ("primary" if self.is_primary_by_data else "replica")
+        for name in ("postgresql.conf", "pg_hba.conf"):
+            self._own(shutil.copyfile(source / name, self.state.folder / name))
+        if (more := self.state.folder / _MORE_HBA).exists():
+            with (self.state.folder / "pg_hba.conf").open("a", encoding="utf-8") as hba:
+                hba.write(more.read_text(encoding="utf-8"))
+        experiment = self.state.folder / "experiment.conf"
+        experiment.write_text(conf_files.text(self.settings), encoding="utf-8")
+        self._own(experiment)
+        # With -C the server reads and checks its whole configuration, prints one value and ends.
+        checked = processes.run([*self._command(), "-C", "max_connections"], self.account, self.state.folder)
+        if checked.returncode:
+            raise ClusterError("the server refuses its settings", node=self.state.name, log_tail=checked.stderr)
+
+    def allow(self, lines: str) -> None:
+        """Add lines to its pg_hba.conf for good; they count from the next reload. Raises as `write_settings`."""
+        (self.state.folder / _MORE_HBA).write_text(lines, encoding="utf-8")
+        self.write_settings()
+
+    def follow_to(self, old_port: int, new_port: int) -> None:
+        """If it follows the server that had `old_port`, have it look at `new_port`, whether it runs or not."""
+        file = self.state.data / "postgresql.auto.conf"
+        before = file.read_text(encoding="utf-8") if file.exists() else ""
+        after = re.sub(rf"(?m)^(primary_conninfo\b.*\bport='*){old_port}\b", rf"\g<1>{new_port}", before)
+        if after != before:
+            files.replace(file, after)
+            self._own(file)
+            self.reload()
+
+    def reload(self) -> None:
+        """Send SIGHUP to the server, if it runs."""
+        if running := processes.postmaster(self.state.data):
+            processes.signal_all([running], signal.SIGHUP)
+
+    def _command(self) -> list[str]:
+        folder = self.state.folder
+        options = {
+            "config_file": folder / "postgresql.conf",
+            "hba_file": folder / "pg_hba.conf",
+            "port": self.state.port,
+            "listen_addresses": HOST,
+            "unix_socket_directories": f'"{folder}"' if self._socket_file else "",
+            "cluster_name": self.state.name,
+        }
+        arguments = [word for name, value in options.items() for word in ("-c", f"{name}={value}")]
+        return [str(self.binaries / "postgres"), "-D", str(self.state.data), *arguments]
+
+    def stop(self, mode: StopMode = "fast") -> None:
+        """Stop the server and wait for its end. Raises WaitTimeout."""
+        process = processes.postmaster(self.state.data)
+        if process is None:
+            return
+        members = processes.tree(process)
+        processes.signal_all([process], _SIGNALS[mode])
+        # A paused process gets its signal when it continues.
+        processes.signal_all(members, signal.SIGCONT)
+        processes.wait_gone([process], STOP_DEADLINE_S, f"{self.state.name} (stop mode {mode})")
+
+    def kill(self, scope: KillScope = "tree") -> Signalled:
+        """SIGKILL to all its processes at one moment, or to the postmaster alone, and wait until it is dead.
+
+        `postmaster` leaves the backends alive for a moment, until each notices. Raises ClusterError if the server
+        is not running.
+        """
+        process = self._process()
+        if scope == "postmaster":
+            members, signalled = [process], signal_together([process], signal.SIGKILL)
+        else:
+            members, signalled = processes.signal_tree(process, signal.SIGKILL)
+        processes.wait_gone(members, 10.0, self.state.name)
+        shared_memory.release(self.state.data)
+        return signalled
+
+    def end_orphans(self) -> bool:
+        """SIGKILL to backends that have outlived their postmaster; whether there were any. Raises WaitTimeout."""
+        data = self.state.data
+        shared_memory.release(data)  # the backends may have exited by themselves
+        return not self.running() and shared_memory.in_use(data) and processes.end_within(data)
+
+    def pause(self) -> Signalled:
+        """SIGSTOP to all its processes at one moment: connections stay open, nothing answers. Raises ClusterError."""
+        return processes.signal_tree(self._process(), signal.SIGSTOP)[1]
+
+    def is_paused(self) -> bool:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process = processes.postmaster(self.state.data)
+            return process is not None and process.status() == psutil.STATUS_STOPPED
+        return False
+
+    def resume(self) -> None:
+        """SIGCONT to the whole tree. Raises ClusterError if the server is not running."""
+        processes.signal_all(processes.tree(self._process())[::-1], signal.SIGCONT)
+
+    def describe(self) -> Mapping[str, str | int | None]:
+        """Where to find the server: its process, its directories and its log."""
+        return {"pid": self.pid(), "data_directory": str(self.state.data), "log": str(self.state.log)}
+
+    def log_tail(self, lines: int = 20) -> str:
+        """The last lines that the server wrote; empty if it has written none."""
+        return files.tail(self.state.log, lines)
+
+    def usage(self) -> Usage:
+        """What the process tree has used so far. Raises ClusterError if the server is not running."""
+        # Reading the pid file and checking the process each time would double the cost.
+        if self._meter is None or not self._meter.process.is_running():
+            self._meter = usage.UsageMeter(self._process())
+        try:
+            used = self._meter.read()
+        except psutil.NoSuchProcess:
+            self._meter = None
+            raise self._not_running() from None
+        if (quota := cpu_quota.find(self.state.data)) and quota.is_enforced:
+            return dataclasses.replace(used, cpu_limit=quota.cpus, throttled_s=quota.throttled_s)
+        return used
+
+    def limit(self, cpus: float | None) -> None:
+        """Set a CPU quota that lasts as long as this Python process; None lifts it. Raises ClusterError."""
+        cores = psutil.cpu_count() or 1
+        if cpus is None:
+            cpu_quota.lift(self.state.data)
+        elif MIN_CPUS <= cpus <= cores:
+            cpu_quota.apply(self.state.data, self.pid(), cpus)
+        else:
+            reason = f"it cannot be limited to {cpus:g} CPUs: use {MIN_CPUS} to {cores}"
+            raise ClusterError(reason, node=self.state.name)
+
+    def cpu_limit(self) -> float | None:
+        quota = cpu_quota.find(self.state.data)
+        return quota.cpus if quota and quota.cpus < (psutil.cpu_count() or 1) else None
+
+    def disk_usage(self) -> Mapping[str, int]:
+        return usage.disk_usage(self.state.data)
+
+    # --- Repairable -----------------------------------------------------------------------------------------------
+
+    @property
+    def data(self) -> str:
+        return str(self.state.data)
+
+    def put(self, name: str, text: str, *, append: bool = False) -> None:
+        """Write a file of the data directory, as the server's user. Raises ClusterError."""
+        path = self.state.data / name
+        try:
+            with path.open("a" if append else "w", encoding="utf-8") as file:
+                file.write(text)
+            self._own(path)
+        except OSError as error:
+            raise ClusterError(f"{path} cannot be written ({error.strerror})", node=self.state.name) from error
+
+    def remove(self, name: str) -> None:
+        """Delete a file of the data directory, if it is there. Raises ClusterError."""
+        path = self.state.data / name
+        try:
+            path.unlink(missing_ok=True)
+        except OSError as error:
+            raise ClusterError(f"{path} cannot be deleted ({error.strerror})", node=self.state.name) from error
+
+    def names(self, folder: str) -> list[str]:
+        """The entries of a folder in the data directory. Raises ClusterError."""
+        try:
+            return [path.name for path in (self.state.data / folder).iterdir()]
+        except OSError as error:
+            raise ClusterError(f"{self.state.data / folder}: {error.strerror}", node=self.state.name) from error
+
+    def read(self, name: str, offset: int, length: int) -> bytes:
+        """Bytes of a file of the data directory; none if there is no such file. Raises ClusterError."""
+        try:
+            with (self.state.data / name).open("rb") as file:
+                file.seek(offset)
+                return file.read(length)
+        except FileNotFoundError:
+            return b""
+        except OSError as error:
+            raise ClusterError(f"{self.state.data / name}: {error.strerror}", node=self.state.name) from error
+
+    def has(self, program: str) -> bool:
+        """Some builds of PostgreSQL come with the server alone."""
+        return has_program(self.binaries, program)
+
+    def check_copy(self, primary: sql.Connection) -> None:
+        """Raises ClusterError if it cannot be copied to this machine."""
+        copying.check(primary, self.state.name)
+
+    def copy_from(self, primary: sql.Connection, settings: Mapping[str, str]) -> None:
+        """Take a base backup without pg_basebackup. Raises ClusterError."""
+        try:
+            copying.base_backup(primary, self.state.data, self.account, settings)
+        except OSError as error:
+            raise ClusterError(f"its primary cannot be copied: {error}", node=self.state.name) from error
+
+    def program(self, name: str, *arguments: str, password: str = "") -> str:
+        """Run one of PostgreSQL's programs as the server's user; returns its output. Raises ClusterError."""
+        if not self.has(name):
+            raise ClusterError(f"there is no {name} in {self.binaries}", node=self.state.name)
+        extra = {"PGPASSWORD": password} if password else None
+        ran = processes.run([str(self.binaries / name), *arguments], self.account, self.state.folder, extra)
+        if ran.returncode:
+            raise ClusterError(
+                f"{name} failed (exit {ran.returncode})", node=self.state.name, log_tail=ran.stderr or ran.stdout
+            )
+        return ran.stdout
+
+    def setting(self, name: str) -> str:
+        """A setting's value by the files that the server runs with. Raises ClusterError, also if its data is gone."""
+        # The configuration lies beside the data: it would answer alone, without what ALTER SYSTEM has set.
+        if "PG_VERSION" not in self.names("."):
+            raise ClusterError("its data is gone", node=self.state.name)
+        return self.program("postgres", *self._configuration(), "-C", name).strip()
+
+    def _configuration(self) -> list[str]:
+        """The arguments by which the server finds its settings."""
+        return self._command()[1:]
+
+    def copy_to(self, folder: Path) -> None:
+        """Copy the data directory, as it is and with its owner. Raises BadInput if the folder exists, ClusterError."""
+        with files.new_folder(folder, f"a copy of {self.state.name}") as made:
+            command = ["cp", "-Rp", f"{self.state.data}/.", str(made)]
+            ran = subprocess.run(command, capture_output=True, text=True, check=False)
+            if ran.returncode:
+                reason = f"its data cannot be copied: {ran.stderr.strip().splitlines()[-1]}"
+                raise ClusterError(reason, node=self.state.name)
+            (made / "postmaster.pid").unlink(missing_ok=True)  # it would keep a server from starting there
+
+    def clear(self) -> None:
+        """Delete the data directory. Raises ClusterError if the server runs."""
+        if self.running():
+            raise ClusterError(
+                "the server runs", node=self.state.name, remedy=advice("stop it before its data is deleted")
+            )
+        processes.end_within(self.state.folder)  # what a lab that was killed had left working there too
+        if self.state.data.exists():
+            shutil.rmtree(self.state.data)
+
+    # --- Damageable -----------------------------------------------------------------------------------------------
+
+    @property
+    def owner(self) -> int:
+        return self.account.uid
+
+    def as_root(self, script: str) -> None:
+        """Run a shell script as the lab's own user in the data directory. Raises ClusterError if it fails."""
+        command = ["/bin/sh", "-ec", script]
+        ran = subprocess.run(command, cwd=self.state.data, capture_output=True, text=True, check=False, timeout=20)
+        if ran.returncode:
+            raise ClusterError(ran.stderr.strip() or f"exit {ran.returncode}", node=self.state.name)
+
+    def _process(self) -> psutil.Process:
+        process = processes.postmaster(self.state.data)
+        if process is None:
+            raise self._not_running()
+        return process
+
+    def _not_running(self) -> ClusterError:
+        return ClusterError("the server is not running", node=self.state.name, log_tail=self.log_tail(5))
+
+    def _clear_remains(self) -> None:
+        """End what a crashed server left behind, then remove its pid file, which would block the start."""
+        pid_file = self.state.data / "postmaster.pid"
+        if pid_file.exists():
+            processes.end_within(self.state.data)
+            pid_file.unlink(missing_ok=True)
+        for left in self.state.folder.glob(".s.PGSQL.*"):  # its lock names a process id that may be in use again
+            left.unlink()
+
+    def _own(self, path: Path) -> None:
+        path.chmod(0o600)
+        self.account.give(path)
+
+
+def server_of(node: Node) -> EmbeddedServer:
+    """What starts and stops a node of an embedded cluster."""
+    assert isinstance(node.control, EmbeddedServer)
+    return node.control

@@ -1,0 +1,130 @@
+"""What is written down about an embedded cluster: cluster.json and passwords.json."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any, TypeVar
+
+from labkit._internal import files
+from labkit._internal.remedies import Remedy
+from labkit.errors import ClusterError
+
+T = TypeVar("T")
+SCHEMA_VERSION = 1
+
+
+@dataclass
+class NodeState:
+    """One node on disk. `ready` is false from before its folder is made until it has served its first query."""
+
+    name: str
+    port: int
+    folder: Path
+    ready: bool = False
+
+    @property
+    def data(self) -> Path:
+        return self.folder / "data"
+
+    @property
+    def has_data(self) -> bool:
+        return (self.data / "PG_VERSION").is_file()
+
+    @property
+    def passfile(self) -> Path:
+        """A file with the replication user's password, which only the server can read."""
+        return self.folder / "pgpass"
+
+    @property
+    def log(self) -> Path:
+        return self.folder / "postgresql.log"
+
+
+@dataclass
+class ClusterState:
+    """One cluster on disk. `servers` is the folder of all nodes' folders, wherever the servers' user can reach it.
+    `extension`: what its PostgreSQL must have, if anything."""
+
+    name: str
+    phase: str
+    servers: Path
+    binaries: Path
+    version: str
+    base_port: int = 0
+    settings: dict[str, str] = field(default_factory=dict)
+    nodes: list[NodeState] = field(default_factory=list)
+    extension: str = ""
+
+    @property
+    def syncs(self) -> bool:
+        """Whether its servers wait for the disk. Where they do not, the programs that make them need not."""
+        return self.settings.get("fsync") != "off"
+
+
+def folder(clusters: Path, name: str) -> Path:
+    return clusters / name
+
+
+def read(clusters: Path, name: str) -> ClusterState | None:
+    """The recorded state; None if there is no such cluster. Raises ClusterError if the record cannot be read."""
+
+    def parsed(content: dict[str, Any]) -> ClusterState:
+        nodes = [NodeState(**(node | {"folder": Path(node["folder"])})) for node in content.pop("nodes")]
+        servers, binaries = Path(content.pop("servers")), Path(content.pop("binaries"))
+        return ClusterState(**content, servers=servers, binaries=binaries, nodes=nodes)
+
+    return read_record(folder(clusters, name) / "cluster.json", SCHEMA_VERSION, parsed)
+
+
+def read_record(file: Path, schema: int, parsed: Callable[[dict[str, Any]], T]) -> T | None:
+    """What a file in a cluster's folder holds; None if it is not there. Raises ClusterError if it is damaged."""
+    try:
+        content = json.loads(file.read_text(encoding="utf-8"))
+        if content.pop("schema") != schema:
+            raise ValueError("it was written by another version of labkit")
+        return parsed(content)
+    except FileNotFoundError:
+        return None
+    except (OSError, KeyError, TypeError, ValueError, AttributeError) as error:
+        raise _unreadable(file, error) from error
+
+
+def write(clusters: Path, state: ClusterState) -> None:
+    """Record the state; a crash leaves either the old or the new record."""
+    home = folder(clusters, state.name)
+    home.mkdir(parents=True, exist_ok=True)
+    content: dict[str, Any] = {"schema": SCHEMA_VERSION, **asdict(state)}
+    files.replace(home / "cluster.json", json.dumps(content, indent=1, default=str) + "\n")
+
+
+def read_passwords(clusters: Path, name: str) -> dict[str, str]:
+    """Role name -> password. Raises ClusterError if the file is gone or damaged."""
+    file = folder(clusters, name) / "passwords.json"
+    try:
+        return {str(role): str(password) for role, password in json.loads(file.read_text(encoding="utf-8")).items()}
+    except (OSError, ValueError, AttributeError) as error:
+        raise _unreadable(file, error) from error
+
+
+def make_passwords(clusters: Path, name: str, roles: list[str], known: Mapping[str, str] = {}) -> dict[str, str]:
+    """New random passwords beside those that are `known`, in a file that only the lab's user can read."""
+    passwords = {**known, **{role: secrets.token_urlsafe(24) for role in roles if role not in known}}
+    if passwords != known:
+        files.replace(folder(clusters, name) / "passwords.json", json.dumps(passwords, indent=1) + "\n", mode=0o600)
+    return passwords
+
+
+def more_passwords(clusters: Path, name: str, roles: list[str]) -> dict[str, str]:
+    """The existing passwords, and new ones for `roles` that have none. Raises ClusterError if the file is damaged."""
+    return make_passwords(clusters, name, roles, read_passwords(clusters, name))
+
+
+def _unreadable(file: Path, error: Exception) -> ClusterError:
+    return ClusterError(
+        f"{file} cannot be read ({type(error).__name__}: {error})",
+        remedy=Remedy("down", "removes what is left of this cluster", name=file.parent.name, purge=True),
+    )

@@ -1,0 +1,159 @@
+"""Free the shared memory of a killed server: its System V segment and its dynamic shared memory (POSIX objects).
+
+PostgreSQL frees them only at a shutdown, or at the next start in the same data directory (sysv_shmem.c). The kernel
+allows 4,096 segments on Linux and 32 on macOS, for the whole machine. Once they are used up, no server can start.
+"""
+
+from __future__ import annotations
+
+import _posixshmem  # shm_open(3) as in multiprocessing.shared_memory, but without its resource tracker process
+import contextlib
+import ctypes
+import mmap
+import os
+import re
+import struct
+import subprocess
+import sys
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from labkit.clusters.system import procfs, programs
+
+_LINE = 6  # of postmaster.pid, from 0: key and id of the segment (LOCK_FILE_LINE_SHMEM_KEY, miscadmin.h)
+_IPC_RMID, _IPC_STAT, _IPC_PRIVATE = 0, 2, 0
+_SHM_RDONLY = 0o10000
+_SHMID_DS = {"linux": "=I76xI4xQ", "darwin": "=20xI12xIH"}
+"""The offsets of the key, shm_cpid and shm_nattch in struct shmid_ds (sys/shm.h), on 64-bit systems."""
+_HEADER = struct.Struct("@iiNNI")  # PGShmemHeader (pg_shmem.h), as far as the handle of the control segment
+_CONTROL = struct.Struct("@III0N")  # dsm_control_header (dsm.c): magic, items in use, items in all
+_ITEM = struct.Struct("@IINNP?0N")  # dsm_control_item: handle, references, …
+_HEADER_MAGIC, _CONTROL_MAGIC = 679834894, 0x9A503D32
+_LIBC = ctypes.CDLL(None)
+_LIBC.shmat.restype = ctypes.c_ssize_t
+
+
+class _Segment(NamedTuple):
+    id: int
+    key: int
+    creator: int
+    attached: int
+
+
+def release(data: Path) -> None:
+    """Free the shared memory of the dead server of a data directory.
+
+    Ids and pids are reused. So the segment must have the key, the id and the creator that postmaster.pid records, and
+    no process may be attached to it.
+    """
+    if (segment := _recorded(data)) and not segment.attached:
+        _remove(segment.id)
+
+
+def in_use(data: Path) -> bool:
+    """Return whether a process is attached to the segment in postmaster.pid, as PostgreSQL checks before it starts.
+
+    Return True on a system whose segments cannot be inspected.
+    """
+    segment = _recorded(data)
+    return bool(segment and segment.attached) or sys.platform not in _SHMID_DS
+
+
+@contextlib.contextmanager
+def released_after(pids: Collection[int]) -> Iterator[None]:
+    """Free the segments that these live processes created and use, once the with-block has killed all their users.
+
+    This needs no postmaster.pid, which is missing if the data directory was deleted under a running server.
+    """
+    used = [segment for segment in _segments() if segment.creator in pids and segment.attached]
+    yield
+    for segment in used:
+        if _stat(segment.id) == segment._replace(attached=0):
+            _remove(segment.id)
+
+
+def release_private(pids: Collection[int]) -> None:
+    """Remove the segments that killed processes had made for themselves and their children: 130 MB of Pgpool-II."""
+    for segment in _segments():
+        if segment.key == _IPC_PRIVATE and segment.creator in pids and not segment.attached:
+            _LIBC.shmctl(segment.id, _IPC_RMID, None)
+
+
+def _recorded(data: Path) -> _Segment | None:
+    """Return the segment that postmaster.pid records, if it still exists and was created by that postmaster."""
+    try:
+        lines = (data / "postmaster.pid").read_text(encoding="utf-8").splitlines()
+        key, segment_id = map(int, lines[_LINE].split())
+        pid = abs(int(lines[0]))  # a single-user server, such as initdb's, negates its pid
+    except (OSError, ValueError, IndexError):  # a clean shutdown, or killed before it had a segment
+        return None
+    segment = _stat(segment_id)
+    # PostgreSQL sign-extends the 32-bit key.
+    return segment if segment and (segment.key, segment.creator) == (key % 2**32, pid) else None
+
+
+def _stat(segment_id: int) -> _Segment | None:
+    """Return the result of shmctl(IPC_STAT); None if the segment does not exist or may not be read."""
+    layout, result = _SHMID_DS.get(sys.platform), ctypes.create_string_buffer(256)
+    if layout is None or not 0 <= segment_id < 2**31 or _LIBC.shmctl(segment_id, _IPC_STAT, result):
+        return None
+    return _Segment(segment_id, *struct.unpack_from(layout, result))
+
+
+def _segments() -> list[_Segment]:
+    """List the segments that this user may read. Without /proc, ipcs(1) provides their ids."""
+    try:
+        listing = Path("/proc/sysvipc/shm").read_text("utf-8") if procfs.HERE else programs.ask("ipcs", "-m").stdout
+    except (OSError, subprocess.SubprocessError):
+        return []
+    # The id is the second column. The first is the key on Linux, and the letter m on macOS.
+    ids = re.findall(r"(?m)^ *(?:m|-?\d\w*) +(\d+) ", listing)
+    return [segment for segment_id in ids if (segment := _stat(int(segment_id)))]
+
+
+def _remove(segment_id: int) -> None:
+    for handle in _dynamic_handles(segment_id):
+        with contextlib.suppress(OSError):
+            _posixshmem.shm_unlink(f"/PostgreSQL.{handle}")
+    _LIBC.shmctl(segment_id, _IPC_RMID, None)
+
+
+def _dynamic_handles(segment_id: int) -> list[int]:
+    """List a dead server's dynamic shared memory: its segment names a control segment, which lists the others.
+
+    Return an empty list unless both are laid out as in PostgreSQL 14 to 19.
+    """
+    if (address := _LIBC.shmat(segment_id, None, _SHM_RDONLY)) == -1:
+        return []
+    magic, *_, control = _HEADER.unpack(ctypes.string_at(address, _HEADER.size))
+    _LIBC.shmdt(ctypes.c_void_p(address))
+    with contextlib.suppress(OSError, ValueError, struct.error):
+        content = _read_posix_object(f"/PostgreSQL.{control}")
+        control_magic, used, capacity = _CONTROL.unpack_from(content)
+        padding = len(content) - _CONTROL.size - capacity * _ITEM.size  # macOS rounds the size up to whole pages
+        if (magic, control_magic) == (_HEADER_MAGIC, _CONTROL_MAGIC) and 0 <= padding < mmap.PAGESIZE:
+            items = _ITEM.iter_unpack(content[_CONTROL.size :][: used * _ITEM.size])
+            return [*(handle for handle, references, *_ in items if references), control]
+    return []
+
+
+def _read_posix_object(name: str) -> bytes:
+    """Read a POSIX shared memory object through mmap: macOS has no /dev/shm, and refuses read(2) on such an object."""
+    descriptor = _posixshmem.shm_open(name, os.O_RDONLY)
+    try:
+        with mmap.mmap(descriptor, os.fstat(descriptor).st_size, access=mmap.ACCESS_READ) as mapped:
+            return mapped[:]
+    finally:
+        os.close(descriptor)
+
+
+def release_semaphore(folder: Path, pid: int) -> None:
+    """Remove the semaphore of a pg_autoctl that was killed in `folder`, and its pid file, which would keep another from
+    starting once the number is some other process's. Does nothing for any other program."""
+    for pid_file in folder.glob("run/pg_autoctl/**/pg_autoctl.pid"):
+        with contextlib.suppress(OSError, ValueError, IndexError):
+            lines = pid_file.read_text(encoding="utf-8").splitlines()
+            if int(lines[0]) == pid:
+                _LIBC.semctl(int(lines[4]), 0, _IPC_RMID)
+                pid_file.unlink()

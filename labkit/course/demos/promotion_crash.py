@@ -1,0 +1,84 @@
+"""The crash of a promotion, by hand: delete the file, promote, read the log, repair."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from markupsafe import Markup
+
+from labkit.analysis.charts import Chart
+from labkit.analysis.charts.markup import tag
+from labkit.course.demos.scene import Button, Scene, Sight
+from labkit.experiments.promotion_crash.attempt import SeenPromotion, attempt
+from labkit.experiments.promotion_crash.drive import damage, start_as_replica
+from labkit.ha.temporary.making import cluster
+
+
+@dataclass(frozen=True)
+class Terminal(Chart):
+    """What was typed, and what came back."""
+
+    lines: tuple[str, ...]
+
+    def html(self) -> Markup:
+        return tag("pre", "\n".join(self.lines), style="white-space:pre-wrap;margin:0")
+
+
+class CrashScene(Scene):
+    """One replica, and the buttons that crash and repair it."""
+
+    title = "Crash a promotion"
+    invitation = "A primary and a replica of your own."
+    starting = "creating two servers (4 s)"
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        with cluster(replicas=1) as servers:
+            self._replica = servers.replicas()[0]
+            self._has_file, self._log_read = True, False
+            self._seen: SeenPromotion | None = None
+            self._lines: list[str] = []
+            yield
+
+    def look(self) -> Sight:
+        says, hint, verbs = self._state()
+        return Sight(says, hint, Terminal(tuple(self._lines)) if self._lines else None, verbs)
+
+    def _state(self) -> tuple[str, str, list[Button]]:
+        name = self._replica.name
+        if not self._replica.control.running():
+            if not self._log_read:
+                read = Button("Read the server's log", self._read_log)
+                return f"{name} has crashed.", "Does the message say why?", [read]
+            repair = Button("Put the file back, and start", self._repair, f"starting {name}")
+            return "The log knows the reason.", "The data is unharmed: only an empty file is missing.", [repair]
+        if self._replica.role() == "primary":
+            return f"{name} is a primary.", "The promotion has deleted standby.signal itself.", []
+        promote = Button("SELECT pg_promote()", self._promote, f"promoting {name}")
+        if not self._has_file:
+            return f"The file is gone, and {name} is still a replica.", "All looks well. Now promote it.", [promote]
+        if self._seen is not None:
+            return f"{name} is a replica again.", "Promote it once more.", [promote]
+        delete = Button("rm standby.signal", self._delete)
+        return f"{name} is a replica.", "Delete the file. Will the server notice?", [delete]
+
+    def _delete(self) -> None:
+        damage(self._replica, "deleted")
+        self._has_file = False
+        self._lines.append("$ rm standby.signal")
+
+    def _promote(self) -> None:
+        self._seen = attempt(self._replica)
+        self._lines += ["=# SELECT pg_promote();", self._seen.client]
+
+    def _read_log(self) -> None:
+        self._log_read = True
+        log = self._seen.log if self._seen is not None else self._replica.control.log_tail(5).splitlines()
+        self._lines = ["The server's log:", *log]
+
+    def _repair(self) -> None:
+        start_as_replica(self._replica)
+        self._has_file = True
+        self._lines = ["$ touch standby.signal", "$ pg_ctl start"]

@@ -1,0 +1,85 @@
+"""A query is explained on a primary and on a replica, without an index and with one."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from markupsafe import Markup
+
+from labkit.analysis.answers.explained import Explanation, scans
+from labkit.analysis.charts import Below, Chart
+from labkit.analysis.charts.markup import tag, titled
+from labkit.course.demos.scene import Button, Scene, Sight
+from labkit.experiments import own_queries
+from labkit.experiments.explaining import explain
+from labkit.ha.temporary.making import cluster
+from labkit.loadgen.explain import SentStatement, plan_text
+from labkit.loadgen.workloads.script import examples
+
+_TIMEOUT_S = 5.0
+_PRE = "font-size:.78em;line-height:1.3;margin:0;padding:.5em;background:var(--band);white-space:pre;overflow-x:auto"
+
+
+@dataclass(frozen=True)
+class _Plans(Chart):
+    texts: Mapping[str, str]
+
+    def html(self) -> Markup:
+        once = "one more turn: a single time says little"
+        plans = [titled("plan", who, tag("pre", text, style=_PRE), hint=once) for who, text in self.texts.items()]
+        return tag("div.beside", plans)
+
+
+class ExplainOnBoth(Scene):
+    """`found` is what the last EXPLAIN of `typed` showed."""
+
+    title = "Ask the servers why"
+    invitation = "A primary, a replica, and 300,000 orders. Run EXPLAIN on both, and compare what they say."
+    starting = "creating two servers and the orders (6 s)"
+    typed = examples.COUNT_ORDERS.strip()
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        self.found: Explanation | None = None
+        self._plans: _Plans | None = None
+        self._has_index = False
+        with cluster(replicas=1, settings={"shared_buffers": "128MB"}) as self._servers:
+            own_queries.set_up(examples.TABLE, self._servers)
+            yield
+
+    def _explain(self) -> None:
+        self.found = self._plans = None
+        found = explain(self._servers, self.typed or "", seconds=3, timeout_s=_TIMEOUT_S)
+        sent, nodes = SentStatement(self.typed or ""), (self._servers.primary(), self._servers.replicas()[0])
+        self._plans = _Plans({f"{node.name}, {node.role()}": plan_text(node, sent, _TIMEOUT_S) for node in nodes})
+        self.found = found
+
+    def _index(self) -> None:
+        with self._servers.primary().session() as connection:
+            connection.execute("DROP INDEX regions" if self._has_index else "CREATE INDEX regions ON orders (region)")
+        self._has_index = not self._has_index
+        self._servers.wait_for_catchup()
+        self._explain()
+
+    def look(self) -> Sight:
+        turns = "running it up to 60 times on each server, in turns (3 s)"
+        verbs = [
+            Button("EXPLAIN (ANALYZE, BUFFERS) on both", self._explain, turns),
+            Button("Drop the index" if self._has_index else "Add an index on region", self._index, turns),
+        ]
+        if self.found is None or self._plans is None:
+            return Sight("Both servers have the same orders.", "Will they choose the same plan?", None, verbs)
+        return Sight(self.found.says, self._hint(self.found), Below([self.found.bars(), self._plans]), verbs)
+
+    def _hint(self, found: Explanation) -> str:
+        if found.cause == "visibility check":
+            test = "" if self._has_index else " If that is the reason, a plan that reads only an index shows no gap."
+            return f"Compare the plans, and the lines with Buffers. {found.because}{test}"
+        if found.cause == "no difference" and scans(found.measured.replica) == "Index Only Scan":
+            return (
+                "An index-only scan asks the table's visibility map in the place of its rows, and a replica trusts "
+                "that map. Now change the query: put sum(total) for count(*), or anything you like."
+            )
+        return found.because + " Press EXPLAIN again." * (not found.is_ratio_known)

@@ -1,0 +1,254 @@
+"""Exercises on runs that students make for questions of their own."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import get_args
+
+from labkit._internal.names import BuiltInScript
+from labkit.analysis import frames
+from labkit.analysis.statistics import compare
+from labkit.course.exercises.on_runs.judging import Blank, RunExercise, Worksheet, as_number
+from labkit.course.exercises.points import Guide, Point
+from labkit.errors import RunError
+from labkit.results.checkers.expectations import expected
+from labkit.results.schema import LoadBlock
+from labkit.results.scripts import script_text
+from labkit.results.store import Run, RunStore
+
+_ALIKE = ("seed",)
+"""Parameters that may differ without counting as a difference: they only change what is random."""
+_LISTED = 8
+_SHORTER = ("interventions_s=0", "arms=primary-only,replicas-round-robin")
+_TABLES = Blank(
+    "setup",
+    "Your tables",
+    file="tables.sql",
+    first="CREATE TABLE orders (id integer PRIMARY KEY, customer integer, total numeric);\n"
+    "INSERT INTO orders SELECT n, n % 500, n % 90 + 10 FROM generate_series(1, 10000) AS n;",
+)
+_SCRIPT = Blank(
+    "workload", "Your script", file="mine.sql", first="\\set id random(1, 10000)\nSELECT … FROM orders WHERE … = :id;"
+)
+
+
+def _one_change(_: Run, answer: Sequence[str]) -> list[Point]:
+    a, b = compare.sides(*answer)
+    changed = [name for name in compare.parameters(a, b)["parameter"] if name not in _ALIKE]
+    rates = compare.runs(a, b, ["requests_per_s"])
+    differs = bool(((rates["relative_low"] > 0) | (rates["relative_high"] < 0)).any())
+    return [
+        Point(
+            "each side has three runs or more",
+            min(len(a), len(b)) >= compare.FEWEST,
+            "One run is one value, however long it is. Name several, separated by commas.",
+            "a side has fewer than three runs",
+        ),
+        Point(
+            "exactly one parameter differs between the sides",
+            len(changed) == 1,
+            "If two things change, which of them made the difference?"
+            if changed
+            else "All runs were asked to do the same.",
+            f"{len(changed)} parameters differ between the sides, not one",
+        ),
+        Point(
+            "requests per second differ by more than chance",
+            differs,
+            "Every interval includes zero: try a larger change, or more runs.",
+            "the difference in requests per second could be chance",
+        ),
+    ]
+
+
+def _own_question(run: Run, _: Sequence[str]) -> list[Point]:
+    found = frames.headline(run)
+    return [
+        Point(
+            "the load is a script of yours",
+            bool(_files(run)),
+            "Set `workload` to a file with the statements that you want to know about; docs/own_queries.md has one.",
+            "the load of this run is no script of yours",
+        ),
+        Point(
+            "it was asked of the primary alone and of replicas",
+            len(found["arm"].unique()) > 1,
+            "Statements that write stay on the primary, so replicas cannot be compared with it.",
+            "this run does not compare the primary with replicas",
+        ),
+        _all_right(run),
+        Point(
+            "differences have intervals",
+            bool(compare.arms(run, ["requests_per_s"])["relative_low"].notna().any()),
+            "With fewer than three rounds a difference cannot be distinguished from chance.",
+            "this run has too few rounds for an interval",
+        ),
+    ]
+
+
+def _files(run: Run) -> list[str]:
+    """The names of the student's own scripts that were asked for."""
+    # The users table is seeded for labkit's workloads alone.
+    measured = [block.workload.partition(",")[0] for block in run.blocks_of(LoadBlock) if run.record.dataset]
+    asked = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
+    return [Path(name).name for name in asked if name and name not in (*get_args(BuiltInScript), *measured)]
+
+
+def _script(run: Run) -> str:
+    """What was asked, as it was recorded; empty if it was no file of somebody's. Raises RunError, RunDamaged."""
+    return "\n".join(script_text(run, name) for name in _files(run))
+
+
+def _checked_answers(run: Run, _: Sequence[str]) -> list[Point]:
+    return [
+        Point(
+            "the script says what an answer must be like",
+            any(expected(line.rpartition("--")[2]) for line in _script(run).splitlines() if "--" in line),
+            "A comment after a statement tells labkit what to expect of it; docs/own_queries.md has them.",
+            "no script of this run says what an answer must be like",
+        ),
+        _all_right(run),
+    ]
+
+
+def _all_right(run: Run) -> Point:
+    hint = "Some requests failed; the report says with which SQLSTATE."
+    return Point(
+        "every answer was right",
+        int(frames.headline(run)["errors"].sum()) == 0,
+        hint,
+        "some requests failed, or got a wrong answer",
+    )
+
+
+def _repeated(run: Run, answer: Sequence[str]) -> list[Point]:
+    """The run and the one before it: of the first load and arm, requests per second."""
+    (before,), _ = compare.sides("previous", str(run.path))
+    changed = [name for name in compare.parameters([before], [run])["parameter"] if name not in _ALIKE]
+    first, second = (float(frames.headline(each)["requests_per_s"].iloc[0]) for each in (before, run))
+    differs, given = 100 * abs(second / first - 1), as_number(answer[0])
+    return [
+        Point(
+            "the last two runs were asked to do the same",
+            not changed,
+            "Run the experiment again, without changing a parameter.",
+            "the last two runs have different parameters",
+        ),
+        Point(
+            f"their requests per second differ by {answer[0]} %",
+            abs(abs(given) - differs) <= 0.5,
+            "Of the first arm: by how many percent is the later run's figure larger or smaller than the earlier one's?",
+            f"their requests per second do not differ by {answer[0]} %",
+        ),
+    ]
+
+
+def _last_runs(run: Run) -> Worksheet:
+    """This run and those before it, each with the parameters in which it differs from this one."""
+    store, rows = RunStore(run.path.parents[1]), []
+    for name in [name for name in store.ids(run.experiment) if name <= run.id][-_LISTED:]:
+        with contextlib.suppress(RunError):  # one that was cut off has no figures
+            other = store.open(name)
+            changed = [name for name in compare.parameters([other], [run])["parameter"] if name not in _ALIKE]
+            differs = ", ".join(f"{name}={other.parameters.get(name)}" for name in changed)
+            for rate in frames.headline(other)["requests_per_s"].iloc[:1]:
+                rows.append([other.id.rpartition("-")[2], differs or "nothing", f"{rate:,.0f}"])
+    heads = ["run", "what differs from the newest", "requests/s"]
+    return Worksheet("The last runs, oldest first: the first load on the first arm.", heads, rows)
+
+
+EXERCISES = (
+    RunExercise(
+        name="change-one-thing",
+        lesson="16_compare_runs.ipynb",
+        task="Show that one parameter makes a difference. Run read-scaling three times with a change and three times "
+        "without, in turns. Then name both sides, each with its runs separated by commas.",
+        experiment="read-scaling",
+        check=_one_change,
+        answer=("RUNS_A", "RUNS_B"),
+        worksheet=_last_runs,
+        blanks=(Blank("", "Change for the next run (name=value, or nothing)"),),
+        shorter=(*_SHORTER, "workloads=get-user"),
+        of_several_runs=True,
+        guide=Guide(
+            difficulty="hard",
+            minutes=10,
+            hint="Choose a change that is large beside the noise, such as `connections=2` against 16. Make "
+            "three runs with it and three without.",
+            explanation="Two runs differ even when nothing was changed, so one run on each side cannot tell a change "
+            "from noise. Several runs on each side show how large the noise is, and the interval of the difference "
+            "takes it into account. With exactly one parameter changed there is one suspect, and if the sides take "
+            "turns, a slow quarter of an hour affects both.",
+            solution="Make six runs in turns: without a change, with connections=2, without, with, without, with. "
+            "Name the first, third and fifth as side A, and the others as side B.",
+        ),
+    ),
+    RunExercise(
+        name="ask-your-own-question",
+        lesson="15_your_own_queries.ipynb",
+        task="What would replicas do for a query of yours? A script is the SQL that each user sends again and again. "
+        "Write one that reads an order: `\\set` draws a new `:id` each time.",
+        experiment="read-scaling",
+        check=_own_question,
+        blanks=(_TABLES, _SCRIPT),
+        shorter=_SHORTER,
+        guide=Guide(
+            difficulty="easy",
+            minutes=3,
+            hint="A script is SQL in pgbench's language: `\\set` draws a value, and `:id` puts it into a "
+            "statement. Only a script that reads can go to replicas.",
+            explanation="What replicas add depends on the query: one that costs the server much CPU can gain from "
+            "more machines, and a cheap one is often limited by the client or the network. So a benchmark of other "
+            "people's queries says little about yours. Draw the values at random as your users would, or you measure "
+            "a single row that is always in the cache.",
+            solution="\\set id random(1, 10000)\nSELECT total FROM orders WHERE id = :id;",
+        ),
+    ),
+    RunExercise(
+        name="look-at-the-answers",
+        lesson="15_your_own_queries.ipynb",
+        task="A query that finds nothing is fast, and proves nothing. Write a script that reads an order, and have "
+        "every answer checked: a comment such as `-- expect rows=3` after a statement says what is right.",
+        experiment="read-scaling",
+        check=_checked_answers,
+        blanks=(_TABLES, _SCRIPT),
+        shorter=_SHORTER,
+        guide=Guide(
+            difficulty="medium",
+            minutes=4,
+            hint="How many rows does a query by the primary key return? Put `-- expect rows=1` on the line after it.",
+            explanation="A load test counts answers, and an error or an empty result is usually the quickest answer "
+            "that a server can give. A wrong key, a missing table or a replica that is behind can therefore look like "
+            "a gain. With an expectation in the script, such answers count as failures and not as throughput.",
+            solution="\\set id random(1, 10000)\n"
+            "SELECT total FROM orders WHERE id = :id;\n"
+            "-- expect rows=1\n"
+            "-- expect column total is not null",
+        ),
+    ),
+    RunExercise(
+        name="repeat-a-run",
+        lesson="16_compare_runs.ipynb",
+        task="Make the same run of read-scaling twice. By how many percent do the requests per second of the primary "
+        "alone differ? To half a percent is right; keep the number in mind when you compare others.",
+        experiment="read-scaling",
+        check=_repeated,
+        answer=("PERCENT",),
+        worksheet=_last_runs,
+        shorter=(*_SHORTER, "workloads=get-user"),
+        of_several_runs=True,
+        guide=Guide(
+            difficulty="easy",
+            minutes=4,
+            hint="Make the run twice without changing anything. Divide the later figure by the earlier one.",
+            explanation="Nothing was changed, so all of this difference is noise: other programs, caches, the clock "
+            "rate of the CPU. A difference of that size between two other runs shows nothing. One pair gives only a "
+            "rough idea of the noise, which is why a comparison needs several runs on each side.",
+            solution="100 × (later ÷ earlier − 1), of the requests per second of the last two runs. The sign does "
+            "not matter.",
+        ),
+    ),
+)

@@ -1,0 +1,171 @@
+"""Promotion: the replica to choose, and the one that would crash."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+
+from labkit.clusters import promotion, sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.powers import Damageable, Killable
+from labkit.course.exercises.on_servers.exercise import Exercise, ExerciseRows, all_there, follows
+from labkit.course.exercises.points import Guide, Point
+from labkit.errors import ClusterError
+from labkit.ha.failover.faults import stop_receiving
+
+_TWO = (
+    "Two servers accept writes: what is written to one of them will be lost. A promotion cannot be taken back; begin "
+    "the exercise again, or make one of the two a replica."
+)
+
+
+def _lose_the_primary(cluster: Cluster) -> None:
+    """One replica, whichever, has not received the last rows; both look for the old primary."""
+    primary, rows = cluster.primary(), ExerciseRows(400)
+    behind = secrets.choice(cluster.replicas())
+    source = behind.settings(["primary_conninfo"])
+    with primary.session() as connection:
+        rows.create(connection)
+        rows.write(connection, 0, 300)
+        cluster.wait_for_catchup(20)
+        stop_receiving(behind)
+        rows.write(connection, 300, len(rows.words))
+    cluster.without(behind.name).wait_for_catchup(20)
+    assert isinstance(primary.control, Killable)
+    primary.control.kill()
+    behind.configure(source)
+
+
+def _writes_go_on(cluster: Cluster, _: Sequence[str]) -> list[Point]:
+    roles = cluster.roles()
+    primaries = [node for node in cluster.nodes if roles[node.name] == "primary"]
+    hint = _TWO if primaries else "No server accepts writes: all that run are still in recovery. What ends it?"
+    one = Point(
+        "one server accepts writes",
+        len(primaries) == 1,
+        hint,
+        "more than one server accepts writes" if primaries else "no server accepts writes",
+    )
+    if not one.right:
+        return [one]
+    (primary,) = primaries
+    with primary.session() as connection:
+        whole, promoted = all_there(connection), sql.timeline(connection) > 1
+    followers = [node for node in cluster.replicas() if follows(node, primary)]
+    return [
+        one,
+        Point(
+            "it is a replica that was promoted",
+            promoted,
+            "That is the old primary. It will not come back: go on as if its disk were gone.",
+            "the server that accepts writes was never promoted",
+        ),
+        Point(
+            "it has every row that was confirmed",
+            whole,
+            "The other replica had more. Before a promotion, ask each survivor how far it has *received* and, if it "
+            "was restarted, replayed. A promotion cannot be taken back, so begin the exercise again.",
+            "the new primary lacks rows that were confirmed",
+        ),
+        Point(
+            "another server follows it",
+            bool(followers),
+            "The next failure would lose everything. Where does a replica look for its primary?",
+            "no server follows the new primary",
+        ),
+    ]
+
+
+def _delete_signal(cluster: Cluster) -> None:
+    control = secrets.choice(cluster.replicas()).control
+    assert isinstance(control, Damageable)
+    control.as_root("rm standby.signal")
+
+
+def _both_can_be_promoted(cluster: Cluster, _: Sequence[str]) -> list[Point]:
+    roles = cluster.roles()
+    one = Point(
+        "one server accepts writes, and the others are its replicas",
+        list(roles.values()).count("primary") == 1 and None not in roles.values(),
+        "A server that is started looks for a file to learn whether it is a replica. Begin the exercise again.",
+        "these are no longer one primary and its two replicas",
+    )
+    if not one.right:
+        return [one]
+    return [
+        one,
+        Point(
+            "every replica could be promoted",
+            not any(_problems(node) for node in cluster.replicas()),
+            "Compare the data directories of the two replicas: at the end of a promotion the server deletes a file, "
+            "and ends with a crash if it cannot.",
+            "the promotion of a replica would still fail",
+        ),
+    ]
+
+
+def _problems(node: Node) -> list[str]:
+    """What the preflight of a failover says of a replica."""
+    try:
+        with node.session() as connection:
+            return promotion.preflight(connection) if sql.role(connection) == "replica" else []
+    except ClusterError as error:
+        return [error.reason]
+
+
+BY_HAND = Exercise(
+    name="promote-by-hand",
+    lesson="11_failover.ipynb",
+    task="The primary was killed and will not come back. Both replicas run, and one of them received less than the "
+    "other. Have one server accept writes again, without losing a confirmed row of the table `exercise`, "
+    "and have the other replica follow it.",
+    prepare=_lose_the_primary,
+    check=_writes_go_on,
+    caution="In production, fence the old primary first: started again, it accepts writes too.",
+    first_sql="SELECT pg_is_in_recovery(), pg_last_wal_receive_lsn();",
+    guide=Guide(
+        difficulty="hard",
+        minutes=10,
+        hint="Compare `pg_last_wal_receive_lsn()` on both replicas before you call `pg_promote()` on one. The "
+        "other one needs a new `primary_conninfo`, and the slot that its `primary_slot_name` names.",
+        explanation="WAL is one sequence, so the replica that has received most has everything that the other one "
+        "has, and a promotion replays all of it first. The promoted server begins a new timeline, which the other "
+        "replica can follow because it has not gone past the point where that branches off. Neither the replica's "
+        "`primary_conninfo` nor its slot moves with a promotion, so you change the one and create the other.",
+        solution="-- On both replicas:\n"
+        "SELECT pg_last_wal_receive_lsn();\n"
+        "-- On the one with the higher position:\n"
+        "SELECT pg_promote();\n"
+        "SELECT pg_create_physical_replication_slot('pg3');  -- the name of the other replica\n"
+        "-- On the other replica. Take the value that SHOW gives, with the new primary's port and host=127.0.0.1:\n"
+        "SHOW primary_conninfo;\n"
+        "ALTER SYSTEM SET primary_conninfo = '…';\n"
+        "SELECT pg_reload_conf();",
+    ),
+)
+UNPROMOTABLE = Exercise(
+    name="make-it-promotable",
+    lesson="13_the_promotion_that_crashed.ipynb",
+    task="Both replicas stream. If the primary failed now, the promotion of one of them would end with a crash. Find "
+    "out which and why, and repair it while the servers run.",
+    prepare=_delete_signal,
+    check=_both_can_be_promoted,
+    caution="COPY … TO PROGRAM only stands in for a shell here. In production, create the file in a shell, as the "
+    "user that the server runs as.",
+    first_sql="SELECT pg_is_in_recovery(), current_setting('data_directory');",
+    guide=Guide(
+        difficulty="hard",
+        minutes=8,
+        hint="`SELECT pg_ls_dir('.') ORDER BY 1;` lists a server's data directory: compare the replicas. A "
+        "superuser runs a command there with `COPY (SELECT) TO PROGRAM '…';`.",
+        explanation="A server looks for `standby.signal` only when it starts, so a replica streams on after the file "
+        "is deleted. At the end of a promotion it removes the file, and if it cannot, the startup process fails and "
+        "takes the server down. A restart is no repair: without the file, the replica would come up as a second "
+        "primary.",
+        solution="-- On both replicas; one of them finds no row:\n"
+        "SELECT * FROM pg_ls_dir('.') AS file WHERE file = 'standby.signal';\n"
+        "-- On that one, as `touch standby.signal` in its data directory would:\n"
+        "COPY (SELECT) TO PROGRAM 'touch standby.signal';",
+    ),
+)

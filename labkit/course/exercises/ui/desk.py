@@ -1,0 +1,232 @@
+"""The exercises of one lesson: what a click does, and what is shown then. It knows no widget."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from labkit._internal import paths
+from labkit._internal.wording import printable
+from labkit.course.exercises.on_runs.judging import Blank
+from labkit.course.exercises.on_servers.exercise import Exercise
+from labkit.course.exercises.points import Point
+from labkit.course.exercises.ui import checks, tasks
+from labkit.course.exercises.ui.view import CardView, Entry, Remark, Reward, TaskTab
+from labkit.course.exercises.ui.work import RunWork, ServerWork
+from labkit.errors import BadInput, LabkitError
+from labkit.results.store import Run
+
+_LABELS = {"NODE": "Server", "MS": "Milliseconds", "RATE": "Requests per second", "MODE/LEVEL": "Mode and level"}
+_LABELS |= {"RUNS_A": "Runs of side A", "RUNS_B": "Runs of side B"}
+_WIDE = ("CONNECTION_STRING", "RUNS_A", "RUNS_B")
+_WAITS = {
+    "open": "Reading the run",
+    "sample": "Reading the sample",
+    "start": "Creating three servers and setting the task (about 5 s)",
+    "end": "Deleting the servers",
+    "sql": "Waiting for the answer (10 s at most for each server)",
+    "log": "Reading the log",
+    "make": "Making a short run on real servers (a minute or two)",
+    "check": "Checking",
+}
+_TRYING = "Checking: it tries your solution on the servers, and may stop or freeze one meanwhile (up to 20 s)"
+
+
+@dataclass(frozen=True)
+class Click:
+    """`target` is an exercise or a server; `filled` is what the fields hold, by their names."""
+
+    verb: str
+    target: str = ""
+    filled: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass
+class _Page:
+    """What the card remembers of one exercise."""
+
+    work: ServerWork | RunWork
+    points: Sequence[Point] = ()
+    wants_hint: bool = False
+    problem: str = ""
+
+    @property
+    def is_right(self) -> bool:
+        return bool(self.points) and all(point.right for point in self.points)
+
+
+class Desk:
+    """`show` is given the view whenever it has changed, in the thread that called `click`."""
+
+    def __init__(self, notebook: str, run: Run | None, show: Callable[[CardView], None]) -> None:
+        self._pages = {
+            task.name: _Page(ServerWork(task) if isinstance(task, Exercise) else RunWork(task, run))
+            for task in tasks.of_lesson(notebook)
+        }
+        solved = checks.solved()
+        self._name = min(self._pages, key=lambda name: name in solved)
+        self._show, self._waiting, self._doing = show, "", ""
+        self._busy, self._showing = threading.Lock(), threading.Lock()
+
+    def click(self, click: Click) -> None:
+        """Do it to its end. While something other than opening is under way, only Hint and Stop are heeded."""
+        page = self._pages[self._name]
+        if click.verb == "hint":
+            page.wants_hint = True
+        elif click.verb == "stop" and isinstance(page.work, RunWork):
+            page.work.stop()
+        elif click.verb in _WAITS and self._busy.acquire(blocking=self._doing == "open"):
+            try:
+                if click.verb == "open" and click.target in self._pages:
+                    self._name = click.target
+                self._attend(self._pages[self._name], click)
+            finally:
+                self._waiting = self._doing = ""
+                self._busy.release()
+                self._wait("")
+            return
+        self._wait(self._waiting)
+
+    def _attend(self, page: _Page, click: Click) -> None:
+        page.problem, self._doing = "", click.verb
+        self._wait(_TRYING if click.verb == "check" and isinstance(page.work, ServerWork) else _WAITS[click.verb])
+        try:
+            self._do(page, click)
+        except (LabkitError, OSError) as error:
+            page.problem = _sentence(str(error))
+        except Exception as error:
+            page.problem = f"This is a bug of labkit: {error!r}"  # a thread's traceback reaches no cell
+            raise
+
+    def _do(self, page: _Page, click: Click) -> None:
+        match click.verb, page.work:
+            case "open", RunWork() as work:
+                work.look()
+            case "sample", RunWork(sample=Run() as sample) as work:
+                work.take(sample)
+            case "make", RunWork() as work:
+                page.points = ()
+                work.make(click.filled, lambda line: self._wait(f"{_WAITS['make']}. {_sentence(line, end='')}"))
+                if not work.task.answer:
+                    self._check(page, {})
+            case "start", ServerWork() as work:
+                page.points = ()
+                work.start()
+            case "end", ServerWork(is_begun=True) as work:
+                work.end()
+            case "sql", ServerWork() as work:
+                work.ask(click.target, click.filled.get("sql", ""))
+            case "log", ServerWork() as work:
+                work.read_log(click.target)
+            case "check", _:
+                self._check(page, click.filled)
+
+    def _check(self, page: _Page, filled: Mapping[str, str]) -> None:
+        task, page.points, page.wants_hint = page.work.task, (), False
+        answer = [filled.get(name, "").strip() for name in task.answer]
+        if missing := [_label(name).lower() for name, word in zip(task.answer, answer, strict=True) if not word]:
+            raise BadInput(f"give your answer first: {' and '.join(missing)}")
+        attempt, page.points = page.work.check(answer)
+        try:
+            paths.data().mkdir(parents=True, exist_ok=True)
+            checks.note(task.name, attempt, solved=page.is_right)
+        except (OSError, BadInput) as error:  # the verdict stands
+            page.problem = _sentence(f"your progress could not be saved: {error}")
+
+    def _wait(self, words: str) -> None:
+        with self._showing:
+            self._waiting = words
+            self._show(self.view())
+
+    def view(self) -> CardView:
+        page = self._pages[self._name]
+        work, task = page.work, page.work.task
+        solved = checks.solved() | {name for name, each in self._pages.items() if each.is_right}
+        servers = work.servers() if isinstance(work, ServerWork) else []
+        worksheet = work.worksheet if isinstance(work, RunWork) else None
+        choices = worksheet.choices if worksheet else {"NODE": [server.name for server in servers]}
+        offers = self._offers(work)
+        missed = [point.hint for point in page.points if not point.right]
+        return CardView(
+            tally=f"{tasks.tally(solved)} solved in all lessons",
+            tabs=[_tab(each.work.task, name in solved) for name, each in self._pages.items()],
+            name=task.name,
+            task=task.task,
+            offers=offers,
+            about=_about(work),
+            servers=servers,
+            first_sql=task.first_sql if isinstance(task, Exercise) else "",
+            printed=work.printed if isinstance(work, ServerWork) and servers else [],
+            worksheet=worksheet,
+            blanks=[_blank(blank) for blank in work.task.blanks] if isinstance(work, RunWork) else [],
+            answers=[_answer(name, choices.get(name, ())) for name in task.answer if "check" in offers],
+            waiting=self._waiting,
+            is_busy=self._doing not in ("", "open"),
+            problem=page.problem,
+            remarks=[Remark(point.right, point.said) for point in page.points],
+            hints=list(dict.fromkeys([*missed, task.guide.hint])) if page.wants_hint else [],
+            reward=_reward(task, solved) if page.is_right or (task.name in solved and not page.points) else None,
+        )
+
+    def _offers(self, work: ServerWork | RunWork) -> dict[str, str]:
+        if isinstance(work, ServerWork):
+            begun = {"check": "Check", "start": "Start again", "end": "Delete the servers"}
+            return begun if work.is_begun else {"start": "Start"}
+        offers = {"stop": "Stop"} if self._doing == "make" else {}
+        if not work.task.answer:
+            return offers | {"make": "Run and check", "check": "Check my earlier runs" if work.run is None else "Check"}
+        if work.run is not None:
+            return offers | {"check": "Check"} | ({"make": "Make another run"} if work.task.of_several_runs else {})
+        if not work.has_looked:
+            return offers
+        return offers | {"make": "Make a run"} | ({"sample": "Use the recorded sample"} if work.sample else {})
+
+
+def _about(work: ServerWork | RunWork) -> str:
+    if isinstance(work, ServerWork):
+        if work.is_begun:
+            return "These servers are yours to break. They are deleted when the kernel ends."
+        other = f" Those of {work.displaces} are deleted." if work.displaces else ""
+        return f"Start makes three servers for this task, in about 5 s.{other}"
+    if work.run is not None:
+        is_sample = work.run.path.is_relative_to(paths.sample_runs())
+        return f"From {'the recorded sample' if is_sample else 'your run'} {work.run.id}."
+    if not work.has_looked:
+        return ""
+    if work.lacks:
+        return f"This task needs another run: {work.lacks}."
+    return "This task needs a short run, which takes a minute or two."
+
+
+def _sentence(text: str, end: str = ".") -> str:
+    text = printable(text).rstrip()
+    is_name = any(character.isdigit() or character == "_" for character in text.partition(" ")[0])
+    return (text if is_name else text[:1].upper() + text[1:]) + end * (text[-1:] not in ".?" and "\n" not in text)
+
+
+def _label(name: str) -> str:
+    return _LABELS.get(name) or name.replace("_", " ").capitalize()
+
+
+def _answer(name: str, choices: Sequence[str]) -> Entry:
+    return Entry(name, _label(name), "one" if choices else "wide" if name in _WIDE else "line", choices)
+
+
+def _blank(blank: Blank) -> Entry:
+    kind = "several" if blank.choices else "text" if blank.file else "line"
+    return Entry(blank.parameter, blank.label, kind, blank.choices, blank.first)
+
+
+def _tab(task: tasks.Task, is_solved: bool) -> TaskTab:
+    return TaskTab(task.name, tasks.title(task), task.guide.difficulty, task.guide.minutes, is_solved)
+
+
+def _reward(task: tasks.Task, solved: set[str]) -> Reward:
+    is_code = tasks.is_solved_by_code(task)
+    name, words, lesson = "", "You have solved them all.", ""
+    if following := tasks.after(task, solved):
+        name, words = following.name, f"Next: {tasks.title(following)} ({following.guide.tag})"
+        if following.lesson != task.lesson:
+            words, lesson = f"{words}, in lesson {following.lesson[:2]}", following.lesson
+    return Reward(task.guide.explanation, task.caution, task.guide.solution, is_code, name, words, lesson)

@@ -1,0 +1,79 @@
+"""`labkit.exercises()`: a lesson's exercises, or the progress through all of them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from markupsafe import Markup
+
+from labkit._internal import progress
+from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts.notebook import html_output
+from labkit.course import outline
+from labkit.course.exercises.ui import checks, tasks
+from labkit.errors import BadInput
+from labkit.results.store import Run
+
+
+def exercises(lesson: str | int | None = None, run: Run | None = None) -> Exercises:
+    """The exercises of a lesson, to be solved in the notebook: `labkit.exercises("01", run)` as a cell's last line.
+
+    Without a lesson: which of all exercises are solved. Answers are judged on `run` if it can judge them, else on your
+    newest run that can. Nothing starts before a button is pressed. Where nobody can press one, it is plain text.
+
+    Raises BadInput.
+    """
+    numbers = {notebook.partition("_")[0]: notebook for notebook in outline.LESSONS}
+    notebook = "" if lesson is None else numbers.get(str(lesson).partition("_")[0].zfill(2), "")
+    problems = []
+    if lesson is not None and not (str(lesson) and tasks.of_lesson(notebook)):
+        problems.append(f"lesson: {lesson!r} has no exercises; these have: {', '.join(_numbers())}")
+    if not isinstance(run, Run | None):
+        problems.append(f"run: this is a {type(run).__name__}, not a run; leave it out, or give the lesson's run")
+    if problems:
+        raise BadInput(problems, subject="arguments")
+    return Exercises(notebook, run)
+
+
+def _numbers() -> list[str]:
+    return list(dict.fromkeys(task.lesson.partition("_")[0] for task in tasks.every().values()))
+
+
+class Exercises:
+    """What a cell shows."""
+
+    def __init__(self, notebook: str, run: Run | None) -> None:
+        self._notebook, self._run = notebook, run
+
+    def __repr__(self) -> str:
+        solved = checks.solved()
+        if not self._notebook:
+            return f"{tasks.tally(solved)} exercises are solved; `labkit exercise` lists them."
+        lines = [f"labkit exercise {task.name}  # {task.guide.tag}" for task in tasks.of_lesson(self._notebook)]
+        return "\n".join(["Exercises, in JupyterLab or in a terminal:", *lines])
+
+    def _repr_mimebundle_(self, **_: object) -> dict[str, Any]:
+        shown: dict[str, Any] = {"text/plain": repr(self)}
+        if not progress.watched():
+            return shown
+        if not self._notebook:
+            return shown | {"text/html": _overview()}
+        from labkit.course.exercises.ui.card import ExerciseCard
+
+        bundle, _metadata = ExerciseCard(self._notebook, self._run)._repr_mimebundle_()
+        return dict(bundle) | shown
+
+
+def _overview() -> str:
+    solved = checks.solved()
+    lessons = [
+        tag("a", notebook.partition("_")[0], href=notebook, title=outline.question(notebook))
+        + "\N{NO-BREAK SPACE}"
+        + "".join("●" if task.name in solved else "○" for task in own)
+        for notebook in outline.LESSONS
+        if (own := tasks.of_lesson(notebook))
+    ]
+    left = [task for task in tasks.every().values() if task.name not in solved]
+    following = ["Next: " + tag("a", tasks.title(task), href=task.lesson) + f" ({task.guide.tag})" for task in left[:1]]
+    heading = tag("b", tasks.tally(solved)) + " exercises solved"
+    return str(html_output(heading, Markup(" · ").join(lessons), *following).data["text/html"])

@@ -1,0 +1,47 @@
+"""Lesson 00: one small failover."""
+
+from __future__ import annotations
+
+from labkit._internal.units import count
+from labkit.course.lessons.failover import lost, outage
+from labkit.course.runtime.declared import Lesson, Question, Told
+from labkit.experiments.failover import findings
+from labkit.results.store import Run
+
+_BY_NAME, _MOST_WAL, _LEAST_BUSY = "the first by name", "the one that has received most", "the least busy one"
+
+
+def _successor(run: Run) -> Told:
+    """Which replica had to take over, by what each had received."""
+    trial = findings.facts(run)
+    behind = {row.node: row.behind_best_bytes for row in trial.decision if row.node != trial.new and row.answers}
+    others = [f"{name} had {count(by, 'byte')} less" if by else f"{name} had as much" for name, by in behind.items()]
+    how = f"; {', '.join(others)}" if others else ", the only one that answered"
+    return Told(_MOST_WAL, f"Whatever had not reached the new primary is lost. {trial.new} took over{how}.")
+
+
+LESSON = Lesson(
+    experiment="failover",
+    shown={
+        "mode": 'which replicas a commit waits for: "ANY 1" is any one, "async" is none',
+        "fault": 'how the primary dies: "kill" at once; "kill-all-behind" cuts its replicas off first',
+    },
+    questions=(
+        Question(
+            "The primary is killed. For how many milliseconds can nobody write?",
+            outage,
+            unit="ms",
+            parameter="expect_outage_ms",
+        ),
+        Question("How many confirmed rows are lost?", lost, unit="rows"),
+        Question(
+            "Which replica should take over?",
+            _successor,
+            choices=(_BY_NAME, _MOST_WAL, _LEAST_BUSY),
+        ),
+    ),
+    quick_s=10,
+    defaults={"writers": 4, "before_s": 1.0, "after_s": 0.5},
+    quick={"before_s": 0.6, "after_s": 0.4},
+    sample="422c93",
+)

@@ -1,0 +1,79 @@
+"""Lesson 08: behind a service, a request may spend little of its time in the database."""
+
+from __future__ import annotations
+
+import math
+
+from labkit.analysis.answers import changes, digits
+from labkit.analysis.charts import Chart
+from labkit.course.runtime.declared import Lesson, Question, Told
+from labkit.experiments.service import answer, attribution, mutex
+from labkit.experiments.service.findings import PRIMARY, REPLICAS
+from labkit.results.store import Run
+
+_POOL, _QUERY, _HTTP = "waiting for a connection", "in the query", "in HTTP and on the way"
+
+
+def _where(run: Run) -> Told:
+    if answer.time_bars(run) is None:
+        return Told(None, "The parts of the requests that were timed are missing, or do not add up to the latency.")
+    parts = attribution.shares(run)
+    mine = parts[(parts["workload"] == parts["workload"].iloc[0]) & (parts["arm"] == PRIMARY)].set_index("part")["ms"]
+    whole, pool, query = float(mine.sum()), float(mine["pool"]), float(mine["query"])
+    took = {_POOL: pool, _QUERY: query, _HTTP: whole - pool - query}
+    said = ", ".join(f"{digits.duration(ms)} {where}" for where, ms in took.items())
+    longest = max(took, key=took.__getitem__)
+    ahead = " That does not clear the database: a request waits for those that hold the connections."
+    return Told(longest, f"With the primary alone a request spent {said}.{ahead * (longest == _POOL)}")
+
+
+def _replicas(run: Run) -> Told:
+    row = changes.of_arms(run, REPLICAS, PRIMARY, "requests_per_s")[0]
+    if row.change is None or changes.gain([row]).shown == "nothing":
+        return Told(None, "The rounds disagree too much.")
+    said = f"The primary alone gave {digits.figure(row.before)} a second, the replicas {digits.figure(row.value)}"
+    same = " Every request still passes through the same one process of the service." * (row.shows != "better")
+    return Told(100 * row.change, f"{said} (range: {digits.range_of(row)} %).{same}")
+
+
+def _lock(run: Run) -> Told:
+    if (pick_ns := mutex.slowest_pick_ns(run)) is None:
+        return Told(None, "No pick with a lock was timed.")
+    needed_ns = mutex.claim().needed_ns
+    pick, needed = digits.figure(pick_ns / 1e3, 2, math.ceil), digits.rough(needed_ns / 1e3)
+    said = f"At most: a pick with a lock takes up to {pick} µs here, and that loss needs {needed} µs a request."
+    return Told(100 * min(pick_ns / needed_ns, 1), f"{said} Time a suspect before you blame it.")
+
+
+def _picture(run: Run) -> Chart | None:
+    return answer.time_bars(run) or answer.picture(run)
+
+
+LESSON = Lesson(
+    experiment="service",
+    shown={
+        "vus": "users; each asks the service again as soon as it has its answer",
+        "connections": "the service's pool: its connections to the database",
+        "workloads": "get-user: one row by its key; search-users: a search by name",
+    },
+    questions=(
+        Question("Where will a request spend most of its time?", _where, choices=(_POOL, _QUERY, _HTTP)),
+        Question("How many percent more will the service answer from two replicas?", _replicas, unit="%"),
+        Question("The report blamed a lock for its loss. How much of that loss can a lock explain?", _lock, unit="%"),
+    ),
+    quick_s=35,
+    quick={
+        "users": 20_000,
+        "workloads": "get-user",
+        "vus": 100,
+        "connections": 8,
+        "duration_s": 2.4,
+        "rounds": 4,
+        "warmup_s": 0.2,
+        "checked_share": 1,
+        "sample_interval_s": 0.2,
+        "step_s": 0,
+        "repeat_disturbed": 0,
+    },
+    picture=_picture,
+)

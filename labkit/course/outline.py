@@ -1,0 +1,78 @@
+"""The course: its lessons in the order in which they build on each other, which is that of their file names."""
+
+from __future__ import annotations
+
+import ast
+import html
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+from labkit._internal import paths
+
+LESSONS = (
+    # generated: lessons
+    "00_start_here.ipynb",
+    "01_read_scaling.ipynb",
+    "02_where_replicas_help.ipynb",
+    "03_measuring_honestly.ipynb",
+    "04_max_throughput.ipynb",
+    "05_concurrency_sweep.ipynb",
+    "06_streaming_replication.ipynb",
+    "07_what_users_see.ipynb",
+    "08_through_a_service.ipynb",
+    "09_who_chooses_the_replica.ipynb",
+    "10_quorum_commit.ipynb",
+    "11_failover.ipynb",
+    "12_durability_matrix.ipynb",
+    "13_the_promotion_that_crashed.ipynb",
+    "14_who_should_promote.ipynb",
+    "15_your_own_queries.ipynb",
+    "16_compare_runs.ipynb",
+    # end of generated
+)
+LABS = ("1_read_replicas.ipynb", "2_quorum_and_failover.ipynb", "3_your_own_experiment.ipynb")
+
+
+def notebooks() -> list[Path]:
+    """The originals of all lessons. The names from earlier releases are kept beside them, for users who type those."""
+    return [paths.notebooks() / lesson for lesson in LESSONS]
+
+
+def labs() -> list[Path]:
+    """Return the originals of the labs, which use only the kit, pandas and matplotlib."""
+    return [paths.notebooks() / paths.LABS / lab for lab in LABS]
+
+
+def question(notebook: str) -> str:
+    """What a lesson asks: the first heading of its notebook."""
+    return _texts(notebook)[0].splitlines()[0].removeprefix("# ")
+
+
+def more(notebook: str) -> Path:
+    """The tables and figures of a lesson that open on request, with their explanations."""
+    return Path(__file__).with_name("lessons") / f"{Path(notebook).stem.partition('_')[2]}.md"
+
+
+def defaults(notebook: Path) -> dict[str, Any]:
+    """Return the parameters that a notebook lists for papermill, with the values that a batch gets by default."""
+    cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
+    listed = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
+    # The comment of a line with None has the values: `vus = None  # [short: 200, full: 1000] …`.
+    lines = re.findall(r"(?m)^(\w+) = (?:None  # \[.*?, (?:full|papermill): (.+?)\] |(.+)$)", html.unescape(listed))
+    return {name: ast.literal_eval(in_batch or value) for name, in_batch, value in lines}
+
+
+def takes(notebook: str) -> str:
+    """How long the full version of a lesson runs, in its own words: `four minutes`."""
+    text = more(notebook).read_text(encoding="utf-8")
+    found = re.search(r"takes about (.+?)(?= on 2 cores|[.;,])", text.partition("## What you need")[2])
+    assert found is not None, notebook
+    return found[1]
+
+
+def _texts(notebook: str) -> list[str]:
+    """The texts of a notebook, cell by cell. Read as JSON: nbformat takes a second to load."""
+    document: dict[str, Any] = json.loads((paths.notebooks() / notebook).read_text(encoding="utf-8"))
+    return ["".join(cell["source"]) for cell in document["cells"] if cell["cell_type"] == "markdown"]

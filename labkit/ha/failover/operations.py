@@ -1,0 +1,137 @@
+"""Change the primary on the user's request: the steps behind `Cluster.failover`, `switchover` and `rejoin`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+
+from labkit._internal.progress import log
+from labkit._internal.remedies import Remedy, advice
+from labkit._internal.units import count
+from labkit.clusters import sql, synchronize
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.powers import Isolatable
+from labkit.errors import ClusterError
+from labkit.ha.failover import FailoverSteps, Policy, Refused, logical_slots, note, rejoining, switchover
+from labkit.ha.failover.rules import commits_in_words
+from labkit.ha.managers.builtin.returning import bring_back
+from labkit.results.event_types import event
+
+
+def fail_over(
+    cluster: Cluster, successor: str, failed: str, policy: Policy, on_promoted: Callable[[Node], None] | None
+) -> Node:
+    """Promote `successor`, or the freshest replica, and set the cluster's `lost_commits`. Names may be empty."""
+    with contextlib.ExitStack() as frozen:
+        frozen.enter_context(_partitioned_nodes_frozen(cluster))
+
+        def promoted(new: Node) -> None:
+            frozen.close()  # the later steps query only nodes that have responded
+            if on_promoted is not None:
+                on_promoted(new)
+
+        if not failed and note.read(cluster) is None and "primary" in cluster.roles().values():
+            helps = [advice("kill it, freeze it or cut it off first"), advice("`cluster.switchover()` replaces it")]
+            serving = next(name for name, role in cluster.roles().items() if role == "primary")
+            raise ClusterError("it is primary and answers: there is nothing to fail over", node=serving, remedy=helps)
+        if successor:
+            cluster.check_connected(cluster.node(successor), "no replica could follow it")
+            cluster.node(successor).role()  # raises if it does not respond
+        with contextlib.closing(FailoverSteps(cluster, failed or None, policy, log=_log_step)) as steps:
+            if steps.serves_again():
+                steps.give_up()
+                unresponsive = [cluster.node(name) for name, role in cluster.roles().items() if role is None]
+                reason = "it answers as primary again: the failover is given up"
+                reason += "".join(f"; {node.name} does not answer" for node in unresponsive)
+                raise ClusterError(
+                    reason, node=steps.old.name, remedy=[rejoin_remedy(cluster, n) for n in unresponsive]
+                )
+            new = steps.run(promoted)
+    assert steps.decision is not None
+    loss, unproven = steps.decision.loss, bool(steps.decision.refusals)
+    cluster.lost_commits = loss.commits if loss else None if unproven else 0
+    if cluster.lost_commits != 0:
+        log.warning("the failover to %s has lost %s", new.name, commits_in_words(cluster.lost_commits))
+    for warning in filter(None, (*steps.left_behind.values(), steps.weakened)):
+        log.warning("%s", warning)
+    logical_slots.warn_if_lost(logical_slots.of_node(steps.old), steps.old, new)
+    return new
+
+
+def switch_over(cluster: Cluster, successor: str) -> Node:
+    """Stop the primary cleanly, promote `successor` or any replica, and rejoin the old primary."""
+    old = cluster.primary()
+    check_all_reachable(cluster, "there is no switchover")
+    switchover.check_successor(cluster, old, successor)
+    _check_quorum_survives(cluster, old)
+    try:
+        new = switchover.switch_over(cluster, old, successor, Policy.deadline_s, _log_step)
+    except Refused:
+        old.start()
+        raise
+    logical_slots.warn_if_lost(logical_slots.of_node(old), old, new)
+    rejoin(cluster, old)
+    return new
+
+
+def rejoin(cluster: Cluster, node: Node) -> str:
+    """Heal, resume, start or rewind a node until it streams from the primary; return what was done."""
+    with note.alone_on(cluster):
+        primary = rejoining.source(cluster, node)
+        cluster.check_connected(primary, f"{node.name} cannot follow it")
+        cluster.heal(node)
+        if node.control.running():
+            node.resume()
+            if role_or_none(node) is None:  # it refuses connections, and would be waited for
+                node.kill()
+        done = bring_back(cluster, node, primary) or "it follows again"
+        with node.session() as connection:
+            node.wait_following(primary, connection)
+        rejoining.raise_promise(cluster, node, primary)
+    log.info("%s: %s", node.name, done)
+    return done
+
+
+def rejoin_remedy(cluster: Cluster, node: Node) -> Remedy:
+    return cluster.remedy("rejoin", "brings it back", node=node.name)
+
+
+def check_all_reachable(cluster: Cluster, consequence: str) -> None:
+    """Raise ClusterError if a node is partitioned or frozen: a primary that stops would wait for that node."""
+    for node in cluster.nodes:
+        cluster.check_connected(node, consequence)
+        if node.is_frozen():
+            helps = advice("its `resume()` ends that")
+            raise ClusterError(f"it is frozen, so {consequence}", node=node.name, remedy=helps)
+
+
+def _check_quorum_survives(cluster: Cluster, primary: Node) -> None:
+    """Raise ClusterError if too few replicas would follow a new primary for `synchronous_standby_names`."""
+    with primary.session() as connection:
+        setting, streaming = synchronize.current(connection), sql.followers(connection, 0)
+    away = [n for n in cluster.nodes if n is not primary and not (n.name in streaming and n.control.running())]
+    if (left := len(cluster.nodes) - 1 - len(away)) < setting.promises:
+        reason = f"a switchover would lower {setting}: {count(left, 'replica')} would follow the new primary"
+        helps = [*(rejoin_remedy(cluster, node) for node in away), advice("`cluster.synchronous()` asks for fewer")]
+        raise ClusterError(reason, remedy=helps)
+
+
+@contextlib.contextmanager
+def _partitioned_nodes_frozen(cluster: Cluster) -> Iterator[None]:
+    """Freeze the nodes behind a cut relay: the failover connects directly, and must learn no more than their peers."""
+    cut = [node for node in map(cluster.node, cluster.partitioned()) if not isinstance(node.control, Isolatable)]
+    frozen = [node for node in cut if node.control.running() and not node.is_frozen()]
+    try:
+        for node in frozen:
+            node.control.pause()
+        yield
+    finally:
+        for node in frozen:
+            with contextlib.suppress(ClusterError):  # it was fenced
+                node.control.resume()
+
+
+def _log_step(kind: str, **details: object) -> None:
+    if "took_ms" in details:
+        log.info("%s: %s", kind, event(kind, **details).says())

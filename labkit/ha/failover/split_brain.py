@@ -1,0 +1,72 @@
+"""Describe a cluster with several primaries: their timelines, and the commits that only each of them has."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+
+from labkit._internal.lsn import parse_lsn
+from labkit._internal.remedies import advice
+from labkit.clusters import history, sql, wal
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.history import History
+from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
+from labkit.errors import ClusterError, WaitTimeout
+from labkit.ha.failover import offline_state
+from labkit.ha.failover.rules import SurveyedReplica, commits_in_words
+
+_ASYNC_FLUSH_S = 0.7
+"""With synchronous_commit = off, a commit is on disk within three times wal_writer_delay."""
+
+
+@dataclass(frozen=True)
+class Primary:
+    """One of several primaries. `own_commits` are those that no other has; None if they cannot be counted."""
+
+    node: str
+    timeline: int
+    own_commits: int | None
+
+
+def primaries(cluster: Cluster) -> list[Primary]:
+    """Describe the primaries if there is more than one; else return an empty list. Raises ClusterError."""
+    nodes = [cluster.node(name) for name, role in cluster.roles().items() if role == "primary"]
+    if len(nodes) < 2:
+        return []
+    states = {node: _history_and_end(node) for node in nodes}
+    found = []
+    for node, (own, end) in states.items():
+        forks = [own.diverges_from(its) for other, (its, _) in states.items() if other is not node]
+        commits = None
+        if None not in forks:
+            loss = offline_state.lacking(node, end, SurveyedReplica("", received=max(filter(None, forks))))
+            commits = loss.commits if loss else 0
+        found.append(Primary(node.name, own.timeline, commits))
+    return found
+
+
+def problem(cluster: Cluster, found: list[Primary]) -> ClusterError:
+    """Return the error, not raised, that states the facts. Only the user can know which primary to keep."""
+    facts = "; ".join(
+        f"{each.node} is on timeline {each.timeline} and has {commits_in_words(each.own_commits)} that no other has"
+        for each in found
+    )
+    rejoins = [
+        cluster.remedy("rejoin", f"makes {each.node} a replica and discards its own commits", node=each.node)
+        for each in found
+    ]
+    return ClusterError(
+        f"cluster {cluster.name} has more than one primary: {facts}",
+        remedy=rejoins if len(found) == 2 else advice("stop all but the one to keep, and rejoin the others"),
+    )
+
+
+def _history_and_end(node: Node) -> tuple[History, int]:
+    """Return a primary's history, and the LSN up to which its WAL files hold what was committed so far."""
+    with node.session() as connection:
+        ((inserted,),) = connection.execute("SELECT pg_current_wal_insert_lsn()::text")
+        target = wal.written_to(parse_lsn(inserted))
+        with contextlib.suppress(WaitTimeout):  # records after the last commit may stay in memory
+            wait_until(lambda: sql.wal_position(connection).furthest >= target, _ASYNC_FLUSH_S, "WAL to be written")
+        return history.of_server(connection), sql.wal_position(connection).furthest

@@ -1,0 +1,151 @@
+"""The monitor: a PostgreSQL of its own with the extension pgautofailover, which watches the nodes and decides.
+
+`pg_autoctl create monitor` makes the same (monitor_pg_init.c), with trust for this machine, and `pg_autoctl run` would
+start it again. Here it is an agent like any store, with passwords, and what kills it lasts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psycopg
+from psycopg.rows import dict_row
+
+from labkit._internal import files
+from labkit.clusters import sql
+from labkit.clusters.node import SCRAM, USERS
+from labkit.clusters.providers.embedded import creation
+from labkit.clusters.providers.embedded.state import NodeState
+from labkit.clusters.system import owned_files
+from labkit.clusters.system.account import Account
+from labkit.clusters.system.agents import Agent
+from labkit.clusters.system.binaries import Binaries
+from labkit.clusters.system.local_ports import HOST, check_port
+from labkit.clusters.waiting import wait_until
+from labkit.errors import ClusterError
+
+EXTENSION = "pgautofailover"
+DATABASE, NODE_USER = "pg_auto_failover", "autoctl_node"  # names that pg_autoctl insists on
+STARTING = {"health_check_period": 500, "startup_grace_period": 60_000}
+"""Timings while nodes are joining: it checks them often, and does not declare one dead before it has started."""
+_READY_S = 60.0
+_NODES = """
+SELECT nodename AS name, reportedstate::text AS reported, goalstate::text AS goal,
+       'pgautofailover_standby_' || nodeid AS slot, reportedtli AS timeline, (reportedlsn - '0/0')::bigint AS lsn,
+       replicationquorum AS quorum, reportedpgisrunning AS runs, extract(epoch FROM reporttime)::float8 AS heard_s
+FROM pgautofailover.node ORDER BY nodename
+"""
+
+
+@dataclass(frozen=True)
+class Monitor:
+    """One monitor; `servers` is the folder of the cluster's nodes, where it has one too."""
+
+    servers: Path
+    port: int
+    password: str
+
+    @property
+    def state(self) -> NodeState:
+        return NodeState("monitor", self.port, self.servers / "monitor")
+
+    @property
+    def agent(self) -> Agent:
+        return Agent("monitor", self.state.folder)
+
+    @property
+    def timings(self) -> Path:
+        """The settings that it reads beside its own."""
+        return self.state.folder / "timings.conf"
+
+    def create(self, binaries: Binaries, user: Account, node_password: str, timings: Mapping[str, int]) -> None:
+        """Make it, start it, and wait until nodes can register. Raises ClusterError, WaitTimeout."""
+        owned_files.remove(self.state.folder)
+        creation.initdb(self.state, binaries, user, USERS["admin"], self.password)
+        with (self.state.data / "postgresql.conf").open("a", encoding="utf-8") as file:
+            file.write(f"include '../{self.timings.name}'\n")
+        self.configure(timings)
+        self.start(binaries.folder, user)
+        with self.session("postgres") as connection:
+            sql.put_login(connection, USERS["admin"], self.password)
+            sql.put_login(connection, NODE_USER, node_password)
+            connection.execute(f"CREATE DATABASE {DATABASE} TEMPLATE template0")
+        with self.session() as connection:
+            connection.execute(f"CREATE EXTENSION {EXTENSION} CASCADE")
+
+    def start(self, binaries: Path, user: Account) -> None:
+        """Start it, if it does not run, and wait until it answers. Raises ClusterError if its port is taken."""
+        if not self.agent.running():
+            check_port(self.state.name, self.port)
+            options = {
+                "port": self.port,
+                "listen_addresses": HOST,
+                "unix_socket_directories": "",
+                "shared_preload_libraries": EXTENSION,
+                "cluster_name": self.state.name,
+                # What it decides is read from its log, log.py; every decision would be followed by its statement.
+                "log_line_prefix": "%m [%p] %a %e ",
+                "log_timezone": "UTC",
+                "log_min_error_statement": "panic",
+            }
+            settings = [word for name, value in options.items() for word in ("-c", f"{name}={value}")]
+            self.agent.start([str(binaries / "postgres"), "-D", str(self.state.data), *settings], user)
+        wait_until(self._answers, _READY_S, "the monitor to accept connections")
+
+    def configure(self, timings: Mapping[str, int]) -> None:
+        """Have it act on these from now on, by their names without `pgautofailover.`; it may be stopped.
+
+        Raises ClusterError.
+        """
+        text = "".join(f"{EXTENSION}.{name} = {value}\n" for name, value in timings.items())
+        files.replace(self.timings, text)
+        self.timings.chmod(0o644)  # whatever the umask took away: the monitor may run as another user
+        if self.agent.running():
+            self.ask("SELECT pg_reload_conf()")
+
+    @contextlib.contextmanager
+    def session(self, database: str = DATABASE) -> Iterator[sql.Connection]:
+        """An administrator's connection. What the monitor refuses in it becomes a ClusterError with its message."""
+        try:
+            with self._connect(database) as connection:
+                yield connection
+        except psycopg.Error as error:
+            said = [error.diag.message_primary, error.diag.message_detail]
+            reason = "; ".join(filter(None, said)) or str(error).strip()
+            raise ClusterError(reason, node=self.state.name) from error
+
+    def nodes(self) -> list[dict[str, Any]]:
+        """What it knows of every node, by name. Raises ClusterError if it does not answer."""
+        with self.session() as connection, connection.cursor(row_factory=dict_row) as cursor:
+            return cursor.execute(_NODES).fetchall()
+
+    def ask(self, question: str, *parameters: object) -> Any:
+        """The first value of a query's answer. Raises ClusterError with the monitor's message if it refuses."""
+        with self.session() as connection:
+            row = connection.execute(question, parameters).fetchone()
+            return row[0] if row else None
+
+    def _connect(self, database: str) -> sql.Connection:
+        return psycopg.connect(
+            host=HOST,
+            port=self.port,
+            dbname=database,
+            user=USERS["admin"],
+            password=self.password,
+            connect_timeout=2,
+            sslmode="disable",
+            gssencmode="disable",
+            require_auth=SCRAM,
+            autocommit=True,
+        )
+
+    def _answers(self) -> bool:
+        if not self.agent.running():
+            raise ClusterError("it has ended", node=self.state.name, log_tail=self.agent.log_tail())
+        with contextlib.suppress(psycopg.OperationalError), self._connect("postgres"):
+            return True
+        return False

@@ -1,3 +1,0 @@
-from labkit import renamed
-
-renamed.names(__name__)

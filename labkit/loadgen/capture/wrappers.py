@@ -1,0 +1,179 @@
+"""Removes what log collectors put around PostgreSQL's log: JSON records, syslog headers and container prefixes."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from labkit.loadgen.capture import json_records
+from labkit.loadgen.capture.fragments import FIELDS, Fragment, Item, Origin, reassemble
+from labkit.loadgen.capture.json_records import Record
+
+DAMAGED: Final = "damaged"
+FOREIGN: Final = "not in PostgreSQL's log format"
+CSVLOG: Final = re.compile(r'"?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ [^ ,]+,(?:[^,]*,){2}"?\d*"?,')
+_LOOKED_AT: Final = 1000
+_MOST_WRAPPERS: Final = 4
+_JSON_LINE: Final = re.compile(r'\{\s*"')
+_JSON_DOCUMENT: Final = re.compile(r'(?:[`#/$].*\n)*\s*(?:\[\s*\{|\{\s*\n| \{)\s*"')
+"""An array or indented objects, possibly after a comment, a code fence or a shell prompt."""
+_COLOUR: Final = re.compile(r"\x1b\[[\d;]*m")
+_TEXT_KEYS: Final = ("log", "textPayload", "MESSAGE", "message")
+_CLOUD_SQL_PREFIX: Final = re.compile(r"(?:\S+ \S+ \S+ )?\[\d+\]: \[\d+-1\] ")
+_SYSLOG: Final = re.compile(
+    r"""(?:(?:\d+\ )?<\d+>1\ \S+\ (?P<host5424>\S+\ \S+)\ (?P<pid5424>\S+)\ \S+\ (?:-\ |(?:\[[^\]"]+"[^\]]*\])+\ )?
+        | (?:<\d+>)?(?:(?:[A-Z][a-z]{2}\ +\d\d?|\d{4}-\d\d-\d\d)[\ T][\d:.,+Z-]+\ )?
+          (?P<host>(?:[\w.-]+\ ){0,2}[\w./-]+)\[(?P<pid>[\w.-]+)\]:\ )
+      (?:\ ?(?:\[[A-Z][\w-]*\]\ )?\[(?:(?P<sequence>\d+)-)?(?P<chunk>\d{1,9})\](?:\ |$))?""",
+    re.VERBOSE,
+)
+"""The header of RFC 5424, or of RFC 3164 and `heroku logs`; then Heroku's `[BLUE]` and PostgreSQL's `[5-1]`."""
+_ESCAPE: Final = re.compile(
+    rf"#012(?=#011|\t|$|[^#]{{0,1000}}?(?:{FIELDS}):  )|#015(?=#012|$)|(?<!['\"])#011",
+)
+"""rsyslog's escapes of control characters. It does not escape `#`, so a value such as '#012345' must stay."""
+_TIME: Final = r"\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[-+][\d:]+)"
+_CONTAINER: Final = re.compile(
+    rf"""{_TIME}\ (?P<stream>stdout|stderr)\ (?P<tag>[PF])(?:\ |$)
+      | (?P<name>[A-Za-z][\w.-]*\ +\||\[pod/\S+\])(?:\ |$)(?:{_TIME}\ )?
+      | {_TIME}\ (?=\t|\{{"|\d{{4}}-\d\d-\d\d\ )""",
+    re.VERBOSE,
+)
+"""The prefixes of Kubernetes' CRI files, `docker compose logs`, `kubectl logs --prefix` and `--timestamps`."""
+
+
+def peek(items: Iterator[Item]) -> tuple[list[str], Iterator[Item]]:
+    """Return the first lines of text, and all items. A log may begin with the output of initdb."""
+    head, characters = list[Item](), 0
+    for item in itertools.islice(items, _LOOKED_AT):
+        head.append(item)
+        if (characters := characters + len(item)) > json_records.LONGEST_LINE:
+            break
+    return [item for item in head if isinstance(item, str)], itertools.chain(head, items)
+
+
+def without_markup(line: str) -> str:
+    """Remove a terminal's colours and a web page's no-break spaces from an entry that has them before any quote."""
+    if ("\xa0" not in line and "\x1b" not in line) or "LOG:" not in line or line.startswith("\t"):
+        return line
+    unquoted = re.split("['\"$]", line, maxsplit=1)[0]
+    line = _COLOUR.sub("", line) if "\x1b" in unquoted else line
+    return line.replace("\xa0", " ") if "\xa0" in unquoted else line
+
+
+def unwrap(items: Iterator[Item], skipped: Counter[str]) -> Iterator[Item]:
+    """Remove each wrapper, the outermost first. Count the records that hold no log text in `skipped`."""
+    for _ in range(_MOST_WRAPPERS):
+        head, items = peek(items)
+        if (fragments := _unwrap_once(head, items, skipped)) is None:
+            break
+        items = reassemble(fragments)
+    return items
+
+
+def _unwrap_once(head: list[str], items: Iterator[Item], skipped: Counter[str]) -> Iterator[Fragment | Record] | None:
+    if _JSON_DOCUMENT.match("".join(line[:100] for line in head)):
+        records = json_records.parse_document(item for item in items if isinstance(item, str))
+        return _of_json(records, head, skipped)
+    for line in head:
+        if CSVLOG.match(line):
+            break
+        if _JSON_LINE.match(line):
+            return _of_json(_json_lines(items), head, skipped)
+        if _SYSLOG.match(line):
+            return _of_syslog(items)
+        if _CONTAINER.match(line):
+            return _join_partial_lines(_of_containers(items))
+    return None
+
+
+def _json_lines(items: Iterable[Item]) -> Iterator[Record | None]:
+    """Parse each line. Text between the records, such as the server's output before its logger ran, is kept."""
+    source = ""
+    for item in items:
+        if isinstance(item, Origin):
+            source = item.source
+        elif isinstance(item, dict):
+            yield item
+        elif item.startswith("{"):
+            yield json_records.parse_line(item)
+        else:
+            yield {"log": item, "stream": source}
+
+
+def _of_json(records: Iterable[Record | None], head: list[str], skipped: Counter[str]) -> Iterator[Fragment | Record]:
+    if any('"textPayload"' in line or '"jsonPayload"' in line for line in head):
+        records = json_records.oldest_first(records)
+    # Docker ends each complete line with a newline. Collectors that forward its records may strip all of them.
+    keeps_newlines = any('\\n"' in line for line in head)
+    return _join_partial_lines(_payloads(records, skipped, keeps_newlines=keeps_newlines))
+
+
+def _payloads(
+    records: Iterable[Record | None], skipped: Counter[str], *, keeps_newlines: bool
+) -> Iterator[Fragment | Record]:
+    for record in records:
+        if record is None:
+            skipped[DAMAGED] += 1
+            continue
+        origin = Origin(json.dumps([record[key] for key in ("stream", "logName", "resource") if key in record]))
+        for key in ("jsonPayload", "record"):
+            record = inner if isinstance(inner := record.get(key), dict) else record
+        key = next((key for key in _TEXT_KEYS if isinstance(record.get(key), str)), "")
+        if "error_severity" in record:
+            yield record
+        elif not key:
+            skipped[FOREIGN] += 1
+        elif key == "log" and (keeps_newlines or record[key].endswith("\n")):
+            is_terminal = record.get("stream") == "stdout"
+            yield Fragment(origin, record[key].replace("\r\n", "\n") if is_terminal else record[key])
+        else:  # one record is one message, whose further lines may have lost their tab
+            first, *rest = without_markup(record[key]).removesuffix("\n").split("\n")
+            rest = [line if line.startswith("\t") or _CLOUD_SQL_PREFIX.match(line) else f"\t{line}" for line in rest]
+            yield Fragment(origin, "\n".join([first, *rest, ""]))
+
+
+def _join_partial_lines(fragments: Iterable[Fragment | Record]) -> Iterator[Fragment | Record]:
+    """Join the pieces of 16 KiB into which container runtimes split a long line. Only the last has a newline."""
+    partial: dict[Origin, list[str]] = {}
+    for fragment in fragments:
+        if isinstance(fragment, dict):
+            yield fragment
+            continue
+        partial.setdefault(fragment.origin, []).append(fragment.text)
+        if fragment.text.endswith("\n"):
+            yield Fragment(fragment.origin, "".join(partial.pop(fragment.origin)))
+    yield from (Fragment(origin, "".join(texts)) for origin, texts in partial.items())
+
+
+def _of_containers(items: Iterable[Item]) -> Iterator[Fragment | Record]:
+    origin = Origin("")
+    for item in items:
+        if isinstance(item, dict):
+            yield item
+        elif isinstance(item, Origin):
+            origin = item
+        elif prefix := _CONTAINER.match(item):
+            origin, text = Origin(prefix["stream"] or prefix["name"] or ""), item[prefix.end() :]
+            yield Fragment(origin, text.removesuffix("\n") if prefix["tag"] == "P" else text)
+        else:
+            yield Fragment(origin, item)
+
+
+def _of_syslog(items: Iterable[Item]) -> Iterator[Fragment | Record]:
+    last = Fragment(Origin(""), "")
+    for item in items:
+        if isinstance(item, dict):
+            yield item
+        elif isinstance(item, Origin):
+            last = Fragment(item, "")
+        elif header := _SYSLOG.match(item):
+            origin = Origin(header["host"] or header["host5424"], header["pid"] or header["pid5424"])
+            text = _ESCAPE.sub(lambda escape: chr(int(escape[0][1:], 8)), item[header.end() :])
+            yield (last := Fragment(origin, text, header["sequence"] or "", int(header["chunk"] or 0)))
+        else:  # a line without a header continues the previous line
+            yield last._replace(text=re.sub(r"^ +\t", "\t", item), chunk=0)

@@ -1,0 +1,169 @@
+"""Compare the throughput of several arms by alternating between them every few tens of milliseconds.
+
+A machine's speed drifts within seconds, so arms that are measured one after the other see different machines. Here all
+arms keep their connections open and take short turns in random order, and the drift cancels out of their ratio. Every
+switch costs some throughput: absolute figures must come from continuous load. docs/statistics.md has the checks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import random
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from labkit.clusters.system.cpu_throttle import PERIOD_S
+from labkit.loadgen.generator import records
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.connections import open_all
+from labkit.loadgen.generator.engine import LoadEngine
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.results.schema import ArmTurns, Interleaved
+
+BATCHES = 10
+"""Turns are summed into this many batches. Neighbouring turns are correlated; batches are nearly independent."""
+MIN_TURN_S, MAX_TURN_S = 0.02, 0.2
+_REQUESTS_PER_TURN = 8
+"""A turn lasts at least this many service times, so that its start and end are a small part of it."""
+_MIN_WARMUP_S = 0.2
+_WARMUP_TURNS = 4
+
+
+@dataclass(frozen=True)
+class InterleavedSpec:
+    """Closed loads without think time, by arm. The arms get `duration_s` each, and nothing is written to their parts.
+
+    `node_cpus` is the CPU quota that the nodes have meanwhile, if any.
+    """
+
+    workload: str
+    arms: Mapping[str, LoadSpec]
+    duration_s: float
+    seed: int
+    stop_file: Path | None
+    node_cpus: float | None = None
+
+
+class _PausableEngine(LoadEngine):
+    """A closed load that runs only during its turns. Queued requests keep their node from one turn to the next."""
+
+    def __init__(self, spec: LoadSpec, is_to_stop: Callable[[], bool]) -> None:
+        super().__init__(spec, records.Recorder(None, spec.block, [target.name for target in spec.targets]))
+        assert isinstance(spec.arrivals, Closed)
+        self._is_to_stop, self._vus = is_to_stop, spec.arrivals.users
+        self._queued = [0] * len(self._pools)
+        self._t0 = self._to = time.monotonic_ns()
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._stopped
+
+    def connect(self) -> None:
+        open_all(self._pools, self._poller, self._by_fd)
+        next(self._parameters)  # a workload prepares its data on first use
+
+    def warm_up(self) -> float:
+        """Warm the connections up, and return the seconds for which a request occupies one (Little's law).
+
+        The fastest part of the warm-up counts, as the first parts are cold.
+        """
+        length_s, busy = max(self._spec.warmup_s, _MIN_WARMUP_S) / _WARMUP_TURNS, min(self._vus, self._spec.connections)
+        service_s, until = math.inf, time.monotonic() + 2 * length_s * _WARMUP_TURNS
+        for _ in range(_WARMUP_TURNS):
+            failed = self._sqlstates.total()
+            responses, seconds = self.take_turn(length_s)
+            service_s = min(service_s, busy * seconds / max(responses + self._sqlstates.total() - failed, 1))
+            if time.monotonic() > until:  # every turn waits for its slow requests
+                break
+        return service_s
+
+    def take_turn(self, length_s: float, lead_in_s: float = 0.0) -> tuple[int, float]:
+        """Run the load, wait for the requests in flight, and return the correct responses and the seconds they took.
+
+        After a lead-in, only `length_s` is counted: neither the lead-in nor the final wait.
+        """
+        responses, began_ns = self._responses(), time.monotonic_ns()
+        self._to = began_ns + int((lead_in_s + length_s) * 1e9)
+        self._resume(began_ns)
+        if lead_in_s:
+            self._loop(until=began_ns + int(lead_in_s * 1e9))
+            responses, began_ns = self._responses(), time.monotonic_ns()
+        self._loop(until=self._to)
+        at_end = self._responses(), time.monotonic_ns()
+        self._pause()
+        total, ended_ns = at_end if lead_in_s else (self._responses(), time.monotonic_ns())
+        self._recorder.flush()
+        return total - responses, (ended_ns - began_ns) / 1e9
+
+    def result(self, turns: list[tuple[int, float]]) -> ArmTurns:
+        batches = np.array_split(np.array(turns), min(BATCHES, len(turns)))
+        return ArmTurns(
+            nodes=list(dict.fromkeys(name for each in self._spec.targets for name in each.behind or (each.name,))),
+            connections=self._spec.connections,
+            responses=[int(batch[:, 0].sum()) for batch in batches],
+            seconds=[float(batch[:, 1].sum()) for batch in batches],
+            sqlstates=dict(self._sqlstates),
+            problems=self._problems,
+        )
+
+    def _responses(self) -> int:
+        return self._recorder.count - self._sqlstates.total()
+
+    def _resume(self, now: int) -> None:
+        self._users = self._unanswered = sum(self._queued)
+        for pool, queued in zip(self._pools, self._queued, strict=True):
+            pool.waiting.extend([now] * queued)
+            self._dispatch(pool, now)
+        self._set_users(self._vus, now)
+
+    def _pause(self) -> None:
+        self._queued = [len(pool.waiting) for pool in self._pools]
+        for pool in self._pools:
+            pool.waiting.clear()
+        self._unanswered -= sum(self._queued)
+        self._timers = []
+        self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
+        if not self._stopped:
+            self._give_up()
+
+
+def run_interleaved(spec: InterleavedSpec) -> Interleaved:
+    """Connect all arms, choose the turn length, and let the arms take turns. Raises LoadError."""
+    parent = os.getppid()
+    result = Interleaved(workload=spec.workload, node_cpus=spec.node_cpus)
+
+    def is_to_stop() -> bool:
+        return os.getppid() != parent or bool(spec.stop_file and spec.stop_file.exists())
+
+    with contextlib.ExitStack() as stack:
+        engines = {
+            arm: stack.enter_context(contextlib.closing(_PausableEngine(load, is_to_stop)))
+            for arm, load in spec.arms.items()
+        }
+        for engine in engines.values():
+            engine.connect()
+        stack.enter_context(records.uncollected())
+        service_s = max(engine.warm_up() for engine in engines.values())
+        turn_s, lead_in_s = max(MIN_TURN_S, _REQUESTS_PER_TURN * service_s), 0.0
+        if turn_s > min(MAX_TURN_S, spec.duration_s / BATCHES):
+            return result.changed(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for short turns")
+        if spec.node_cpus is not None:
+            # A server that was idle starts its turn with a full budget, which the lead-in uses up. Whole periods then
+            # hold the same number of budgets, whenever they begin.
+            turn_s, lead_in_s = math.ceil(turn_s / PERIOD_S) * PERIOD_S, PERIOD_S
+        turns: dict[str, list[tuple[int, float]]] = {arm: [] for arm in engines}
+        order, until = random.Random(spec.seed), time.monotonic() + spec.duration_s * len(engines)
+        while True:
+            for arm in order.sample(list(engines), len(engines)):
+                turns[arm].append(engines[arm].take_turn(turn_s, lead_in_s))
+            if any(engine.is_stopped for engine in engines.values()):
+                return result.changed(skipped="the run was interrupted")
+            if time.monotonic() >= until:
+                arms = {arm: engine.result(turns[arm]) for arm, engine in engines.items()}
+                return Interleaved(workload=spec.workload, node_cpus=spec.node_cpus, turn_s=turn_s, arms=arms)

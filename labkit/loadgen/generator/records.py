@@ -1,0 +1,184 @@
+"""What the load remembers: one fixed-size record per request, flushed to Parquet as the buffer fills."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+
+from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.workloads.script.workload import Scripted
+from labkit.results.parts import PartWriter
+from labkit.results.schema import CANNOT_CONNECT as CANNOT_CONNECT
+from labkit.results.schema import DROPPED as DROPPED
+from labkit.results.schema import OUTCOMES
+from labkit.results.schema import WRONG_ANSWER as WRONG_ANSWER
+
+# Client-side conditions in the form of SQLSTATEs; class LK is in the range left to implementations.
+DEADLINE = "LK001"
+WARNED = "LK004"
+ROUTED_AWAY = "LK005"
+SCRIPT = "LK008"
+CONNECTION_LOST = "08006"
+CLIENT_STATES = {
+    DEADLINE: "no answer before the deadline",
+    DROPPED: "dropped: max_in_flight requests were unanswered",
+    WRONG_ANSWER: "the answer was wrong",
+    WARNED: "the server warned that the commit is local only",
+    ROUTED_AWAY: "given up: the load was sent to another node",
+    SCRIPT: "the script could not go on",
+    CANNOT_CONNECT: "no connection to the node could be made",
+    CONNECTION_LOST: "the connection was lost before the answer",
+}
+
+OK, FAIL, UNKNOWN = range(len(OUTCOMES))
+RIGHTLY = 0
+"""The code in records for a request that succeeded. Other numbers stand for an SQLSTATE with an outcome."""
+
+_FORMAT = struct.Struct("<qqqihBB")
+DTYPE = np.dtype(
+    [
+        ("start_ns", "<i8"),
+        ("wait_ns", "<i8"),
+        ("latency_ns", "<i8"),
+        ("rows", "<i4"),
+        ("ended", "<i2"),
+        ("node", "u1"),
+        ("script", "u1"),
+    ]
+)
+_CAPACITY = 1 << 16
+
+
+class Recorder:
+    """A buffer of records in front of a `PartWriter`.
+
+    The hot path packs straight into `buffer` at `offset` (see `add` for the fields), and calls `flush` when
+    `offset` reaches `limit`; nothing is allocated for a request.
+    """
+
+    size = _FORMAT.size
+    pack_into: Callable[..., None] = _FORMAT.pack_into
+
+    def __init__(
+        self,
+        writer: PartWriter | None,
+        block: int,
+        nodes: Sequence[str],
+        *,
+        keep_fresh: bool = False,
+        scripts: tuple[PartWriter, Sequence[str]] | None = None,
+    ) -> None:
+        """Without a `writer` the records are thrown away. `scripts`: the names of a load's scripts, and what writes
+        which of them each request was."""
+        self.buffer = bytearray(_CAPACITY * self.size)
+        self.limit = len(self.buffer)
+        self.offset = 0
+        self._view = np.frombuffer(self.buffer, dtype=DTYPE)
+        self._writer, self._block, self._nodes = writer, block, list(nodes)
+        self._scripts = scripts
+        self._codes = {("", OK): RIGHTLY}
+        self._seen = 0  # rows of the buffer that `fresh` has handed out
+        self._keep_fresh = keep_fresh
+        self._unseen: list[np.ndarray[Any, Any]] = []
+        self.rows = 0
+        self.window = (0, 0)  # from, to: the measured part, in ns like start_ns
+        self.measured = 0  # requests answered in the window
+        self.busy_ns = 0  # connection time used within the window, by requests that reach beyond it too
+
+    @property
+    def count(self) -> int:
+        """The number of records so far, flushed or not."""
+        return self.rows + self.offset // self.size
+
+    def add(
+        self,
+        start_ns: int,
+        wait_ns: int,
+        latency_ns: int,
+        rows: int,
+        sqlstate: str,
+        node: int,
+        outcome: int,
+        script: int = 0,
+    ) -> None:
+        """Record one request; the slow path, for anything but a right answer."""
+        ended = self._codes.setdefault((sqlstate, outcome), len(self._codes))
+        self.pack_into(self.buffer, self.offset, start_ns, wait_ns, latency_ns, rows, ended, node, script)
+        self.offset += self.size
+        if self.offset >= self.limit:
+            self.flush()
+
+    def fresh(self) -> np.ndarray[Any, Any]:
+        """Copies of the records added since the last call: a structured array. Only with `keep_fresh`."""
+        end = self.offset // self.size
+        parts = [*self._unseen, self._view[self._seen : end].copy()]
+        self._unseen, self._seen = [], end
+        return np.concatenate(parts)
+
+    def flush(self) -> None:
+        """Write the buffer as one row group and empty it."""
+        end = self.offset // self.size
+        if not end:
+            return
+        view = self._view[:end]
+        if self._keep_fresh:
+            self._unseen.append(view[self._seen :].copy())
+        words = list(dict.fromkeys(state for state, _ in self._codes))
+        states, outcomes = np.array([(words.index(state), outcome) for state, outcome in self._codes], np.int32).T
+        ended = view["ended"].astype(np.intp)
+        columns = {
+            "block": np.full(end, self._block, dtype=np.int32),
+            "node": (view["node"].astype(np.int32), self._nodes),
+            "start_ns": view["start_ns"],
+            "wait_ns": view["wait_ns"],
+            "latency_ns": view["latency_ns"],
+            "outcome": (outcomes[ended], OUTCOMES),
+            "sqlstate": (states[ended], words),
+            "rows": view["rows"],
+        }
+        if self._writer is not None:
+            self._writer.write(columns)
+        if self._scripts is not None:
+            writer, names = self._scripts
+            writer.write(columns | {"script": (view["script"].astype(np.int32), names)})
+        begin, end_ns = self.window
+        done = view["start_ns"] + view["latency_ns"]
+        self.measured += int(((done >= begin) & (done < end_ns)).sum())
+        held = np.minimum(done, end_ns) - np.maximum(view["start_ns"] + view["wait_ns"], begin)
+        self.busy_ns += int(held.clip(min=0).sum())
+        self.rows += end
+        self.offset = self._seen = 0
+
+
+@contextlib.contextmanager
+def uncollected() -> Iterator[None]:
+    """No garbage is collected meanwhile: a load makes no cycles, and a collection would be a stall of every user."""
+    collecting = gc.isenabled()
+    gc.collect()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if collecting:
+            gc.enable()
+
+
+@contextlib.contextmanager
+def recording(spec: LoadSpec) -> Iterator[Recorder]:
+    """The recorder of a load, whose parts are whole when this ends."""
+    with contextlib.ExitStack() as parts:
+        writer, scripts = parts.enter_context(PartWriter(spec.part, "ops")), None
+        if spec.beside is not None and isinstance(spec.workload, Scripted):
+            names = ["", *(script.name for script in spec.workload.scripts)]
+            scripts = parts.enter_context(PartWriter(spec.beside, "scripts")), names
+        nodes = [target.name for target in spec.targets]
+        recorder = Recorder(writer, spec.block, nodes, keep_fresh=spec.live_file is not None, scripts=scripts)
+        try:
+            yield recorder
+        finally:
+            recorder.flush()

@@ -1,0 +1,59 @@
+"""Sessions in the background: begun on a cluster, sent to another primary, ended."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import Iterator, Sequence
+
+from labkit._internal.names import ReadPolicy
+from labkit.clusters.cluster import Cluster
+from labkit.loadgen.generator import route
+from labkit.loadgen.generator.background import Background
+from labkit.loadgen.generator.sessions.generator import run_sessions
+from labkit.loadgen.generator.sessions.spec import SessionsSpec, SessionWork
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.targets import Target
+from labkit.results import layout
+from labkit.results.schema import LoadFigures
+from labkit.results.store import Run
+
+_READY_S = 60.0
+_ENDING_S = 30.0
+
+
+@contextlib.contextmanager
+def sessions(
+    cluster: Cluster,
+    run: Run,
+    generators: Generators,
+    policy: ReadPolicy,
+    asked: SessionWork,
+    block: int,
+    observed: Sequence[str],
+) -> Iterator[Background[LoadFigures]]:
+    """Sessions that read by this policy while the with-block runs. Raises ClusterError, LoadError."""
+    primary = cluster.primary()
+    nodes = [primary, *(node for node in cluster.replicas() if node is not primary)]
+    folder = run.path / f".{layout.of_block(block)}"  # where this process and the generator leave word for each other
+    folder.mkdir()
+    spec = SessionsSpec(
+        nodes=tuple(Target(node.name, node.own_conninfo("app"), asked.sessions) for node in nodes),
+        route=folder / "route",
+        policy=policy,
+        observed=tuple(observed),
+        **vars(asked),
+        sessions_part=run.tables.new("sessions", block),
+        snapshots_part=run.tables.new("snapshots", block),
+        block=block,
+        epoch_ns=run.epoch_ns,
+        ready_file=folder / "ready",
+        stop_file=folder / "stop",
+    )
+    route.point(spec.route, primary.name)
+    try:
+        with Background(generators, run_sessions, spec, _ENDING_S, spec.route) as load:
+            load.wait_until(spec.ready_file.exists, _READY_S, "the sessions to connect")
+            yield load
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)

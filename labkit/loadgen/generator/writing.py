@@ -1,0 +1,126 @@
+"""Write load in the background: writers append rows, and a ledger notes each.
+
+They write where a route sends them, or find the primary themselves as users' clients do.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from labkit._internal.remedies import Remedy
+from labkit._internal.units import count
+from labkit.clusters import marks, sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.errors import LoadError
+from labkit.loadgen.generator import route
+from labkit.loadgen.generator.arrivals import Closed
+from labkit.loadgen.generator.background import Background
+from labkit.loadgen.generator.blocks import block_spec
+from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.shards import Generators
+from labkit.loadgen.generator.spec import Clients, LoadSpec, Target
+from labkit.loadgen.generator.through import UNKNOWN_SERVER
+from labkit.loadgen.workloads.append_rows import AppendRows, Inserts
+from labkit.results import layout, ledger
+from labkit.results.schema import LoadFigures
+from labkit.results.store import Run
+
+LONGEST_S = 24 * 3600.0
+WARNINGS = "-c client_min_messages=warning"
+"""Only a warning tells of a commit whose wait for a replica was cancelled, and a role may be set to get none."""
+_ENDING_S = 15.0
+
+
+class WriteLoad(Background[LoadFigures]):
+    """Writers, who begin at once; `stop` settles their ledger into the run."""
+
+    def __init__(self, run: Run, generators: Generators, spec: LoadSpec, serving: str | None) -> None:
+        super().__init__(generators, run_load, spec, spec.timeout_s + _ENDING_S, spec.route)
+        self.run, self.spec = run, spec
+        self.serving = serving
+        """The node that writers are sent to; None where they look for the primary themselves."""
+        self.cut_off = 0
+        """Transactions without an outcome in the ledger, because their generator was killed."""
+        self._ledger = layout.ledger(run.path, spec.block)
+
+    def follow(self, node: Node) -> None:
+        super().follow(node)
+        self.serving = node.name
+
+    def wait_acknowledged(self, transactions: int = 1, deadline_s: float = 40.0) -> None:
+        """Until the node that writers are sent to, or any if they look for one, has acknowledged this many more.
+
+        Raises LoadError if the load ended instead, WaitTimeout.
+        """
+        before = ledger.noted(self._ledger)
+        what = count(transactions, "more acknowledged transaction") + f" on {self.serving}" * bool(self.serving)
+        self.wait_until(
+            lambda: ledger.acknowledged(self._ledger, self.serving, before) >= transactions, deadline_s, what
+        )
+
+    def _died(self) -> LoadError:
+        helps = Remedy("audit", "reads it", run=self.run.id)
+        return LoadError("the load generator died; its ledger is kept", remedy=helps)
+
+    def _ended(self) -> None:
+        if self.route is not None:
+            self.route.unlink()
+        self.cut_off = ledger.settle_file(self._ledger, self.run, self.spec.block)
+
+
+def prepare(cluster: Cluster, workload: AppendRows, deadline_s: float = 30.0) -> None:
+    """Make the empty table, and wait until every replica has it. Raises ClusterError, WaitTimeout."""
+    with cluster.primary().session() as connection, connection.transaction():
+        marks.check_replaceable(connection, workload.table)
+        for statement in workload.schema:
+            connection.execute(statement)
+        marks.mark(connection, workload.table, "rows of a write load")
+    cluster.wait_for_catchup(deadline_s)
+
+
+def ensure_table(primary: Node, workload: Inserts) -> str:
+    """Create the table of `insert` unless it exists; return the cluster's system identifier. Raises ClusterError."""
+    with primary.session() as connection, connection.transaction():
+        connection.execute("SET LOCAL synchronous_commit = local")  # the load may be meant to show that commits hang
+        marks.check_replaceable(connection, workload.table)
+        if marks.is_marked(connection, workload.table) is None:
+            for statement in workload.schema:
+                connection.execute(statement)
+            marks.mark(connection, workload.table, "rows of the workload insert")
+        return sql.system_identifier(connection)
+
+
+def begin(
+    cluster: Cluster,
+    run: Run,
+    generators: Generators,
+    workload: AppendRows,
+    *,
+    writers: int | Clients = 10,
+    think_s: float = 0.0,
+    timeout_s: float = 30.0,
+    seed: int = 0,
+    block: int = 0,
+    duration_s: float = LONGEST_S,
+) -> WriteLoad:
+    """Begin to write: each writer waits for its answer, and then for `think_s`, before it writes again.
+
+    A number of `writers` is sent to the primary; connections to every node are opened at once, so that a change of
+    route costs no connecting. Clients know all nodes and look for the primary, a writer for each of their connections.
+    The load ends with `stop`, or after `duration_s`. Raises ClusterError.
+    """
+    clients = routed = serving = None
+    if isinstance(writers, Clients):
+        clients, writers = writers, writers.connections
+        targets = tuple(Target(node.name, node.own_conninfo("app", options=WARNINGS), 0) for node in cluster.nodes)
+        targets += (UNKNOWN_SERVER,) * bool(clients.through)
+    else:
+        serving, routed = cluster.primary().name, layout.route(run.path, block)
+        nodes = [node for node in cluster.nodes if node.control.running()]
+        targets = tuple(Target(node.name, node.own_conninfo("app"), writers) for node in nodes)
+        routed.parent.mkdir(exist_ok=True)
+        route.point(routed, serving)
+    spec = block_spec(run, block, workload, targets, Closed(writers, think_s), duration_s, timeout_s, seed)
+    spec = replace(spec, ledger=layout.ledger(run.path, block), route=routed, clients=clients)
+    return WriteLoad(run, generators, spec, serving)

@@ -1,0 +1,133 @@
+"""What can be asked of every run. Its experiment answers."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+from labkit.results.schema.answer import Answer
+from labkit.results.schema.blocks import AuditedBlock
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+RUN_MIME = "application/vnd.labkit.run+json"
+"""The type of what an executed notebook holds to say which run it made."""
+
+
+class Answered:
+    """The part of a Run that asks its experiment."""
+
+    @property
+    def answer(self) -> Answer:
+        """What it found, or why that is unknown. Raises RunUnreadable if a file that it rests on is damaged."""
+        return cast(Answer, _experiments("asked").answer(self))
+
+    @property
+    def passed(self) -> bool:
+        """Whether it is complete and valid, and no acknowledged row was lost. If not, `problem` says why.
+
+        A loss counts even where the replication mode allows it. To ask only whether the measurement is valid, use
+        `answer.problems`. The rows of a load test are checked by `labkit.audit`, whose result is not part of the run.
+        """
+        return self.problem is None
+
+    @property
+    def problem(self) -> str | None:
+        """Why it did not pass; None if it did."""
+        return cast("str | None", _experiments("asked").problem(self))
+
+    @property
+    def trials(self) -> list[AuditedBlock]:
+        """Its blocks as trials, each with `verdict`, `counts`, `rto_ms` and `fault_ns`.
+
+        Raises RunUnreadable unless it is a run of failover, durability-matrix or managed-failover.
+        """
+        return cast("list[AuditedBlock]", cast(Any, self).blocks_of(AuditedBlock))
+
+    def report(self, path: str | Path | None = None) -> Path:
+        """Write its report as one HTML page, and return its path.
+
+        Without a `path` the page is written into the run's directory. If that is read-only, or the run is a sample of
+        an installed labkit, the page goes into `reports/` of the data folder. Raises RunUnreadable if nothing was
+        measured, and BadInput if the page cannot be written.
+        """
+        return cast(Path, _experiments("asked").report(self, path))
+
+    def requests(self) -> pd.DataFrame:
+        """One row per measured request: the warm-up and rounds that were measured again are left out.
+
+        workload, arm, node: category. round, block: int. latency_ms: float, from the moment the user wanted to ask;
+        NaN if its end was not recorded. outcome: category, `ok`, `fail` or `unknown`; of a write also
+        `ok-with-warning`. second: float, when it was asked for, with the rounds of an arm joined end to end.
+        phase: category, what else distinguishes the blocks of an arm, such as a scenario; mostly empty.
+        vus, offered_per_s: float, the users or the rate of a read load; else NaN. in_table: bool, whether `table()`
+        counts it.
+
+        The latencies of a report are those of the rows `in_table` whose outcome is `ok`. Where writers are measured, a
+        request is a transaction. In a failover the phase is `before the fault` or `after the fault`. For a run without
+        single requests the frame is empty, and a warning says what the run has.
+        Raises RunUnreadable if a file is damaged.
+        """
+        return cast("pd.DataFrame", _experiments("asked").requests(self))
+
+    def per_second(self) -> pd.DataFrame:
+        """`requests()` second by second, one row per workload, arm and second. A long read load has longer spans.
+
+        workload, arm: str. round: int. second: float, the middle of the span. requests_per_s: float, right answers that
+        came in it. errors_per_minute, p50_ms, p90_ms, p99_ms: float, of the requests that were due in it; the latencies
+        are NaN where none got a right answer. A read load has more columns, see `frames.per_second`.
+        """
+        return cast("pd.DataFrame", _experiments("asked").per_second(self))
+
+    def resources(self) -> pd.DataFrame:
+        """Return what the nodes and the host used: one row per node and row of `per_second()`, with the same `second`.
+
+            run.resources().pivot_table(index="second", columns="node", values="cpu_percent").plot()
+
+        workload, arm, node: str. second: float. role: str, `primary`, `replica`, or `down` if it did not respond.
+        cpu_percent (of one core), memory_bytes, cached_bytes, read_bytes_per_s, written_bytes_per_s,
+        received_bytes_per_s, sent_bytes_per_s, connections, active_connections: float. lag_bytes, lag_s: float, the
+        replay lag of a replica; lag_s is NaN while the replica sends no feedback. load1, runnable, host_cpu_percent
+        (of all cores): float, of the host.
+
+        A value that was not measured is NaN, and `labkit.frames.not_measured(run)` has the reason. The frame is empty,
+        with a warning, for a run without samples. Raises RunUnreadable if a file is damaged.
+        """
+        return cast("pd.DataFrame", _experiments("asked").resources(self))
+
+    def plot(
+        self, metrics: str | Sequence[str] | None = None, *, ax: Any = None, axes: Any = None, **selection: str
+    ) -> Any:
+        """Plot metrics over time, a row for each, with faults marked; return the matplotlib Figure.
+
+            run.plot(["throughput", "errors"])
+
+        The arguments are those of `labkit.plots.side_by_side`, which lists the metrics. A run of several workloads or
+        arms has a column for each, unless `workload=` and `arm=` select one.
+        """
+        return importlib.import_module("labkit.analysis.plots").side_by_side(
+            self, metrics, ax=ax, axes=axes, **selection
+        )
+
+    def _figures(self) -> pd.DataFrame:
+        return cast("pd.DataFrame", _experiments("asked").table(self))
+
+    def __repr__(self: Any) -> str:
+        return f"<Run {self.id}{f' {self.label!r}' * bool(self.label)}: {self.state}>"
+
+    def __str__(self) -> str:
+        return cast(str, _experiments("asked").text(self))
+
+    def _repr_mimebundle_(self: Any, **_: Any) -> dict[str, Any]:
+        return {**_experiments("catalogue").shown(self), RUN_MIME: {"id": self.id, "path": str(self.path)}}
+
+    def _ipython_display_(self: Any) -> None:
+        _experiments("catalogue").display(self, self._repr_mimebundle_())
+
+
+def _experiments(module: str) -> Any:
+    # By its name: it knows every experiment, which a run's directory must not.
+    return importlib.import_module(f"labkit.experiments.{module}")

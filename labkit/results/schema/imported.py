@@ -1,0 +1,54 @@
+"""Blocks of measurements that labkit did not make: a table of requests, or another load generator's log."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+from pydantic import Field
+
+from labkit.results.schema.blocks import LoadBlock
+
+IMPORTED = "imported"
+"""What such runs have in the place of an experiment's name."""
+
+
+class ImportedBlock(LoadBlock):
+    """The requests of one side and workload that ended in one round. Times are ns since the first request began."""
+
+    generator_cpu_percent: float = math.nan
+    pool_busy_fraction: float = math.nan
+    nodes: list[str] = []
+    connections: dict[str, int] = {}
+    files: list[str] = []  # the names of those that it was read from
+    cut: bool = False  # it is a piece of a longer recording
+    one_in: float = Field(1.0, ge=1)  # of a sampled log: one in so many requests was recorded
+    paced: bool = False  # the log shows that requests were sent at a rate
+    waits_recorded: bool = False  # if not, wait_ns is -1
+    errors_recorded: bool = True  # if not, nobody said which requests failed
+    undecided: dict[str, str] = {}  # errors, latency or requests/s -> why the log cannot prove a threshold on it
+    doubts: list[str] = []  # what the log shows that speaks against its figures
+    remarks: list[str] = []  # how it was read, and what was left out
+
+    @property
+    def stands_for(self) -> float:
+        return self.one_in
+
+    @property
+    def knows_waits(self) -> bool:
+        return self.waits_recorded
+
+    @property
+    def knows_errors(self) -> bool:
+        return self.errors_recorded
+
+    def why_undecided(self, figure: str) -> str:
+        return self.undecided.get(figure, "")
+
+    def shares(self, start_ns: Any, latency_ns: Any) -> Any:
+        return self.came(start_ns, latency_ns) * self.one_in
+
+    def asked_for(self, start_ns: Any, latency_ns: Any) -> Any:
+        """All: a request that began in one piece and ended in the next belongs to the next."""
+        return np.ones_like(start_ns + latency_ns, dtype=bool)
