@@ -19,11 +19,14 @@ from labkit._internal import missing as missing  # first: it says what helps whe
 # isort: split
 import lazy_loader
 
-from labkit._internal import deprecation, frozen_time  # noqa: F401  # deprecation finds the modules of earlier releases
+from labkit import _wiring
+from labkit._internal import frozen_time as _frozen_time  # `labkit.frozen_time` is a deprecated alias
 
 # isort: split
 from labkit._compat import audit as audit  # these two were modules, and are now also functions
 from labkit._compat import compare as compare
+
+_wiring.connect()
 
 __getattr__, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
 
@@ -39,4 +42,4 @@ _SHOWN = (
 
 def __dir__() -> list[str]:
     """The names to begin with; the others of `__all__` work as well. While time is frozen, the loaded ones."""
-    return [name for name in _SHOWN if name in globals() or not frozen_time.in_force()]
+    return [name for name in _SHOWN if name in globals() or not _frozen_time.in_force()]

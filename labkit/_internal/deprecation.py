@@ -16,10 +16,15 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 P = ParamSpec("P")
 R = TypeVar("R")
 
+_earlier: Callable[[], Any]
+"""Returns the module with the aliases. That module depends on all of labkit, so it cannot be imported from here."""
 
-def _earlier() -> Any:
-    # By its name: it knows all of labkit, which the modules that are asked for a name must not.
-    return importlib.import_module("labkit._compat.aliases")
+
+def register(loader: Callable[[], types.ModuleType]) -> None:
+    """Set the function that imports the aliases, and start resolving the module names of earlier releases."""
+    global _earlier
+    _earlier = loader
+    sys.meta_path.append(_Modules)
 
 
 class _Modules:
@@ -30,9 +35,6 @@ class _Modules:
         del path, target
         found: ModuleSpec | None = _earlier().spec(name) if name.startswith("labkit.") else None
         return found
-
-
-sys.meta_path.append(_Modules)
 
 
 def names(module: str) -> Callable[[str], Any]:

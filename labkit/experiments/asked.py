@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import pandas as pd
 
@@ -151,6 +152,23 @@ def resources(run: Run) -> pd.DataFrame:
     if (found := frames.by_node(run)).empty:
         warnings.warn(f"{run.id} has no samples of its nodes during a load", stacklevel=3)
     return found
+
+
+def plot(run: Run, metrics: str | Sequence[str] | None, options: Mapping[str, Any]) -> Any:
+    """See `Run.plot`."""
+    from labkit.analysis import plots  # loads matplotlib
+
+    return plots.side_by_side(run, metrics, **options)
+
+
+def mime_bundle(run: Run) -> dict[str, Any]:
+    """Return what a notebook shows of a run, by MIME type."""
+    return catalogue.shown(run)
+
+
+def display(run: Run, bundle: Mapping[str, Any]) -> None:
+    """Show a run in a notebook's cell."""
+    catalogue.display(run, bundle)
 
 
 def _warn_if_empty(run: Run, found: pd.DataFrame) -> None:

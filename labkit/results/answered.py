@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import importlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from labkit.results import analysis_hook
 from labkit.results.schema.answer import Answer
 from labkit.results.schema.blocks import AuditedBlock
 
@@ -23,7 +23,7 @@ class Answered:
     @property
     def answer(self) -> Answer:
         """What it found, or why that is unknown. Raises RunUnreadable if a file that it rests on is damaged."""
-        return cast(Answer, _experiments("asked").answer(self))
+        return analysis_hook.implementation().answer(self)
 
     @property
     def passed(self) -> bool:
@@ -37,7 +37,7 @@ class Answered:
     @property
     def problem(self) -> str | None:
         """Why it did not pass; None if it did."""
-        return cast("str | None", _experiments("asked").problem(self))
+        return analysis_hook.implementation().problem(self)
 
     @property
     def trials(self) -> list[AuditedBlock]:
@@ -54,7 +54,7 @@ class Answered:
         an installed labkit, the page goes into `reports/` of the data folder. Raises RunUnreadable if nothing was
         measured, and BadInput if the page cannot be written.
         """
-        return cast(Path, _experiments("asked").report(self, path))
+        return analysis_hook.implementation().report(self, path)
 
     def requests(self) -> pd.DataFrame:
         """One row per measured request: the warm-up and rounds that were measured again are left out.
@@ -71,7 +71,7 @@ class Answered:
         single requests the frame is empty, and a warning says what the run has.
         Raises RunUnreadable if a file is damaged.
         """
-        return cast("pd.DataFrame", _experiments("asked").requests(self))
+        return analysis_hook.implementation().requests(self)
 
     def per_second(self) -> pd.DataFrame:
         """`requests()` second by second, one row per workload, arm and second. A long read load has longer spans.
@@ -80,7 +80,7 @@ class Answered:
         came in it. errors_per_minute, p50_ms, p90_ms, p99_ms: float, of the requests that were due in it; the latencies
         are NaN where none got a right answer. A read load has more columns, see `frames.per_second`.
         """
-        return cast("pd.DataFrame", _experiments("asked").per_second(self))
+        return analysis_hook.implementation().per_second(self)
 
     def resources(self) -> pd.DataFrame:
         """Return what the nodes and the host used: one row per node and row of `per_second()`, with the same `second`.
@@ -96,7 +96,7 @@ class Answered:
         A value that was not measured is NaN, and `labkit.frames.not_measured(run)` has the reason. The frame is empty,
         with a warning, for a run without samples. Raises RunUnreadable if a file is damaged.
         """
-        return cast("pd.DataFrame", _experiments("asked").resources(self))
+        return analysis_hook.implementation().resources(self)
 
     def plot(
         self, metrics: str | Sequence[str] | None = None, *, ax: Any = None, axes: Any = None, **selection: str
@@ -108,26 +108,19 @@ class Answered:
         The arguments are those of `labkit.plots.side_by_side`, which lists the metrics. A run of several workloads or
         arms has a column for each, unless `workload=` and `arm=` select one.
         """
-        return importlib.import_module("labkit.analysis.plots").side_by_side(
-            self, metrics, ax=ax, axes=axes, **selection
-        )
+        return analysis_hook.implementation().plot(self, metrics, {"ax": ax, "axes": axes, **selection})
 
     def _figures(self) -> pd.DataFrame:
-        return cast("pd.DataFrame", _experiments("asked").table(self))
+        return analysis_hook.implementation().table(self)
 
     def __repr__(self: Any) -> str:
         return f"<Run {self.id}{f' {self.label!r}' * bool(self.label)}: {self.state}>"
 
     def __str__(self) -> str:
-        return cast(str, _experiments("asked").text(self))
+        return analysis_hook.implementation().text(self)
 
     def _repr_mimebundle_(self: Any, **_: Any) -> dict[str, Any]:
-        return {**_experiments("catalogue").shown(self), RUN_MIME: {"id": self.id, "path": str(self.path)}}
+        return {**analysis_hook.implementation().mime_bundle(self), RUN_MIME: {"id": self.id, "path": str(self.path)}}
 
     def _ipython_display_(self: Any) -> None:
-        _experiments("catalogue").display(self, self._repr_mimebundle_())
-
-
-def _experiments(module: str) -> Any:
-    # By its name: it knows every experiment, which a run's directory must not.
-    return importlib.import_module(f"labkit.experiments.{module}")
+        analysis_hook.implementation().display(self, self._repr_mimebundle_())

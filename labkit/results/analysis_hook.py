@@ -1,0 +1,47 @@
+"""The analysis functions behind the methods of `Run`, as a protocol.
+
+They depend on the run's experiment, which this package must not import, so `labkit/_wiring.py` registers them.
+`import labkit` loads this module: keep its imports light.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    import pandas as pd
+
+    from labkit.results.schema.answer import Answer
+
+
+class RunApi(Protocol):
+    """Each function takes a `Run`. See the methods of `Answered` for what they return."""
+
+    def answer(self, run: Any) -> Answer: ...
+    def problem(self, run: Any) -> str | None: ...
+    def text(self, run: Any) -> str: ...
+    def report(self, run: Any, path: str | Path | None) -> Path: ...
+    def table(self, run: Any) -> pd.DataFrame: ...
+    def requests(self, run: Any) -> pd.DataFrame: ...
+    def per_second(self, run: Any) -> pd.DataFrame: ...
+    def resources(self, run: Any) -> pd.DataFrame: ...
+    def plot(self, run: Any, metrics: str | Sequence[str] | None, options: Mapping[str, Any]) -> Any: ...
+    def mime_bundle(self, run: Any) -> dict[str, Any]: ...
+    def display(self, run: Any, bundle: Mapping[str, Any]) -> None: ...
+
+
+_load: Callable[[], RunApi]
+
+
+def register(loader: Callable[[], RunApi]) -> None:
+    """Set the function that imports the implementation when it is first needed."""
+    global _load
+    _load = loader
+
+
+def implementation() -> RunApi:
+    """Return the registered implementation."""
+    return _load()
