@@ -87,10 +87,11 @@ def record(folder: Path, requests: int) -> dict[str, Any]:
 
 
 def read(folder: Path, _: int) -> dict[str, Any]:
-    """Run the cells of the read-scaling notebook on that run, and those that its last one adds, as a report does."""
-    from labkit._internal import paths
-    from labkit.analysis.report import executed, in_process
+    """Execute the cells of that run's report, and time each."""
+    from labkit.analysis.report import executed
     from labkit.analysis.report.cells import Cells
+    from labkit.experiments import catalogue
+    from labkit.results.store import read_run
 
     spent: dict[str, float] = {}
 
@@ -102,12 +103,10 @@ def read(folder: Path, _: int) -> dict[str, Any]:
                 last = executed.text(cell["source"]).splitlines()[-1][:60]
                 spent[f"{self.number}: {last}"] = round(time.process_time() - began, 2)
 
-    notebook = executed.read(paths.notebooks() / "01_read_scaling.ipynb")["cells"]
-    in_process.inject(notebook, {"run_id": str(next(folder.glob("*/2*")))})
-    cells = TimedCells([], echo=False)
-    for cell in notebook:
+    run = read_run(next(folder.glob("*/2*")))
+    cells = TimedCells([run], variables={"run_id": str(run.path)})
+    for cell in catalogue.report_notebook(run)["cells"]:
         cells.execute(cell)
-    cells.go_further()
     return {"cpu_seconds": round(time.process_time(), 2), "cells": spent}
 
 

@@ -8,8 +8,6 @@ from typing import Any
 
 import click
 
-from labkit.course import outline
-
 GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Get started": {
         "playground": ("playgrounds", "Break three real servers in the browser."),
@@ -80,7 +78,7 @@ def experiments(formatter: click.HelpFormatter, words: Sequence[str]) -> None:
         return
     with formatter.section(kind.name):
         formatter.write_text(kind.question)
-        formatter.write_text(f"With the defaults it takes about {outline.takes(kind.notebook)}.")
+        formatter.write_text(f"With the defaults it takes about {kind.duration}.")
         formatter.write_text("-p quick=true runs the short version; what you set besides wins.")
     rows = sorted(kind.parameters.table(), key=lambda row: row["name"] not in kind.key_parameters)
     with formatter.section("Parameters and their defaults (set one with -p NAME=VALUE)"):

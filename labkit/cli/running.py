@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import sys
+import traceback
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import psutil
 
 from labkit._internal import interrupts, paths
 from labkit.cli import expecting, helps
 from labkit.cli.options import as_json_option, full_option, label_options, no_report_option
-from labkit.course import outline
-from labkit.errors import BadInput
+from labkit.errors import BadInput, LabkitError, RunError
 from labkit.experiments import quick
 from labkit.experiments.parameters import Parameters, assignments, read_yaml
 from labkit.results import labels
@@ -90,7 +92,9 @@ def run(
 
     try:
         with labels.given(label, note):
-            made, judged, page = _unreported(parameters, demands) if no_report else _reported(kind, parameters, demands)
+            made = _run_experiment(parameters)
+        judged = _judged(made, demands)
+        page = None if no_report else catalogue.report(made, judged)
     except KeyboardInterrupt as error:
         kept = "what was measured until then, if anything, is kept: `labkit runs` lists it"
         click.echo(f"{interrupts.reason(error)}; {kept}", err=True)
@@ -107,35 +111,22 @@ def _judged(made: Run, demands: expecting.Demands) -> Decisions | None:
         raise
 
 
-def _unreported(parameters: Parameters, demands: expecting.Demands) -> tuple[Run, Decisions | None, None]:
+def _run_experiment(parameters: Parameters) -> Run:
+    """Run the experiment and store its summary, or open the recorded run that `run_id` names."""
     from labkit.experiments import by_name, catalogue
 
-    made = by_name.run(parameters)
+    try:
+        with contextlib.redirect_stdout(sys.stderr):  # standard output is for the result
+            made = by_name.run(parameters)
+    except BaseException as error:
+        interrupts.put_in_order(f"the experiment ended with {type(error).__name__}")
+        if isinstance(error, LabkitError | OSError | psutil.AccessDenied) or not isinstance(error, Exception):
+            raise  # the `labkit` command has a message for each of these
+        # Python would exit with 1, which here means that the run finished but is not valid.
+        raise RunError(f"the experiment failed unexpectedly:\n{traceback.format_exc().rstrip()}") from error
     if not parameters.as_dict().get("run_id"):
         made.keep_summary(catalogue.summary(made))  # `labkit runs` need not read its requests
-    return made, _judged(made, demands), None
-
-
-def _reported(
-    kind: Experiment, parameters: Parameters, demands: expecting.Demands
-) -> tuple[Run, Decisions | None, Path]:
-    """The run that the experiment's notebook makes, its verdicts, and its page."""
-    from labkit.analysis.report import report
-    from labkit.experiments import catalogue
-
-    with parameters.in_notebooks():  # the scalars are for those who read the executed copy, or run it again
-        executed = report.execute(kind.notebook_path, parameters.as_dict())
-    assert executed.run is not None  # execute has no place for the copy of a notebook without a run, and says so
-    judged = _judged(executed.run, demands)
-    page = report.publish(
-        executed,
-        executed.run,
-        catalogue.summary(executed.run),
-        catalogue.picture(executed.run),
-        catalogue.command(executed.run),
-        judged,
-    )
-    return executed.run, judged, page
+    return made
 
 
 def _how_long(kind: Experiment, parameters: Parameters) -> str:
@@ -148,7 +139,7 @@ def _how_long(kind: Experiment, parameters: Parameters) -> str:
     does = f"Next: {'set up the servers, ' * (given.get('provider') != 'attach')}measure, write the report."
     if limit_s := given.get("time_limit_s"):
         return f"{does} Measuring ends after about {limit_s:g} s, or sooner."
-    usual = f"about {outline.takes(kind.notebook)} on 2 cores"
+    usual = f"about {kind.duration} on 2 cores"
     if all(given.get(row["name"], row["default"]) == row["default"] for row in kind.parameters.table()):
         return f"{does} This takes {usual}."
     return f"{does}\nWith the defaults this takes {usual}; your parameters may change that."

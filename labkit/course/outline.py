@@ -50,9 +50,23 @@ def question(notebook: str) -> str:
     return _texts(notebook)[0].splitlines()[0].removeprefix("# ")
 
 
+def name(notebook: str) -> str:
+    """Return a lesson's name without its number, which is also the name of its module in `lessons/`."""
+    return Path(notebook).stem.partition("_")[2]
+
+
 def more(notebook: str) -> Path:
-    """The tables and figures of a lesson that open on request, with their explanations."""
-    return Path(__file__).with_name("lessons") / f"{Path(notebook).stem.partition('_')[2]}.md"
+    """Return the template of the tables and figures that a lesson opens on request.
+
+    It is the report of the lesson's experiment, unless the lesson has a shorter one of its own in `lessons/`.
+    """
+    # Imported here because they load pandas, which listing the lessons does not need.
+    from labkit.analysis.report.template import COMPARISON
+    from labkit.experiments.catalogue import EXPERIMENTS
+
+    templates = {name(each.notebook): each.report_template for each in EXPERIMENTS.values()}
+    templates["compare_runs"] = COMPARISON
+    return templates.get(name(notebook)) or Path(__file__).with_name("lessons") / f"{name(notebook)}.md"
 
 
 def defaults(notebook: Path) -> dict[str, Any]:
@@ -62,14 +76,6 @@ def defaults(notebook: Path) -> dict[str, Any]:
     # The comment of a line with None has the values: `vus = None  # [short: 200, full: 1000] …`.
     lines = re.findall(r"(?m)^(\w+) = (?:None  # \[.*?, (?:full|papermill): (.+?)\] |(.+)$)", html.unescape(listed))
     return {name: ast.literal_eval(in_batch or value) for name, in_batch, value in lines}
-
-
-def takes(notebook: str) -> str:
-    """How long the full version of a lesson runs, in its own words: `four minutes`."""
-    text = more(notebook).read_text(encoding="utf-8")
-    found = re.search(r"takes about (.+?)(?= on 2 cores|[.;,])", text.partition("## What you need")[2])
-    assert found is not None, notebook
-    return found[1]
 
 
 def _texts(notebook: str) -> list[str]:

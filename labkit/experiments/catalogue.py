@@ -171,23 +171,32 @@ def command(run: Run) -> str:
     return " ".join(["labkit run", run.experiment, *words, *[f"--label {shlex.quote(run.label)}"] * bool(run.label)])
 
 
+def report_notebook(run: Run) -> dict[str, Any]:
+    """Build the notebook of a run's report from its experiment's report.md, without executing it."""
+    from labkit.analysis.report import template
+
+    kind = kind_of(run)
+    parameters = kind.parameters.table() if isinstance(kind, Experiment) else ()
+    return template.run_notebook(kind.report_template, kind.question, parameters)
+
+
 def report(run: Run, judged: Decisions | None = None) -> Path:
-    """Draw a recorded run with the original notebook of its experiment, as one HTML page; returns the page's path.
+    """Render the report of a recorded run as one HTML page, and return the page's path.
 
     A notebook shows the path as a link. The verdicts `judged` stand at the top of the page. The page lies in the run's
     `derived/`, beside the executed notebook.
 
-    Raises LabkitError, as the notebook does, and RunUnreadable if no block was finished. If a part of the run is
+    Raises LabkitError, as the report's cells do, and RunUnreadable if no block was finished. If a part of the run is
     damaged or missing, the error names it, the run's summary says that all is unknown, and an older page is removed.
     """
     # Only here: the lists of experiments do without it.
     from labkit.analysis.report import report as pages
 
-    kind = kind_of(run)
+    notebook = report_notebook(run)
     try:
         if nothing := evidence.nothing_finished(run):
             raise nothing
-        executed = pages.execute(kind.notebook_path, {"run_id": run})
+        executed = pages.execute(notebook, {"run_id": run}, run.notebook)
         return collected.LinkedPath(pages.publish(executed, run, summary(run), picture(run), command(run), judged))
     except LabkitError as error:
         if missing := evidence.problems(run):
@@ -212,8 +221,7 @@ def report_at(run: Run, html: Path) -> Path:
     if html.is_dir():
         raise BadInput(f"path: {html} is a directory; name a file, such as {html / 'report.html'}")
     with tempfile.TemporaryDirectory() as folder:
-        notebook = kind_of(run).notebook_path
-        executed = pages.execute(notebook, {"run_id": run}, output=Path(folder) / notebook.name)
+        executed = pages.execute(report_notebook(run), {"run_id": run}, Path(folder) / "report.ipynb")
         try:
             page = pages.export_run(executed.path, html, run, summary(run), picture(run), command(run))
         except OSError as error:

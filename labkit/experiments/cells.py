@@ -12,11 +12,22 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit._internal import tracebacks
-from labkit.course import outline
 from labkit.errors import BadInput
 
 _INJECTED = "# Parameters"
 _EARLIER_CELL = re.compile(r"(?m)^quick = .*# (the short version|record six short runs now), about")
+RELEASED_DEFAULTS: Mapping[str, Mapping[str, object]] = {
+    "failover": {"writers": 4, "before_s": 1.0, "after_s": 0.5},
+    "read-scaling": {
+        "workload": "select-only",
+        "arms": "primary-only,replicas-round-robin",
+        "vus": 50,
+        "connections": 16,
+        "duration_s": 6.0,
+        "interventions_s": 10.0,
+    },
+}
+"""By experiment: values that released notebooks set in place of its defaults. They do not count as a user's edits."""
 
 
 @dataclass(frozen=True)
@@ -85,11 +96,6 @@ def given(namespace: Mapping[str, Any], *names: str) -> list[str]:
     if problems:
         raise BadInput(problems)
     return [str(values[name]) for name in names]
-
-
-def as_they_come() -> set[tuple[str, Any]]:
-    """The names and defaults of the parameters of the original lessons."""
-    return {pair for notebook in outline.notebooks() for pair in outline.defaults(notebook).items()}
 
 
 def unknown(name: str, known: Iterable[str]) -> str:

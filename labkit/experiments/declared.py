@@ -1,6 +1,6 @@
 """The record with which an experiment declares itself, as `EXPERIMENT` in the parameters.py of its folder.
 
-Beside that module lie drive.py, findings.py, answer.py, and the presets quick.yaml and sample.yaml.
+Beside that module lie drive.py, findings.py, answer.py, report.md, and the presets quick.yaml and sample.yaml.
 `make generated` writes every list of experiments from these records.
 """
 
@@ -27,7 +27,9 @@ class Experiment:
     parameters: type[OnServers]
     question: str
     notebook: str
-    """The file of its lesson, which also draws its reports."""
+    """The file name of the lesson that teaches it. Only the course opens that file."""
+    duration: str
+    """How long a run with the defaults takes on 2 cores, in words: `four minutes`."""
     key_parameters: tuple[str, ...]
     """Those that a list of runs shows."""
     blocks: type[Block] = LoadBlock
@@ -54,18 +56,22 @@ class Experiment:
     def notebook_path(self) -> Path:
         return paths.notebooks() / self.notebook
 
+    @property
+    def report_template(self) -> Path:
+        return Path(__file__).with_name(self.package.rpartition(".")[2]) / "report.md"
+
 
 @dataclass(frozen=True)
 class RunKind:
-    """Stands in for an Experiment for the runs that no experiment makes. `folder` has their report.ipynb."""
+    """Stands in for an Experiment for the runs that no experiment makes. `folder` has their report.md."""
 
     folder: str
     question: str
     key_parameters: tuple[str, ...]
 
     @property
-    def notebook_path(self) -> Path:
-        return Path(__file__).with_name(self.folder) / "report.ipynb"
+    def report_template(self) -> Path:
+        return Path(__file__).with_name(self.folder) / "report.md"
 
     @property
     def findings(self) -> Findings:

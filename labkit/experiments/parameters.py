@@ -111,7 +111,9 @@ class Parameters(BaseModel):
     def warn_of_ignored(self, names: Set[str], injected: Set[str]) -> None:
         """If a cell names a recorded run, warn of each of `names` that was edited and differs from that run's."""
         if any(getattr(self, name, "") for name in _NAMES_A_RUN if name not in injected):
-            edited = self.as_dict().items() - cells.as_they_come()
+            defaults = {(row["name"], row["default"]) for row in self.table()}
+            released = cells.RELEASED_DEFAULTS.get(getattr(self, "experiment", ""), {})
+            edited = self.as_dict().items() - defaults - released.items()
             for problem in _ignored(self, {name for name, _ in edited} & names):
                 cells.warn(problem)
 

@@ -13,7 +13,7 @@ from fix_runs import Recipe, build
 
 import labkit
 from labkit._internal import paths
-from labkit.analysis.report import report
+from labkit.course.runtime import headless
 from labkit.errors import BadInput, RunError
 
 SAMPLE = "422c93"
@@ -74,7 +74,7 @@ def test_a_folder_of_notebooks_is_one_table_with_those_that_failed(tmp_path: Pat
     wrong = build(tmp_path / "runs", Recipe(rounds=3, workloads=("get-user",), wrong=3))
     assert labkit.verdicts(wrong)
     with pytest.raises(RunError, match=r"is not valid: .*3 answers were wrong") as failed:
-        report.execute(notebook, {"run_id": wrong, "fail_if": "invalid"}, out / "a.ipynb")
+        headless.execute(notebook, {"run_id": wrong, "fail_if": "invalid"}, out / "a.ipynb")
     assert failed.value.exit_code == 1
     killed: dict[str, Any] = {"cells": [], "metadata": {"papermill": {"parameters": {"vus": 7}, "end_time": None}}}
     (out / "b.ipynb").write_text(json.dumps(killed))

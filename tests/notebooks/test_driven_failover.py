@@ -1,4 +1,4 @@
-"""The failover notebook from the outside: with its steps taken at once, and by hand, also where a cell fails."""
+"""`labkit run failover` from the outside: its report, a refused promotion, and Ctrl-C."""
 
 from __future__ import annotations
 
@@ -36,24 +36,24 @@ def test_each_cell_shows_its_step(data: Path) -> None:
     assert "is the primary" in shown["drill.promote()"]
     assert "rows read back" in shown["drill.read_back()"]
     assert "no note of it" not in str(shown)
-    assert "between the cells" not in shown["labkit.verdicts(run, p.fail_if)"]
+    assert "between the cells" not in shown["labkit.verdicts(run)"]
     assert nodes_running() == [False, False, False]
 
 
 @pytest.mark.timeout(RUN_S)
-def test_a_cell_that_is_refused_ends_the_drill_and_its_servers(data: Path) -> None:
-    done = invoke(*failover("by_hand=true", "after_s=0.2", *REFUSED))
+def test_a_refused_promotion_ends_the_drill_and_its_servers(data: Path) -> None:
+    done = invoke(*failover("after_s=0.2", *REFUSED))
     assert done.exit_code == 2
     assert "nothing was promoted" in done.stderr
     assert "Traceback" not in done.stderr
     run = RunStore(data / "runs").latest()
     assert run.status == "failed"
-    assert "decide() ended with Refused" in run.problem
+    assert "nothing was promoted" in run.problem
     assert nodes_running() == [False, False, False]
 
 
 def in_stop_writing(run: Run) -> bool:
-    """Whether the cell after repoint's has begun: it takes 600 s, and the one before ends soon after its event."""
+    """Whether the step after repoint has begun: it takes 600 s, and the one before ends soon after its event."""
     return any(run.now_ns() - event.t_ns > 3e9 for event in run.events_of(WritingAgain))
 
 
@@ -63,12 +63,11 @@ def ctrl_c(pid: int) -> None:
 
 
 @pytest.mark.usefixtures("data")
-def test_ctrl_c_in_a_cell_by_hand_ends_the_drill_and_its_servers() -> None:
-    words = command(*failover("by_hand=true", "after_s=600"))
+def test_ctrl_c_ends_the_drill_and_its_servers() -> None:
+    words = command(*failover("after_s=600"))
     done, run = interrupted(words, in_stop_writing, BEGIN_S, END_S, ctrl_c)
     assert done.returncode == 130, done.stderr
     assert "Traceback" not in done.stderr
     assert run.status == "failed"
-    assert "after repoint()" in run.problem
-    assert "stop_writing() was interrupted" in run.problem
+    assert "interrupted" in run.problem
     assert nodes_running() == [False, False, False]

@@ -60,9 +60,9 @@ FIGURES |= {"16_compare_runs": 2}
 
 EXECUTE = """
 import json, pathlib, sys
-from labkit.analysis.report import report
+from labkit.course.runtime import headless
 for name, parameters in json.loads(sys.argv[1]).items():
-    report.execute(pathlib.Path(f"{name}.ipynb"), parameters, pathlib.Path(f"done-{name}.ipynb"))
+    headless.execute(pathlib.Path(f"{name}.ipynb"), parameters, pathlib.Path(f"done-{name}.ipynb"))
 """
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import Any
 
 import nbformat
 import pytest
@@ -31,22 +32,15 @@ except KeyboardInterrupt as interrupt:
     raise LoadInterrupted([]) from interrupt
 """
 
-BOTH_WAYS = pytest.mark.parametrize("parameters", [{}, {"run_id": "any"}], ids=["driving", "of a recorded run"])
+
+def notebook(source: str) -> dict[str, Any]:
+    return dict(nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(source)]))
 
 
-def notebook(folder: Path, source: str) -> Path:
-    made = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(source)])
-    made.metadata["kernelspec"] = {"name": "python3", "display_name": "Python 3", "language": "python"}
-    path = folder / "raises.ipynb"
-    nbformat.write(made, path)
-    return path
-
-
-@BOTH_WAYS
-def test_it_comes_back_with_its_fields_and_in_the_shell_s_words(tmp_path: Path, parameters: dict[str, str]) -> None:
+def test_it_comes_back_with_its_fields_and_in_the_shell_s_words(tmp_path: Path) -> None:
     copy = tmp_path / "copy.ipynb"
     with pytest.raises(LabkitError) as caught:
-        report.execute(notebook(tmp_path, RAISES), parameters, output=copy)
+        report.execute(notebook(RAISES), {}, output=copy)
     error = caught.value
     assert (error.reason, error.node, error.log_tail) == ("it hangs", "pg1", "FATAL")
     assert error.remedy == Remedy("rejoin", "helps", node="pg1", name="own")
@@ -66,36 +60,29 @@ def test_it_comes_back_with_its_fields_and_in_the_shell_s_words(tmp_path: Path, 
     assert shown.traceback[1].startswith('ClusterError: pg1: it hangs; `labkit.command("rejoin pg1 --name own")` helps')
 
 
-@BOTH_WAYS
-def test_a_bug_keeps_its_traceback(tmp_path: Path, parameters: dict[str, str]) -> None:
+def test_a_bug_keeps_its_traceback(tmp_path: Path) -> None:
     copy = tmp_path / "copy.ipynb"
-    with pytest.raises(RunError, match=r"raises\.ipynb, cell \d: ZeroDivisionError: .*executed notebook, ") as bug:
-        report.execute(notebook(tmp_path, "1 / 0"), parameters, output=copy)
+    with pytest.raises(RunError, match=r"cell \d of the report: ZeroDivisionError: .*executed notebook, ") as bug:
+        report.execute(notebook("1 / 0"), {}, output=copy)
     assert str(copy) in str(bug.value)
     assert "Traceback" in copy.read_text(encoding="utf-8")
 
 
-@BOTH_WAYS
-def test_sigterm_ends_a_notebook_as_it_ends_a_command(tmp_path: Path, parameters: dict[str, str]) -> None:
+def test_sigterm_ends_a_notebook_as_it_ends_a_command(tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt) as caught, interrupts.sigterm(then_end=False):
-        report.execute(notebook(tmp_path, INTERRUPTED), parameters, output=tmp_path / "copy.ipynb")
+        report.execute(notebook(INTERRUPTED), {}, output=tmp_path / "copy.ipynb")
     assert interrupts.exit_code(caught.value) == 143
 
 
-@BOTH_WAYS
 def test_cells_run_in_this_process_and_the_copy_is_for_its_user_alone(
-    tmp_path: Path, parameters: dict[str, str], capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """No kernel, so no port on which others could read them."""
-    copy, braced = tmp_path / "drawn" / "copy.ipynb", tmp_path / "{vus}"
-    braced.mkdir()
-    report.execute(notebook(braced, "import os; print('said'); os.getpid(), vus"), parameters | {"vus": 3}, copy)
+    copy = tmp_path / "drawn" / "copy.ipynb"
+    report.execute(notebook("import os; print('said'); os.getpid(), vus"), {"vus": 3}, copy)
     made = nbformat.read(copy, as_version=4)
     nbformat.validate(made)
     said, value = made.cells[-1].outputs
     assert (said.text, value.data["text/plain"]) == ("said\n", f"({os.getpid()}, 3)")
-    assert capsys.readouterr() == ("", "" if parameters else "said\n")
+    assert capsys.readouterr() == ("", "")
     assert [each.stat().st_mode & 0o777 for each in (copy.parent, copy)] == [0o700, 0o600]
-    if not parameters:
-        assert made.metadata.papermill.parameters == {"vus": 3}
-        assert made.cells[-1].metadata.papermill.status == "completed"

@@ -83,12 +83,7 @@ def test_the_executed_notebook_is_one_that_jupyter_reads(
 ) -> None:
     nbformat.validate(executed)
     code = [cell for cell in executed.cells if cell.cell_type == "code"]
-    left_out = [
-        cell for cell in code if {"hands-on", "exercises", "skip-execution"} & set(cell.metadata.get("tags", []))
-    ]
-    assert [(cell.execution_count, cell.outputs) for cell in left_out] == [(None, [])] * 2
-    counts = [cell.execution_count for cell in code if cell not in left_out]
-    assert counts == list(range(1, len(code) - 1))
+    assert [cell.execution_count for cell in code] == list(range(1, len(code) + 1))
     (shown,) = (output.data for cell in code for output in cell.outputs if RUN_MIME in output.get("data", {}))
     assert shown[RUN_MIME]["path"] == str(runs[0].path)
 
@@ -114,7 +109,7 @@ def test_code_is_there_but_folded_and_figures_describe_themselves(page: str) -> 
 
 
 def test_the_report_has_what_the_lesson_leaves_out_and_no_guesses(page: str) -> None:
-    for words in ("What was the bottleneck?", "labkit.tables.littles_law(run)", "max_in_flight = 10_000"):
+    for words in ("What was the bottleneck?", "labkit.tables.littles_law(run)", "max_in_flight = 10000"):
         assert words in page
     assert "lesson.guess()" not in page
     assert page.count("<h3>The run<") == 1
@@ -133,6 +128,7 @@ def test_a_report_of_read_scaling_loads_nothing_slow(runs: tuple[Run, Run]) -> N
     code = "import sys, labkit; labkit.report(labkit.open_run(sys.argv[1])); print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code, runs[1].path], capture_output=True, text=True, check=True)
     assert not {"matplotlib", "papermill", "nbconvert", "nbformat", "IPython"} & set(done.stdout.split())
+    assert "labkit.course" not in done.stdout.split()
 
 
 def test_two_runs_side_by_side(runs: tuple[Run, Run], tmp_path: Path) -> None:

@@ -12,9 +12,9 @@ import pytest
 from papermill.translators import PythonTranslator
 
 from labkit._internal import paths
+from labkit.analysis.report.template import read_cells
 from labkit.course import outline
 from labkit.course.runtime.declared import declared
-from labkit.course.runtime.more import cells_of
 from labkit.experiments.catalogue import EXPERIMENTS, defaults
 from labkit.loadgen.generator.sessions import registers
 from labkit.loadgen.workloads.append_rows import AppendRows
@@ -45,7 +45,7 @@ def tagged(notebook: nbformat.NotebookNode, *tags: str) -> list[nbformat.Noteboo
 
 def with_more(path: Path) -> list[nbformat.NotebookNode]:
     """The cells of a lesson, then those that open on request."""
-    more = cells_of(outline.more(path.name).read_text(encoding="utf-8"))
+    more = read_cells(outline.more(path.name))
     return [*nbformat.read(path, as_version=4).cells, *map(nbformat.from_dict, more)]
 
 
@@ -116,16 +116,17 @@ def test_a_figure_follows_a_sentence_that_says_what_to_look_for(path: Path) -> N
 @pytest.mark.parametrize("path", DRIVING, ids=lambda path: path.stem)
 def test_a_batch_ends_with_the_verdicts_and_no_cell_takes_the_name_of_a_parameter(path: Path) -> None:
     """The check of the parameters would take that variable for one when it is run again."""
-    assert with_more(path)[-1].source == "labkit.verdicts(run, p.fail_if)"
+    assert with_more(path)[-1].source == "labkit.verdicts(run)"
     notebook = nbformat.read(path, as_version=4)
     later = ast.parse("\n".join(cell.source for cell in code(notebook) if cell not in tagged(notebook, "parameters")))
     names = {node.id for node in ast.walk(later) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
     assert not outline.defaults(path).keys() & names
 
 
-@EACH
-def test_it_says_how_long_the_full_version_takes(path: Path) -> None:
-    assert re.search(r"(seconds|minutes?)\b", outline.takes(path.name))
+@pytest.mark.parametrize("name", EXPERIMENTS)
+def test_a_report_states_the_declared_duration(name: str) -> None:
+    experiment = EXPERIMENTS[name]
+    assert f"takes about {experiment.duration}" in experiment.report_template.read_text(encoding="utf-8")
 
 
 def test_the_short_versions_together_take_a_quarter_of_an_hour_at_most() -> None:

@@ -98,7 +98,7 @@ FOCUSED = "getComputedStyle(document.activeElement).outlineStyle"
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Two samples, which are drawn in a few seconds: a lesson and a report are made from the same drawing. And a class
+    """Two samples, which are drawn in a few seconds. And a class
     of two: Ann has measured the same, tries to break the page, and her `latest` came as a folder; Ben's run was cut off
     on its way."""
     folder = tmp_path_factory.mktemp("site")
@@ -330,7 +330,7 @@ def test_a_run_is_not_judged_before_its_end(make_run: Callable[..., Run], tmp_pa
 
 
 def test_a_drawing_is_made_again_after_a_change_of_what_draws(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(drawing, "_PACKAGE", tmp_path)
+    monkeypatch.setattr(paths, "PACKAGE", tmp_path)
     digests = [drawing._code.__wrapped__()]
     for name, draws in (("_internal/units.py", True), ("analysis/plots/style.py", True), ("cli/runs.py", False)):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

@@ -8,9 +8,10 @@ from pathlib import Path
 import nbformat
 
 from labkit._internal import paths
-from labkit.analysis.report import links, report
+from labkit.analysis.report import links
 from labkit.course import outline
 from labkit.course.exercises.on_servers import EXERCISES
+from labkit.course.runtime import headless
 from labkit.experiments import catalogue
 from labkit.results.store import open_run
 
@@ -28,7 +29,7 @@ def test_every_exercise_belongs_to_a_lesson_and_tells_no_answer() -> None:
 
 def test_the_first_lesson_draws_a_recorded_run_that_had_other_parameters_than_its_cell(tmp_path: Path) -> None:
     sample = min((paths.sample_runs() / "failover").iterdir())
-    drawn = report.execute(outline.notebooks()[0], {"run_id": str(sample)}, output=tmp_path / "drawn.ipynb")
+    drawn = headless.execute(outline.notebooks()[0], {"run_id": str(sample)}, output=tmp_path / "drawn.ipynb")
     assert drawn.run is not None
     assert drawn.run.parameters["writers"] == 10
 

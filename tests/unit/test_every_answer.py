@@ -59,6 +59,8 @@ def test_a_sample_has_a_valid_answer_whose_links_lead_somewhere(path: Path) -> N
     assert answer.rows
     assert len(kind.findings.headline(run))
     assert 2 <= len(answer.next) <= 3
+    in_report = set(re.findall(r"(?m)^## (.+)$", kind.report_template.read_text(encoding="utf-8")))
+    assert {each.section for each in answer.next if each.section} <= in_report
     for lesson in (kind.notebook_path, *(paths.notebooks() / name for name in ALSO_SHOWN_IN.get(run.experiment, ()))):
         texts = [cell.source for cell in nbformat.read(lesson, as_version=4).cells]
         texts.append(outline.more(lesson.name).read_text(encoding="utf-8"))

@@ -6,10 +6,9 @@ import ast
 import contextlib
 import io
 import linecache
-import sys
 import traceback
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from types import SimpleNamespace
 from typing import Any
 
@@ -30,38 +29,19 @@ def runs_in(value: object) -> list[Run]:
     return many if all(isinstance(each, Run) for each in many) else []
 
 
-@dataclass(frozen=True)
-class Further:
-    """The value of a notebook's last cell that asks for more cells after it, and the variables that they need."""
-
-    cells: list[dict[str, Any]]
-    variables: Mapping[str, Any]
-
-
-class _Echoed(io.StringIO):
-    """Keeps what is printed, and shows it at once on standard error: standard output is for a command's result."""
-
-    def write(self, text: str) -> int:
-        print(text, end="", file=sys.stderr, flush=True)
-        return super().write(text)
-
-
 class Cells:
-    """The variables of one notebook, `document`. `failed` is the output of the error that ended it, if one did.
+    """The variables of one notebook. `failed` is the output of the error that ended it, if one did.
 
-    A variable that holds one of the `opened` runs gets that very object. With `echo`, what is printed is shown too.
+    A variable that holds one of the `opened` runs gets that very object.
     With `as_images`, a chart gives the outputs that it has in a notebook, and not its HTML.
     """
 
     def __init__(
-        self, opened: Iterable[Run], *, echo: bool, variables: Mapping[str, Any] | None = None, as_images: bool = False
+        self, opened: Iterable[Run] = (), *, variables: Mapping[str, Any] | None = None, as_images: bool = False
     ) -> None:
         self._as_images = as_images
         self._opened = {run.path: run for run in opened}
-        self._printed = _Echoed if echo else io.StringIO
         self._variables: dict[str, Any] = {**(variables or {}), "__name__": "__main__", "In": [""]}
-        self._further: Further | None = None
-        self.document: dict[str, Any] = {"cells": []}
         self.number = 0
         self.failed: dict[str, Any] | None = None
 
@@ -70,7 +50,7 @@ class Cells:
         if cell["cell_type"] != "code" or "skip-execution" in executed.tags(cell):
             return
         self.number += 1
-        printed = self._printed()
+        printed = io.StringIO()
         results: list[dict[str, Any]] = []
         try:
             with (
@@ -79,9 +59,7 @@ class Cells:
                 pd.option_context("display.max_columns", None),  # else the terminal's width decides
             ):
                 value = self._value(executed.text(cell["source"]).lstrip("\n"), f"<cell {self.number}>")
-                if isinstance(value, Further):
-                    self._further = value
-                elif self._as_images and isinstance(value, Chart):
+                if self._as_images and isinstance(value, Chart):
                     results = [{"output_type": "display_data", **asdict(each)} for each in value.outputs()]
                 elif value is not None:
                     results = [{"output_type": "execute_result", "execution_count": self.number, **shown(value)}]
@@ -92,19 +70,6 @@ class Cells:
         finally:
             stream = printed.getvalue() and {"output_type": "stream", "name": "stdout", "text": printed.getvalue()}
             cell.update(execution_count=self.number, outputs=[each for each in (stream, *results) if each])
-
-    def go_further(self) -> None:
-        """Add and execute the cells that the last one asked for, if it did. Raises what they raise."""
-        if self._further is not None:
-            self._variables.update(self._further.variables)
-            self.document["cells"] += self._further.cells
-            for cell in self._further.cells:
-                self.execute(cell)
-
-    def same_as(self, run: Run) -> Run:
-        """The object that a variable has for this run, with the frames that the cells have made of it; else `run`."""
-        held = (each for value in self._variables.values() for each in runs_in(value))
-        return next((each for each in held if each.path == run.path and each.record == run.record), run)
 
     def _value(self, source: str, name: str) -> object:
         self._variables["In"].append(source)

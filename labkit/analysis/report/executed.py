@@ -50,10 +50,7 @@ def displayed(document: Document) -> Run | None:
     return None
 
 
-def keep(document: Document, run: Run | None, output: Path | None) -> Path | None:
-    """Write it as `output`, else as the notebook of the run, for this user alone; None if there is neither."""
-    target = output or (run.notebook if run else None)
-    if target is not None:
-        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        files.replace(target, json.dumps(document, indent=1) + "\n", mode=0o600, durable=False)
-    return target
+def write(document: Document, path: Path) -> None:
+    """Write a notebook that only this user can read."""
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    files.replace(path, json.dumps(document, indent=1) + "\n", mode=0o600, durable=False)

@@ -1,4 +1,4 @@
-"""A run's report: its notebook is executed, and becomes one HTML file that begins with the answer and opens offline."""
+"""A run's report: its template is executed, and becomes one HTML file that begins with the answer and opens offline."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import datetime as dt
 from collections.abc import Sequence
 from pathlib import Path
 
-from labkit._internal import files, paths
+from labkit._internal import files
 from labkit._internal.units import count
 from labkit.analysis.answers import two_runs
 from labkit.analysis.charts import Chart
@@ -16,8 +16,9 @@ from labkit.analysis.replay import Replay, replay
 from labkit.analysis.report import downloads, page
 from labkit.analysis.report.executed import Executed as Executed
 from labkit.analysis.report.executed import read
-from labkit.analysis.report.in_process import execute as execute
 from labkit.analysis.report.page import Front
+from labkit.analysis.report.template import comparison_notebook
+from labkit.analysis.report.template import execute as execute
 from labkit.analysis.statistics.compare import label_of
 from labkit.analysis.thresholds.results import Decisions
 from labkit.errors import RunUnreadable
@@ -86,7 +87,7 @@ def compared(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged: Decisio
     """Write the page with the answer of the runs b against the runs a, beside the last of b; returns its path."""
     notebook, html = b[-1].comparison(a)
     named = [",".join(run.id for run in side) for side in (a, b)]
-    made = execute(paths.notebooks() / "16_compare_runs.ipynb", {"runs_a": [*a], "runs_b": [*b]}, output=notebook)
+    made = execute(comparison_notebook(), {"runs_a": [*a], "runs_b": [*b]}, notebook)
     front = Front(
         answer=answer,
         picture=two_runs.picture(answer),

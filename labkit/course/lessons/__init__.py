@@ -1,2 +1,4 @@
-"""For each notebook, named as it is without its number: a module that sets `LESSON`, and the Markdown of what opens
-on request."""
+"""One module per lesson, named like its notebook without the number, that sets `LESSON`.
+
+A Markdown file of the same name replaces the experiment's report.md as the source of `lesson.more()`.
+"""

@@ -104,5 +104,5 @@ def notebook_of(number: str) -> str:
 
 def declared(notebook: str) -> Lesson:
     """The lesson of a notebook's file."""
-    lesson: Lesson = importlib.import_module(f"labkit.course.lessons.{outline.more(notebook).stem}").LESSON
+    lesson: Lesson = importlib.import_module(f"labkit.course.lessons.{outline.name(notebook)}").LESSON
     return lesson

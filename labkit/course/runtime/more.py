@@ -3,35 +3,21 @@
 from __future__ import annotations
 
 import ast
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from labkit.analysis.answers.html import with_code
 from labkit.analysis.report.cells import Cells
+from labkit.analysis.report.template import NotebookCell
 from labkit.course.runtime.cards import card
 from labkit.errors import LabkitError
 
-_FENCE = re.compile(r"(?ms)^```python\n(.*?)\n```$")
 _FOR_REPORTS = ("About this experiment", "The run", "Parameters")
 """Sections that say again what the notebook has said, unless they hold a table or a figure."""
 _BEFOREHAND = ("What you need", *_FOR_REPORTS)
 """Offered last: who has come this far has made the run."""
 _ANSWERED = "What we learned"
 _WAIT = {"output_type": "display_data", "data": {"text/plain": "computing it from the run …"}, "metadata": {}}
-NotebookCell = dict[str, Any]
-
-
-def cells_of(text: str) -> list[NotebookCell]:
-    """As a notebook has them; each heading begins a cell."""
-    found: list[NotebookCell] = []
-    for place, part in enumerate(_FENCE.split(text)):
-        if place % 2:
-            found.append({"cell_type": "code", "source": part, "outputs": [], "execution_count": None})
-        else:
-            texts = (each.strip() for each in re.split(r"(?m)^(?=## )", part))
-            found += [{"cell_type": "markdown", "source": each} for each in texts if each]
-    return [cell | {"id": f"more-{number}", "metadata": {}} for number, cell in enumerate(found)]
 
 
 def outputs(cells: Sequence[NotebookCell], executing: Cells) -> Iterator[dict[str, Any]]:
@@ -47,7 +33,7 @@ def closed(cells: Sequence[NotebookCell], variables: Mapping[str, Any], note: st
     """A widget with a button for each heading, which opens and closes its section."""
     import ipywidgets
 
-    executing = Cells([], echo=False, variables=variables)
+    executing = Cells(variables=variables)
 
     def section(heading: str, own: Sequence[NotebookCell]) -> tuple[Any, Any]:
         button = ipywidgets.ToggleButton(description=heading.replace("`", ""))

@@ -9,7 +9,8 @@ from typing import Any
 
 from labkit._internal import paths, progress
 from labkit.analysis.charts import Chart
-from labkit.analysis.report.cells import Cells, Further
+from labkit.analysis.report.cells import Cells
+from labkit.analysis.report.template import read_cells
 from labkit.course import outline
 from labkit.course.runtime import given, guesses, more, pictures
 from labkit.course.runtime.declared import Question, Told, declared
@@ -96,25 +97,26 @@ class TakenLesson:
         self._answered = display(self._replies(found).output().data, raw=True, display_id=True), found
         return None
 
-    def more(self) -> object:
+    def more(self) -> None:
         """All other tables and figures: closed for a person, and computed when opened; all at once in a batch.
 
         Raises RunError if the run is one that `fail_if` names.
         """
-        cells = more.cells_of(outline.more(self._notebook).read_text(encoding="utf-8"))
-        variables = {**self._namespace, "p": self.p}
-        if progress.in_report():
-            return Further(cells, {"p": self.p})
+        if not progress.in_report():  # `headless.execute` appends these cells to the notebook instead
+            self._show_more()
+        run = self._namespace.get("run", self._run)
+        if isinstance(run, Run) and self.p is not None and self.p.fail_if != "never":
+            catalogue.verdicts(run, self.p.fail_if)
+
+    def _show_more(self) -> None:
         from IPython.display import display
 
-        if not progress.watched():
-            for each in more.outputs(cells, Cells([], echo=False, variables=variables, as_images=True)):
-                display(each["data"], metadata=each["metadata"], raw=True)
-            return None
-        self.show(more.closed(cells, variables, self._note))
-        if self._run is not None and self.p.fail_if != "never":
-            catalogue.verdicts(self._run, self.p.fail_if)
-        return None
+        cells, variables = read_cells(outline.more(self._notebook)), dict(self._namespace)
+        if progress.watched():
+            self.show(more.closed(cells, variables, self._note))
+            return
+        for each in more.outputs(cells, Cells(variables=variables, as_images=True)):
+            display(each["data"], metadata=each["metadata"], raw=True)
 
     def _drawn(self, run: Run) -> Chart | None:
         if self._lesson.picture is not None and not run.answer.problems:

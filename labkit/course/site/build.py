@@ -121,7 +121,7 @@ def _swap(made: Path, output: Path, old: Path) -> None:
 
 
 def _report(found: CollectedRun) -> Drawing:
-    return drawing.of(catalogue.kind_of(found.run).notebook_path, {"run_id": found.run})
+    return drawing.of(catalogue.kind_of(found.run).report_template, {"run_id": found.run})
 
 
 def _write_reports(runs: Sequence[CollectedRun], drawn: Mapping[Drawing, Path | str], folder: Path) -> list[Card]:

@@ -15,15 +15,15 @@ from labkit.clusters import folders
 from labkit.clusters.system.workers import Workers
 from labkit.course.site.collect import reason_of
 from labkit.results.layout import RECORD
-from labkit.results.store import Run
+from labkit.results.store import Run, read_run
 
-_FOLDERS = ("analysis", "course", "experiments", "results")
-_DRAWS = ("*.py", "experiments/lessons/*.md", *(f"{folder}/**/*.py" for folder in _FOLDERS))
+_FOLDERS = ("_internal", "analysis", "course", "experiments", "results")
+_DRAWS = ("*.py", *(f"{folder}/**/*.{suffix}" for folder in _FOLDERS for suffix in ("py", "md")))
 """The code that decides what a page shows."""
 
 
 Drawing = tuple[Path, tuple[tuple[str, Path], ...]]
-"""A notebook, and of each run that it shows the parameter that names it, with its directory."""
+"""A lesson or a report template, and for each run that it shows the parameter's name and the run's directory."""
 
 
 def of(notebook: Path, runs: Mapping[str, Run]) -> Drawing:
@@ -71,11 +71,17 @@ def _safe_path() -> Iterator[None]:
 
 def _execute(notebook: Path, runs: tuple[tuple[str, Path], ...], place: Path) -> str:
     """In a process of the pool. Returns what went wrong."""
-    from labkit.analysis.report import report
+    from labkit.analysis.report import template
+    from labkit.course.runtime import headless
+    from labkit.experiments import catalogue
 
     unfinished = place.with_suffix(f".{os.getpid()}.tmp")
     try:
-        report.execute(notebook, {name: str(run) for name, run in runs}, output=unfinished)
+        if notebook.suffix == ".ipynb":
+            headless.execute(notebook, {name: str(run) for name, run in runs}, unfinished)
+        else:
+            run = read_run(dict(runs)["run_id"])
+            template.execute(catalogue.report_notebook(run), {"run_id": run}, unfinished)
     except Exception as error:
         unfinished.unlink(missing_ok=True)
         return reason_of(error)

@@ -55,5 +55,6 @@ EXPERIMENT = Experiment(
     ConcurrencySweep,
     question="How do throughput and latency change from one user to a thousand?",
     notebook="05_concurrency_sweep.ipynb",
+    duration="three minutes",
     key_parameters=("levels", "users", "connections", "rounds"),
 )

@@ -70,5 +70,6 @@ EXPERIMENT = Experiment(
     CpuBudget,
     question="Where do replicas help: when they add servers, or when they add CPU?",
     notebook="02_where_replicas_help.ipynb",
+    duration="five minutes",
     key_parameters=("replicas", "node_cpus", "vus", "connections", "duration_s", "rounds"),
 )

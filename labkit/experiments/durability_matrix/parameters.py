@@ -51,6 +51,7 @@ EXPERIMENT = Experiment(
     DurabilityMatrix,
     question="Which commits survive a failover, and what do they cost?",
     notebook="12_durability_matrix.ipynb",
+    duration="five minutes",
     key_parameters=("modes", "levels", "faults", "kills"),
     blocks=TrialBlock,
 )

@@ -67,6 +67,7 @@ EXPERIMENT = Experiment(
     Failover,
     question="What do I lose when the primary dies?",
     notebook="11_failover.ipynb",
+    duration="ten seconds",
     key_parameters=("mode", "level", "fault", "writers"),
     blocks=TrialBlock,
     drive="run_failover",

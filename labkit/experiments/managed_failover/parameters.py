@@ -220,6 +220,7 @@ EXPERIMENT = Experiment(
     ManagedFailover,
     question="Who should promote when the primary dies?",
     notebook="14_who_should_promote.ipynb",
+    duration="ten minutes",
     key_parameters=("manager", "presets", "faults", "modes", "trials"),
     blocks=ManagedBlock,
 )

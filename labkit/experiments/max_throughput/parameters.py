@@ -53,5 +53,6 @@ EXPERIMENT = Experiment(
     MaxThroughput,
     question="How many requests per second can a server take before they become slow?",
     notebook="04_max_throughput.ipynb",
+    duration="a minute and a half",
     key_parameters=("arm", "p99_limit_ms", "users", "connections"),
 )

@@ -57,5 +57,6 @@ EXPERIMENT = Experiment(
     MeasuringHonestly,
     question="When does a load test lie?",
     notebook="03_measuring_honestly.ipynb",
+    duration="six minutes",
     key_parameters=("vus", "rate", "stall_s", "comparisons"),
 )

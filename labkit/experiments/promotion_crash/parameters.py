@@ -31,6 +31,7 @@ EXPERIMENT = Experiment(
     PromotionCrash,
     question="Why does pg_promote() say that another server process crashed?",
     notebook="13_the_promotion_that_crashed.ipynb",
+    duration="ten seconds",
     key_parameters=("causes",),
     blocks=AttemptBlock,
 )

@@ -55,6 +55,7 @@ EXPERIMENT = Experiment(
     QuorumCommit,
     question="What does it cost to wait for a replica?",
     notebook="10_quorum_commit.ipynb",
+    duration="a minute",
     key_parameters=("modes", "levels", "writers", "rounds"),
     blocks=CostBlock,
 )

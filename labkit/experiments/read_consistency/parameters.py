@@ -157,6 +157,7 @@ EXPERIMENT = Experiment(
     ReadConsistency,
     question="What do my users see when they read from replicas?",
     notebook="07_what_users_see.ipynb",
+    duration="two minutes",
     key_parameters=("policies", "scenarios", "mode", "levels", "sessions", "rounds"),
     blocks=ConsistencyBlock,
 )

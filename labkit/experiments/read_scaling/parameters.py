@@ -90,5 +90,6 @@ EXPERIMENT = Experiment(
     ReadScaling,
     question="What do streaming replicas buy for reads?",
     notebook="01_read_scaling.ipynb",
+    duration="four minutes",
     key_parameters=("users", "vus", "connections", "duration_s", "rounds"),
 )

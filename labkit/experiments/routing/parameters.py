@@ -86,6 +86,7 @@ EXPERIMENT = Experiment(
     Routing,
     question="Who should choose the replica that a read goes to?",
     notebook="09_who_chooses_the_replica.ipynb",
+    duration="nine minutes",
     key_parameters=("routes", "conditions", "rounds"),
     blocks=RouteBlock,
 )

@@ -153,6 +153,7 @@ EXPERIMENT = Experiment(
     ThroughAService,
     question="What do replicas buy behind an HTTP service?",
     notebook="08_through_a_service.ipynb",
+    duration="five minutes",
     key_parameters=("users", "vus", "connections", "duration_s", "rounds"),
     drive="through_a_service",
 )

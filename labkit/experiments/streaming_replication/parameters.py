@@ -36,6 +36,7 @@ EXPERIMENT = Experiment(
     StreamingReplication,
     question="What does a streaming replica know, and when does it know it?",
     notebook="06_streaming_replication.ipynb",
+    duration="half a minute",
     key_parameters=("provider", "replicas", "commits", "levels"),
     blocks=LessonBlock,
 )

@@ -1,6 +1,8 @@
 """The lesson that a quest links to, for a page that has no Jupyter behind it: the report of a recorded run.
 
-It is drawn by a process of its own, `python -m labkit.course.playground.ui.lesson_pages NOTEBOOK`: the stage's has to keep time.
+A separate process renders it, so that the playground's own process stays responsive:
+
+    python -m labkit.course.playground.ui.lesson_pages NOTEBOOK
 """
 
 from __future__ import annotations
