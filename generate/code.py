@@ -1,11 +1,9 @@
-"""The lists in labkit's code, in its import contracts and in the scripts of CI."""
+"""The lists in labkit's code, in its dependencies and in the scripts of CI."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
-
-import grimp
 
 from generate.declared import experiments, folder, lessons
 from generate.marks import Texts
@@ -36,16 +34,6 @@ def public_names(stub: Path) -> str:
     return "\n".join([head, "", *sorted(lines, key=lambda line: line.split()[1]), ""])
 
 
-def _reading_modules() -> str:
-    """A module of an experiment that no drive imports is one that reads. The drives' contract holds the others."""
-    graph = grimp.build_graph("labkit", cache_dir=None)
-    driving = {module for each in experiments() for module in graph.find_upstream_modules(f"{each.package}.drive")}
-    own = {module for each in experiments() for module in graph.find_descendants(each.package)}
-    named = (".drive", ".scene", ".answer", ".findings", ".figures")
-    others = [name for name in own - driving if not name.endswith(named)]
-    return "\n".join(f'"{name}",' for name in sorted(others))
-
-
 _OF_DEBIAN = [each for each in BALANCERS.values() if not each.in_package]
 
 TEXTS: Texts = {
@@ -55,6 +43,5 @@ TEXTS: Texts = {
     "experiments": lambda: "\n".join(f'"{folder(each)}",' for each in experiments()),
     "lessons": lambda: "\n".join(f'"{lesson}",' for lesson in lessons()),
     "blocks": lambda: "\n".join(f'"{each.name}": {each.blocks.__name__},' for each in experiments()),
-    "modules that read": _reading_modules,
     "wheel of PostgreSQL": lambda: f'"{WHEEL}",',
 }

@@ -7,7 +7,7 @@ import http.client
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Protocol, Self, runtime_checkable
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
@@ -23,7 +23,6 @@ from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable, WaitTimeout
 from labkit.ha.managers import requirements
-from labkit.ha.managers.patroni.cluster import PatroniCluster
 from labkit.loadgen.routing.balancers import workplace
 from labkit.loadgen.routing.balancers.declared import READ, WRITE, Backend, DeclaredBalancer, Frontend, Plan, Upstream
 from labkit.loadgen.routing.balancers.workplace import Workplace
@@ -223,9 +222,16 @@ def _upstreams(cluster: Cluster) -> list[Upstream]:
     return [upstream(node) for node in cluster.nodes]
 
 
+@runtime_checkable
+class _HasPatroniApi(Protocol):
+    """A cluster managed by Patroni. `rest` maps each node to the port of its REST API."""
+
+    rest: dict[str, int]
+
+
 def _health_checks(cluster: Cluster, taken: Sequence[int]) -> tuple[dict[str, int], dict[int, str]]:
     """Node -> the port of its health check; and where Patroni does not answer there, port -> connection string."""
-    if isinstance(cluster, PatroniCluster):
+    if isinstance(cluster, _HasPatroniApi):
         return {node.name: cluster.rest[node.name] for node in cluster.nodes}, {}
     nodes = dict(zip(local_ports.free_ports(len(cluster.nodes), 0, [], taken=taken), cluster.nodes, strict=True))
     answered = {port: node.own_conninfo("app") for port, node in nodes.items()}
