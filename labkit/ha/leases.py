@@ -1,4 +1,4 @@
-"""Clusters for the time of a run: whole at its beginning, and taken down at its end, however the run before ended."""
+"""Clusters leased to a run: healthy when it starts and stopped when it ends, even if the previous run crashed."""
 
 from __future__ import annotations
 
@@ -21,23 +21,25 @@ from labkit.ha import up_down
 from labkit.ha.failover.note import unfinished
 from labkit.ha.managers.managed_cluster import ManagedCluster
 
-_ANOTHER = "name another with the parameter `cluster`"
+_USE_ANOTHER_CLUSTER = "name another with the parameter `cluster`"
 
 
 @contextlib.contextmanager
 def reserved(provider: ProviderName, *names: str) -> Iterator[None]:
-    """The clusters for one experiment alone. Raises ClusterError if another has one for longer than is waited."""
+    """Reserve clusters for one experiment. Raises ClusterError if another still holds one after $LABKIT_WAIT_S."""
     with contextlib.ExitStack() as held:
         for name in names:
-            held.enter_context(alone_on(provider, name, f"set LABKIT_WAIT_S, or {_ANOTHER}", asked_wait_s()))
+            held.enter_context(
+                alone_on(provider, name, f"set LABKIT_WAIT_S, or {_USE_ANOTHER_CLUSTER}", asked_wait_s())
+            )
         yield
 
 
 @contextlib.contextmanager
 def lent(provider: ProviderName, spec: ClusterSpec, run: str, *, stays: bool, by_hand: bool) -> Iterator[Cluster]:
-    """A reserved cluster, up; stopped afterwards, unless it was running or `stays`.
+    """Start a reserved cluster for a run. Stop it afterwards, unless it was already running or `stays` is set.
 
-    `by_hand`: the user works on it meanwhile. Raises as `Provider.up` does.
+    `by_hand` means that the user works on the cluster during the run. Raises the same errors as `Provider.up`.
     """
     source, name = providers.provider(provider), spec.name
     if not source.declared.owns:
@@ -46,43 +48,44 @@ def lent(provider: ProviderName, spec: ClusterSpec, run: str, *, stays: bool, by
     was_running = up_down.started_by_hand(name, provider)
     if was_running:
         forget(provider, name, "own")
-    with contextlib.ExitStack() as ending:
+    with contextlib.ExitStack() as cleanup:
         if stays or was_running:
             forget(provider, name, "run")
         else:
-            ending.enter_context(will_take_down(provider, run, name, purge=False))
-            ending.callback(interrupts.shielded()(source.down), name)
-        cluster = _whole(provider, spec, run)
+            cleanup.enter_context(will_take_down(provider, run, name, purge=False))
+            cleanup.callback(interrupts.shielded()(source.down), name)
+        cluster = _start_healthy(provider, spec, run)
         if stays or by_hand:
             forget(provider, name, "own")
         note(provider, name, "unfinished", run)
         try:
             yield cluster
-        except (BadInput, Declined):  # they leave the servers whole
+        except (BadInput, Declined):  # these errors leave the cluster healthy
             forget(provider, name, "unfinished")
             raise
     forget(provider, name, "unfinished")
 
 
-def _whole(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
-    """A run that did not end well may have left two primaries, a delayed replica, or half a rewind. The cluster is then
-    made anew, but only if it is labkit's own.
+def _start_healthy(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
+    """Start the cluster, and recreate it first if a run left it in an unknown state and only runs have used it.
+
+    A failed run may have left two primaries, a delayed replica or a half-finished pg_rewind.
     """
     source, name = providers.provider(provider), spec.name
-    if last := noted(provider, name, "unfinished"):
+    if last_run := noted(provider, name, "unfinished"):
         if noted(provider, name, "own"):
-            notice(f"Run {last} did not finish. Cluster {name}, which only runs have used, is recreated.")
+            notice(f"Run {last_run} did not finish. Cluster {name}, which only runs have used, is recreated.")
             source.down(name, purge=True)
         else:
-            notice(f"Run {last} did not finish. Cluster {name} is yours, and stays as that run left it.")
-    there = up_down.find(name, provider=provider)
-    if isinstance(there, ManagedCluster):
+            notice(f"Run {last_run} did not finish. Cluster {name} is yours, and stays as that run left it.")
+    existing = up_down.find(name, provider=provider)
+    if isinstance(existing, ManagedCluster):
         return up_down.up(name, spec.replicas, provider=provider)
-    if is_new := name not in source.names():  # Docker keeps data where there is no container to find
+    if is_new := name not in source.names():  # `find` misses a Docker cluster that has data but no containers
         note(provider, name, "own", run)
         note(provider, name, "unfinished", run)
-    elif there and (cut_off := unfinished(there)):
-        raise ClusterError(f"cluster {name} is not whole: {cut_off.reason}", remedy=cut_off.remedies)
+    elif existing and (interrupted := unfinished(existing)):
+        raise ClusterError(f"cluster {name} is not healthy: {interrupted.reason}", remedy=interrupted.remedies)
     try:
         return source.up(spec)
     except MoreReplicas:
@@ -90,25 +93,30 @@ def _whole(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
             raise
         notice(f"Cluster {name}, which only runs have used, has more replicas than this run asks for. It is recreated.")
         source.down(name, purge=True)
-        return _whole(provider, spec, run)
+        return _start_healthy(provider, spec, run)
     except LabkitError:
-        if is_new:  # it was removed again
+        if is_new:  # the provider has removed the half-created cluster
             forget(provider, name, "own", "unfinished")
         raise
 
 
 @contextlib.contextmanager
 def disposable(provider: ProviderName, run: str, *names: str) -> Iterator[None]:
-    """Reserved names, for clusters that a run makes and deletes as it likes; none of them is left afterwards.
+    """Let a run create and delete clusters under these reserved names, and delete all of them afterwards.
 
-    Raises ClusterError if the user has a cluster of such a name.
+    Raises ClusterError if the user has a cluster with one of the names.
     """
     source = providers.provider(provider)
     for name in names:
         is_own = noted(provider, name, "own") and not up_down.started_by_hand(name, provider)
         if not is_own and name in source.names():
-            helps = [advice(_ANOTHER), Remedy("down", "deletes it", purge=True, name=name, provider=provider)]
-            raise ClusterError(f"cluster {name} may hold data of yours, and this experiment deletes it", remedy=helps)
+            remedies = [
+                advice(_USE_ANOTHER_CLUSTER),
+                Remedy("down", "deletes it", purge=True, name=name, provider=provider),
+            ]
+            raise ClusterError(
+                f"cluster {name} may hold data of yours, and this experiment deletes it", remedy=remedies
+            )
     with will_take_down(provider, run, *names):
         try:
             for name in names:
@@ -116,27 +124,27 @@ def disposable(provider: ProviderName, run: str, *names: str) -> Iterator[None]:
                 note(provider, name, "unfinished", run)
             yield
         finally:
-            with interrupts.shielded(), contextlib.ExitStack() as every:  # one that resists leaves no other running
+            with interrupts.shielded(), contextlib.ExitStack() as teardown:  # an error must not skip the others
                 for name in names:
-                    every.callback(forget, provider, name, "own", "unfinished")
-                    every.callback(source.down, name, purge=True)
+                    teardown.callback(forget, provider, name, "own", "unfinished")
+                    teardown.callback(source.down, name, purge=True)
 
 
 def unique_name() -> str:
-    """A name for `temporary`, which says whose it is. Processes in two containers may have one id."""
+    """Return a name for `reserve_temporary`: the process id, plus a random part because containers can share ids."""
     return f"{reservation.TEMPORARY}{os.getpid()}-{secrets.token_hex(3)}"
 
 
 @contextlib.contextmanager
 def temporary(provider: ProviderName, name: str) -> Iterator[None]:
-    """A `unique_name`, reserved. Nothing is left of it afterwards: no cluster, no lock and no note."""
-    data, ending = paths.data(), contextlib.ExitStack()
+    """Reserve a name from `unique_name`. Afterwards, remove the cluster, its locks and its marker files."""
+    data, cleanup = paths.data(), contextlib.ExitStack()
     reservation.take_down_abandoned(provider)
     try:
-        ending.callback(reservation.erase, provider, name)
-        ending.enter_context(reserved(provider, name))
-        ending.enter_context(disposable(provider, name, name))
+        cleanup.callback(reservation.erase, provider, name)
+        cleanup.enter_context(reserved(provider, name))
+        cleanup.enter_context(disposable(provider, name, name))
         yield
     finally:
         with paths.data_in(data):  # the environment or the current folder may have changed meanwhile
-            ending.close()
+            cleanup.close()

@@ -1,4 +1,4 @@
-"""`labkit.up` and `labkit.down`: clusters that the user starts and stops, with a manager or without."""
+"""`labkit.up` and `labkit.down`: start and stop the user's clusters, with or without an HA manager."""
 
 from __future__ import annotations
 
@@ -40,47 +40,51 @@ def up(
     makes_tables: bool = True,
     seeds: bool = True,
 ) -> Cluster:
-    """Bring a cluster up, or find it running: one primary `pg1` and its replicas `pg2` ….
+    """Start a cluster, or return it if it is already running: one primary `pg1` and its replicas `pg2` ….
 
         cluster = labkit.up("mine", replicas=2)
 
-    Of an existing cluster, stopped nodes are started, and delays and partitions are healed.
-    The servers run until `labkit.down`, also after this process has ended. `provider` says where they come from:
-    embedded (processes on this machine), docker (containers) or attach (those that $LABKIT_ATTACH names). `base_port` 0
-    takes free ports. `settings` are PostgreSQL settings on top of configs/postgresql/.
+    In an existing cluster, stopped nodes are started, and network delays and partitions are removed. The servers run
+    until `labkit.down`, even after this process exits. `provider` is embedded (processes on this machine), docker
+    (containers) or attach (the servers named in $LABKIT_ATTACH). `base_port` 0 picks free ports. `settings` are
+    PostgreSQL settings that override configs/postgresql/.
 
-    `manager` (labkit, patroni, pg_auto_failover, repmgr) has that program watch the cluster and promote; an existing
-    cluster is taken over with its rows. `preset` names the manager's timings (default, fastest), `timings` are single
-    ones that differ, in the manager's own units, and `stores` is how many members its store has. A cluster that has a
-    manager keeps it; these three and `settings` stay as they are unless they are given.
+    `manager` (labkit, patroni, pg_auto_failover, repmgr) puts the cluster under that HA manager, which monitors it and
+    fails over. An existing cluster keeps its data. `preset` selects the manager's timings (default, fastest), `timings`
+    overrides single values in the manager's own units, and `stores` is the number of members of its DCS. A managed
+    cluster keeps its manager, and also keeps these three options and `settings` unless they are given again.
 
-    `makes_tables` and `seeds` say which rights are checked on attached servers: those to create labkit's tables, and
-    those to seed the users table.
+    `makes_tables` and `seeds` select the privileges that are checked on attached servers: to create labkit's tables,
+    and to seed the users table.
 
-    Raises BadInput, ClusterError, and ProviderUnavailable if this machine cannot run servers, or lacks the manager.
+    Raises BadInput, ClusterError, and ProviderUnavailable if this machine cannot run servers or lacks the manager.
     """
-    source, known = providers.provider(provider), None
+    source, manager_record = providers.provider(provider), None
     if source.declared.owns:
         checks.check_spec(ClusterSpec(name, replicas, base_port, settings or {}))
         folders.private(source.declared.root())
         keep(source.declared.name, name)
     if provider == EMBEDDED.name:
-        known = record.read(name)
-    if known is None and manager is None:
-        asked = {"preset": preset, "timings": timings, "stores": stores}
-        if problems := [f"{each}: only a manager has that" for each, value in asked.items() if value is not None]:
+        manager_record = record.read(name)
+    if manager_record is None and manager is None:
+        manager_options = {"preset": preset, "timings": timings, "stores": stores}
+        if problems := [
+            f"{option}: only a manager has this option"
+            for option, value in manager_options.items()
+            if value is not None
+        ]:
             raise BadInput(problems, remedy=advice("name one with `manager`"))
-        made = source.up(ClusterSpec(name, replicas, base_port, dict(settings or {}), makes_tables, seeds))
-        hand_over(made.provider, name)
-        return made
+        cluster = source.up(ClusterSpec(name, replicas, base_port, dict(settings or {}), makes_tables, seeds))
+        hand_over(cluster.provider, name)
+        return cluster
     if provider != EMBEDDED.name:
         raise BadInput(f"manager: {manager} takes over clusters of provider {EMBEDDED.name}, not of {provider}")
     if base_port:
-        helps = advice("bring the cluster up there first, then have the manager take it over")
-        raise BadInput("base_port: a manager keeps the ports that a cluster has", remedy=helps)
-    if known and manager not in (None, known.manager):
+        remedy = advice("bring the cluster up there first, then have the manager take it over")
+        raise BadInput("base_port: a manager keeps the ports that a cluster has", remedy=remedy)
+    if manager_record and manager not in (None, manager_record.manager):
         raise ClusterError(
-            f"cluster {name} has a manager already: {DECLARED[known.manager].title}",
+            f"cluster {name} has a manager already: {DECLARED[manager_record.manager].title}",
             remedy=[advice("take another name"), Remedy("recreate", "deletes its rows", name=name, manager=manager)],
         )
     if manager == "external":
@@ -88,7 +92,7 @@ def up(
 
         return external_cluster.ExternalCluster(external.attached(name))
     servers = state.read(paths.clusters(), name)
-    spec = _as_it_is(name, known, servers)
+    spec = _current_spec(name, manager_record, servers)
     if preset is not None:
         spec = replace(spec, preset=preset, timings={})
     if timings is not None:
@@ -98,38 +102,46 @@ def up(
     if settings is not None:
         spec = replace(spec, settings=dict(settings))
     for agent in agents.found_in(servers.servers) if servers else []:
-        agent.resume()  # a paused one is there, and would be waited for
-    # An experiment that drives the cluster finds its manager there. One that is to come would restart the servers.
-    with contextlib.nullcontext() if known else alone_on(EMBEDDED.name, name):
+        agent.resume()  # a paused agent counts as running, and would be waited for
+    # Installing a manager restarts the servers, so no experiment may be using them. An existing manager needs no lock.
+    with contextlib.nullcontext() if manager_record else alone_on(EMBEDDED.name, name):
         hand_over(EMBEDDED.name, name)
-        return managers.manager(known.manager if known else str(manager)).up(replace(spec, replicas=replicas))
+        return managers.manager(manager_record.manager if manager_record else str(manager)).up(
+            replace(spec, replicas=replicas)
+        )
 
 
-def _as_it_is(name: str, known: ManagerRecord | None, servers: ClusterState | None) -> ManagedSpec:
-    """The specification of a cluster as it is now; with the default preset if it has no manager."""
+def _current_spec(name: str, manager_record: ManagerRecord | None, servers: ClusterState | None) -> ManagedSpec:
+    """Return the current specification of a cluster, with the default preset if it has no manager."""
     spec = ManagedSpec(name, settings=servers.settings if servers else {}, preset=DEFAULT)
-    if known is None:
+    if manager_record is None:
         return spec
-    return replace(spec, preset=known.preset, timings=known.timings, stores=known.stores, links=known.links)
+    return replace(
+        spec,
+        preset=manager_record.preset,
+        timings=manager_record.timings,
+        stores=manager_record.stores,
+        links=manager_record.links,
+    )
 
 
 def find(name: str = "lab", *, provider: str = EMBEDDED.name) -> Cluster | None:
-    """The cluster in its current state, running or not: a ManagedCluster if it has a manager. None if there is none.
+    """Return the cluster, running or not, or None if it does not exist. With a manager, it is a ManagedCluster.
 
     Raises BadInput, ClusterError.
     """
-    there = providers.provider(provider).find(name)
-    if there is None or provider != EMBEDDED.name:
-        return there
-    return managers.found(name) or there
+    existing = providers.provider(provider).find(name)
+    if existing is None or provider != EMBEDDED.name:
+        return existing
+    return managers.found(name) or existing
 
 
 def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = False) -> None:
-    """Stop a cluster and its manager; with `purge` delete their data too. No error if there is none.
+    """Stop a cluster and its manager. With `purge`, delete their data too. Does nothing if there is no such cluster.
 
         labkit.down("mine", purge=True)
 
-    Raises ClusterError while an experiment uses it.
+    Raises ClusterError while an experiment is using the cluster.
     """
     source = providers.provider(provider)
     kind = source.declared.name
@@ -143,26 +155,31 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
 
 
 def started_by_hand(name: str, provider: ProviderName) -> bool:
-    """Whether servers of a cluster run that no run is going to stop. The caller has reserved the cluster."""
-    there = None if noted(provider, name, "run") else providers.provider(provider).find(name)
-    return there is not None and any(node.control.running() for node in there.nodes)
+    """Return whether the cluster has running servers that no run will stop. The caller must have reserved it."""
+    existing = None if noted(provider, name, "run") else providers.provider(provider).find(name)
+    return existing is not None and any(node.control.running() for node in existing.nodes)
 
 
 @runtime_checkable
-class _KnowsItsEnd(Protocol):
+class _HasStopTime(Protocol):
     def ended_at(self) -> float: ...
 
 
 def last_used(name: str, provider: ProviderName) -> float:
-    """When a stopped cluster was last used, as `time.time` counts. Raises OSError, ClusterError.
+    """Return when a stopped cluster was last used, in seconds since the epoch. Raises OSError, ClusterError.
 
-    Every start and stop by labkit writes to its lock; of servers that a reboot ended only their own files tell.
+    labkit writes to the cluster's lock file at every start and stop. For servers that a reboot ended, only the
+    modification times of their own files show the last use.
     """
     source = providers.provider(provider)
     written = [source.declared.root() / f".{name}.lock"]
     if provider == EMBEDDED.name and (servers := state.read(paths.clusters(), name)):
         for node in (node for node in servers.nodes if node.has_data):
             written += [node.data / "global" / "pg_control", *(node.data / "pg_wal").iterdir()]
-    there = source.find(name)
-    ends = [node.control.ended_at() for node in there.nodes if isinstance(node.control, _KnowsItsEnd)] if there else []
+    existing = source.find(name)
+    ends = (
+        [node.control.ended_at() for node in existing.nodes if isinstance(node.control, _HasStopTime)]
+        if existing
+        else []
+    )
     return max([*ends, *(file.stat().st_mtime for file in written)])

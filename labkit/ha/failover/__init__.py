@@ -1,4 +1,8 @@
-"""Losing a primary and going on: the faults, the steps of a failover, and the way back for the old primary."""
+"""The built-in failover: detect a failed primary, choose a replica, fence, promote, and rejoin the old primary.
+
+`steps.py` runs a failover and `rules.py` holds its safety rules. Fault injection and the reading back of rows after a
+failover are here too.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -8,7 +12,7 @@ from labkit.ha.failover.policy import Policy
 
 if TYPE_CHECKING:
     from labkit.ha.failover.steps import FailoverSteps, Refused
-else:  # on first use: those who only read runs import policies and faults from here, and may have no psycopg
+else:  # Load lazily: code that only reads runs imports policies and faults from here, and may not have psycopg.
     __getattr__, _, _ = lazy_loader.attach(__name__, submod_attrs={"steps": ["FailoverSteps", "Refused"]})
 
 __all__ = ["FailoverSteps", "Policy", "Refused"]

@@ -1,4 +1,4 @@
-"""Whether a server is alive: one that answers, even with a refusal, is not dead."""
+"""Liveness checks and client-side timeouts. A server that responds at all, even with an error, counts as alive."""
 
 from __future__ import annotations
 
@@ -16,51 +16,53 @@ from labkit.clusters.sql import Connection
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.loadgen.generator.given_up import is_under_way
 
-# "Do you speak TLS?" is answered with one letter before the server looks at who asks, and at how many are there already
+# The server replies to an SSLRequest with one byte, before it checks authentication or max_connections
 # (ProcessStartupPacket in backend_startup.c).
-_QUESTION = struct.pack("!ii", 8, 80877103)
-_PATIENCE_S = 0.25
-_LOOKS = 20  # at a connection, in the time that it may be busy
+_SSL_REQUEST = struct.pack("!ii", 8, 80877103)
+_RESPONSE_TIMEOUT_S = 0.25
+_POLLS_PER_TIMEOUT = 20  # how often a busy connection is checked before it times out
 STATEMENTS_S = 5.0
-"""How long to wait for a few short statements."""
+"""The timeout for a few short statements."""
 
 
-def answers(node: Node, patience_s: float = _PATIENCE_S) -> bool:
-    """Whether a server answers, even if it refuses connections: it is starting, or has too many clients."""
+def answers(node: Node, timeout_s: float = _RESPONSE_TIMEOUT_S) -> bool:
+    """Return whether a server responds, even if it refuses connections because it is starting or is full."""
     try:
-        with socket.create_connection((node.host, node.port), patience_s) as connection:
-            connection.sendall(_QUESTION)
+        with socket.create_connection((node.host, node.port), timeout_s) as connection:
+            connection.sendall(_SSL_REQUEST)
             return connection.recv(1) != b""
     except OSError:
         return False
 
 
 @contextlib.contextmanager
-def within(patience_s: float, sessions: Mapping[str, Connection]) -> Iterator[None]:
-    """Statements on these connections, by node, end in time: a server that hangs knows no statement_timeout.
+def within(timeout_s: float, sessions: Mapping[str, Connection]) -> Iterator[None]:
+    """Time out statements on `sessions` (node name -> connection): a hung server ignores statement_timeout.
 
-    A connection that is busy for so long without a pause is cut; one that is idle is not, however long the block takes.
-    Raises WaitTimeout then, and ClusterError for what else a statement raises.
+    A connection that stays busy for `timeout_s` without a pause is shut down. An idle one never is, however long the
+    block takes. Raises WaitTimeout after a timeout, and ClusterError for any other error of a statement.
     """
     ended = threading.Event()
-    late: list[str] = []
+    timed_out: list[str] = []
     broken_before = {name for name, session in sessions.items() if session.broken}
 
-    def look_on() -> None:
-        waits: dict[str, int] = {}
-        while not ended.wait(patience_s / _LOOKS):
-            busy = {name: each for name, each in list(sessions.items()) if is_under_way(each.pgconn)}
-            waits = {name: waits.get(name, 0) + 1 for name in busy}
-            for name in (name for name, looks in waits.items() if looks > _LOOKS):
-                late.append(name)
-                _hang_up(busy[name])
+    def watchdog() -> None:
+        busy_polls: dict[str, int] = {}
+        while not ended.wait(timeout_s / _POLLS_PER_TIMEOUT):
+            busy = {name: conn for name, conn in list(sessions.items()) if is_under_way(conn.pgconn)}
+            busy_polls = {name: busy_polls.get(name, 0) + 1 for name in busy}
+            for name in (name for name, polls in busy_polls.items() if polls > _POLLS_PER_TIMEOUT):
+                timed_out.append(name)
+                _shut_down_socket(busy[name])
 
-    threading.Thread(target=look_on, daemon=True).start()
+    threading.Thread(target=watchdog, daemon=True).start()
     try:
         yield
     except (psycopg.Error, ClusterError) as error:
-        if late:
-            raise WaitTimeout(f"timed out after {patience_s:.0f} s waiting for an answer", node=late[-1]) from error
+        if timed_out:
+            raise WaitTimeout(
+                f"timed out after {timeout_s:.0f} s waiting for a response", node=timed_out[-1]
+            ) from error
         if isinstance(error, ClusterError):
             raise
         node = next((name for name, session in sessions.items() if session.broken and name not in broken_before), None)
@@ -69,6 +71,6 @@ def within(patience_s: float, sessions: Mapping[str, Connection]) -> Iterator[No
         ended.set()
 
 
-def _hang_up(session: Connection) -> None:
-    with contextlib.suppress(psycopg.Error, OSError), socket.socket(fileno=os.dup(session.fileno())) as line:
-        line.shutdown(socket.SHUT_RDWR)
+def _shut_down_socket(session: Connection) -> None:
+    with contextlib.suppress(psycopg.Error, OSError), socket.socket(fileno=os.dup(session.fileno())) as duplicate:
+        duplicate.shutdown(socket.SHUT_RDWR)

@@ -1,4 +1,4 @@
-"""How a primary is lost, as a value: what is done to it, and which replicas are held back. Imports no server."""
+"""Descriptions of the faults that can be injected into a primary. Imports no server code."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from labkit.clusters.powers import Isolatable, Killable
 
 Injection = Literal["kill", "postmaster", "pause", "isolate", "switchover"]
 NEEDS: dict[str, type] = {"kill": Killable, "postmaster": Killable, "pause": Killable, "isolate": Isolatable}
-"""What is done to a primary -> the power that its node needs. A switchover is a clean stop, which any node can do."""
+"""Fault -> the capability that the node needs for it. A switchover is a clean stop, which every node supports."""
 
 
 @dataclass(frozen=True, eq=False)
 class PrimaryFault(str):
-    """`does` is done to the primary, after no replica, `one` or `all` of them have received nothing for some time.
+    """A fault of the primary, optionally while replicas are lagging.
 
-    It can also be used as text: `name`, or else what is done.
+    `does` is the fault to inject. `behind` says how many replicas stop receiving WAL some time before: none, `one` or
+    `all`. The object is also a string: `name` if given, otherwise a name derived from the other two fields.
     """
 
     does: Injection
@@ -40,5 +41,8 @@ FAULTS = (
     PrimaryFault("postmaster", name="postmaster-killed"),
     PrimaryFault("pause", name="host-silent"),
 )
-"""`kill`, `postmaster` and `pause` are also written as what has happened then: all of the server has died at one
-moment, its postmaster alone has (`kill -9` of one process), or nothing of the host answers and nothing is refused."""
+"""All named faults. The last three are aliases of `kill`, `postmaster` and `pause` that describe the effect.
+
+server-killed: all processes of the server die at once. postmaster-killed: only the postmaster dies, as after `kill -9`
+of that process. host-silent: the host neither responds nor refuses connections.
+"""

@@ -1,4 +1,4 @@
-"""Ways to lose a primary, and to hold a replica back; the caller notes each with its time."""
+"""Fault injection: make a primary fail, or make a replica lag. The caller records each fault and its time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from labkit.ha.failover.fault import NEEDS, Injection
 
 
 def check(node: Node, fault: Injection) -> None:
-    """Raises BadInput if there is no such fault, or the node's provider cannot do it."""
+    """Raise BadInput if the fault is unknown, or if the node's provider does not support it."""
     if fault not in get_args(Injection):
         raise BadInput(f"fault: {fault!r} is not among {', '.join(get_args(Injection))}")
     if fault in NEEDS and not isinstance(node.control, NEEDS[fault]):
@@ -22,16 +22,17 @@ def check(node: Node, fault: Injection) -> None:
 
 
 def inject(node: Node, fault: Injection) -> Signalled:
-    """Inject the fault into the node; returns when that happened. Raises BadInput, ClusterError.
+    """Inject a fault into the node, and return when it took effect. Raises BadInput, ClusterError.
 
-    kill: SIGKILL to all processes of the server or container at one moment. postmaster: to the postmaster alone, the
-    backends live on for a moment. pause: every process frozen at one moment, connections stay open.
-    isolate: cut off from the network, running. switchover: a clean stop, which sends everything that is committed to
-    the replicas first.
+    kill: send SIGKILL to all processes of the server or container at once.
+    postmaster: send SIGKILL to the postmaster only; its backends live on briefly.
+    pause: freeze all processes at once; connections stay open.
+    isolate: partition the node from the network, and leave it running.
+    switchover: stop cleanly, which first sends all committed WAL to the replicas.
     """
     check(node, fault)
     control = node.control
-    done = Signalled(time.monotonic_ns())
+    signalled = Signalled(time.monotonic_ns())
     match fault:
         case "switchover":
             control.stop("fast")
@@ -40,17 +41,17 @@ def inject(node: Node, fault: Injection) -> Signalled:
             control.isolate()
         case "pause":
             assert isinstance(control, Killable)
-            done = control.pause()
+            signalled = control.pause()
         case "kill" | "postmaster":
             assert isinstance(control, Killable)
-            done = control.kill("tree" if fault == "kill" else "postmaster")
+            signalled = control.kill("tree" if fault == "kill" else "postmaster")
         case _:
             assert_never(fault)
-    return done
+    return signalled
 
 
 def stop_receiving(node: Node, deadline_s: float = 10.0) -> None:
-    """End a replica's WAL receiver for good: nothing more arrives. Raises ClusterError, WaitTimeout."""
+    """Clear a replica's primary_conninfo and wait for its WAL receiver to stop. Raises ClusterError, WaitTimeout."""
     with node.session() as connection:
         if sql.settings(connection, ["primary_conninfo"])["primary_conninfo"]:
             sql.configure(connection, {"primary_conninfo": ""})

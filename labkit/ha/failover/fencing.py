@@ -1,4 +1,4 @@
-"""Ending a server for good: started again it is no primary, and no process of it is left."""
+"""Fencing: kill every process of a server, and make sure that it cannot restart as a primary."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ _SHUTDOWN_S = 10.0
 
 
 def end(node: Node) -> bool:
-    """End every process of its server, also those that have outlived it; whether there were any.
+    """Kill all processes of the node's server, including orphaned backends, and return whether there were any.
 
-    A backend whose server was killed alone goes on until it notices, and acknowledges what it does meanwhile. Raises
-    ClusterError if the provider cannot end them.
+    A backend whose postmaster was killed keeps acknowledging commits until it notices. Raises ClusterError if the
+    provider cannot kill processes.
     """
     control = node.control
     if control.running():
@@ -29,9 +29,9 @@ def end(node: Node) -> bool:
 
 
 def call_off_promotion(node: Node) -> None:
-    """Leave nothing of a promotion in the data of a server that is ended. Raises ClusterError.
+    """Remove the promote file of a stopped server and restore its standby.signal. Raises ClusterError.
 
-    It may have gone on for a moment before its end, and deleted standby.signal.
+    The server may have run for a moment before it was killed, and deleted standby.signal.
     """
     if isinstance(control := node.control, Repairable):
         control.remove(offline_state.PROMOTE)
@@ -43,7 +43,7 @@ def withdraw_crashed_candidate(node: Node) -> bool:
 
     Returns False, with nothing changed, if it may have become a primary.
     """
-    with contextlib.suppress(WaitTimeout):  # the postmaster exits a moment after its startup process
+    with contextlib.suppress(WaitTimeout):  # the postmaster exits shortly after its startup process
         wait_until(lambda: not node.control.running(), _SHUTDOWN_S, "the server to end")
     if node.control.running() or not (offline_state.has_standby_signal(node) or offline_state.promotion_crashed(node)):
         return False
@@ -52,15 +52,18 @@ def withdraw_crashed_candidate(node: Node) -> bool:
     return True
 
 
-def could_be_primary(silent: Node, *, was_told: bool) -> bool:
-    """Judged by its files; `was_told`: a failover has asked it to promote."""
-    signal = offline_state.has_standby_signal(silent)
-    told = was_told or (bool(signal) and offline_state.is_told_to_promote(silent))
-    return rules.could_be_primary(has_standby_signal=signal, was_told_to_promote=told)
+def could_be_primary(node: Node, *, promote_requested: bool) -> bool:
+    """Return whether an unresponsive node may be or become a primary, judging by its files.
+
+    `promote_requested` means that a failover has asked the node to promote.
+    """
+    signal = offline_state.has_standby_signal(node)
+    requested = promote_requested or (bool(signal) and offline_state.is_told_to_promote(node))
+    return rules.could_be_primary(has_standby_signal=signal, was_told_to_promote=requested)
 
 
 def mark(node: Node) -> str:
-    """Mark its data as a replica's; empty on success, else why it could come back as a second primary."""
+    """Create standby.signal on the node. Return "" on success, otherwise why it could restart as a second primary."""
     control = node.control
     if not isinstance(control, Repairable):
         return f"{node.name} cannot be fenced by its provider: it could come back as a second primary"
@@ -72,8 +75,10 @@ def mark(node: Node) -> str:
 
 
 def unmark(node: Node) -> bool:
-    """Mark its data as a primary's again, as nobody was promoted in its place; False if that is too late or impossible:
-    it runs as a replica by now."""
+    """Remove standby.signal again after an aborted failover.
+
+    Returns False if the file cannot be removed, or if the node is already running as a replica.
+    """
     if role_or_none(node) == "replica" or not isinstance(node.control, Repairable):
         return False
     try:

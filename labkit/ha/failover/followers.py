@@ -1,6 +1,7 @@
-"""The other replicas once one is promoted: who can follow it, and who is left behind so that no commit waits for it.
+"""Repointing of the remaining replicas to a newly promoted primary.
 
-Why a replica is left behind, and what helps, is a ClusterError that is not raised.
+A replica that cannot follow is left behind, so that no commit waits for it. The reason and its remedies are kept in a
+ClusterError that is not raised.
 """
 
 from __future__ import annotations
@@ -26,33 +27,36 @@ _SHORT_QUERY_S = 1.0
 
 
 class Followers:
-    """Over the failover's `sessions`. A replica may die or hang at any moment: it is then left behind."""
+    """The replicas that should follow the new primary, reached through the failover's `sessions`.
+
+    A replica that dies or hangs at any point is left behind.
+    """
 
     def __init__(self, cluster: Cluster, sessions: Mapping[str, sql.Connection]) -> None:
         self._cluster, self._sessions = cluster, sessions
-        self._all: list[str] = []
-        self._unable: set[str] = set()
-        """Those that only a rejoin brings back."""
+        self._names: list[str] = []
+        self._need_rejoin: set[str] = set()
+        """Replicas that cannot follow the new primary without a rejoin."""
         self.left_behind: dict[str, ClusterError] = {}
 
     @property
-    def counted(self) -> list[str]:
-        """The replicas that commits can wait for."""
-        return [name for name in self._all if name not in self.left_behind]
+    def available(self) -> list[str]:
+        """Return the replicas that are not left behind, and so can serve as synchronous standbys."""
+        return [name for name in self._names if name not in self.left_behind]
 
     def reasons(self) -> dict[str, str]:
         return {name: str(error) for name, error in self.left_behind.items()}
 
-    def sort_out(self, survivors: Sequence[SurveyedReplica], new: Node) -> None:
-        """Leave behind the replicas that cannot follow `new` as they are."""
-        there = [s for s in survivors if s.answers and s.name != new.name]
-        self._all, source = [s.name for s in there], self._sessions[new.name]
+    def exclude_unfit(self, survivors: Sequence[SurveyedReplica], new: Node) -> None:
+        """Leave behind the replicas that cannot follow `new` in their current state."""
+        responsive = [s for s in survivors if s.answers and s.name != new.name]
+        self._names, source = [s.name for s in responsive], self._sessions[new.name]
         self.left_behind.clear()
-        self._unable.clear()
-        for survivor in there:
-            with self._asking(survivor.name, new) as (node, session):
+        self._need_rejoin.clear()
+        for survivor in responsive:
+            with self._leaving_behind_on_error(survivor.name, new) as (node, session):
                 if why := never(self._cluster, survivor, session, new, source):
-                    self._unable.add(survivor.name)
+                    self._need_rejoin.add(survivor.name)
                     raise why
                 if why := held_up(node, session, new, source):
                     raise why
@@ -60,22 +64,24 @@ class Followers:
                     raise why
 
     def repoint(self, new: Node, deadline_s: float) -> None:
-        """Tell all that can to follow `new`, and wait for those that are counted until they stream."""
+        """Point every replica that needs no rejoin at `new`, and wait until the available ones stream."""
         source = self._sessions[new.name]
-        # One with other WAL would report how far its own goes, and so confirm commits that it never gets.
-        apart = {*strays.noted(self._cluster), *self._unable}
-        for name in [*self.counted, *(name for name in self._all if name in self.left_behind.keys() - apart)]:
-            with self._asking(name, new) as (node, session):
+        # A diverged replica would report the end of its own WAL, and so acknowledge commits that it never receives.
+        excluded = {*strays.noted(self._cluster), *self._need_rejoin}
+        for name in [*self.available, *(name for name in self._names if name in self.left_behind.keys() - excluded)]:
+            with self._leaving_behind_on_error(name, new) as (node, session):
                 node.follow(new, session, source)
-        give_up = time.monotonic() + deadline_s
-        for name in self.counted:
-            left_s = max(1.0, give_up - time.monotonic())  # also if another has used up the time
-            with self._asking(name, new, left_s) as (node, session):
+        deadline = time.monotonic() + deadline_s
+        for name in self.available:
+            left_s = max(1.0, deadline - time.monotonic())  # even if another replica has used up the time
+            with self._leaving_behind_on_error(name, new, left_s) as (node, session):
                 node.wait_following(new, session, left_s, source)
 
     @contextlib.contextmanager
-    def _asking(self, name: str, new: Node, wait_s: float = 0.0) -> Iterator[tuple[Node, sql.Connection]]:
-        """What goes wrong leaves this replica behind, unless it is `new` that has failed."""
+    def _leaving_behind_on_error(
+        self, name: str, new: Node, wait_s: float = 0.0
+    ) -> Iterator[tuple[Node, sql.Connection]]:
+        """Yield a replica's node and session. An error leaves the replica behind, unless `new` itself has failed."""
         session = self._sessions[name]
         try:
             with within(wait_s + STATEMENTS_S, {name: session}):
@@ -92,35 +98,38 @@ class Followers:
 def never(
     cluster: Cluster, replica: SurveyedReplica, session: sql.Connection, new: Node, source: sql.Connection
 ) -> ClusterError | None:
-    """Why it needs a rejoin to follow `new`: it has other WAL, or too little; `source` is a connection to `new`."""
+    """Return why a replica needs a rejoin to follow `new`, or None: it has diverged, or needs WAL that is gone.
+
+    `source` is a connection to `new`.
+    """
     shared = 0 if replica.name in strays.noted(cluster) else history.shared_until(source, session)
     if problem := beyond(replica.replayed or 0, shared, new.name):
-        helps = cluster.remedy("rejoin", "takes them back", node=replica.name)
-        return ClusterError(problem, node=replica.name, remedy=helps)
+        remedy = cluster.remedy("rejoin", "rewinds it", node=replica.name)
+        return ClusterError(problem, node=replica.name, remedy=remedy)
     if not replica.may_have_more and replica.has < sql.oldest_wal(source):
         return ClusterError(starved(replica.has, new.name), node=replica.name)
     return None
 
 
 def held_up(node: Node, session: sql.Connection, new: Node, source: sql.Connection) -> ClusterError | None:
-    """Why it will not apply at once what `new` sends; None if it will."""
-    paused, lacks = sql.replay_paused(session), standstill.lower_than(source, session)
-    if paused or lacks:
-        lacks = standstill.too_low(node.control, session) | lacks
-        helps = standstill.ends_with(lacks, f"lets it follow {new.name}", node.name)
-        return ClusterError(standstill.why(lacks), node=node.name, remedy=helps)
+    """Return why a replica will not immediately replay the WAL that `new` sends, or None if it will."""
+    paused, too_low = sql.replay_paused(session), standstill.lower_than(source, session)
+    if paused or too_low:
+        too_low = standstill.too_low(node.control, session) | too_low
+        remedy = standstill.ends_with(too_low, f"lets it follow {new.name}", node.name)
+        return ClusterError(standstill.why(too_low), node=node.name, remedy=remedy)
     if is_delayed(session):
-        told = f"ALTER SYSTEM SET {DELAY} = 0; SELECT pg_reload_conf()"
+        statement = f"ALTER SYSTEM SET {DELAY} = 0; SELECT pg_reload_conf()"
         return ClusterError(
-            f"it applies commits later than it receives them ({DELAY}), and follows once it has applied what it has",
+            f"it applies commits later than it receives them ({DELAY}), and follows once it has replayed its backlog",
             node=node.name,
-            remedy=Remedy("sql", "has it follow at once", statement=told),
+            remedy=Remedy("sql", "removes the delay", statement=statement),
         )
     return None
 
 
 def _lasting_conflict(node: Node, session: sql.Connection) -> ClusterError | None:
-    """Name the sessions that keep blocking replay: until they end, the replica starts no WAL receiver."""
+    """Return an error naming the sessions that keep blocking replay. No WAL receiver starts until they end."""
     with contextlib.suppress(WaitTimeout):
         wait_until(lambda: conflicts.blocked_replay(session, node.name) is None, _SHORT_QUERY_S, "replay to continue")
         return None

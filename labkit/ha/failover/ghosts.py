@@ -1,4 +1,4 @@
-"""What only the old primary has after a failover: rows that were committed there and reached no survivor."""
+"""Rows that were committed on the old primary but had reached no replica before the failover."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _COMMIT = re.compile(r"tx:\s+(\d+), lsn: ([0-9A-F]+/[0-9A-F]+),.* COMMIT (\S+ \S
 
 @dataclass(frozen=True)
 class Ghosts:
-    """Rows that only the dead primary has: parallel arrays; commit_lsn is -1 where its WAL shows no such commit."""
+    """Rows that only the failed primary has, as parallel arrays. A commit LSN is -1 if the commit is not in its WAL."""
 
     keys: Keys
     xids: Keys
@@ -32,14 +32,14 @@ class Ghosts:
 
 
 def own_rows(old: Node, deadline_s: float = 60.0) -> tuple[Keys, Keys, int, int]:
-    """Start the fenced old primary, following no primary, and read what it has: keys, xids, last LSN, timeline.
+    """Start the fenced old primary in isolation, and return its keys, xids, last LSN and timeline.
 
-    It replays its own WAL to the end and accepts no write. It is stopped again afterwards, cleanly, which is what
-    pg_rewind asks for. Raises ClusterError if it is not fenced, WaitTimeout.
+    It follows no primary, replays its own WAL to the end, and accepts no writes. Afterwards it is stopped cleanly, as
+    pg_rewind requires. Raises WaitTimeout, and ClusterError if it was not fenced.
     """
     old.control.start()
     if isinstance(old.control, Isolatable):
-        old.control.rejoin_network()  # fenced, it may be reached again
+        old.control.rejoin_network()  # safe, because the node is fenced
     try:
         old.wait_ready(deadline_s)
         with old.session() as connection:
@@ -53,19 +53,20 @@ def own_rows(old: Node, deadline_s: float = 60.0) -> tuple[Keys, Keys, int, int]
 
 
 def find(old: Node, own: tuple[Keys, Keys, int, int], surviving: Keys, forked_at: int) -> Ghosts:
-    """Rows that `old` has and the survivors have not, each with the commit that pg_waldump finds beyond the fork.
+    """Return the rows of `old` that are not in `surviving`, with their commit records from pg_waldump.
 
-    `own` comes from `own_rows`, `forked_at` is the LSN up to which the new primary had received. Raises ClusterError.
+    `own` comes from `read_old_primary`. `forked_at` is the LSN up to which the new primary had received WAL. Raises
+    ClusterError.
     """
     keys, xids, last, timeline = own
     only_here = ~np.isin(keys, surviving)
     keys, xids = keys[only_here], xids[only_here]
-    commits = _commits(old, forked_at, last, timeline) if len(keys) and last > forked_at else {}
-    found = [commits.get(xid, (-1, "")) for xid in xids.tolist()]
-    return Ghosts(keys, xids, np.array([lsn for lsn, _ in found], np.int64), [utc for _, utc in found])
+    commits = _read_commit_records(old, forked_at, last, timeline) if len(keys) and last > forked_at else {}
+    row_commits = [commits.get(xid, (-1, "")) for xid in xids.tolist()]
+    return Ghosts(keys, xids, np.array([lsn for lsn, _ in row_commits], np.int64), [utc for _, utc in row_commits])
 
 
-def _commits(old: Node, start: int, end: int, timeline: int) -> dict[int, tuple[int, str]]:
+def _read_commit_records(old: Node, start: int, end: int, timeline: int) -> dict[int, tuple[int, str]]:
     assert isinstance(old.control, Repairable)
     if isinstance(old.control, Copyable) and not old.control.has("pg_waldump"):
         return {}
@@ -73,16 +74,16 @@ def _commits(old: Node, start: int, end: int, timeline: int) -> dict[int, tuple[
     return {int(xid): (parse_lsn(lsn), utc) for xid, lsn, utc in _COMMIT.findall(text)}
 
 
-def record(run: Run, block: int, found: Ghosts) -> None:
-    """Keep the ghosts in the run's table of that name."""
-    words, codes = np.unique(np.array(found.commit_utc, dtype=str), return_inverse=True)
+def record(run: Run, block: int, unreplicated: Ghosts) -> None:
+    """Write the rows to the run's `ghosts` table."""
+    timestamps, codes = np.unique(np.array(unreplicated.commit_utc, dtype=str), return_inverse=True)
     with run.writer("ghosts", block) as writer:
         writer.write(
             {
-                "block": np.full(len(found.keys), block, np.int32),
-                "key": found.keys,
-                "xid": found.xids,
-                "commit_lsn": found.commit_lsns,
-                "commit_utc": (codes.astype(np.int32), [str(word) for word in words]),
+                "block": np.full(len(unreplicated.keys), block, np.int32),
+                "key": unreplicated.keys,
+                "xid": unreplicated.xids,
+                "commit_lsn": unreplicated.commit_lsns,
+                "commit_utc": (codes.astype(np.int32), [str(timestamp) for timestamp in timestamps]),
             }
         )

@@ -1,4 +1,4 @@
-"""Logical replication slots, which stay behind when the primary changes."""
+"""Warnings about logical replication slots, which a failover does not carry over to the new primary."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from labkit.clusters.powers import Repairable
 from labkit.errors import ClusterError
 from labkit.ha.failover import offline_state
 
-# In a slot's state file (ReplicationSlotOnDisk in slot.c) the database's OID follows a header of 16 bytes and the name.
-# Only a logical slot has one.
+# In a slot's state file (ReplicationSlotOnDisk in slot.c), the database OID follows a 16-byte header and the slot name.
+# It is non-zero only for logical slots.
 _DATABASE_OFFSET = 16 + 64
 
 

@@ -1,6 +1,6 @@
-"""How far a failover or a rejoin has come, on disk: what is said of one that was cut off, and where the next goes on.
+"""The on-disk progress of a failover or rejoin, used to report and to resume an interrupted one.
 
-The notes are kept in the folder that a purge removes, so a new cluster of the same name knows nothing of them.
+The files are in the folder that a purge removes, so a new cluster of the same name does not inherit them.
 """
 
 from __future__ import annotations
@@ -22,8 +22,15 @@ from labkit.errors import ClusterError
 
 @dataclass(frozen=True)
 class Note:
-    """`step` had begun; `fenced`: the old primary would start as a replica; `promoting`: it was told to become primary,
-    whether or not it has."""
+    """The progress of a failover. The field names are the keys of failover.json.
+
+    Attributes:
+        old: the failed primary.
+        step: the last step that was started.
+        new: the chosen replica.
+        fenced: whether the old primary would start as a replica.
+        promoting: the replica that was asked to promote, whether or not it has done so.
+    """
 
     old: str
     step: str
@@ -34,12 +41,15 @@ class Note:
 
 @dataclass(frozen=True)
 class Return:
-    """A node that was lost, and its way back into the cluster.
+    """The state of a node that has yet to rejoin the cluster. The field names are the keys of rejoin-NODE.json.
 
-    `replication` is what commits waited for before the failover, as far as that was asked; `begun`: a rejoin has;
-    `replacing`: its data is being replaced, and of no use if that ends early; `kept`: where a copy of the old data is;
-    `stray`: its WAL has a different history from the primary's; `raising`: commits were told to wait for it, and it may
-    still lack earlier ones.
+    Attributes:
+        replication: the synchronous replication setting to restore, if one is known from before the failover.
+        begun: whether a rejoin has started.
+        replacing: whether its data directory is being rewritten. An interruption leaves the data unusable.
+        kept: the path of the copy of its old data directory.
+        stray: whether its WAL history has diverged from the primary's.
+        raising: whether it was made a synchronous standby while it may still lack earlier commits.
     """
 
     replication: Replication | None = None
@@ -51,78 +61,78 @@ class Return:
 
 
 def promise(cluster: Cluster, node: str, replication: Replication) -> None:
-    """Note what commits waited for while `node` was the primary: a failover lowers it."""
+    """Record the synchronous replication setting that `node` had as primary, before a failover lowers it."""
     write_return(cluster, node, replace(returning(cluster, node), replication=replication))
     missed.forget(cluster, node)
 
 
 def returning(cluster: Cluster, node: str) -> Return:
-    """What is noted of a node since it was lost, until it has come back."""
+    """Return the recorded rejoin state of a node, or the defaults if there is none."""
     with contextlib.suppress(OSError, ValueError, TypeError):
-        facts = json.loads(_return_file(cluster, node).read_text(encoding="utf-8"))
-        promised = facts.pop("replication")
-        return Return(Replication(**promised) if promised else None, **facts)
+        fields = json.loads(_rejoin_file(cluster, node).read_text(encoding="utf-8"))
+        setting = fields.pop("replication")
+        return Return(Replication(**setting) if setting else None, **fields)
     return Return()
 
 
-def write_return(cluster: Cluster, node: str, facts: Return) -> None:
-    """Replace the note."""
-    file = _return_file(cluster, node)
+def write_return(cluster: Cluster, node: str, rejoin: Return) -> None:
+    """Replace the recorded rejoin state of a node."""
+    file = _rejoin_file(cluster, node)
     file.parent.mkdir(parents=True, exist_ok=True)
-    files.replace(file, json.dumps(asdict(facts)), durable=False)
+    files.replace(file, json.dumps(asdict(rejoin)), durable=False)
 
 
 def remove_return(cluster: Cluster, node: str) -> None:
-    _return_file(cluster, node).unlink(missing_ok=True)
+    _rejoin_file(cluster, node).unlink(missing_ok=True)
     missed.forget(cluster, node)
 
 
-def _return_file(cluster: Cluster, node: str) -> Path:
+def _rejoin_file(cluster: Cluster, node: str) -> Path:
     return _root(cluster) / cluster.name / f"rejoin-{node}.json"
 
 
 def read(cluster: Cluster) -> Note | None:
-    """The note of a failover that has begun and not ended; None if there is none."""
+    """Return the progress of an unfinished failover, or None if there is none."""
     with contextlib.suppress(OSError, ValueError, TypeError):
-        return Note(**json.loads(_file(cluster).read_text(encoding="utf-8")))
+        return Note(**json.loads(_failover_file(cluster).read_text(encoding="utf-8")))
     return None
 
 
-def write(cluster: Cluster, facts: Note) -> None:
-    """Replace the note."""
-    file = _file(cluster)
+def write(cluster: Cluster, progress: Note) -> None:
+    """Replace the recorded progress of the failover."""
+    file = _failover_file(cluster)
     file.parent.mkdir(parents=True, exist_ok=True)
-    files.replace(file, json.dumps(asdict(facts)), durable=False)
+    files.replace(file, json.dumps(asdict(progress)), durable=False)
 
 
 def remove(cluster: Cluster) -> None:
-    _file(cluster).unlink(missing_ok=True)
+    _failover_file(cluster).unlink(missing_ok=True)
 
 
 def unfinished(cluster: Cluster) -> ClusterError | None:
-    """The error, not raised, that describes an unfinished failover or rejoin; None if there is none."""
-    found = read(cluster)
-    if found is None:
-        back = [node.name for node in cluster.nodes if returning(cluster, node.name).begun]
-        helps = [cluster.remedy("rejoin", "begins again", node=node) for node in back]
-        reason = f"the rejoin of {' and '.join(back)} is under way, or was cut off"
-        return ClusterError(reason, remedy=helps) if back else None
-    chosen = f", to {found.new}" if found.new else ""
-    fenced = f" ({found.old} is fenced: it would start as a replica)" if found.fenced else ""
+    """Return, without raising it, an error that describes an unfinished failover or rejoin; None if there is none."""
+    progress = read(cluster)
+    if progress is None:
+        rejoining = [node.name for node in cluster.nodes if returning(cluster, node.name).begun]
+        remedies = [cluster.remedy("rejoin", "restarts it", node=node) for node in rejoining]
+        reason = f"the rejoin of {' and '.join(rejoining)} is in progress, or was interrupted"
+        return ClusterError(reason, remedy=remedies) if rejoining else None
+    chosen = f", to {progress.new}" if progress.new else ""
+    fenced = f" ({progress.old} is fenced: it would start as a replica)" if progress.fenced else ""
     return ClusterError(
-        f"a failover from {found.old}{chosen} is at, or was cut off in, step {found.step}{fenced}",
-        remedy=[cluster.remedy("failover", "goes on"), cluster.remedy("down", "gives up", purge=True)],
+        f"a failover from {progress.old}{chosen} is in progress, or was interrupted, at step {progress.step}{fenced}",
+        remedy=[cluster.remedy("failover", "resumes it"), cluster.remedy("down", "deletes the cluster", purge=True)],
     )
 
 
 def alone_on(cluster: Cluster) -> AbstractContextManager[None]:
-    """The right to be the only failover or rejoin of a cluster. Raises ClusterError if another is under way."""
-    reason = f"a failover or rejoin of cluster {cluster.name} is under way already"
+    """Return the lock that allows one failover or rejoin at a time. Entering raises ClusterError if it is held."""
+    reason = f"a failover or rejoin of cluster {cluster.name} is already in progress"
     busy = ClusterError(reason, remedy=advice("wait until it ends"))
     return files.locked(_root(cluster) / f".{cluster.name}.failover.lock", lambda _: busy)
 
 
-def _file(cluster: Cluster) -> Path:
+def _failover_file(cluster: Cluster) -> Path:
     return _root(cluster) / cluster.name / "failover.json"
 
 

@@ -1,4 +1,4 @@
-"""What can still be read from the files of a server that is down, or does not answer."""
+"""The state of a stopped or unresponsive server, read from its data directory and its log."""
 
 from __future__ import annotations
 
@@ -21,65 +21,69 @@ from labkit.ha.failover.sync_history import time_in
 _REDO = re.compile(r"^Latest checkpoint's REDO location:\s+([0-9A-F]+/[0-9A-F]+)$", re.MULTILINE)
 _SEGMENT = re.compile(r"^Bytes per WAL segment:\s+(\d+)$", re.MULTILINE)
 _TIMELINE = re.compile(r"^Latest checkpoint's TimeLineID:\s+(\d+)$", re.MULTILINE)
-# pg_waldump reads until it finds no valid record: that is how WAL ends. It names the start of the last valid one.
-_LAST = re.compile(r"error in WAL record at ([0-9A-F]+/[0-9A-F]+)")
+# pg_waldump always ends with an error at the first invalid record. The message names the start of the last valid one.
+_LAST_VALID_RECORD = re.compile(r"error in WAL record at ([0-9A-F]+/[0-9A-F]+)")
 _RECORD = re.compile(r"len \(rec/tot\):\s*\d+/\s*(\d+), tx:\s*\d+, lsn: ([0-9A-F]+/[0-9A-F]+),.* desc: (\w+)(.*)")
-# A primary writes whole pages, filled with zeros: its WAL never ends in one of these ways (xlogreader.c).
+# A primary writes whole zero-filled pages, so these errors mean damage, not the normal end of WAL (xlogreader.c).
 _DAMAGED = re.compile(r"data checksum|prev-link|resource manager ID|contrecord (?:length|flag)|too long")
 _COMMITS = ("COMMIT", "COMMIT_PREPARED", "PREPARE")
 _STARTUP_FAILED = re.compile(r"LOG:  startup process \(PID \d+\) exited with exit code 1")
 _LOG_LINES = 2000
 PROMOTE = "promote"
-"""The file by which pg_ctl and pg_promote ask a server to promote."""
+"""The signal file with which pg_ctl and pg_promote() ask a server to promote."""
 
 
 def last_lsn(node: Node) -> int | None:
-    """Where the last record of its WAL ends, or ended at this moment if the server hangs; None if its files cannot be
-    read."""
+    """Return the end of the node's last WAL record, or None if its files cannot be read.
+
+    If the server only hangs, it may write more WAL later.
+    """
     return _read_to_end(node)[0]
 
 
 def sure_end(node: Node) -> int | None:
-    """Where a primary's WAL ends; None also if its WAL is damaged, and continues past the place where reading stops."""
-    end, goes_on = _read_to_end(node)
-    if not goes_on:
+    """Return the end of a primary's WAL, or None if the WAL is unreadable or continues past a damaged record."""
+    end, has_more = _read_to_end(node)
+    if not has_more:
         return end
-    again = last_lsn(node)
-    return None if again == end else again  # else it is still being written
+    reread = last_lsn(node)
+    return None if reread == end else reread  # a moving end means that the WAL is still being written
 
 
 def _read_to_end(node: Node) -> tuple[int | None, bool]:
-    """Where reading its WAL stops, and whether there is more behind that."""
+    """Return the LSN at which reading the node's WAL stops, and whether there is more WAL after it."""
     control = node.control
     if not isinstance(control, Repairable):
         return None, False
     with contextlib.suppress(ClusterError):
-        found = control.program("pg_controldata", f"--pgdata={control.data}")
-        redo, timeline, segment = (pattern.search(found) for pattern in (_REDO, _TIMELINE, _SEGMENT))
+        controldata = control.program("pg_controldata", f"--pgdata={control.data}")
+        redo, timeline, segment = (pattern.search(controldata) for pattern in (_REDO, _TIMELINE, _SEGMENT))
         if redo and timeline and segment:
             size = int(segment[1])
             if written := segments(control.names("pg_wal"), int(timeline[1]), size):
                 newest, first, end = written
-                # A promoted server writes its new timeline into the control file only with the checkpoint that follows.
+                # After a promotion, pg_control shows the new timeline only from the next checkpoint on.
                 start = parse_lsn(redo[1]) if newest == int(timeline[1]) else first
-                return _stop(partial(wal.dump, control, size, newest), start, end, size)
+                return _find_end_of_valid_wal(partial(wal.dump, control, size, newest), start, end, size)
     return None, False
 
 
-def _stop(dump: Callable[..., str], start: int, end: int, segment_bytes: int) -> tuple[int | None, bool]:
+def _find_end_of_valid_wal(
+    dump: Callable[..., str], start: int, end: int, segment_bytes: int
+) -> tuple[int | None, bool]:
     try:
         dump((start, end), "--quiet")
     except ClusterError as error:
-        said = str(error)
+        message = str(error)
     else:
         return end, False
-    last = _LAST.search(said)
+    last = _LAST_VALID_RECORD.search(message)
     if last is None or (record := _RECORD.search(dump((parse_lsn(last[1]), end), "--limit=1"))) is None:
         return None, False
     stop = record_end(parse_lsn(last[1]), int(record[1]), segment_bytes)
-    if _DAMAGED.search(said):
+    if _DAMAGED.search(message):
         return stop, True
-    # Zeros look like the end of WAL. They may reach over the header of the next page.
+    # A zeroed range looks like the end of WAL, so check the following pages. It may cover the next page's header too.
     for page in range(stop // PAGE + 1, min(stop // PAGE + 3, end // PAGE)):
         with contextlib.suppress(ClusterError):
             return stop, bool(dump((page * PAGE, end), "--limit=1"))
@@ -87,8 +91,11 @@ def _stop(dump: Callable[..., str], start: int, end: int, segment_bytes: int) ->
 
 
 def record_end(start: int, length: int, segment_bytes: int) -> int:
-    """Where a WAL record ends that begins at `start`: the headers of the pages that it runs across come on top, and
-    records are aligned to 8 bytes (xlogreader.c, XLogDecodeNextRecord)."""
+    """Return the end LSN of the WAL record that begins at `start`.
+
+    This adds the headers of the pages that the record crosses, and aligns to 8 bytes (XLogDecodeNextRecord in
+    xlogreader.c).
+    """
     at, left = start, length
     while left > (room := PAGE - at % PAGE):
         at, left = at + room, left - room
@@ -97,34 +104,40 @@ def record_end(start: int, length: int, segment_bytes: int) -> int:
 
 
 def lacking(node: Node, end: int | None, survivor: SurveyedReplica) -> Loss | None:
-    """What a lost primary has, up to `end` of its WAL, and a survivor has not; None if that is nothing, or if its files
-    cannot be read."""
-    control, has = node.control, survivor.has
+    """Return the WAL and commits that a failed primary has, up to LSN `end`, and `survivor` lacks.
+
+    Returns None if the survivor lacks nothing, or if the primary's files cannot be read.
+    """
+    control, replica_end = node.control, survivor.has
     if survivor.stray:
         return Loss(0, node=node.name)
-    if end is None or not isinstance(control, Repairable) or (own := history(node)) is None:
+    if end is None or not isinstance(control, Repairable) or (primary_history := history(node)) is None:
         return None
-    newest = own.timeline
+    newest = primary_history.timeline
     if survivor.timeline is not None and survivor.timeline < newest:
-        has = min([has, *(fork.at for number, fork in own.forks.items() if number > survivor.timeline)])
-        if not own.was_on(survivor.timeline):
+        replica_end = min(
+            [replica_end, *(fork.at for number, fork in primary_history.forks.items() if number > survivor.timeline)]
+        )
+        if not primary_history.was_on(survivor.timeline):
             return Loss(0, node=node.name)
-    if has >= end:
+    if replica_end >= end:
         return None
     try:
         size = _segment_bytes(control)
-        # From the start of a segment: the record may have begun before that the survivor has a part of.
-        text = wal.dump(control, size, newest, ((has - 1) // size * size, end), "--rmgr=Transaction")
+        # Read from the start of the segment: the survivor may have only the first part of a record.
+        text = wal.dump(control, size, newest, ((replica_end - 1) // size * size, end), "--rmgr=Transaction")
     except ClusterError:
-        return Loss(end - has, node=node.name)
+        return Loss(end - replica_end, node=node.name)
     commits = [record for record in _RECORD.finditer(text) if record[3] in _COMMITS]
-    times = [time_in(each[4]) for each in commits if record_end(parse_lsn(each[2]), int(each[1]), size) > has]
+    times = [
+        time_in(record[4]) for record in commits if record_end(parse_lsn(record[2]), int(record[1]), size) > replica_end
+    ]
     oldest = None if None in times else min(filter(None, times), default=None)
-    return Loss(end - has, len(times), node.name, oldest)
+    return Loss(end - replica_end, len(times), node.name, oldest)
 
 
 def history(node: Node) -> History | None:
-    """None if its files cannot be read."""
+    """Return the node's timeline history from pg_wal, or None if its files cannot be read."""
     control = node.control
     if isinstance(control, Repairable):
         with contextlib.suppress(ClusterError, ValueError):
@@ -133,7 +146,7 @@ def history(node: Node) -> History | None:
 
 
 def slots(node: Node) -> list[str]:
-    """The names of its replication slots, as far as its files can be read."""
+    """Return the names of the node's replication slots, or an empty list if its files cannot be read."""
     control = node.control
     if isinstance(control, Repairable):
         with contextlib.suppress(ClusterError):
@@ -142,7 +155,7 @@ def slots(node: Node) -> list[str]:
 
 
 def timeline(node: Node) -> int | None:
-    """The newest timeline of which it has WAL; None if its files cannot be read."""
+    """Return the newest timeline in the node's pg_wal, or None if its files cannot be read."""
     control = node.control
     if isinstance(control, Repairable):
         with contextlib.suppress(ClusterError):
@@ -151,7 +164,7 @@ def timeline(node: Node) -> int | None:
 
 
 def has_standby_signal(node: Node) -> bool | None:
-    """Whether it is a replica, or would be one if it were started; None if its files cannot be read."""
+    """Return whether the node has standby.signal, and so runs or would start as a replica; None if unreadable."""
     control = node.control
     if isinstance(control, Repairable):
         with contextlib.suppress(ClusterError):
@@ -160,7 +173,7 @@ def has_standby_signal(node: Node) -> bool | None:
 
 
 def is_told_to_promote(node: Node) -> bool:
-    """Whether a replica has a request to promote that it has yet to take, or has taken one and not ended it."""
+    """Return whether a replica has a pending promote request, or is in the middle of a promotion."""
     control = node.control
     if isinstance(control, Repairable):
         with contextlib.suppress(ClusterError):
@@ -170,9 +183,9 @@ def is_told_to_promote(node: Node) -> bool:
 
 
 def has_begun_promotion(node: Node) -> bool:
-    """Whether its server has taken a request to promote since it started.
+    """Return whether the server has received a promote request since it started.
 
-    Only the log shows it: the request's file is deleted at once, and standby.signal when all WAL is replayed.
+    Only the log shows this: the promote file is deleted at once, and standby.signal only after all WAL is replayed.
     """
     with contextlib.suppress(ClusterError):
         since_start = node.control.log_tail(_LOG_LINES).rpartition("LOG:  starting PostgreSQL")[2]
@@ -181,9 +194,10 @@ def has_begun_promotion(node: Node) -> bool:
 
 
 def promotion_crashed(node: Node) -> bool:
-    """Return whether a server has ended because its startup process failed during a promotion.
+    """Return whether a server has exited because its startup process failed during a promotion.
 
-    It has accepted no write, though it may have deleted standby.signal: the history file is written after that.
+    Such a server has accepted no writes. It may have deleted standby.signal, which happens before it writes the
+    timeline history file.
     """
     if node.control.running():
         return False
@@ -192,7 +206,7 @@ def promotion_crashed(node: Node) -> bool:
 
 
 def waldump(control: Repairable, timeline: int, start: int, end: int, *options: str) -> str:
-    """What pg_waldump says of the WAL from one LSN to another. Raises ClusterError."""
+    """Return the output of pg_waldump for the WAL between two LSNs. Raises ClusterError."""
     return wal.dump(control, _segment_bytes(control), timeline, (start, end), *options)
 
 
@@ -203,26 +217,27 @@ def _segment_bytes(control: Repairable) -> int:
 
 
 def segments(names: Iterable[str], timeline: int, segment_bytes: int) -> tuple[int, int, int] | None:
-    """The newest timeline, where its first WAL segment begins and its last one ends; None if there is none, or if it
-    is older than `timeline`, that of the control file.
+    """Return the newest timeline in pg_wal, the start LSN of its first segment and the end LSN of its last.
 
-    `names` are those of pg_wal. A segment's name is its timeline and its number, the latter in two parts: which 4 GiB,
-    and which segment of these (PostgreSQL's XLogFileName); each has eight hexadecimal digits.
+    Returns None if there are no segments, or if all are older than `timeline`, the timeline in pg_control.
+
+    `names` are the file names in pg_wal. A segment's name has three parts of eight hexadecimal digits: the timeline,
+    the number of the 4 GiB range, and the segment's number within that range (PostgreSQL's XLogFileName).
     """
-    there = [name for name in names if is_segment(name)]
-    newest = max((int(name[:8], 16) for name in there), default=0)
+    segment_names = [name for name in names if is_segment(name)]
+    newest = max((int(name[:8], 16) for name in segment_names), default=0)
     if newest < max(1, timeline):
         return None
     numbers = [
         int(name[8:16], 16) * (2**32 // segment_bytes) + int(name[16:], 16)
-        for name in there
+        for name in segment_names
         if int(name[:8], 16) == newest
     ]
     return newest, min(numbers) * segment_bytes, (max(numbers) + 1) * segment_bytes
 
 
 def promised(node: Node) -> Replication | None:
-    """What its commits waited for, as its files set it; None if they cannot be read."""
+    """Return the synchronous replication setting in the node's configuration files, or None if they are unreadable."""
     control = node.control
     if not isinstance(control, Repairable):
         return None

@@ -1,4 +1,4 @@
-"""The primary that failed: what was last known of it, what its files say, and what that means for the promotion."""
+"""The failed primary: which node it is, whether it is really down, and what a promotion would lose of its WAL."""
 
 from __future__ import annotations
 
@@ -7,145 +7,230 @@ from dataclasses import replace
 from functools import partial
 
 from labkit._internal import replication
+from labkit._internal.remedies import Remedy, advice
 from labkit._internal.replication import Replication
 from labkit.clusters import history, missed, sql, synchronize
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node
+from labkit.clusters.node import Node, role_or_none
+from labkit.errors import ClusterError
 from labkit.ha.failover import candidates, note, offline_state, rules, strays, sync_history
+from labkit.ha.failover.answering import answers
 from labkit.ha.failover.candidates import Decision, Evidence, SurveyedReplica
+from labkit.ha.failover.rules import Rule
 from labkit.ha.failover.sync_history import SyncHistory
 
 _LOG_LINES = (2000, 100_000)
-"""How much of a log is read to find the server's start: first a little, as this is part of the outage."""
-# A replica's control file has the time of the last checkpoint that it has replayed, which survives a restart.
+"""The numbers of log lines to search for the server's start. The short read comes first, as it adds to the outage."""
+# pg_control on a replica holds the time of the last replayed checkpoint, which survives a restart.
 _REPLAYED_UNTIL = """
 SELECT extract(epoch FROM greatest(pg_last_xact_replay_timestamp(),
     (SELECT checkpoint_time FROM pg_control_checkpoint() WHERE pg_is_in_recovery())))::float8
 """
 
 
-class OldPrimary:
-    """`lsn`, `promised` and `timeline` are what it said itself, if it was watched.
+def find(cluster: Cluster) -> Node:
+    """Identify the failed primary: the only unresponsive node, or the only unresponsive one without standby.signal.
 
-    Its files are read where replicas cannot prove that nothing is lost, and where nobody had watched it: that takes a
-    part of the outage.
+    Raises ClusterError if the cluster has a primary, or if the node cannot be identified.
+    """
+    roles = cluster.roles()
+    primaries = [node for node, role in roles.items() if role == "primary"]
+    unresponsive = [node for node, role in roles.items() if role is None]
+    if primaries:
+        others = f"{', '.join(unresponsive)} does not respond" if unresponsive else "every node responds"
+        detached = cluster.detached_replicas()
+        remedies = [remedy for each in detached.values() for remedy in each.remedies]
+        if starting := [name for name in unresponsive if name not in detached]:
+            remedies.append(cluster.remedy("up", f"starts {', '.join(starting)}"))
+        raise ClusterError(
+            f"{', '.join(primaries)} is primary: there is nothing to fail over ({others})",
+            remedy=[*remedies, Remedy("again", "names the old primary, if this one was promoted by hand", old="NODE")],
+        )
+    if len(unresponsive) > 1:
+        unresponsive = [name for name in unresponsive if not offline_state.has_standby_signal(cluster.node(name))]
+    if len(unresponsive) != 1:
+        states = ", ".join(f"{node} {role or 'does not respond'}" for node, role in roles.items())
+        remedies = [Remedy("again", "names it", old="NODE")]
+        raise ClusterError(f"it is not known which node was the primary ({states})", remedy=remedies)
+    return cluster.node(unresponsive[0])
+
+
+def check(old: Node, *, fenced: bool, certain: bool = False, others: Sequence[Node] = ()) -> None:
+    """Raise ClusterError if `old` responds, because a failover would kill it, or if it was not the primary.
+
+    A `fenced` node may be running as a replica. With `certain`, `old` is accepted even if it has standby.signal, unless
+    one of the `others` is unresponsive and has no standby.signal.
+    """
+    is_running = old.control.running()
+    role = role_or_none(old) if is_running else None
+    if role == "primary":
+        remedies = advice("stop it first, or it would be killed")
+        raise ClusterError(Rule.FENCING.cite("it is still running as the primary"), node=old.name, remedy=remedies)
+    if role == "replica" and not fenced:
+        remedies = advice("name the node that was the primary")
+        raise ClusterError(Rule.FENCING.cite("it is a replica, and is running"), node=old.name, remedy=remedies)
+    if is_running and role is None:
+        check_silent(old)
+    if not fenced and offline_state.has_standby_signal(old):
+        unresponsive = [node for node in others if role_or_none(node) is None]
+        possible_primaries = [node.name for node in unresponsive if not offline_state.has_standby_signal(node)]
+        if certain and not possible_primaries:
+            return
+        reason = "it has a standby.signal file, so the primary is another node, and may be alive"
+        named = [Remedy("again", f"names {name}, which could be the primary", old=name) for name in possible_primaries]
+        unnamed = [
+            advice("name the node that was the primary"),
+            Remedy("again", "continues anyway", accept_data_loss=True),
+        ]
+        raise ClusterError(Rule.FENCING.cite(reason), node=old.name, remedy=named or unnamed)
+
+
+def check_silent(node: Node) -> None:
+    """Raise ClusterError if a server responds, even with an error: no replica may be promoted while it is alive."""
+    if answers(node):
+        reason = "it responds, though it may refuse connections: it is not dead"
+        remedies = advice("wait until it accepts them, or stop it first")
+        raise ClusterError(Rule.FENCING.cite(reason), node=node.name, remedy=remedies)
+
+
+def serves_again(cluster: Cluster, old: Node) -> bool:
+    """Return whether `old` is the only primary, so that its replicas can follow it as before."""
+    roles = cluster.roles()
+    return roles[old.name] == "primary" and list(roles.values()).count("primary") == 1
+
+
+class OldPrimary:
+    """The facts that a failover has collected about the failed primary.
+
+    `lsn`, `sync_setting` and `timeline` are the values that it last reported, if a FailureDetector was monitoring it.
+    Reading its files lengthens the outage. So they are read only if it was not monitored, or if the replicas cannot
+    prove that nothing is lost.
     """
 
-    def __init__(self, node: Node, lsn: int | None, promised: Replication | None, timeline: int | None) -> None:
-        self.node, self.lsn, self.promised, self._timeline = node, lsn, promised, timeline
-        self.watched = promised is not None
-        self._last_words = ""
+    def __init__(self, node: Node, lsn: int | None, sync_setting: Replication | None, timeline: int | None) -> None:
+        self.node, self.lsn, self.sync_setting, self._timeline = node, lsn, sync_setting, timeline
+        self.was_monitored = sync_setting is not None
+        self._last_log_line = ""
         self._evidence = Evidence()
-        self.strays: set[str] = set()
+        self.diverged: set[str] = set()
 
-    def tell_apart(
+    def mark_diverged(
         self, cluster: Cluster, survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
     ) -> list[SurveyedReplica]:
-        """The survivors with the strays among them marked: by its history, or by that of one that is promoted."""
+        """Return the survivors with `stray` set on those that have diverged.
+
+        They are compared with the old primary's timeline history, or with that of a survivor that is already promoted.
+        """
         if any((s.timeline or 1) > 1 or not s.answers for s in survivors) or strays.noted(cluster):
             primary = next((cluster.node(s.name) for s in survivors if s.role == "primary"), self.node)
-            self.strays = strays.find(cluster, primary, sessions, last=self.watched)
-        return [replace(s, stray=s.name in self.strays) for s in survivors]
+            self.diverged = strays.find(cluster, primary, sessions, last=self.was_monitored)
+        return [replace(s, stray=s.name in self.diverged) for s in survivors]
 
-    def strays_beside(self, new: Node, survivors: Sequence[SurveyedReplica]) -> set[str]:
-        """Which nodes are strays once `new` is the primary."""
-        if new.name not in self.strays:
-            return self.strays
+    def diverged_after_promoting(self, new: Node, survivors: Sequence[SurveyedReplica]) -> set[str]:
+        """Return the names of the nodes that count as diverged once `new` is the primary."""
+        if new.name not in self.diverged:
+            return self.diverged
         return {self.node.name, *(s.name for s in survivors if (s.timeline or 1) > 1)} - {new.name}
 
-    def look_at(
+    def gather_evidence(
         self, cluster: Cluster, survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
     ) -> None:
-        """Find out what is not known yet. `promised` is then the strictest of what commits may have waited for.
+        """Collect the missing facts, and set `sync_setting` to the strictest setting that may have been in force.
 
-        One of the other nodes that are silent may have been primary later, or the wrong one was named: what counts is
-        the WAL of the one that has the newest timeline, and the most on it.
-        labkit gives all nodes the same setting, but one that was down at that time has kept its earlier one.
-        While one is silent, or still out since an earlier failover, it may have promised less than all say.
-        Until a rejoin that raises the promise has ended, earlier commits may be on no replica.
+        Another unresponsive node may have been primary more recently, or the user may have named the wrong node. So the
+        WAL that counts is that of the node with the newest timeline, and with the most WAL on it.
+
+        labkit gives all nodes the same synchronous replication setting, but a node that was down at the time has kept
+        its earlier one. While a node is unresponsive, or has not rejoined since an earlier failover, the primary's
+        setting may have been weaker than the one that the others report. Until a rejoin that raises the setting has
+        finished, earlier commits may be on no replica.
         """
-        self._last_words = self.node.control.log_tail(1)
-        silent = [cluster.node(s.name) for s in survivors if not s.answers]
-        returns = [note.returning(cluster, s.name) for s in survivors]
-        lowered = any(each.replication is not None for each in returns)
-        if self.watched and self.promised is not None:
-            found = [self.promised]
+        self._last_log_line = self.node.control.log_tail(1)
+        unresponsive = [cluster.node(s.name) for s in survivors if not s.answers]
+        rejoin_states = [note.returning(cluster, s.name) for s in survivors]
+        lowered = any(rejoin.replication is not None for rejoin in rejoin_states)
+        if self.was_monitored and self.sync_setting is not None:
+            settings = [self.sync_setting]
         else:
-            own = offline_state.promised(self.node) or (Replication("off") if lowered or silent else None)
-            theirs = {name: synchronize.current(session) for name, session in sessions.items()}
-            its = [own] if own is not None else []
-            found = [*theirs.values(), *its]
-            told = [missed.by(cluster, name) or setting for name, setting in theirs.items()]
-            self.promised = replication.strictest([*told, *its])
-        if any(each.raising for each in returns):
-            found.append(Replication("off"))
+            in_files = offline_state.promised(self.node) or (Replication("off") if lowered or unresponsive else None)
+            replica_settings = {name: synchronize.current(session) for name, session in sessions.items()}
+            primary_settings = [in_files] if in_files is not None else []
+            settings = [*replica_settings.values(), *primary_settings]
+            intended = [missed.by(cluster, name) or setting for name, setting in replica_settings.items()]
+            self.sync_setting = replication.strictest([*intended, *primary_settings])
+        if any(rejoin.raising for rejoin in rejoin_states):
+            settings.append(Replication("off"))
         if self._timeline is None:
             self._timeline = offline_state.timeline(self.node)
-        replayed_until = _replayed_until(survivors, sessions) if rules.weakest(found).promises else None
+        replayed_until = _replayed_until(survivors, sessions) if rules.weakest(settings).promises else None
         if (
-            self.watched
-            and rules.is_on_one_of(survivors, rules.weakest(found))
-            and not _sync_history(cluster, self.node, found).why_unproven(replayed_until, replayed_until)
+            self.was_monitored
+            and rules.is_on_one_of(survivors, rules.weakest(settings))
+            and not _read_sync_history(cluster, self.node, settings).why_unproven(replayed_until, replayed_until)
         ):
-            self._evidence = Evidence(found, self._timeline, is_end=False)
+            self._evidence = Evidence(settings, self._timeline, is_end=False)
             return
-        if self.watched and (own := offline_state.promised(self.node)) is not None:  # changed since its last answer?
-            found.append(own)
-            self.promised = replication.strictest(found)
+        if self.was_monitored and (in_files := offline_state.promised(self.node)) is not None:  # may be newer
+            settings.append(in_files)
+            self.sync_setting = replication.strictest(settings)
         ends = {self.node: offline_state.sure_end(self.node)}
-        ends |= {node: offline_state.last_lsn(node) for node in silent if node.name not in self.strays}
+        ends |= {node: offline_state.last_lsn(node) for node in unresponsive if node.name not in self.diverged}
         timelines = {s.name: s.timeline or 0 for s in survivors if not s.stray} | {self.node.name: self._timeline or 0}
         newest = max(ends, key=lambda node: (timelines[node.name], ends[node] or 0))
         promoted = next((cluster.node(s.name) for s in survivors if s.role == "primary"), None)
         was_last = promoted or timelines[newest.name] == max(timelines.values())
         end = ends[newest] if was_last and ends[self.node] is not None else None
         lacks = partial(offline_state.lacking, newest, end)
-        rivals = strays.rivals(cluster, self.strays, ends, promoted or newest)
-        if promoted and rivals == [self.node.name]:  # `judge_promoted` counts what it has
+        rivals = strays.rivals(cluster, self.diverged, ends, promoted or newest)
+        if promoted and rivals == [self.node.name]:  # `decide_after_promotion` counts its commits
             rivals = []
-        why_unproven = partial(_why_unproven, _sync_history(cluster, newest, found), replayed_until, end is not None)
-        self._evidence = Evidence(found, self._timeline, end is not None, lacks, rivals, why_unproven)
+        why_unproven = partial(
+            _why_unproven, _read_sync_history(cluster, newest, settings), replayed_until, end is not None
+        )
+        self._evidence = Evidence(settings, self._timeline, end is not None, lacks, rivals, why_unproven)
         self.lsn = max((lsn for lsn in (end, self.lsn) if lsn is not None), default=None)
 
-    def has_run_since(self) -> bool:
-        """Whether its server was started after it was looked at: it says so in its log."""
-        return self.node.control.log_tail(1) != self._last_words
+    def has_restarted(self) -> bool:
+        """Return whether the server was started after `gather_evidence`, which shows as new lines in its log."""
+        return self.node.control.log_tail(1) != self._last_log_line
 
     def newest_timeline(self, survivors: Sequence[SurveyedReplica]) -> int:
-        """The highest of its timeline and those of all other nodes."""
+        """Return the highest timeline of any node, including the old primary."""
         return max(self._timeline or 1, *(survivor.timeline or 1 for survivor in survivors))
 
-    def judge(self, survivors: Sequence[SurveyedReplica], max_lag_bytes: int, to: str | None = None) -> Decision:
-        """Which survivor may take its place."""
-        assert self.promised is not None
-        return candidates.decide(survivors, self.promised, self.lsn, max_lag_bytes, self._evidence, to)
+    def decide(self, survivors: Sequence[SurveyedReplica], max_lag_bytes: int, to: str | None = None) -> Decision:
+        """Decide which survivor may replace the old primary."""
+        assert self.sync_setting is not None
+        return candidates.decide(survivors, self.sync_setting, self.lsn, max_lag_bytes, self._evidence, to)
 
-    def judge_promoted(self, decision: Decision, promoted: sql.Connection, *, by_hand: bool) -> Decision:
-        """What is lost with a node that is a primary already, counted from where the two timelines part.
+    def decide_after_promotion(self, decision: Decision, promoted: sql.Connection, *, by_hand: bool) -> Decision:
+        """Update the decision for a node that is already promoted, counting the loss from where the timelines fork.
 
-        Beside one that was promoted `by_hand` the old primary may have gone on, with other replicas for its quorum.
+        If the node was promoted `by_hand`, the old primary may have kept committing, with other replicas as its quorum.
         """
         on_quorum = rules.is_on_one_of(decision.survivors, rules.weakest(self._evidence.promised), decision.chosen)
-        on_quorum = on_quorum and not by_hand and self.node.name not in self.strays
+        on_quorum = on_quorum and not by_hand and self.node.name not in self.diverged
         why_unproven = self._evidence.why_unproven
         if self._evidence.rivals or (on_quorum and why_unproven is None):
             return decision
-        own = None if self.node.name in self.strays else offline_state.history(self.node)
-        parted = history.of_server(promoted).shared_until(own) if own else 0
-        if parted is None:  # it has rejoined already
+        old_history = None if self.node.name in self.diverged else offline_state.history(self.node)
+        fork_lsn = history.of_server(promoted).shared_until(old_history) if old_history else 0
+        if fork_lsn is None:  # it has rejoined already
             return decision
         end = offline_state.sure_end(self.node)
         loss: rules.Loss | None = rules.Loss(0, node=self.node.name)
-        if parted and end is not None:
-            loss = offline_state.lacking(self.node, end, SurveyedReplica("", received=parted, timeline=self._timeline))
+        if fork_lsn and end is not None:
+            loss = offline_state.lacking(
+                self.node, end, SurveyedReplica("", received=fork_lsn, timeline=self._timeline)
+            )
         unproven = why_unproven(loss) if on_quorum and why_unproven else ""
         if on_quorum and not unproven:
             return decision
         return replace(decision, loss=loss, unconfirmed=None, unproven=unproven)
 
 
-def _sync_history(cluster: Cluster, primary: Node, settings: Sequence[Replication]) -> SyncHistory:
-    """Read a primary's log, for the weakest of the `settings` that it may have had."""
+def _read_sync_history(cluster: Cluster, primary: Node, settings: Sequence[Replication]) -> SyncHistory:
+    """Parse a primary's log, checking it against the weakest of the `settings` that it may have had."""
     needed = rules.weakest(settings).promises
     if not needed:
         return SyncHistory()
@@ -157,10 +242,10 @@ def _sync_history(cluster: Cluster, primary: Node, settings: Sequence[Replicatio
 
 
 def _replayed_until(survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]) -> float | None:
-    """Return a time on the old primary's clock before which the survivors lack no commit; None if none is known."""
-    there = [s for s in survivors if s.answers and not s.stray]
+    """Return a time on the old primary's clock before which the survivors have every commit; None if unknown."""
+    responsive = [s for s in survivors if s.answers and not s.stray]
     # After a promotion the other replicas replay commits of the new primary.
-    furthest = max(there, key=lambda s: (s.role == "primary", s.replayed or 0), default=None)
+    furthest = max(responsive, key=lambda s: (s.role == "primary", s.replayed or 0), default=None)
     if furthest is None:
         return None
     ((seconds,),) = sessions[furthest.name].execute(_REPLAYED_UNTIL)

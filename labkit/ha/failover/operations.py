@@ -1,4 +1,4 @@
-"""Change the primary on the user's request: the steps behind `Cluster.failover`, `switchover` and `rejoin`."""
+"""The implementation of `Cluster.failover`, `Cluster.switchover` and `Cluster.rejoin`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ from labkit.results.event_types import event
 def fail_over(
     cluster: Cluster, successor: str, failed: str, policy: Policy, on_promoted: Callable[[Node], None] | None
 ) -> Node:
-    """Promote `successor`, or the freshest replica, and set the cluster's `lost_commits`. Names may be empty."""
+    """Promote `successor`, or else the replica with the most WAL, and set the cluster's `lost_commits`.
+
+    `successor` and `failed` may be empty, in which case the nodes are found automatically.
+    """
     with contextlib.ExitStack() as frozen:
         frozen.enter_context(_partitioned_nodes_frozen(cluster))
 
@@ -32,9 +35,11 @@ def fail_over(
                 on_promoted(new)
 
         if not failed and note.read(cluster) is None and "primary" in cluster.roles().values():
-            helps = [advice("kill it, freeze it or cut it off first"), advice("`cluster.switchover()` replaces it")]
+            remedies = [advice("kill, freeze or partition it first"), advice("`cluster.switchover()` replaces it")]
             serving = next(name for name, role in cluster.roles().items() if role == "primary")
-            raise ClusterError("it is primary and answers: there is nothing to fail over", node=serving, remedy=helps)
+            raise ClusterError(
+                "it is primary and responds: there is nothing to fail over", node=serving, remedy=remedies
+            )
         if successor:
             cluster.check_connected(cluster.node(successor), "no replica could follow it")
             cluster.node(successor).role()  # raises if it does not respond
@@ -42,8 +47,8 @@ def fail_over(
             if steps.serves_again():
                 steps.give_up()
                 unresponsive = [cluster.node(name) for name, role in cluster.roles().items() if role is None]
-                reason = "it answers as primary again: the failover is given up"
-                reason += "".join(f"; {node.name} does not answer" for node in unresponsive)
+                reason = "it is running as primary again: the failover is aborted"
+                reason += "".join(f"; {node.name} does not respond" for node in unresponsive)
                 raise ClusterError(
                     reason, node=steps.old.name, remedy=[rejoin_remedy(cluster, n) for n in unresponsive]
                 )
@@ -85,12 +90,12 @@ def rejoin(cluster: Cluster, node: Node) -> str:
             node.resume()
             if role_or_none(node) is None:  # it refuses connections, and would be waited for
                 node.kill()
-        done = bring_back(cluster, node, primary) or "it follows again"
+        outcome = bring_back(cluster, node, primary) or "it follows again"
         with node.session() as connection:
             node.wait_following(primary, connection)
         rejoining.raise_promise(cluster, node, primary)
-    log.info("%s: %s", node.name, done)
-    return done
+    log.info("%s: %s", node.name, outcome)
+    return outcome
 
 
 def rejoin_remedy(cluster: Cluster, node: Node) -> Remedy:
@@ -98,28 +103,34 @@ def rejoin_remedy(cluster: Cluster, node: Node) -> Remedy:
 
 
 def check_all_reachable(cluster: Cluster, consequence: str) -> None:
-    """Raise ClusterError if a node is partitioned or frozen: a primary that stops would wait for that node."""
+    """Raise ClusterError if a node is partitioned or frozen: the primary's shutdown would wait for that node."""
     for node in cluster.nodes:
         cluster.check_connected(node, consequence)
         if node.is_frozen():
-            helps = advice("its `resume()` ends that")
-            raise ClusterError(f"it is frozen, so {consequence}", node=node.name, remedy=helps)
+            remedies = advice("its `resume()` unfreezes it")
+            raise ClusterError(f"it is frozen, so {consequence}", node=node.name, remedy=remedies)
 
 
 def _check_quorum_survives(cluster: Cluster, primary: Node) -> None:
     """Raise ClusterError if too few replicas would follow a new primary for `synchronous_standby_names`."""
     with primary.session() as connection:
         setting, streaming = synchronize.current(connection), sql.followers(connection, 0)
-    away = [n for n in cluster.nodes if n is not primary and not (n.name in streaming and n.control.running())]
-    if (left := len(cluster.nodes) - 1 - len(away)) < setting.promises:
+    not_streaming = [n for n in cluster.nodes if n is not primary and not (n.name in streaming and n.control.running())]
+    if (left := len(cluster.nodes) - 1 - len(not_streaming)) < setting.promises:
         reason = f"a switchover would lower {setting}: {count(left, 'replica')} would follow the new primary"
-        helps = [*(rejoin_remedy(cluster, node) for node in away), advice("`cluster.synchronous()` asks for fewer")]
-        raise ClusterError(reason, remedy=helps)
+        remedies = [
+            *(rejoin_remedy(cluster, node) for node in not_streaming),
+            advice("`cluster.synchronous()` asks for fewer"),
+        ]
+        raise ClusterError(reason, remedy=remedies)
 
 
 @contextlib.contextmanager
 def _partitioned_nodes_frozen(cluster: Cluster) -> Iterator[None]:
-    """Freeze the nodes behind a cut relay: the failover connects directly, and must learn no more than their peers."""
+    """Freeze the nodes that a relay has partitioned.
+
+    The failover connects to nodes directly, past the relays, and must not see nodes that their peers cannot reach.
+    """
     cut = [node for node in map(cluster.node, cluster.partitioned()) if not isinstance(node.control, Isolatable)]
     frozen = [node for node in cut if node.control.running() and not node.is_frozen()]
     try:

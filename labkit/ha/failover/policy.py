@@ -1,4 +1,4 @@
-"""What a failover may do. Pure: parameters and the command line have their defaults from here."""
+"""The options of a failover. No I/O, as experiment parameters and the command line import their defaults from here."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from labkit._internal.units import MIB
 
 @dataclass(frozen=True)
 class Policy:
-    """What a failover may do.
+    """The options and safety limits of a failover.
 
     Attributes:
-        max_lag_bytes: a replica further behind the primary's last known position is not promoted.
-        accept_data_loss: promote although committed rows may be lost. What cannot be promoted at all stays refused.
-        priorities: node -> priority, as the managers have it: higher is preferred among equals, 0 never.
-        hold_writes: the new primary acknowledges nothing until a replica follows it, if the old one waited for one.
-            Without it writes go on sooner, and for that moment are on one server only.
-        deadline_s: how long each step may take.
-        old_returns: the old primary is brought back at once, as in a switchover: commits wait for it if they need it.
-        fences: without it the old primary is left as it is, and is a second primary as soon as it answers again.
-        to: the replica to promote, in place of the one that has the most.
+        max_lag_bytes: a replica that is further behind the primary's last known LSN is not promoted.
+        accept_data_loss: promote even if committed rows may be lost. An ineligible replica is still refused.
+        priorities: node -> priority, as in HA managers. A higher priority breaks ties, and 0 is never promoted.
+        hold_writes: if the old primary used synchronous replication, the new one acknowledges no commit until a replica
+            follows it. Without this, writes resume sooner, but are briefly on one server only.
+        deadline_s: the timeout of each step.
+        old_returns: the old primary rejoins at once, as in a switchover, so it counts as a synchronous standby.
+        fences: fence the old primary. Without this, it is a second primary as soon as it responds again.
+        to: the replica to promote, instead of the one with the most WAL.
     """
 
     max_lag_bytes: int = 16 * MIB

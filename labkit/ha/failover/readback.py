@@ -1,4 +1,4 @@
-"""Reading rows back: which keys a server has, in which transactions they were written, and what a trial makes of it."""
+"""Reading rows back from the servers after a failover, and recording and auditing them for a trial."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results.checkers import acknowledged, audit
 from labkit.results.event_types import event
 from labkit.results.layout import View
-from labkit.results.schema import RowCounts
-from labkit.results.schema import trial_events as happened
+from labkit.results.schema import RowCounts, trial_events
 from labkit.results.store import Run
 
 Keys = np.ndarray[Any, np.dtype[np.int64]]
@@ -39,17 +38,20 @@ def rows(connection: sql.Connection, table: str = AppendRows.table, load: str = 
     with connection.cursor() as cursor, cursor.copy(query.format(Identifier(table), condition)) as copy:
         content = b"".join(bytes(block) for block in copy)
     count = (len(content) - _HEADER_BYTES) // _ROW.itemsize
-    found = np.frombuffer(content, dtype=_ROW, count=count, offset=_HEADER_BYTES)
-    return found["key"].astype(np.int64), found["xid"].astype(np.int64)
+    parsed = np.frombuffer(content, dtype=_ROW, count=count, offset=_HEADER_BYTES)
+    return parsed["key"].astype(np.int64), parsed["xid"].astype(np.int64)
 
 
 def promoted(node: Node, table: str = AppendRows.table) -> tuple[Keys, Keys]:
-    """What a new primary has. Raises ClusterError while it is still in recovery: rows may be missing then."""
+    """Return the keys and transaction ids of the rows on a new primary.
+
+    Raises ClusterError if the node is still in recovery, because rows may then be missing.
+    """
     with node.session() as connection, connection.transaction():
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         if sql.role(connection) != "primary":
             raise ClusterError(
-                "it is still in recovery: what it has not replayed yet would count as lost",
+                "it is still in recovery: rows that it has not replayed yet would count as lost",
                 node=node.name,
                 remedy=advice("promote it first"),
             )
@@ -57,12 +59,15 @@ def promoted(node: Node, table: str = AppendRows.table) -> tuple[Keys, Keys]:
 
 
 class Snapshot:
-    """What a replica has at this moment, to be read later, when it has long gone on."""
+    """A REPEATABLE READ transaction on a replica, held open so that its current rows can be read later."""
 
     def __init__(
         self, node: Node, received: int | None, deadline_s: float = 30.0, connection: sql.Connection | None = None
     ) -> None:
-        """Waits until everything received is replayed; takes `connection` over. Raises ClusterError, WaitTimeout."""
+        """Wait until the replica has replayed up to LSN `received`, and take the snapshot.
+
+        Takes ownership of `connection`. Raises ClusterError, WaitTimeout.
+        """
         self.node = node
         self._connection = connection or node.connect()
 
@@ -74,13 +79,13 @@ class Snapshot:
         self._connection.execute("SELECT 1")  # the snapshot is taken with the first query
 
     def read(self) -> tuple[Keys, Keys]:
-        """The rows of that moment; the connection is closed then."""
+        """Return the keys and transaction ids that the snapshot sees, and close the connection."""
         with self._connection as connection:
             return rows(connection)
 
 
 def record(run: Run, block: int, view: View, node: str, keys: Keys, xids: Keys) -> None:
-    """Keep what was read as a part of the run's table `survivors`."""
+    """Write the rows read from a node to the run's `survivors` table."""
     with run.writer("survivors", block, view) as writer:
         writer.write(
             {
@@ -94,10 +99,10 @@ def record(run: Run, block: int, view: View, node: str, keys: Keys, xids: Keys) 
 
 
 class TrialRecord:
-    """What one trial notes in its run: events, the rows that nodes had, and the verdict on them.
+    """The recorder of one failover trial: its events, the rows read from the nodes, and the audit's verdict.
 
-    `views`: node, keys and transaction ids of each that was read. `done` is there after `note_fault`, `writes` and
-    `judged` after `facts`.
+    `views` maps each view that was read to its node, keys and transaction ids. `record_fault` sets `done`, and
+    `audit_block` sets `writes` and `judged`.
     """
 
     def __init__(self, run: Run, block: int, replication: Replication, fault: str, seed: int) -> None:
@@ -108,47 +113,50 @@ class TrialRecord:
     def event(self, kind: str, **details: object) -> None:
         self.run.note(event(kind, block=self.block, **details))
 
-    def note(self, moment: type[happened.StepEvent], **details: object) -> None:
+    def note(self, moment: type[trial_events.StepEvent], **details: object) -> None:
         self.event(moment.named(), **details)
 
     @logins.shared()
     def prepare(self, cluster: Cluster, workload: AppendRows, deadline_s: float) -> None:
-        """Have commits wait as this trial asks, and make the empty table. Raises ClusterError, WaitTimeout."""
-        asked = self.replication
-        states = cluster.synchronous(asked.mode, asked.k, asked.level, deadline_s)
+        """Set synchronous replication for this trial, and create the empty table. Raises ClusterError, WaitTimeout."""
+        setting = self.replication
+        states = cluster.synchronous(setting.mode, setting.k, setting.level, deadline_s)
         writing.prepare(cluster, workload, deadline_s)
-        self.note(happened.Synchronous, mode=str(asked), level=asked.level, states=states)
+        self.note(trial_events.Synchronous, mode=str(setting), level=setting.level, states=states)
 
     def note_fault(self, node: Node, done: Signalled) -> None:
         self.done = done
-        self.note(happened.Fault, fault=self.fault, node=node.name, at_ns=self.fault_ns, signalled_ms=done.took_ms)
+        self.note(trial_events.Fault, fault=self.fault, node=node.name, at_ns=self.fault_ns, signalled_ms=done.took_ms)
 
     @property
     def fault_ns(self) -> int:
-        """When the fault came, since the run's epoch."""
+        """Return the time of the fault, in nanoseconds since the run's epoch."""
         assert self.done is not None
         return self.done.first_ns - self.run.epoch_ns
 
     def end(self, load: WriteLoad) -> None:
-        """End the writers. Raises LoadError."""
+        """Stop the writers, and record how many writes had each outcome. Raises LoadError."""
         load.stop()
         outcomes = self.run.table("writes", ["outcome"], self.block)["outcome"].value_counts()
-        self.note(happened.Written, outcomes={str(outcome): int(count) for outcome, count in outcomes.items()})
+        self.note(trial_events.Written, outcomes={str(outcome): int(count) for outcome, count in outcomes.items()})
 
     def read_primary(self, node: Node, table: str = AppendRows.table) -> None:
-        """Read the rows by which the ledger is judged. Raises ClusterError."""
+        """Read the primary's rows, against which the ledger of writes is audited. Raises ClusterError."""
         keys, xids = promoted(node, table)
-        self.note(happened.ReadBack, node=node.name, rows=len(keys))
-        self.views.pop("promoted", None)  # of an attempt that was cut off
+        self.note(trial_events.ReadBack, node=node.name, rows=len(keys))
+        self.views.pop("promoted", None)  # left by an interrupted attempt
         self.views = {"promoted": (node.name, keys, xids), **self.views}
 
     @property
     def present(self) -> Keys | None:
-        """The keys of the last primary; None if it was not read."""
+        """Return the keys on the final primary, or None if it was not read."""
         return self.views["promoted"][1] if "promoted" in self.views else None
 
     def facts(self, load: WriteLoad, old: Node, new: Node | None, read_ns: int, why_unread: str = "") -> dict[str, Any]:
-        """After `end`: keep all views, and judge every row of the ledger. The fields of an `AuditedBlock`."""
+        """Store all views, audit every write in the ledger, and return the fields of an `AuditedBlock`.
+
+        Call `stop_writers` first.
+        """
         result = load.result
         assert result is not None
         assert self.done is not None
@@ -158,7 +166,7 @@ class TrialRecord:
         self.judged = judged = (
             audit.unread(why_unread) if present is None else audit.judge(self.writes, present, read_ns)
         )
-        self.note(happened.Audited, verdict=judged.verdict, reason=judged.reason, **judged.counts)
+        self.note(trial_events.Audited, verdict=judged.verdict, reason=judged.reason, **judged.counts)
         if load.serving is None:  # the writers looked for the primary themselves
             outage = acknowledged.longest_outage(self.writes, self.fault_ns, result.to_ns)
         else:

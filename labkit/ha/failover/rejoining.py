@@ -1,6 +1,6 @@
-"""The old primary after a failover: back into the cluster as a replica.
+"""Turning the old primary into a replica after a failover, with pg_rewind or a base backup.
 
-Cut off anywhere, it can be begun again: what would be forgotten by then is noted on disk before anything is changed.
+An interrupted rejoin can be restarted: the state that it needs is written to the journal before anything is changed.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from labkit.clusters.powers import Isolatable, Repairable
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import followers, note, offline_state, rules, strays
 from labkit.ha.failover.rules import SurveyedReplica
-from labkit.results.schema import trial_events as happened
+from labkit.results.schema import trial_events
 
 Log = Callable[..., None]
-_CLEAN = re.compile(r"^Database cluster state:\s+shut down( in recovery)?$", re.MULTILINE)
+_CLEAN_SHUTDOWN = re.compile(r"^Database cluster state:\s+shut down( in recovery)?$", re.MULTILINE)
 
 
 def rejoin(
@@ -39,81 +39,84 @@ def rejoin(
     log: Log | None = None,
     keep: Path | None = None,
 ) -> str:
-    """Make the old primary a replica of the new one, and restore what commits wait for; how it was done.
+    """Make `old` a replica of `new`, restore synchronous replication, and return the method that was used.
 
-    pg_rewind takes back what the old primary alone had (`discarded` says how much). Where it cannot, or the new
-    primary no longer has the WAL that is needed then, a base backup replaces everything. `keep` names a folder to be
-    made, for a copy of the data as it was. Once the node streams, commits wait as `replication` says, but for no more
-    replicas than stream; it returns when these have all earlier commits too.
+    pg_rewind discards the changes that only the old primary had; `count_discarded_commits` counts them. If pg_rewind
+    fails, or the new primary no longer has the WAL that the node needs afterwards, a base backup replaces all data.
+    `keep` names a new folder for a copy of the old data directory.
+
+    Once the node streams, synchronous replication is set to `replication`, capped at the number of streaming replicas.
+    The function returns when these replicas also have all earlier commits.
 
     Raises ClusterError, WaitTimeout.
     """
-    control = _stopped(old, new)
-    if _lacks(old, "pg_rewind"):
+    control = _stop_for_rejoin(old, new)
+    if _lacks_program(old, "pg_rewind"):
         check_copy(old, new)
     strays.beside(cluster, new)
-    begun = note.returning(cluster, old.name)
-    if keep is not None and begun.kept != str(keep):
-        if begun.replacing:
-            helps = advice("do not ask for a copy")
-            raise ClusterError("its old data is gone: a rejoin was cut off", node=old.name, remedy=helps)
+    progress = note.returning(cluster, old.name)
+    if keep is not None and progress.kept != str(keep):
+        if progress.replacing:
+            remedy = advice("do not ask for a copy")
+            raise ClusterError("its old data is gone: a rejoin was interrupted", node=old.name, remedy=remedy)
         control.copy_to(keep)
-    kept = str(keep) if keep else begun.kept
-    wanted = replication or missed.by(cluster, old.name) or begun.replication
-    begun = replace(begun, replication=wanted, begun=True, kept=kept)
-    note.write_return(cluster, old.name, begun)
+    kept = str(keep) if keep else progress.kept
+    wanted = replication or missed.by(cluster, old.name) or progress.replication
+    progress = replace(progress, replication=wanted, begun=True, kept=kept)
+    note.write_return(cluster, old.name, progress)
     with new.session() as connection:
         since = sql.flush_wal(connection)
         sql.create_slot(connection, old.name)
-        # pg_rewind reads the timeline from the control file, which a promotion alone does not write at once.
+        # pg_rewind reads the timeline from pg_control, which a promotion updates only at the next checkpoint.
         connection.execute("CHECKPOINT")
 
-    def usable() -> None:
-        note.write_return(cluster, old.name, replace(begun, replacing=False, stray=False))
+    def mark_consistent() -> None:
+        note.write_return(cluster, old.name, replace(progress, replacing=False, stray=False))
 
-    how = "pg_rewind"
+    method = "pg_rewind"
     try:
-        if _lacks(old, "pg_rewind"):
+        if _lacks_program(old, "pg_rewind"):
             raise ClusterError("these binaries have no pg_rewind", node=old.name)
-        if begun.replacing:
-            raise ClusterError("it was cut off before, which leaves data that cannot be used", node=old.name)
-        if begun.stray and not _numbers_tell(old, new):
-            raise ClusterError(f"a timeline's number may mean another history than on {new.name}", node=old.name)
+        if progress.replacing:
+            raise ClusterError("an earlier rejoin was interrupted, which left the data unusable", node=old.name)
+        if progress.stray and not _timeline_shows_divergence(old, new):
+            raise ClusterError(f"its timeline ID may stand for a different history on {new.name}", node=old.name)
         _stop_cleanly(old, control, deadline_s)
-        note.write_return(cluster, old.name, replace(begun, replacing=True))
+        note.write_return(cluster, old.name, replace(progress, replacing=True))
         _rewind(new, control)
-        _follow(old, new, control, deadline_s, usable)
+        _start_following(old, new, control, deadline_s, mark_consistent)
     except ClusterError as error:
         if log is not None:
-            log(happened.RewindFailed.named(), reason=str(error))
-        new.role()  # raises if it has failed meanwhile: nothing is deleted then
+            log(trial_events.RewindFailed.named(), reason=str(error))
+        new.role()  # raises if the new primary has failed meanwhile, before any data is deleted
         check_copy(old, new)
-        how = "a copy" if _lacks(old, "pg_basebackup") else "pg_basebackup"
-        note.write_return(cluster, old.name, replace(begun, replacing=True))
+        method = "a copy" if _lacks_program(old, "pg_basebackup") else "pg_basebackup"
+        note.write_return(cluster, old.name, replace(progress, replacing=True))
         _copy(new, old, control)
-        _follow(old, new, control, deadline_s, usable)
-    if begun.replication is not None:
-        promise_again(cluster, new, begun.replication, since, old, deadline_s)
+        _start_following(old, new, control, deadline_s, mark_consistent)
+    if progress.replication is not None:
+        promise_again(cluster, new, progress.replication, since, old, deadline_s)
     note.remove_return(cluster, old.name)
-    failed_over = note.read(cluster)
-    if failed_over and failed_over.old == old.name and not cluster.detached_replicas():
-        note.remove(cluster)  # it was cut off at its very end: there is nothing left to go on with
+    failover = note.read(cluster)
+    if failover and failover.old == old.name and not cluster.detached_replicas():
+        note.remove(cluster)  # the failover was interrupted at its very end, so nothing is left to resume
     if log is not None:
-        log(happened.Rejoined.named(), node=old.name, how=how)
-    return how
+        log(trial_events.Rejoined.named(), node=old.name, how=method)
+    return method
 
 
 def check_copy(old: Node, new: Node) -> None:
-    """Raises ClusterError if a copy of `new` could not take the place of the data of `old`."""
+    """Raise ClusterError if the data directory of `old` cannot be replaced with a copy of `new`."""
     if isinstance(old.control, Copyable):
         with new.session() as connection:
             old.control.check_copy(connection)
 
 
 def source(cluster: Cluster, old: Node) -> Node:
-    """The primary that `old` is to follow. Raises ClusterError if there is none, WaitTimeout.
+    """Return the primary that `old` should follow. Raises WaitTimeout, and ClusterError if there is none.
 
-    Where it is down, and `old` would be a primary as well, it is started: nothing else starts one of two primaries.
+    If that primary is down and `old` has no standby.signal either, the primary is started here. No other command starts
+    one of two primaries.
     """
     try:
         return cluster.source_for(old.name)
@@ -127,77 +130,86 @@ def source(cluster: Cluster, old: Node) -> Node:
 
 
 def discarded(cluster: Cluster, old: Node, new: Node) -> int | None:
-    """How many commits `old` has that `new` never had, which a rejoin throws away; None if that cannot be determined.
+    """Stop `old`, and count its commits that `new` never had, which a rejoin discards.
 
-    `old` is stopped for that. Raises ClusterError, WaitTimeout.
+    Returns None if the number cannot be determined. Raises ClusterError, WaitTimeout.
     """
-    _stopped(old, new)
-    stray = old.name in strays.beside(cluster, new)
+    _stop_for_rejoin(old, new)
+    has_diverged = old.name in strays.beside(cluster, new)
     if note.returning(cluster, old.name).replacing or offline_state.has_standby_signal(old) is None:
         return 0  # its data is gone already
-    its = offline_state.history(old)
-    if its is None or (stray and not _numbers_tell(old, new)):
+    old_history = offline_state.history(old)
+    if old_history is None or (has_diverged and not _timeline_shows_divergence(old, new)):
         return None
     with new.session() as connection:
-        own, flushed = history.of_server(connection), sql.wal_position(connection).flushed
-    shared, written, newest = own.shared_until(its), its.timeline, own.timeline
+        new_history, flushed = history.of_server(connection), sql.wal_position(connection).flushed
+    shared, old_timeline, new_timeline = (
+        new_history.shared_until(old_history),
+        old_history.timeline,
+        new_history.timeline,
+    )
     if shared is None:
         return 0
-    if not shared and newest > written:  # both were promoted, each without the other
+    if not shared and new_timeline > old_timeline:  # the two nodes were promoted independently
         return None
     if (end := offline_state.sure_end(old)) is None:
         return None
-    known = SurveyedReplica(new.name, received=shared or flushed, timeline=written if shared else newest)
-    loss = offline_state.lacking(old, end, known)
+    new_position = SurveyedReplica(
+        new.name, received=shared or flushed, timeline=old_timeline if shared else new_timeline
+    )
+    loss = offline_state.lacking(old, end, new_position)
     return loss.commits if loss else 0
 
 
 def promised(cluster: Cluster, old: Node, new: Node) -> Replication:
-    """What commits waited for before the failover, which lowered it to the replicas that were left.
+    """Return the synchronous replication setting from before the failover lowered it.
 
-    The strictest of what the nodes that answer are set to, of what the files of `old` say, and of what a rejoin that
-    was cut off had found there. For a node that has missed a later setting, that one counts. Raises ClusterError,
-    BadInput.
+    This is the strictest of the settings on the responsive nodes, in the files of `old`, and in the journal of an
+    interrupted rejoin. If a node was down during a later change, that later setting replaces its own. Raises
+    ClusterError, BadInput.
     """
-    found = []
+    settings = []
     for node in (new, *(node for node in cluster.replicas() if node is not old)):
         with node.session() as connection:
-            found.append((node is not new and missed.by(cluster, node.name)) or synchronize.current(connection))
+            settings.append((node is not new and missed.by(cluster, node.name)) or synchronize.current(connection))
     if later := missed.by(cluster, old.name):
-        found.append(later)
+        settings.append(later)
     else:
-        noted = note.returning(cluster, old.name).replication
-        found += [each for each in (offline_state.promised(old), noted) if each is not None]
-    return replication.strictest(found)  # the new primary's among equals
+        recorded = note.returning(cluster, old.name).replication
+        settings += [setting for setting in (offline_state.promised(old), recorded) if setting is not None]
+    return replication.strictest(settings)  # the new primary's setting wins a tie
 
 
 @logins.shared()
 def promise_again(
     cluster: Cluster, new: Node, wanted: Replication, since: int, back: Node | None = None, deadline_s: float = 120.0
 ) -> None:
-    """Have commits wait as `wanted`, for no more replicas than stream from `new` and have what it had at `since`.
+    """Set synchronous replication on `new` to `wanted`, capped at the replicas that stream and have reached `since`.
 
-    The others keep what is wanted: it is what the next failover, or rejoin, asks them for. `back` is the node that has
-    come back. Returns when earlier commits are on as many replicas. Raises ClusterError; WaitTimeout, and commits then
-    wait as they did before.
+    The other nodes get `wanted` itself, because the next failover or rejoin reads it from them. `back` is the node that
+    has rejoined. Returns when earlier commits are on as many replicas as the setting requires.
+
+    Raises ClusterError, and WaitTimeout after restoring the previous setting.
     """
     roles = cluster.roles()
-    there = [node for node in cluster.nodes if roles[node.name] is not None]  # one that hangs can be told nothing
+    responsive = [node for node in cluster.nodes if roles[node.name] is not None]  # a hung node cannot be configured
     with new.session() as source:
         streaming = sql.followers(source, since) - cluster.cut_from(new)
-        counted = [node.name for node in there if node.name in streaming and _confirms(node, wanted, new, source)]
-        now = rules.promised_again(wanted, len(counted))
-        raises = now.promises > synchronize.current(source).promises
-        with _raising(cluster, back if raises else None), synchronize.undone_on_timeout([new]):
-            for node in there:
+        counted = [
+            node.name for node in responsive if node.name in streaming and _can_acknowledge(node, wanted, new, source)
+        ]
+        capped = rules.promised_again(wanted, len(counted))
+        is_stricter = capped.promises > synchronize.current(source).promises
+        with _recording_raise(cluster, back if is_stricter else None), synchronize.undone_on_timeout([new]):
+            for node in responsive:
                 others = rules.listed([other.name for other in cluster.nodes if other is not node], counted)
-                node.configure(synchronize.settings(now if node is new else wanted, others))
-            synchronize.wait_kept(new, source, now, deadline_s)
+                node.configure(synchronize.settings(capped if node is new else wanted, others))
+            synchronize.wait_kept(new, source, capped, deadline_s)
 
 
 @contextlib.contextmanager
-def _raising(cluster: Cluster, back: Node | None) -> Iterator[None]:
-    """Note that commits are told to wait for `back`, if there is one. A timeout takes back the setting and the note."""
+def _recording_raise(cluster: Cluster, back: Node | None) -> Iterator[None]:
+    """Record in the journal that commits now wait for `back`, if given. A timeout restores the previous entry."""
     if back is None:
         yield
         return
@@ -211,7 +223,10 @@ def _raising(cluster: Cluster, back: Node | None) -> Iterator[None]:
 
 
 def raise_promise(cluster: Cluster, back: Node, new: Node) -> None:
-    """Count a replica that follows again by itself, if commits wait for fewer than they are to. Raises as rejoin."""
+    """Restore a lowered synchronous replication setting after `back` has resumed streaming by itself.
+
+    Raises ClusterError, WaitTimeout.
+    """
     with new.session() as connection:
         now = synchronize.current(connection)
     if promised(cluster, back, new).promises > now.promises:
@@ -219,8 +234,8 @@ def raise_promise(cluster: Cluster, back: Node, new: Node) -> None:
             back.wait_following(new, session)
 
 
-def _confirms(replica: Node, wanted: Replication, new: Node, source: sql.Connection) -> bool:
-    """Whether a replica that streams ends the wait of a commit: at one level it must apply it first."""
+def _can_acknowledge(replica: Node, wanted: Replication, new: Node, source: sql.Connection) -> bool:
+    """Return whether a streaming replica can acknowledge commits. With remote_apply, its replay must not stall."""
     if wanted.level != "remote_apply":
         return True
     with replica.session() as session:
@@ -229,7 +244,10 @@ def _confirms(replica: Node, wanted: Replication, new: Node, source: sql.Connect
 
 @contextlib.contextmanager
 def promise_kept(cluster: Cluster, old: Node, new: Node) -> Iterator[None]:
-    """Wraps another way of making `old` a replica: commits wait again as before the failover. Raises as rejoin."""
+    """Restore synchronous replication after the with-block, in which the caller makes `old` a replica.
+
+    Raises ClusterError, WaitTimeout.
+    """
     before = promised(cluster, old, new)
     note.write_return(cluster, old.name, replace(note.returning(cluster, old.name), replication=before, begun=True))
     with new.session() as connection:
@@ -239,8 +257,11 @@ def promise_kept(cluster: Cluster, old: Node, new: Node) -> Iterator[None]:
     note.remove_return(cluster, old.name)
 
 
-def _stopped(old: Node, new: Node) -> Repairable:
-    """Its control, when it is stopped. Raises ClusterError, with nothing stopped, if it cannot rejoin; WaitTimeout."""
+def _stop_for_rejoin(old: Node, new: Node) -> Repairable:
+    """Stop `old` and return its control.
+
+    Raises WaitTimeout. Raises ClusterError, without stopping the node, if it cannot rejoin.
+    """
     if old.name == new.name or new.role() != "primary":
         what = "itself" if old.name == new.name else f"{new.name}, which is not a primary"
         raise ClusterError(
@@ -248,85 +269,95 @@ def _stopped(old: Node, new: Node) -> Repairable:
         )
     control = old.control
     if not isinstance(control, Repairable):
-        helps = advice("rebuild it by hand")
-        raise ClusterError("its provider cannot work on its files", node=old.name, remedy=helps)
+        remedy = advice("rebuild it by hand")
+        raise ClusterError("its provider cannot access its files", node=old.name, remedy=remedy)
     if isinstance(control, Isolatable):
         control.rejoin_network()
     old.control.stop("fast")
     return control
 
 
-def _lacks(node: Node, program: str) -> bool:
+def _lacks_program(node: Node, program: str) -> bool:
     return isinstance(node.control, Copyable) and not node.control.has(program)
 
 
-def _numbers_tell(old: Node, new: Node) -> bool:
-    """Whether a stray is known by its timeline's number alone: that is all that pg_rewind goes by."""
+def _timeline_shows_divergence(old: Node, new: Node) -> bool:
+    """Return whether the timeline ID alone shows that `old` has diverged, which is all that pg_rewind checks."""
     with new.session() as connection:
-        own, its = history.of_server(connection), offline_state.history(old)
-    return its is not None and own.contradicts(its) is False and not own.was_on(its.timeline)
+        new_history, old_history = history.of_server(connection), offline_state.history(old)
+    return (
+        old_history is not None
+        and new_history.contradicts(old_history) is False
+        and not new_history.was_on(old_history.timeline)
+    )
 
 
 def _stop_cleanly(old: Node, control: Repairable, deadline_s: float) -> None:
-    """Only a server that was stopped cleanly can be rewound: one that was killed starts once more, as a replica that
-    follows nobody. Raises ClusterError, WaitTimeout."""
+    """Bring the data directory into a cleanly shut down state, which pg_rewind requires.
+
+    A server that was killed is started once more, as a replica without a primary. Raises ClusterError, WaitTimeout.
+    """
     control.put("standby.signal", "")
-    if _CLEAN.search(control.program("pg_controldata", f"--pgdata={control.data}")):
+    if _CLEAN_SHUTDOWN.search(control.program("pg_controldata", f"--pgdata={control.data}")):
         return
-    # Told of a later timeline that left its own before the end of its WAL, it would refuse to start.
-    alone = "primary_conninfo = ''\nrecovery_target_timeline = 'current'\n"
-    control.put("postgresql.auto.conf", alone, append=True)
+    # Pin the timeline: PostgreSQL will not start if a newer timeline forked before this node's end of WAL.
+    standalone = "primary_conninfo = ''\nrecovery_target_timeline = 'current'\n"
+    control.put("postgresql.auto.conf", standalone, append=True)
     old.control.start()
     old.wait_ready(deadline_s)
     old.control.stop("fast")
 
 
 def _rewind(new: Node, control: Repairable) -> None:
-    """Raises ClusterError if the data cannot be rewound; it may be unusable then."""
+    """Run pg_rewind against `new`. Raises ClusterError if it fails, which may leave the data unusable."""
     source = conninfo_to_dict(new.conninfo("admin")) | {"host": new.upstream[0], "port": new.upstream[1]}
     password = str(source.pop("password"))
     control.program(
         "pg_rewind",
         f"--target-pgdata={control.data}",
         f"--source-server={make_conninfo('', **source)}",
-        *_unsynced(new),
+        *_no_sync_option(new),
         password=password,
     )
 
 
-def _unsynced(new: Node) -> list[str]:
-    """Where the servers do not wait for the disk, their programs need not."""
+def _no_sync_option(new: Node) -> list[str]:
+    """Return the --no-sync option for pg_rewind and pg_basebackup if the primary runs with fsync = off."""
     return ["--no-sync"] if new.settings(["fsync"])["fsync"] == "off" else []
 
 
 def _copy(new: Node, old: Node, control: Repairable) -> None:
+    """Replace the data directory of `old` with a base backup of `new`."""
     old.control.stop("immediate")
     control.clear()
     with new.session() as connection:
-        # Having asked for WAL that is gone, the node may have taken its slot back to there, where that is lost.
+        # If the node requested WAL that was already removed, its slot may have moved back to that LSN and be lost.
         sql.create_slot(connection, old.name)
         if isinstance(control, Copyable) and not control.has("pg_basebackup"):
             control.copy_from(connection, old.following(new))
             return
     source = conninfo_to_dict(old.source(new))
-    without = {name: value for name, value in source.items() if name not in ("password", "passfile", "dbname")}
+    parameters = {name: value for name, value in source.items() if name not in ("password", "passfile", "dbname")}
     control.program(
         "pg_basebackup",
         f"--pgdata={control.data}",
-        f"--dbname={make_conninfo('', **without)}",
+        f"--dbname={make_conninfo('', **parameters)}",
         f"--slot={old.name}",
         "--wal-method=stream",
         "--checkpoint=fast",
         "--no-password",
-        *_unsynced(new),
+        *_no_sync_option(new),
         password=str(conninfo_to_dict(new.conninfo("replication"))["password"]),
     )
 
 
-def _follow(old: Node, new: Node, control: Repairable, deadline_s: float, usable: Callable[[], None]) -> None:
-    """Start it as a replica of `new`, until it streams for good; `usable` is called as soon as its data is consistent.
+def _start_following(
+    old: Node, new: Node, control: Repairable, deadline_s: float, on_consistent: Callable[[], None]
+) -> None:
+    """Start `old` as a replica of `new`, and wait until it streams steadily.
 
-    Raises ClusterError if it never will, WaitTimeout.
+    `on_consistent` is called as soon as its data is consistent. Raises WaitTimeout, and ClusterError if the node can
+    never follow.
     """
     control.put("standby.signal", "")
     settings = old.following(new) | {"recovery_target_timeline": "latest"}
@@ -334,17 +365,17 @@ def _follow(old: Node, new: Node, control: Repairable, deadline_s: float, usable
     control.put("postgresql.auto.conf", "".join(lines), append=True)
     old.control.start()
     old.wait_ready(deadline_s)
-    usable()
+    on_consistent()
     with old.session() as connection, new.session() as source:
-        lacks = standstill.lower_than(source, connection)
-    if lacks:  # where pg_rewind has nothing to take back, it copies no settings either
+        too_low = standstill.lower_than(source, connection)
+    if too_low:  # if pg_rewind has nothing to rewind, it does not copy the configuration either
         with old.session() as connection:
-            sql.configure(connection, {name: str(value) for name, value in lacks.items()})
+            sql.configure(connection, {name: str(value) for name, value in too_low.items()})
         old.control.stop("fast")
         old.control.start()
         old.wait_ready(deadline_s)
     with old.session() as connection:
         old.wait_following(new, connection, deadline_s)
-        # The slots of its former replicas would hold WAL without end.
+        # The slots of its former replicas would retain WAL forever.
         for (slot,) in connection.execute("SELECT slot_name FROM pg_replication_slots WHERE NOT active").fetchall():
             sql.drop_slot(connection, slot)

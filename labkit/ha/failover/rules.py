@@ -1,15 +1,16 @@
-"""The rules of a failover, in the order in which they are asked. Pure; docs/failover.md lists them in the same order.
+"""The safety rules of a failover, in the order in which they are checked and listed in docs/failover.md. No I/O.
 
-1. Who may be promoted: of the replicas that answer, the one with the newest timeline, then the most WAL, received,
-   replayed or stored in its pg_wal. Nobody whose timeline is older than one that the primary or another node has,
-   and no stray: a timeline is known by its history, not by its number.
-2. What proves that nothing is lost: the primary's WAL was read to its end, and the candidate has every commit of it; or
-   so many replicas answer that every commit is on one of them, by the weakest promise that any server may have given.
-   That quorum covers only commits made while the setting was in force (sync_history.py). What is not known proves
-   nothing.
-3. Who must be silent first: the old primary with every process of it, and every node that does not answer and could be
-   a primary. What answers, even with a refusal, is not dead.
-4. What is promised again afterwards: the strictest promise of before, for as many replicas as do follow.
+1. Eligibility. Among the responsive replicas, promote the one with the newest timeline, then with the most WAL
+   (received, replayed or stored in pg_wal). Never promote a replica whose timeline is older than that of the primary or
+   of another node, or one that has diverged. A timeline is identified by its history, not by its ID.
+2. Proof of no data loss. Either the primary's WAL was read to its end and the candidate has every commit in it, or so
+   many replicas respond that every commit is on one of them, under the weakest synchronous replication setting that any
+   server may have had. That quorum covers only commits made while the setting was in force (sync_history.py). An
+   unknown value never counts as proof.
+3. Fencing. Before the promotion, kill every process of the old primary, and of each unresponsive node that could be a
+   primary. A server that responds, even with an error, is alive.
+4. Synchronous replication afterwards. Restore the strictest earlier setting, capped at the number of replicas that
+   follow the new primary.
 """
 
 from __future__ import annotations
@@ -28,19 +29,23 @@ DEFAULT_PRIORITY = 100
 
 
 class Rule(Enum):
-    """Each refusal names the rule that it comes from."""
+    """The rules that can refuse a failover. Each refusal cites its rule."""
 
-    PROMOTED = "rule 1: who may be promoted"
-    PROOF = "rule 2: what proves that nothing is lost"
-    SILENCE = "rule 3: who must be silent first"
+    ELIGIBILITY = "rule 1: eligibility"
+    NO_DATA_LOSS = "rule 2: proof of no data loss"
+    FENCING = "rule 3: fencing"
 
-    def refuses(self, reason: str) -> str:
+    def cite(self, reason: str) -> str:
+        """Return `reason` followed by the name of this rule."""
         return f"{reason} ({self.value})"
 
 
 @dataclass(frozen=True)
 class SurveyedReplica:
-    """One replica after the primary's failure. LSNs are integers; None where it has none, or does not answer."""
+    """The state of one replica after the primary's failure.
+
+    LSNs are integers, or None if the replica reports none or does not respond.
+    """
 
     name: str
     answers: bool = True
@@ -49,37 +54,40 @@ class SurveyedReplica:
     timeline: int | None = None
     replay_paused: bool = False
     priority: int = DEFAULT_PRIORITY
-    """As repmgr, Patroni and pg_auto_failover have it: higher is preferred, 0 is never promoted."""
+    """As in repmgr, Patroni and pg_auto_failover: higher is preferred, and 0 is never promoted."""
     role: Role = "replica"
     on_disk: int | None = None
-    """Where the WAL in its pg_wal ends, if that had to be read: restarted, a server says that it received nothing."""
+    """The end of the WAL in pg_wal, read only if needed: pg_last_wal_receive_lsn() is NULL after a restart."""
     may_have_more: bool = False
-    """Restarted, it has not replayed to the end of its WAL, and that cannot be read: `has` is only a lower limit."""
+    """Whether `has` is only a lower bound: the replica was restarted, is still replaying, and its WAL is unreadable."""
     delayed: bool = False
-    """It applies commits later than it receives them (recovery_min_apply_delay)."""
+    """Whether recovery_min_apply_delay is set."""
     lacks: Mapping[str, int] = field(default_factory=dict)
-    """Settings that are lower than its primary's, and what they must be: until then its replay stands still."""
+    """Setting -> required value, for settings lower than the primary's. Replay is paused until they are raised."""
     stray: bool = False
-    """Its WAL has a different history from the primary's: its timeline and its LSNs cannot be compared."""
+    """Whether its WAL history has diverged from the primary's, so that its timeline and LSNs are not comparable."""
 
     @property
     def has(self) -> int:
-        """How much WAL it has: received, replayed or stored on its disk. A promotion replays all of it."""
+        """Return the highest LSN that the replica has received, replayed or stored. A promotion replays up to it."""
         return max(self.received or 0, self.replayed or 0, self.on_disk or 0)
 
     @property
     def why_paused(self) -> str:
         return standstill.why(self.lacks)
 
-    def resumes(self, effect: str) -> Remedy:
-        """How to resume its replay."""
+    def resume_remedy(self, effect: str) -> Remedy:
+        """Return the remedy that resumes the replica's paused replay."""
         return standstill.ends_with(self.lacks, effect, self.name)
 
 
 @dataclass(frozen=True)
 class Loss:
-    """What only `node` has, the last primary. `commits` is None where they cannot be counted; `wal_bytes` is
-    0 where these cannot either. `oldest_commit_at` is in seconds since the epoch; None if it is unknown."""
+    """The WAL and commits that exist only on `node`, the last primary.
+
+    `commits` is None and `wal_bytes` is 0 if they cannot be counted. `oldest_commit_at` is in seconds since the epoch,
+    or None if it is unknown.
+    """
 
     wal_bytes: int
     commits: int | None = None
@@ -95,11 +103,11 @@ class Loss:
 
 
 def commits_in_words(number: int | None) -> str:
-    """None: they cannot be counted."""
+    """Format a number of commits for a message. None means that the number is unknown."""
     return "an unknown number of commits" if number is None else count(number, "commit")
 
 
-# --- 1. Who may be promoted ---------------------------------------------------------------------------------------
+# --- 1. Eligibility -----------------------------------------------------------------------------------------------
 
 
 def may_be_promoted(survivor: SurveyedReplica) -> bool:
@@ -112,62 +120,65 @@ def best(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica | None:
     Ties are broken by priority, then by having no apply delay, then by the most WAL replayed, then by name. A promotion
     must finish replay first, and a reader may be blocking the replica that has replayed less.
     """
-    able = sorted(filter(may_be_promoted, survivors), key=lambda s: s.name)
-    return max(able, key=lambda s: (rank(s), s.replayed or 0), default=None)
+    eligible = sorted(filter(may_be_promoted, survivors), key=lambda s: s.name)
+    return max(eligible, key=lambda s: (rank(s), s.replayed or 0), default=None)
 
 
 def rank(survivor: SurveyedReplica) -> tuple[int, ...]:
-    """Order replicas by what their replay does not change."""
+    """Return a sort key for candidates that does not change as replay progresses."""
     return not survivor.stray, survivor.timeline or 0, survivor.has, survivor.priority, not survivor.delayed
 
 
 def outdated(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica], primary_timeline: int | None) -> list[str]:
-    """Why it must not be promoted: others have gone on without it, on a newer timeline or another one."""
+    """Return the refusals for a candidate whose timeline has diverged or is older than another node's."""
     if chosen.stray:
-        reason = f"{chosen.name} is on a timeline that the primary was never on: it lacks what was committed there"
-        return [Rule.PROMOTED.refuses(reason)]
+        reason = f"{chosen.name} is on a timeline that the primary was never on: it lacks the primary's commits"
+        return [Rule.ELIGIBILITY.cite(reason)]
     if chosen.timeline is None:
         return []
     known = {"the primary": primary_timeline} | {s.name: s.timeline for s in survivors if not s.stray}
     newer = {name: timeline for name, timeline in known.items() if (timeline or 0) > chosen.timeline}
     others = " and ".join(f"{name} has timeline {timeline}" for name, timeline in newer.items())
-    reason = f"{chosen.name} has timeline {chosen.timeline}, but {others}: it lacks all that was committed there"
-    return [Rule.PROMOTED.refuses(reason)] if newer else []
+    reason = f"{chosen.name} has timeline {chosen.timeline}, but {others}: it lacks every commit on the newer timeline"
+    return [Rule.ELIGIBILITY.cite(reason)] if newer else []
 
 
-# --- 2. What proves that nothing is lost --------------------------------------------------------------------------
+# --- 2. Proof of no data loss -------------------------------------------------------------------------------------
 
 
 def weakest(promised: Iterable[Replication]) -> Replication:
-    """The setting whose commits are on the fewest replicas."""
-    return min(promised, key=lambda promise: promise.promises)
+    """Return the synchronous replication setting that waits for the fewest replicas."""
+    return min(promised, key=lambda setting: setting.promises)
 
 
 def untold(survivors: Iterable[SurveyedReplica], chosen: SurveyedReplica | None) -> list[str]:
-    """Who may have commits that nobody knows of. The chosen one may: its promotion replays them."""
+    """Return the replicas whose end of WAL is unknown, except `chosen`, whose promotion replays all of its WAL."""
     return [s.name for s in survivors if s.may_have_more and not (chosen and chosen.name == s.name)]
 
 
 def is_on_one_of(
-    survivors: Sequence[SurveyedReplica], promise: Replication, chosen: SurveyedReplica | None = None
+    survivors: Sequence[SurveyedReplica], setting: Replication, chosen: SurveyedReplica | None = None
 ) -> bool:
-    """Whether every commit that waited as promised is on a replica that answers, and tells what it has.
+    """Return whether every commit acknowledged under `setting` is on a responsive replica with a known end of WAL.
 
-    A stray that is told to stream confirms WAL that it cannot replay.
+    A diverged replica does not count: when it streams, it acknowledges WAL that it cannot replay.
     """
     unknown = untold(survivors, chosen)
-    return promise.promises > sum(s.stray or not s.answers or s.name in unknown for s in survivors)
+    return setting.promises > sum(s.stray or not s.answers or s.name in unknown for s in survivors)
 
 
 def ahead_of(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica]) -> list[SurveyedReplica]:
-    """The replicas that have more of the same WAL."""
+    """Return the replicas that have more WAL than `chosen` on the same timeline."""
     return [s for s in survivors if s.has > chosen.has and (s.timeline, s.stray) == (chosen.timeline, chosen.stray)]
 
 
 def rivalled(rivals: Sequence[str]) -> str:
-    """`rivals` have a history that no failover or rejoin has given up yet: it may be the one that clients wrote."""
-    reason = f"there was a second primary: what it committed is only on {' and '.join(rivals)}"
-    return Rule.PROOF.refuses(reason)
+    """Return the refusal for `rivals`, the nodes with commits of a second primary.
+
+    No failover or rejoin has abandoned their history yet, so it may be the one that clients wrote to.
+    """
+    reason = f"there was a second primary: its commits are only on {' and '.join(rivals)}"
+    return Rule.NO_DATA_LOSS.cite(reason)
 
 
 def doubts(
@@ -177,70 +188,76 @@ def doubts(
     primary_end: int | None,
     loss: Loss | None,
 ) -> list[str]:
-    """Why acknowledged commits may be lost with it.
+    """Return the reasons why promoting `chosen` may lose acknowledged commits.
 
-    `promised` is all that commits may have waited for, `primary_end` where the WAL of the primary ends if that was
-    read, `loss` what the candidate lacks of it.
+    `promised` holds every synchronous replication setting that may have been in force. `primary_end` is the end of the
+    primary's WAL, if it was read. `loss` is the part of that WAL which the candidate lacks.
     """
     if primary_end is not None and (chosen.has >= primary_end or (loss is not None and loss.commits == 0)):
         return []
-    found = []
-    least = weakest(promised)
+    reasons = []
+    weakest_known = weakest(promised)
     missing = [s.name for s in survivors if not s.answers]
-    if any(promise.promises for promise in promised) and not is_on_one_of(survivors, least, chosen):
-        silent = f"{', '.join(missing)} {'does' if len(missing) == 1 else 'do'} not answer"
-        where = f"{silent}, so the only copy of one may be there" if missing else "so they may be nowhere else"
+    if any(setting.promises for setting in promised) and not is_on_one_of(survivors, weakest_known, chosen):
+        unresponsive = f"{', '.join(missing)} {'does' if len(missing) == 1 else 'do'} not respond"
+        where = f"{unresponsive} and may have a commit's only copy" if missing else "so they may be nowhere else"
         if not missing and (unknown := untold(survivors, chosen)):
-            where = f"the only copy of one may be on {' or '.join(unknown)}, whose WAL cannot be read after a restart"
-        waited = f"commits waited for {least}" if least.promises else "some commits may have waited for no replica"
-        found.append(f"the quorum cannot be proven: {waited}, and {where}")
+            where = f"a commit's only copy may be on {' or '.join(unknown)}, whose WAL cannot be read after a restart"
+        waited = (
+            f"commits waited for {weakest_known}"
+            if weakest_known.promises
+            else "some commits may have waited for no replica"
+        )
+        reasons.append(f"the quorum cannot be proven: {waited}, and {where}")
     ahead = ahead_of(chosen, survivors)
     if better := best(ahead):
-        found.append(f"{chosen.name} has {count(better.has - chosen.has, 'byte')} of WAL less than {better.name}")
+        reasons.append(f"{chosen.name} has {count(better.has - chosen.has, 'byte')} of WAL less than {better.name}")
     elif ahead:
         paused = [s.why_paused for s in ahead if s.replay_paused]
-        found.append(
-            f"{chosen.name} is the best that may be promoted, but {', '.join(s.name for s in ahead)} has "
+        reasons.append(
+            f"{chosen.name} is the best eligible replica, but {', '.join(s.name for s in ahead)} has "
             f"{max(s.has for s in ahead) - chosen.has:,} bytes of WAL more and is not eligible"
             + (f": {paused[0]}" if paused else "")
         )
-    if primary_end is None and not least.promises:
-        found.append(
+    if primary_end is None and not weakest_known.promises:
+        reasons.append(
             f"how far {chosen.name} is behind is not known: the primary's WAL cannot be read, and commits waited for "
             "no replica"
         )
-    return [Rule.PROOF.refuses(reason) for reason in found]
+    return [Rule.NO_DATA_LOSS.cite(reason) for reason in reasons]
 
 
-# --- 3. Who must be silent first ----------------------------------------------------------------------------------
+# --- 3. Fencing ---------------------------------------------------------------------------------------------------
 
 
 def could_be_primary(*, has_standby_signal: bool | None, was_told_to_promote: bool) -> bool:
-    """Whether a node that does not answer may be a primary, or become one when it is started. None: its files do not
-    say.
+    """Return whether an unresponsive node may be a primary, or become one when it is started or resumed.
 
-    A server deletes standby.signal before it takes its first write. It may have been told to promote by a failover, or
-    by hand: one that hangs does so as soon as it goes on.
+    `has_standby_signal` is None if the node's files cannot be read. A server deletes standby.signal before it accepts
+    its first write. A hung server with a promote request, from a failover or a user, promotes as soon as it resumes.
     """
     return was_told_to_promote or not has_standby_signal
 
 
-# --- 4. What is promised again afterwards -------------------------------------------------------------------------
+# --- 4. Synchronous replication afterwards ------------------------------------------------------------------------
 
 
 def promised_again(strictest: Replication, followers: int) -> Replication:
-    """Commits wait for as many replicas as before, but for no more than follow."""
+    """Return the synchronous replication setting `strictest`, capped at `followers` replicas."""
     k = min(strictest.k, followers)
     return replace(strictest, mode=strictest.mode if k else "off", k=k)
 
 
 def weakened(before: Replication, now: Replication) -> str:
-    """That commits wait for fewer replicas than before, in words; empty if they do not."""
+    """Return a warning if commits now wait for fewer replicas than before, otherwise ""."""
     if now.promises >= before.promises:
         return ""
     return f"replication is now {now} instead of {before}, as too few replicas follow; a rejoin raises it again"
 
 
 def listed(replicas: Iterable[str], followers: Sequence[str]) -> list[str]:
-    """Those that follow come first: FIRST waits for the first that are connected, whether they keep up or not."""
+    """Order replicas for synchronous_standby_names, with the followers first.
+
+    FIRST waits for the first connected standbys in the list, whether or not they keep up.
+    """
     return sorted(replicas, key=lambda name: name not in followers)

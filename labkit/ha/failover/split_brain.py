@@ -1,4 +1,4 @@
-"""Describe a cluster with several primaries: their timelines, and the commits that only each of them has."""
+"""Diagnosis of a cluster with several primaries: their timelines, and the commits that are unique to each."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _ASYNC_FLUSH_S = 0.7
 
 @dataclass(frozen=True)
 class Primary:
-    """One of several primaries. `own_commits` are those that no other has; None if they cannot be counted."""
+    """One of several primaries. `own_commits` counts the commits that no other has, or is None if that is unknown."""
 
     node: str
     timeline: int
@@ -35,35 +35,39 @@ def primaries(cluster: Cluster) -> list[Primary]:
     if len(nodes) < 2:
         return []
     states = {node: _history_and_end(node) for node in nodes}
-    found = []
-    for node, (own, end) in states.items():
-        forks = [own.diverges_from(its) for other, (its, _) in states.items() if other is not node]
+    described = []
+    for node, (own_history, end) in states.items():
+        forks = [
+            own_history.diverges_from(other_history)
+            for other, (other_history, _) in states.items()
+            if other is not node
+        ]
         commits = None
         if None not in forks:
             loss = offline_state.lacking(node, end, SurveyedReplica("", received=max(filter(None, forks))))
             commits = loss.commits if loss else 0
-        found.append(Primary(node.name, own.timeline, commits))
-    return found
+        described.append(Primary(node.name, own_history.timeline, commits))
+    return described
 
 
-def problem(cluster: Cluster, found: list[Primary]) -> ClusterError:
-    """Return the error, not raised, that states the facts. Only the user can know which primary to keep."""
+def problem(cluster: Cluster, competing: list[Primary]) -> ClusterError:
+    """Return, without raising it, an error that describes the split brain. The user must choose the primary to keep."""
     facts = "; ".join(
-        f"{each.node} is on timeline {each.timeline} and has {commits_in_words(each.own_commits)} that no other has"
-        for each in found
+        f"{p.node} is on timeline {p.timeline} and has {commits_in_words(p.own_commits)} that no other has"
+        for p in competing
     )
     rejoins = [
-        cluster.remedy("rejoin", f"makes {each.node} a replica and discards its own commits", node=each.node)
-        for each in found
+        cluster.remedy("rejoin", f"makes {primary.node} a replica and discards its own commits", node=primary.node)
+        for primary in competing
     ]
     return ClusterError(
         f"cluster {cluster.name} has more than one primary: {facts}",
-        remedy=rejoins if len(found) == 2 else advice("stop all but the one to keep, and rejoin the others"),
+        remedy=rejoins if len(competing) == 2 else advice("stop all but the one to keep, and rejoin the others"),
     )
 
 
 def _history_and_end(node: Node) -> tuple[History, int]:
-    """Return a primary's history, and the LSN up to which its WAL files hold what was committed so far."""
+    """Return a primary's timeline history, and an LSN up to which all commits so far are in its WAL files."""
     with node.session() as connection:
         ((inserted,),) = connection.execute("SELECT pg_current_wal_insert_lsn()::text")
         target = wal.written_to(parse_lsn(inserted))

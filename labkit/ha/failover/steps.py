@@ -1,19 +1,19 @@
-"""Failover step by step: each method is one step, and `run` takes them all in order.
+"""The steps of a failover: each is a method of `FailoverSteps`, and `run` executes them all in order.
 
     failover = FailoverSteps(cluster, cluster.node("pg1"))
     failover.survey()
     ...                     the other steps of labkit.results.steps.FAILOVER, in their order
     failover.close()
 
-Every step is logged with its time, and is refused before the steps that it needs. Cut off anywhere, it can be begun
-again with new FailoverSteps: they find out where it is by asking the servers, and from the note on disk.
+Each step is logged with its duration, and raises an error if its prerequisites have not run. An interrupted failover
+can be restarted with a new FailoverSteps, which recovers the progress from the servers and from the journal on disk.
 """
 
 from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NoReturn, TypeVar
 
@@ -21,17 +21,16 @@ import psycopg
 
 from labkit._internal.remedies import Remedy, advice
 from labkit._internal.replication import Replication
-from labkit.clusters import promotion, sql, synchronize
+from labkit.clusters import promotion, sql, standstill, synchronize
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.ha.failover import (
     candidates,
-    failed_primary,
     fencing,
     note,
     offline_state,
-    preflight,
+    old_primary,
     rules,
     strays,
     survivors,
@@ -42,25 +41,39 @@ from labkit.ha.failover.followers import Followers
 from labkit.ha.failover.note import Note
 from labkit.ha.failover.old_primary import OldPrimary
 from labkit.ha.failover.policy import Policy
-from labkit.ha.failover.refused import Refused as Refused
 from labkit.ha.failover.rules import Rule
 from labkit.results import steps
-from labkit.results.schema import trial_events as happened
+from labkit.results.schema import trial_events
 from labkit.results.steps import Step
 
 Log = Callable[..., None]
 T = TypeVar("T")
-_SPARE_S = 60.0  # beyond the deadline of a step's waits: only a server that hangs takes it
+_SPARE_S = 60.0  # added to a step's deadline; only a hung server uses it up
+
+
+class Refused(ClusterError):
+    """The error of a failover that promoted nothing, because promoting is impossible or would lose data.
+
+    `reasons` lists the causes, and `decision` holds the comparison of the replicas that led to them.
+    """
+
+    def __init__(
+        self, reasons: list[str], decision: Decision | None, *, overridable: bool, remedies: Sequence[Remedy] = ()
+    ) -> None:
+        self.reasons, self.decision = reasons, decision
+        override = Remedy("again", "promotes anyway", accept_data_loss=True)
+        suggestions = [*remedies, override] if overridable else remedies
+        super().__init__("nothing was promoted: " + "; ".join(reasons), remedy=suggestions)
 
 
 class FailoverSteps:
-    """One failover: each method is a step, and `run` takes them all in order. `close` it afterwards.
+    """One failover: each method is a step, and `run` executes them all in order. Call `close` afterwards.
 
-    `old` is the primary that failed; by default that of a failover that was cut off, else the one node that does not
-    answer. `primary_lsn`, `replication` and `timeline` are what was last known of it. `sessions` are open connections
-    to survivors, which are closed here. A Watch has all four.
+    `old` is the primary that failed. It defaults to the old primary of an interrupted failover, or else to the only
+    unresponsive node. `primary_lsn`, `replication` and `timeline` are its last known state. `sessions` are open
+    connections to the survivors, which this object will close. A FailureDetector provides all four.
 
-    Raises ClusterError if another failover of this cluster is under way, or it is not known which node has failed.
+    Raises ClusterError if another failover of this cluster is in progress, or if the failed node cannot be identified.
     """
 
     def __init__(
@@ -82,53 +95,53 @@ class FailoverSteps:
         self.decision: Decision | None = None
         self.new: Node | None = None
         self._survivors: list[SurveyedReplica] = []
-        self._marked: list[Node] = []
+        self._fenced_nodes: list[Node] = []
         self._promoted: Node | None = None
-        """The survivor that an earlier failover, cut off later, had promoted already."""
+        """The survivor that an earlier, interrupted failover has already promoted."""
         self.times_ns: dict[str, int] = {}
-        """Step -> when it ended, on the monotonic clock."""
+        """Step name -> the time at which the step ended, on the monotonic clock."""
         self._sessions = dict(sessions or {})
         self._followers = Followers(cluster, self._sessions)
         self.left_behind = self._followers.left_behind
-        """Survivors that cannot follow the new primary now -> why, and what helps."""
+        """Name of each survivor that cannot follow the new primary now -> an error with the reason and remedies."""
         self.weakened = ""
-        """In words, if commits wait for fewer replicas afterwards than they were to."""
+        """A warning if commits wait for fewer replicas after the failover than before, otherwise empty."""
         self._log = log
-        self._held = contextlib.ExitStack()
+        self._lock = contextlib.ExitStack()
         try:
-            self._held.enter_context(note.alone_on(cluster))
+            self._lock.enter_context(note.alone_on(cluster))
             before = note.read(cluster)
-            self.old = old or (cluster.node(before.old) if before else failed_primary.find(cluster))
+            self.old = old or (cluster.node(before.old) if before else old_primary.find(cluster))
         except ClusterError:
             self.close()
             raise
-        self._known = OldPrimary(self.old, primary_lsn, replication, timeline)
-        self._begun = before is not None and before.old == self.old.name
-        self._note_on_disk = before if before and self._begun else Note(self.old.name, steps.FAILOVER[0].name)
+        self._old_primary = OldPrimary(self.old, primary_lsn, replication, timeline)
+        self._is_resumed = before is not None and before.old == self.old.name
+        self._progress = before if before and self._is_resumed else Note(self.old.name, steps.FAILOVER[0].name)
 
     # --- the steps ------------------------------------------------------------------------------------------------
 
     def survey(self) -> list[SurveyedReplica]:
-        """What every other node has: LSNs, timeline, replay. Nothing more can arrive on any of them afterwards."""
-        if not self._known.watched:
-            fenced, certain = self._note_on_disk.fenced, self.policy.accept_data_loss
-            failed_primary.check(self.old, fenced=fenced, certain=certain, others=self._others)
+        """Stop the WAL receivers of all other nodes, and return each node's LSNs, timeline and replay state."""
+        if not self._old_primary.was_monitored:
+            fenced, certain = self._progress.fenced, self.policy.accept_data_loss
+            old_primary.check(self.old, fenced=fenced, certain=certain, others=self._others)
         with self._step(steps.SURVEY) as details:
-            promoting = self._note_on_disk.promoting
+            promoting = self._progress.promoting
             if promoting and offline_state.promotion_crashed(self.cluster.node(promoting)):
                 fencing.withdraw_crashed_candidate(self.cluster.node(promoting))
-                self._write_note(new=None, promoting=None)
-            self._look()
+                self._save_progress(new=None, promoting=None)
+            self._survey_nodes()
             self._promoted = self._primary_among(self._survivors)
             details["primary_lsn"] = self.primary_lsn
             details["survivors"] = [vars(survivor) for survivor in self._survivors]
-            details["replication"] = f"{self._wanted()}/{self._wanted().level}"
+            details["replication"] = f"{self._wanted_replication()}/{self._wanted_replication().level}"
         return self._survivors
 
     def decide(self) -> Decision:
-        """Choose the candidate, or refuse. Raises Refused; the replicas then go on waiting for the old primary."""
+        """Choose the replica to promote. Raises Refused, after which the replicas keep waiting for the old primary."""
         with self._step(steps.DECIDE) as details:
-            self.decision = decision = self._judge()
+            self.decision = decision = self._make_decision()
             details["loss"] = str(decision.loss or "")
             if self._promoted is not None:
                 self.new = self._promoted
@@ -145,54 +158,62 @@ class FailoverSteps:
         return decision
 
     def preflight(self) -> list[str]:
-        """Look for what would make the promotion crash or be refused. Raises Refused if there is anything."""
+        """Check for problems that would make the promotion crash or fail. Raises Refused if there are any."""
         with self._step(steps.PREFLIGHT) as details:
             new = self._chosen()
             if self._promoted is None and sql.role(self._session(new)) == "primary":
-                self._promoted = new  # an earlier failover had asked for it, and was cut off before it was done
+                self._promoted = new  # a promotion requested by an interrupted failover has finished
             if self._promoted is not None:
                 details["primary"] = new.name
                 return []
-            problems, helps = self._preflight(new)
+            problems, suggested = self._preflight(new)
             details["problems"] = problems
             if problems:
-                self._refuse([Rule.PROMOTED.refuses(each) for each in problems], overridable=False, remedies=helps)
+                self._refuse(
+                    [Rule.ELIGIBILITY.cite(problem) for problem in problems], overridable=False, remedies=suggested
+                )
         return problems
 
     def fence(self) -> None:
-        """Mark the data of the old primary as a replica's, so that it is no second primary if it is started again, and
-        end it.
+        """Create standby.signal on the old primary and kill it, so that it cannot restart as a second primary.
 
-        The same goes for every node that does not answer and could be one. Raises Refused if one of them answers by
-        now, or if what was decided does not hold any more.
+        Every unresponsive node that could be a primary is fenced in the same way. Raises Refused if one of these nodes
+        responds by now, or if the decision no longer holds.
         """
         with self._step(steps.FENCE) as details:
             if not self.policy.fences:
                 details["unfenced"] = [f"{self.old.name} is not fenced, as was asked"]
                 return
-            silent = [self.cluster.node(s.name) for s in self._survivors if not s.answers]
-            told = self._note_on_disk.promoting
-            suspects = [node for node in silent if fencing.could_be_primary(node, was_told=node.name == told)]
+            unresponsive = [self.cluster.node(s.name) for s in self._survivors if not s.answers]
+            promoting = self._progress.promoting
+            suspects = [
+                node
+                for node in unresponsive
+                if fencing.could_be_primary(node, promote_requested=node.name == promoting)
+            ]
             replicas = [node for node in suspects if offline_state.has_standby_signal(node)]
-            if self._note_on_disk.fenced and self.cluster.roles()[self.old.name] == "replica":
+            if self._progress.fenced and self.cluster.roles()[self.old.name] == "replica":
                 details["replica"] = self.old.name
             else:
                 suspects = [self.old, *suspects]
-            self._each(suspects, failed_primary.check_silent)
-            strays.remember(self.cluster, self._known.strays)  # the marks would hide who was a primary
-            unmarked = [node for node in suspects if node not in replicas]  # a refusal takes back what is marked here
-            details["unfenced"] = unfenced = [problem for node in unmarked if (problem := self._mark(node))]
+            self._for_each_or_refuse(suspects, old_primary.check_silent)
+            strays.remember(self.cluster, self._old_primary.diverged)  # fencing hides which nodes were primaries
+            unmarked = [node for node in suspects if node not in replicas]  # a refusal unfences only these
+            details["unfenced"] = unfenced = [
+                problem for node in unmarked if (problem := self._write_standby_signal(node))
+            ]
             if unfenced and not self.policy.accept_data_loss:
-                self._refuse([Rule.SILENCE.refuses(problem) for problem in unfenced], overridable=True)
-            ended = any(self._each(suspects, fencing.end))
-            self._each(replicas, fencing.call_off_promotion)
-            if self._promoted is None and (ended or self._known.has_run_since()):
-                details["loss"] = str(self._judge_again().loss or "")
+                self._refuse([Rule.FENCING.cite(problem) for problem in unfenced], overridable=True)
+            ended = any(self._for_each_or_refuse(suspects, fencing.end))
+            self._for_each_or_refuse(replicas, fencing.call_off_promotion)
+            if self._promoted is None and (ended or self._old_primary.has_restarted()):
+                details["loss"] = str(self._recheck_decision().loss or "")
 
     def promote(self) -> Node:
         """Promote the candidate. If it crashes before its recovery ends, promote the next one that the rules allow.
 
-        Raises ClusterError with the log's last lines, Refused if the next candidate would lose commits, WaitTimeout.
+        Raises ClusterError with the last lines of the server log, Refused if the next candidate would lose commits, and
+        WaitTimeout.
         """
         with self._step(steps.PROMOTE) as details:
             crashed: dict[str, ClusterError] = {}
@@ -200,21 +221,24 @@ class FailoverSteps:
                 crashed[self._chosen().name] = crash
                 self._choose_next(crash)
             new = self._chosen()
-            self._followers.sort_out([s for s in self._survivors if s.name not in crashed], new)
+            self._followers.exclude_unfit([s for s in self._survivors if s.name not in crashed], new)
             for name, crash in crashed.items():
-                then = self.cluster.remedy("rejoin", "brings it back", node=name)
-                self.left_behind[name] = ClusterError(crash.reason, node=name, remedy=[*crash.remedies, then])
+                rejoin = self.cluster.remedy("rejoin", "brings it back", node=name)
+                self.left_behind[name] = ClusterError(crash.reason, node=name, remedy=[*crash.remedies, rejoin])
             details |= {"node": new.name, "left_behind": self._followers.reasons()}
         return new
 
     def repair(self) -> dict[str, str | None]:
-        """Undo what the new primary has inherited and would hang on: waiting for replicas that are not there."""
+        """Adjust synchronous replication on the new primary, so that commits do not wait for missing replicas.
+
+        Returns the settings that were changed.
+        """
         with self._step(steps.REPAIR) as details:
             new = self._chosen()
-            note.remove_return(self.cluster, new.name)  # of a rejoin that was cut off when its data was whole
-            if not self._is_back():
-                note.promise(self.cluster, self.old.name, self._wanted())
-            wanted = synchronize.settings(self._quorum(held=self.policy.hold_writes), self._standbys())
+            note.remove_return(self.cluster, new.name)  # left by a rejoin that was interrupted near its end
+            if not self._old_has_rejoined():
+                note.promise(self.cluster, self.old.name, self._wanted_replication())
+            wanted = synchronize.settings(self._quorum(held=self.policy.hold_writes), self._standby_names())
             inherited = sql.known_settings(self._session(new), wanted)
             changes = {name: value for name, value in wanted.items() if value != inherited[name]}
             if changes:
@@ -223,27 +247,27 @@ class FailoverSteps:
         return changes
 
     def route(self, send: Callable[[Node], None]) -> None:
-        """Send the writers to the new primary: `send` is called with it."""
+        """Redirect the writers by calling `send` with the new primary."""
         with self._step(steps.ROUTE):
             send(self._chosen())
 
     def repoint(self) -> list[str]:
-        """Have the other survivors follow the new primary, slot first, and wait until they stream; their names.
+        """Point the other survivors at the new primary, with a slot each, and return their names once they stream.
 
-        Those in `left_behind` are not waited for, and not told to if they need a rejoin. A replica that does not stream
-        in time is left behind as well, and no commit waits for it.
+        Replicas in `left_behind` are not waited for, and are not repointed if they need a rejoin. A replica that does
+        not stream in time is left behind too, and no commit waits for it.
         """
         with self._step(steps.REPOINT) as details:
             new = self._chosen()
-            held = len(self._followers.counted)
+            held = len(self._followers.available)
             self._followers.repoint(new, self.policy.deadline_s)
-            followers = self._followers.counted
-            # What it had been told as a replica would count again after a demotion, and on copies of it.
+            followers = self._followers.available
+            # Reset the standby settings: they would apply again after a demotion, and in base backups of this node.
             sql.configure(self._session(new), dict.fromkeys(("primary_conninfo", "primary_slot_name", survivors.DELAY)))
             quorum = self._quorum(held=True)
             if not self.policy.hold_writes or len(followers) < held:
-                sql.configure(self._session(new), synchronize.settings(quorum, self._standbys()))
-            self.weakened = rules.weakened(self._wanted(), quorum)
+                sql.configure(self._session(new), synchronize.settings(quorum, self._standby_names()))
+            self.weakened = rules.weakened(self._wanted_replication(), quorum)
             details |= {"followers": followers, "left_behind": self._followers.reasons()}
         note.remove(self.cluster)
         return followers
@@ -254,20 +278,20 @@ class FailoverSteps:
             with contextlib.suppress(psycopg.Error):
                 connection.close()
         self._sessions.clear()
-        self._held.close()
+        self._lock.close()
 
     def serves_again(self) -> bool:
-        """Whether a failover from `old` was cut off, and `old` is the only primary again: call `give_up` then."""
-        return self._begun and failed_primary.serves_again(self.cluster, self.old)
+        """Return whether `old` is the only primary again after an interrupted failover. If so, call `give_up`."""
+        return self._is_resumed and old_primary.serves_again(self.cluster, self.old)
 
     def give_up(self) -> None:
-        """The old primary serves again: its replicas follow it, as before the failover."""
+        """Abort the failover because the old primary is back, and point the replicas at it again."""
         survivors.connect(self._others, self._sessions)
         survivors.follow_again(self.old, self.cluster, self._sessions)
         note.remove(self.cluster)
 
     def run(self, on_promoted: Callable[[Node], None] | None = None) -> Node:
-        """Take all steps and return the new primary. `on_promoted` sends the writers there.
+        """Execute all steps and return the new primary. `on_promoted` is called with it, to redirect the writers.
 
         Raises Refused, ClusterError, WaitTimeout.
         """
@@ -278,9 +302,9 @@ class FailoverSteps:
                 self.route(on_promoted)
         return self._chosen()
 
-    # --- parts ----------------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------------
 
-    def _note(self, kind: str, **details: object) -> None:
+    def _log_event(self, kind: str, **details: object) -> None:
         if self._log is not None:
             self._log(kind, **details)
 
@@ -292,147 +316,171 @@ class FailoverSteps:
             raise ClusterError("no candidate is chosen yet", remedy=advice("survey() and decide() come first"))
         return self.new
 
-    def _wanted(self) -> Replication:
+    def _wanted_replication(self) -> Replication:
         if self.replication is None:
-            raise ClusterError("what commits waited for is not known yet", remedy=advice("survey() comes first"))
+            raise ClusterError(
+                "the synchronous replication setting is not known yet", remedy=advice("survey() comes first")
+            )
         return self.replication
 
-    def _write_note(self, **changes: str | bool | None) -> None:
-        self._note_on_disk = replace(self._note_on_disk, **changes)  # type: ignore[arg-type]
-        note.write(self.cluster, self._note_on_disk)
+    def _save_progress(self, **changes: str | bool | None) -> None:
+        self._progress = replace(self._progress, **changes)  # type: ignore[arg-type]
+        note.write(self.cluster, self._progress)
 
     @contextlib.contextmanager
     def _step(self, step: Step) -> Iterator[dict[str, object]]:
         if missing := step.missing(self.times_ns):
             first = ", then ".join(f"{name}()" for name in missing)
             raise ClusterError(f"{step}() does nothing yet: {first} must come first")
-        self._write_note(step=step.name, new=self.new.name if self.new else self._note_on_disk.new)
+        self._save_progress(step=step.name, new=self.new.name if self.new else self._progress.new)
         began = time.monotonic_ns()
         details: dict[str, object] = {}
         try:
             with within(self.policy.deadline_s + _SPARE_S, self._sessions):
                 yield details
         except BaseException as error:
-            self._note(step.failed, problem=f"{type(error).__name__}: {error}", **details)
+            self._log_event(step.failed, problem=f"{type(error).__name__}: {error}", **details)
             raise
         ended = self.times_ns[step.name] = time.monotonic_ns()
-        self._note(step.name, took_ms=(ended - began) / 1e6, **details)
+        self._log_event(step.name, took_ms=(ended - began) / 1e6, **details)
 
-    def _primary_among(self, found: Sequence[SurveyedReplica]) -> Node | None:
-        """The survivor that an earlier failover, cut off later, had promoted already."""
-        primaries = [survivor.name for survivor in found if survivor.role == "primary"]
+    def _primary_among(self, surveyed: Sequence[SurveyedReplica]) -> Node | None:
+        """Return the survivor that is already a primary, if any, as after an interrupted failover."""
+        primaries = [survivor.name for survivor in surveyed if survivor.role == "primary"]
         if len(primaries) > 1:
-            helps = advice("stop the one that is outdated")
-            raise ClusterError(f"{' and '.join(primaries)} are both primaries", remedy=helps)
+            suggested = advice("stop the one that is outdated")
+            raise ClusterError(f"{' and '.join(primaries)} are both primaries", remedy=suggested)
         return self.cluster.node(primaries[0]) if primaries else None
 
     @property
     def _others(self) -> list[Node]:
         return [node for node in self.cluster.nodes if node is not self.old]
 
-    def _look(self) -> None:
-        """Look at the survivors, once nothing more can arrive there, and at what is known of the old primary."""
+    def _survey_nodes(self) -> None:
+        """Stop the WAL receivers, then survey the survivors and gather evidence about the old primary."""
         others = self._others
         survivors.connect(others, self._sessions)
-        self._each(
+        self._for_each_or_refuse(
             [self.old], lambda old: survivors.stop_receivers(old, others, self._sessions, self.policy.deadline_s)
         )
-        found = survivors.look_at_all(others, self._sessions, self.policy.priorities)
-        self._survivors = self._known.tell_apart(self.cluster, found, self._sessions)
-        self._known.look_at(self.cluster, self._survivors, self._sessions)
-        self.primary_lsn, self.replication = self._known.lsn, self._known.promised
+        surveyed = survivors.look_at_all(others, self._sessions, self.policy.priorities)
+        self._survivors = self._old_primary.mark_diverged(self.cluster, surveyed, self._sessions)
+        self._old_primary.gather_evidence(self.cluster, self._survivors, self._sessions)
+        self.primary_lsn, self.replication = self._old_primary.lsn, self._old_primary.sync_setting
 
-    def _judge(self) -> Decision:
-        decision = self._known.judge(self._survivors, self.policy.max_lag_bytes, self.policy.to)
+    def _make_decision(self) -> Decision:
+        decision = self._old_primary.decide(self._survivors, self.policy.max_lag_bytes, self.policy.to)
         if self._promoted is None:
-            return candidates.as_begun(decision, self._note_on_disk.promoting)
-        by_hand = self._promoted.name != self._note_on_disk.promoting
-        return self._known.judge_promoted(decision, self._session(self._promoted), by_hand=by_hand)
+            return candidates.as_begun(decision, self._progress.promoting)
+        by_hand = self._promoted.name != self._progress.promoting
+        return self._old_primary.decide_after_promotion(decision, self._session(self._promoted), by_hand=by_hand)
 
-    def _judge_again(self) -> Decision:
-        """Something of the old primary ran until now: what it did since the survey counts as well."""
-        self._look()
-        self.decision = decision = candidates.keeping_choice(self._judge(), self._chosen().name)
+    def _recheck_decision(self) -> Decision:
+        """Survey and decide again, because the old primary may have committed more since the first survey."""
+        self._survey_nodes()
+        self.decision = decision = candidates.keeping_choice(self._make_decision(), self._chosen().name)
         if decision.chosen is None or decision.chosen.name != self._chosen().name:
             reason = f"{self._chosen().name} no longer has the most WAL"
-            self._refuse([Rule.PROMOTED.refuses(reason)], overridable=False, remedies=[advice("begin again")])
+            self._refuse(
+                [Rule.ELIGIBILITY.cite(reason)], overridable=False, remedies=[advice("run the failover again")]
+            )
         if decision.refusals and not self.policy.accept_data_loss:
-            helps = self.cluster.remedy("up", f"starts {self.old.name} again, which has everything")
-            self._refuse(list(decision.refusals), overridable=True, remedies=[helps, *decision.remedies])
+            suggested = self.cluster.remedy("up", f"starts {self.old.name} again, which has all commits")
+            self._refuse(list(decision.refusals), overridable=True, remedies=[suggested, *decision.remedies])
         return decision
 
     def _preflight(self, new: Node) -> tuple[list[str], list[Remedy]]:
-        seen = next(s for s in self._survivors if s.name == new.name)
+        surveyed = next(s for s in self._survivors if s.name == new.name)
         others = [self.cluster.node(name) for name in self._sessions if name not in (new.name, self.old.name)]
-        return preflight.find(new, self._session(new), seen, self.old, others)
+        return _find_promotion_problems(new, self._session(new), surveyed, self.old, others)
 
     def _promote(self, new: Node) -> ClusterError | None:
         """Promote a replica. If it dies while still in recovery, leave it a replica and return the error."""
-        self._write_note(new=new.name, promoting=new.name)
-        strays.remember(self.cluster, self._known.strays_beside(new, self._survivors))
-        promotion.pass_over_timelines(self._session(new), self._known.newest_timeline(self._survivors))
-        self._note(happened.PromoteCalled.named(), node=new.name)
+        self._save_progress(new=new.name, promoting=new.name)
+        strays.remember(self.cluster, self._old_primary.diverged_after_promoting(new, self._survivors))
+        promotion.pass_over_timelines(self._session(new), self._old_primary.newest_timeline(self._survivors))
+        self._log_event(trial_events.PromoteCalled.named(), node=new.name)
         try:
             promotion.promote(new, self._session(new), self.policy.deadline_s)
         except ClusterError as error:
             if not self._session(new).broken or not fencing.withdraw_crashed_candidate(new):
                 raise
             self._sessions.pop(new.name).close()
-            self._write_note(new=None, promoting=None)
+            self._save_progress(new=None, promoting=None)
             return error
         return None
 
     def _choose_next(self, crash: ClusterError) -> None:
-        """Decide again without the candidate that crashed. Its survey still holds: nothing can have arrived since."""
+        """Decide again without the candidate that crashed. The survey is still valid: no WAL has arrived since."""
         self._survivors = [replace(s, priority=0) if s.name == crash.node else s for s in self._survivors]
-        self.decision = decision = self._judge()
+        self.decision = decision = self._make_decision()
         reason = f"{crash.node}: {crash.reason}"
         if decision.chosen is None:
             raise crash
         if decision.refusals and not self.policy.accept_data_loss:
             self._refuse([reason, *decision.refusals], overridable=True, remedies=crash.remedies)
         self.new = self.cluster.node(decision.chosen.name)
-        problems, helps = self._preflight(self.new)
+        problems, suggested = self._preflight(self.new)
         if problems:
-            self._refuse([reason, *problems], overridable=False, remedies=[*crash.remedies, *helps])
+            self._refuse([reason, *problems], overridable=False, remedies=[*crash.remedies, *suggested])
 
-    def _standbys(self) -> list[str]:
-        """The new primary's possible replicas, those that can follow at once first."""
-        return rules.listed((n.name for n in self.cluster.nodes if n is not self._chosen()), self._followers.counted)
+    def _standby_names(self) -> list[str]:
+        """Return the names for the new primary's synchronous_standby_names, with the available replicas first."""
+        return rules.listed((n.name for n in self.cluster.nodes if n is not self._chosen()), self._followers.available)
 
     def _quorum(self, *, held: bool) -> Replication:
-        """What the new primary's commits wait for; nothing if they are not `held`."""
-        followers = len(self._followers.counted) + (self.policy.old_returns or self._is_back()) if held else 0
-        return rules.promised_again(self._wanted(), followers)
+        """Return the synchronous replication setting for the new primary. It is off unless writes are `held`."""
+        followers = (
+            len(self._followers.available) + (self.policy.old_returns or self._old_has_rejoined()) if held else 0
+        )
+        return rules.promised_again(self._wanted_replication(), followers)
 
-    def _is_back(self) -> bool:
-        """Whether the old primary follows the new one already, since a failover that was cut off at its end."""
+    def _old_has_rejoined(self) -> bool:
+        """Return whether the old primary already streams from the new one, as after a late interruption."""
         return self._promoted is not None and self.old.name in sql.followers(self._session(self._promoted), 0)
 
     def _refuse(self, reasons: list[str], *, overridable: bool, remedies: Sequence[Remedy] = ()) -> NoReturn:
-        """Undo what was done, so that all go on as before; unless a replica was told to become primary."""
+        """Undo the failover's changes and raise Refused. Nodes stay fenced if a promotion was already requested."""
         survivors.follow_again(self.old, self.cluster, self._sessions)
-        if self._note_on_disk.promoting is None:
-            marked = {*self._marked, *([self.old] if self._note_on_disk.fenced else [])}
+        if self._progress.promoting is None:
+            marked = {*self._fenced_nodes, *([self.old] if self._progress.fenced else [])}
             if self.old in {node for node in marked if fencing.unmark(node)}:
-                self._write_note(fenced=False)
-        if not self._note_on_disk.fenced:
+                self._save_progress(fenced=False)
+        if not self._progress.fenced:
             note.remove(self.cluster)
         raise Refused(reasons, self.decision, overridable=overridable, remedies=remedies)
 
-    def _mark(self, node: Node) -> str:
-        """Mark its data as a replica's; why that could not be done, or nothing."""
+    def _write_standby_signal(self, node: Node) -> str:
+        """Create standby.signal on a node. Return "" on success, otherwise the reason for the failure."""
         if node is self.old:
-            self._write_note(fenced=True)  # before it is: cut off here, the next failover looks at it again
+            self._save_progress(fenced=True)  # record it first, so that a resumed failover checks the fence
         if not (problem := fencing.mark(node)):
-            self._marked.append(node)
+            self._fenced_nodes.append(node)
         elif node is self.old:
-            self._write_note(fenced=False)
+            self._save_progress(fenced=False)
         return problem
 
-    def _each(self, nodes: Sequence[Node], do: Callable[[Node], T]) -> list[T]:
-        """What is done to each; where it cannot be done to one, the failover is refused."""
+    def _for_each_or_refuse(self, nodes: Sequence[Node], action: Callable[[Node], T]) -> list[T]:
+        """Call `action` for each node and return the results. A ClusterError refuses the failover."""
         try:
-            return [do(node) for node in nodes]
+            return [action(node) for node in nodes]
         except ClusterError as error:
             self._refuse([f"{error.node}: {error.reason}"], overridable=False, remedies=error.remedies)
+
+
+def _find_promotion_problems(
+    new: Node, session: sql.Connection, surveyed: SurveyedReplica, old: Node, others: Iterable[Node]
+) -> tuple[list[str], list[Remedy]]:
+    """Return the problems that would leave the cluster with no primary or with two, and their remedies.
+
+    `surveyed` is the survey result for `new`. `others` are the other replicas that respond.
+    """
+    problems, remedies = [f"{new.name}: {problem}" for problem in promotion.preflight(session)], []
+    if too_low := standstill.ahead(new.control, session, surveyed.has, old.control):
+        problems.append(f"{new.name}: {standstill.why(too_low, yet=False)}")
+        remedies.append(standstill.ends_with(too_low, "lets it be promoted", new.name))
+    for node in others:
+        if offline_state.has_begun_promotion(node):
+            problems.append(f"{node.name} is being promoted, and would be a second primary")
+            remedies.append(advice(f"wait until {node.name} is the primary, or restart it"))
+    return problems, remedies

@@ -1,7 +1,7 @@
-"""Strays: nodes whose WAL has a different history from the primary's, though numbers and LSNs may say otherwise.
+"""Detection of diverged nodes, whose WAL history differs from the primary's even if timeline IDs and LSNs match.
 
-They result from promotions by hand. They are noted on disk until they have rejoined: the WAL that shows it is recycled
-in time, and a fence hides that a node was a primary.
+Divergence results from manual promotions. Diverged nodes are recorded in the journal until they rejoin, because the WAL
+that shows the divergence is eventually recycled, and fencing hides that a node was a primary.
 """
 
 from __future__ import annotations
@@ -18,61 +18,63 @@ from labkit.ha.failover.rules import SurveyedReplica
 
 
 def find(cluster: Cluster, primary: Node, sessions: Mapping[str, sql.Connection], *, last: bool = False) -> set[str]:
-    """The names of the strays. For nodes without a session, the files are read.
+    """Return the names of the nodes that have diverged from `primary`. Nodes without a session are read from disk.
 
-    A primary without a session that is not known to be the `last` may have had a successor: the others are then
-    compared with that.
+    A primary that has no session and is not known to be the `last` one may have had a successor. The other nodes are
+    then compared with that successor.
     """
-    known = {
+    histories = {
         node.name: history.of_server(sessions[node.name]) if node.name in sessions else offline_state.history(node)
         for node in cluster.nodes
     }
-    before, own = noted(cluster), known.pop(primary.name)
-    if own is None:
-        return before - {primary.name}
-    others = {name: its for name, its in known.items() if its is not None}
-    later = set()
+    recorded, reference = noted(cluster), histories.pop(primary.name)
+    if reference is None:
+        return recorded - {primary.name}
+    others = {name: other for name, other in histories.items() if other is not None}
+    successors = set()
     if primary.name not in sessions and not last:
-        later = {name for name, its in others.items() if _continues(its, own)} - before
-    if silent := sorted(later - sessions.keys()):
-        primary = cluster.node(max(silent, key=lambda name: (others[name].timeline, _leads(cluster.node(name)))))
-        own = others.pop(primary.name)
-    found = {name for name, its in others.items() if own.contradicts(its)}
-    found |= {name for name, its in others.items() if its.timeline > own.timeline and name not in later}
-    unsure = {name for name, its in others.items() if own.contradicts(its) is None}
-    if primary.name in before:  # a stray was promoted by hand: who was none is one now
-        before = unsure - before
-    # One timeline has one primary. Who streamed from a second one has a slot there.
-    for name in others.keys() - before:
+        successors = {name for name, other in others.items() if _descends_from(other, reference)} - recorded
+    if unresponsive := sorted(successors - sessions.keys()):
+        primary = cluster.node(
+            max(unresponsive, key=lambda name: (others[name].timeline, _has_primary_data(cluster.node(name))))
+        )
+        reference = others.pop(primary.name)
+    diverged = {name for name, other in others.items() if reference.contradicts(other)}
+    diverged |= {
+        name for name, other in others.items() if other.timeline > reference.timeline and name not in successors
+    }
+    unsure = {name for name, other in others.items() if reference.contradicts(other) is None}
+    if primary.name in recorded:  # a diverged node was promoted by hand, so the other nodes are now the diverged ones
+        recorded = unsure - recorded
+    # A timeline has only one primary. Any node that streamed from a second one has a replication slot there.
+    for name in others.keys() - recorded:
         node, half_copied = cluster.node(name), note.returning(cluster, name).begun
-        if others[name].timeline == own.timeline and not half_copied and _leads(node):
-            found |= {name} | unsure.intersection(offline_state.slots(node))
-    return found | before
+        if others[name].timeline == reference.timeline and not half_copied and _has_primary_data(node):
+            diverged |= {name} | unsure.intersection(offline_state.slots(node))
+    return diverged | recorded
 
 
-def _continues(its: History, own: History) -> bool:
-    return its.timeline > own.timeline and its.was_on(own.timeline) and not own.contradicts(its)
+def _descends_from(other: History, reference: History) -> bool:
+    return other.timeline > reference.timeline and other.was_on(reference.timeline) and not reference.contradicts(other)
 
 
-def _leads(node: Node) -> bool:
+def _has_primary_data(node: Node) -> bool:
     return offline_state.has_standby_signal(node) is False
 
 
-def rivals(cluster: Cluster, found: set[str], silent: Iterable[Node], last: Node) -> list[str]:
-    """The nodes with commits of a second primary that nobody has given up: of the strays `found`, and of `silent`
-    nodes.
-    """
-    given_up = {name for name in noted(cluster) if not _leads(cluster.node(name))}
-    earlier = {node.name for node in silent if _went_on_beside(node, last)}
-    return sorted(name for name in (found - given_up) | earlier if not note.returning(cluster, name).begun)
+def rivals(cluster: Cluster, diverged: set[str], unresponsive: Iterable[Node], last: Node) -> list[str]:
+    """Return the `diverged` and `unresponsive` nodes that have commits of a second primary, not yet abandoned."""
+    abandoned = {name for name in noted(cluster) if not _has_primary_data(cluster.node(name))}
+    earlier = {node.name for node in unresponsive if _has_unabandoned_commits(node, last)}
+    return sorted(name for name in (diverged - abandoned) | earlier if not note.returning(cluster, name).begun)
 
 
-def _went_on_beside(node: Node, last: Node) -> bool:
-    """Whether it is an earlier primary that nobody fenced, and may have commits that the last one never had."""
-    if node is last or not _leads(node):
+def _has_unabandoned_commits(node: Node, last: Node) -> bool:
+    """Return whether `node` is an unfenced earlier primary that may have commits which `last` never had."""
+    if node is last or not _has_primary_data(node):
         return False
-    own, its = offline_state.history(last), offline_state.history(node)
-    if own is None or its is None or (shared := own.shared_until(its)) is None:
+    last_history, node_history = offline_state.history(last), offline_state.history(node)
+    if last_history is None or node_history is None or (shared := last_history.shared_until(node_history)) is None:
         return False
     if not shared or (end := offline_state.sure_end(node)) is None:
         return True
@@ -85,15 +87,15 @@ def noted(cluster: Cluster) -> set[str]:
 
 
 def remember(cluster: Cluster, names: Iterable[str]) -> None:
-    """Note these strays, and no others."""
+    """Record exactly these nodes as diverged in the journal."""
     now = set(names)
     for name in now ^ noted(cluster):
         note.write_return(cluster, name, replace(note.returning(cluster, name), stray=name in now))
 
 
 def beside(cluster: Cluster, primary: Node) -> set[str]:
-    """Find and note the strays beside a primary that answers. Raises ClusterError."""
+    """Find, record and return the nodes that have diverged from a running primary. Raises ClusterError."""
     with primary.session() as connection:
-        found = find(cluster, primary, {primary.name: connection})
-    remember(cluster, found)
-    return found
+        diverged = find(cluster, primary, {primary.name: connection})
+    remember(cluster, diverged)
+    return diverged

@@ -1,4 +1,4 @@
-"""The nodes that are left when a primary fails: reached, kept from receiving more, looked at, and sent back to it."""
+"""Operations on the replicas that survive a primary's failure: connect, stop WAL receivers, survey, and reattach."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from labkit.ha.failover import faults, offline_state, rules, strays
 from labkit.ha.failover.answering import STATEMENTS_S, within
 from labkit.ha.failover.rules import SurveyedReplica
 
-_ENDING_BY_ITSELF_S = 0.1
-_REPLAY_S = 0.05
+_RECEIVER_EXIT_WAIT_S = 0.1
+_REPLAY_WAIT_S = 0.05
 DELAY = "recovery_min_apply_delay"
 
 Sessions = dict[str, sql.Connection]
 
 
 def connect(nodes: Sequence[Node], sessions: Sessions) -> None:
-    """Open a connection to each node that answers; existing connections that still work are kept."""
+    """Add a connection to `sessions` for each node that responds. Working connections are kept."""
     for node in nodes:
         if node.name not in sessions or not sql.is_open(sessions[node.name]):
             sessions.pop(node.name, None)
@@ -31,47 +31,49 @@ def connect(nodes: Sequence[Node], sessions: Sessions) -> None:
 
 
 def stop_receivers(old: Node, nodes: Sequence[Node], sessions: Mapping[str, sql.Connection], deadline_s: float) -> None:
-    """Until nothing more can arrive from `old`. Replicas that lost their primary stop receiving by themselves; others,
-    whose primary hangs, are told to. Raises ClusterError, WaitTimeout.
+    """Make sure that no more WAL can arrive from `old`. Raises ClusterError, WaitTimeout.
 
-    Once one of them has been promoted, they may go on receiving: from that one. One whose replay stands still would not
-    do as told before it goes on. It stops when the hanging primary is ended, and then it is looked at again.
+    WAL receivers exit by themselves when the primary is down. If it hangs, primary_conninfo is cleared to stop them.
+
+    If a replica is already promoted, nothing is stopped: the others may stream from it. A replica whose replay is
+    stalled would not act on the change until replay resumes, so it is skipped. Its receiver stops when the hung primary
+    is fenced, and it is surveyed again then.
     """
-    there = [node for node in nodes if node.name in sessions]
-    if any(sql.role(sessions[node.name]) == "primary" for node in there):
+    connected = [node for node in nodes if node.name in sessions]
+    if any(sql.role(sessions[node.name]) == "primary" for node in connected):
         return
 
-    def silent() -> bool:
-        return not any(sql.receives(sessions[node.name]) for node in there)
+    def all_stopped() -> bool:
+        return not any(sql.receives(sessions[node.name]) for node in connected)
 
     if not old.control.running():
         with contextlib.suppress(WaitTimeout):
-            wait_until(silent, _ENDING_BY_ITSELF_S, "the WAL receivers to stop", interval_s=0.002)
+            wait_until(all_stopped, _RECEIVER_EXIT_WAIT_S, "the WAL receivers to stop", interval_s=0.002)
             return
     else:
-        there = [node for node in there if not _stands_still(sessions[node.name])]
-    for node in there:
+        connected = [node for node in connected if not _is_replay_stalled(sessions[node.name])]
+    for node in connected:
         faults.stop_receiving(node, deadline_s)
 
 
 def follow_again(old: Node, cluster: Cluster, sessions: Mapping[str, sql.Connection]) -> None:
-    """Replicas that were told to receive nothing, by this failover or one cut off before it, receive from `old`.
+    """Point the replicas back at `old` whose primary_conninfo this failover, or an interrupted one, has cleared.
 
-    Not one that an earlier failover left behind: it lacks the timeline of `old`, which has no slot for it.
+    A replica that an earlier failover left behind is skipped: it lacks the timeline of `old`, which has no slot for it.
     """
-    written = offline_state.timeline(old) or 0
-    apart = strays.find(cluster, old, {})
+    old_timeline = offline_state.timeline(old) or 0
+    diverged = strays.find(cluster, old, {})
     for name, session in sessions.items():
-        if name in apart:
+        if name in diverged:
             continue
-        with contextlib.suppress(ClusterError), within(STATEMENTS_S, {name: session}):  # it has failed meanwhile
-            told = sql.settings(session, ["primary_conninfo"])["primary_conninfo"]
-            if sql.role(session) == "replica" and not told and sql.timeline(session) >= written:
+        with contextlib.suppress(ClusterError), within(STATEMENTS_S, {name: session}):  # the node may be down
+            conninfo = sql.settings(session, ["primary_conninfo"])["primary_conninfo"]
+            if sql.role(session) == "replica" and not conninfo and sql.timeline(session) >= old_timeline:
                 cluster.node(name).follow(old, session)
 
 
 def look_at(node: Node, session: sql.Connection | None, priorities: Mapping[str, int]) -> SurveyedReplica:
-    """What it has, over an administrator's connection to it; None if it does not answer."""
+    """Return a node's LSNs, timeline and replay state. `session` is an admin connection, or None if it is down."""
     priority = priorities.get(node.name, rules.DEFAULT_PRIORITY)
     if session is None:
         return SurveyedReplica(node.name, answers=False, priority=priority, timeline=offline_state.timeline(node))
@@ -81,9 +83,9 @@ def look_at(node: Node, session: sql.Connection | None, priorities: Mapping[str,
             node.name, role="primary", received=position.flushed, timeline=timeline, priority=priority
         )
     paused = sql.replay_paused(session)
-    # Until it has streamed since its start, a server does not say what it had received before.
-    says_all = position.received is not None and position.received >= (position.replayed or 0)
-    on_disk = None if says_all else offline_state.last_lsn(node)
+    # After a restart, pg_last_wal_receive_lsn() does not cover earlier WAL until the replica has streamed again.
+    reports_all_wal = position.received is not None and position.received >= (position.replayed or 0)
+    on_disk = None if reports_all_wal else offline_state.last_lsn(node)
     return SurveyedReplica(
         node.name,
         received=position.received,
@@ -92,7 +94,7 @@ def look_at(node: Node, session: sql.Connection | None, priorities: Mapping[str,
         replay_paused=paused,
         priority=priority,
         on_disk=on_disk,
-        # It asks for a stream, and has a received LSN, only once it has replayed all that is on its disk.
+        # A replica starts streaming, and reports a received LSN, only after replaying all the WAL on its disk.
         may_have_more=position.received is None and on_disk is None,
         delayed=is_delayed(session),
         lacks=standstill.too_low(node.control, session) if paused else {},
@@ -102,21 +104,21 @@ def look_at(node: Node, session: sql.Connection | None, priorities: Mapping[str,
 def look_at_all(
     nodes: Sequence[Node], sessions: Mapping[str, sql.Connection], priorities: Mapping[str, int]
 ) -> list[SurveyedReplica]:
-    """Survey the nodes. Replicas with the same WAL get a moment to replay it: only a lasting gap breaks a tie."""
-    found: list[SurveyedReplica] = []
+    """Survey all nodes. Replicas with equal WAL get a moment to replay it, so that only lasting lag breaks a tie."""
+    surveyed: list[SurveyedReplica] = []
 
     def replay_is_level() -> bool:
-        found[:] = [look_at(node, sessions.get(node.name), priorities) for node in nodes]
-        able = [s for s in found if rules.may_be_promoted(s) and not s.delayed and s.role == "replica"]
-        most = max((s.has for s in able), default=0)
-        return len({s.replayed for s in able if s.has == most}) < 2
+        surveyed[:] = [look_at(node, sessions.get(node.name), priorities) for node in nodes]
+        eligible = [s for s in surveyed if rules.may_be_promoted(s) and not s.delayed and s.role == "replica"]
+        most = max((s.has for s in eligible), default=0)
+        return len({s.replayed for s in eligible if s.has == most}) < 2
 
     with contextlib.suppress(WaitTimeout):
-        wait_until(replay_is_level, _REPLAY_S, "replay", interval_s=0.002)
-    return found
+        wait_until(replay_is_level, _REPLAY_WAIT_S, "replay", interval_s=0.002)
+    return surveyed
 
 
-def _stands_still(session: sql.Connection) -> bool:
+def _is_replay_stalled(session: sql.Connection) -> bool:
     """Return whether its replay is paused, is blocked by a reader, or may wait before it applies a commit."""
     return sql.replay_paused(session) or is_delayed(session) or conflicts.blocked_replay(session, "") is not None
 

@@ -1,4 +1,4 @@
-"""A planned change of the primary: a clean stop, which sends all WAL to the replicas, and the steps of a failover."""
+"""A planned change of primary: a clean shutdown, which sends all WAL to the replicas, followed by a failover."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from labkit.ha.failover.steps import FailoverSteps, Log
 
 
 def only(cluster: Cluster, to: str) -> dict[str, int]:
-    """The priorities with which no other node than `to` is promoted; none if `to` is empty."""
+    """Return priorities that make every node except `to` ineligible, or no priorities if `to` is empty."""
     return {node.name: 0 for node in cluster.nodes if to and node.name != to}
 
 
 def check_successor(cluster: Cluster, old: Node, to: str) -> None:
-    """Raises ClusterError if `to` is named and cannot take the place of `old`, which is not stopped for nothing."""
+    """Raise ClusterError if `to` is given and cannot replace `old`, so that `old` is not stopped in vain."""
     if to and cluster.node(to) is old:
         raise ClusterError("it is the primary already", node=to, remedy=advice("name another node"))
     if to:
@@ -27,11 +27,11 @@ def check_successor(cluster: Cluster, old: Node, to: str) -> None:
 
 
 def switch_over(cluster: Cluster, old: Node, to: str, deadline_s: float, log: Log | None = None) -> Node:
-    """Stop `old` and promote `to`, or the best of the replicas; returns which. `old` stays down, also after an error.
+    """Stop `old`, promote `to` or else the best replica, and return the new primary.
 
-    Commits wait for as many replicas as before: where that takes `old`, until the caller has brought it back. Where
-    too few follow even so, they wait for fewer, with a warning.
-    Raises Refused, ClusterError, WaitTimeout.
+    `old` stays down, even after an error. Commits wait for as many replicas as before. If that number includes `old`,
+    they block until the caller has rejoined it. If there are too few replicas even with `old`, the setting is lowered,
+    with a warning. Raises Refused, ClusterError, WaitTimeout.
     """
     old.control.stop("fast")
     policy = Policy(priorities=only(cluster, to), deadline_s=deadline_s, old_returns=True)

@@ -1,8 +1,9 @@
-"""Read from a primary's log since when its commits have waited for replicas, and for which ones. Pure.
+"""A parser that finds in a primary's log since when synchronous replication was in force, and with which standbys.
 
 The last value of `synchronous_standby_names` proves nothing about earlier commits: an operator may have cleared it for
 a while. Nor does it show who acknowledged them: any standby with a matching name can, including one outside the
-cluster. The postmaster logs each change of a setting, and a WAL sender logs when its standby becomes synchronous.
+cluster. The postmaster logs each change of a setting, and a WAL sender logs when its standby becomes synchronous. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,18 +22,20 @@ from labkit.errors import BadInput
 STARTED = "starting PostgreSQL"
 _TIME = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+) UTC")
 _CHANGED = re.compile(r'parameter "(synchronous_standby_names|synchronous_commit)" (?:changed to "(.*)"$|removed)')
-_NAMES = "synchronous_standby_names"
-_DEFAULTS = {_NAMES: "", "synchronous_commit": "on"}
+_STANDBY_NAMES = "synchronous_standby_names"
+_DEFAULTS = {_STANDBY_NAMES: "", "synchronous_commit": "on"}
 
 
 @dataclass
 class SyncHistory:
-    """What a primary's log shows of synchronous replication. Times are seconds since the epoch, on its own clock.
+    """The history of synchronous replication in a primary's log. Times are epoch seconds on the primary's clock.
 
     Attributes:
-        in_force_since: the last start, or change that may have raised a setting; infinite if the log shows neither.
-        was_announced: a standby has become synchronous since then.
-        lower_until: when commits last waited for fewer replicas, or for outsiders; None if the log does not show that.
+        in_force_since: the time of the last start, or of the last change that may have raised a setting. Infinite if
+            the log shows neither.
+        was_announced: whether a standby has become synchronous since then.
+        lower_until: the last time at which commits waited for fewer replicas, or for standbys outside the cluster. None
+            if the log shows no such time.
         outsiders: synchronous standbys since the last start that are not nodes of the cluster.
     """
 
@@ -55,7 +58,7 @@ class SyncHistory:
         return "the primary's log does not show that they waited for synchronous_standby_names"
 
     def evidence_against(self, missing_since: float | None) -> str:
-        """Like `why_unproven`, but return "" if the log merely shows too little."""
+        """Return a reason as `why_unproven` does, but "" if the log is merely inconclusive."""
         if self.outsiders:
             return f"{all_of(sorted(self.outsiders))}, outside this cluster, could acknowledge commits"
         if self.lower_until is not None and (missing_since or 0) <= self.lower_until:
@@ -64,10 +67,10 @@ class SyncHistory:
 
 
 def parse(log: str, nodes: Collection[str], replicas_needed: int) -> SyncHistory:
-    """Read a server's log. `replicas_needed` is what its last setting asks for."""
+    """Parse a server log. `replicas_needed` is the number of standbys that the server's last setting requires."""
     history, has_start = SyncHistory(), False
-    strengths: dict[str, int] = {}  # setting -> for how many replicas it lets a commit wait, where the log shows that
-    for prefix, message in _entries(log):
+    strengths: dict[str, int] = {}  # setting -> number of standbys that its last logged value allows waiting for
+    for prefix, message in _log_entries(log):
         if message.startswith(STARTED):
             was_lower = history.outsiders or min(strengths.values(), default=math.inf) < replicas_needed
             lower_until = time_in(prefix) if was_lower else history.lower_until
@@ -78,20 +81,20 @@ def parse(log: str, nodes: Collection[str], replicas_needed: int) -> SyncHistory
         elif changed := _CHANGED.match(message):
             name, value = changed[1], _DEFAULTS[changed[1]] if changed[2] is None else changed[2]
             # The value at the start is not logged, but only a list of names makes a standby synchronous.
-            at_start = name == _NAMES and history.was_announced
+            at_start = name == _STANDBY_NAMES and history.was_announced
             if strengths.get(name, at_start) < replicas_needed:
                 history.in_force_since, history.was_announced = time_in(prefix) or math.inf, False
                 history.lower_until = time_in(prefix) or history.lower_until
-            strengths[name] = _strength(name, value, replicas_needed)
+            strengths[name] = _replicas_waited_for(name, value, replicas_needed)
     if min(strengths.values(), default=math.inf) < replicas_needed:  # the files were changed without a reload
         history.lower_until = math.inf
-    if not has_start:  # an outsider may have been announced earlier
+    if not has_start:  # a standby outside the cluster may have become synchronous before these lines
         history.in_force_since = math.inf
     return history
 
 
-def _entries(log: str) -> Iterator[tuple[str, str]]:
-    """Yield the prefix and the message of each line with the severity LOG. A statement's further lines are indented."""
+def _log_entries(log: str) -> Iterator[tuple[str, str]]:
+    """Yield the prefix and message of each LOG line, skipping the indented continuation lines of statements."""
     for line in log.splitlines():
         prefix, _, message = line.partition(":  ")
         if prefix.endswith("LOG") and not prefix.startswith("\t"):
@@ -99,14 +102,14 @@ def _entries(log: str) -> Iterator[tuple[str, str]]:
 
 
 def time_in(text: str) -> float | None:
-    """Return the first time in a line of the server's log or of pg_waldump; None unless there is one in UTC."""
+    """Return the first UTC timestamp in a line of the server log or of pg_waldump, in epoch seconds, or None."""
     found = _TIME.search(text)
     return dt.datetime.fromisoformat(found[1]).replace(tzinfo=dt.UTC).timestamp() if found else None
 
 
-def _strength(name: str, value: str, replicas_needed: int) -> int:
+def _replicas_waited_for(name: str, value: str, replicas_needed: int) -> int:
     """Return how many replicas a commit can wait for with this value of one of the two settings."""
-    if name != _NAMES:
+    if name != _STANDBY_NAMES:
         return replicas_needed if value.lower() in (*REMOTE_LEVELS, "true", "yes", "1") else 0
     try:
         return Replication.from_setting(value).promises

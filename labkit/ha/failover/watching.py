@@ -1,4 +1,4 @@
-"""Noticing that a primary is gone, as a failover manager does: ask it all the time, and believe a second silence."""
+"""Failure detection as in an HA manager: poll the primary, and confirm a failure with a second, new connection."""
 
 from __future__ import annotations
 
@@ -16,23 +16,26 @@ from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover.answering import answers
 
-_QUESTION = b"""
+_STATUS_QUERY = b"""
 SELECT concat_ws(' ', pg_current_wal_flush_lsn(), current_setting('synchronous_commit'),
                  current_setting('synchronous_standby_names'))
 """
-_BUSY_S = 2.0
-"""For the login to a server that gives a sign of life: on a busy machine it takes longer than a query."""
-_STREAMING = b"SELECT string_agg(application_name, ' ') FROM pg_stat_replication WHERE state = 'streaming'"
+_SLOW_LOGIN_S = 2.0
+"""The login timeout for a server that is known to be alive. On a busy machine a login takes longer than a query."""
+_STREAMING_QUERY = b"SELECT string_agg(application_name, ' ') FROM pg_stat_replication WHERE state = 'streaming'"
 
 
 class Watch:
-    """Asks a primary for its LSN over one open connection; a context manager.
+    """A context manager that polls a primary's LSN over one open connection, to detect its failure.
 
-    Every `interval_s`; an answer that takes longer than `patience_s` counts as none. `primary_lsn` and `replication`,
-    what its commits wait for, are of the last answer, `timeline` is its own. A broken connection is not enough: a new
-    one must get no answer either, within the same time. A server that refuses it, because it starts or has too
-    many clients, is there. It also holds a connection to each of `others`, the replicas, so that a failover need not
-    begin by connecting: `take_sessions` hands them over.
+    It polls every `interval_s`, and a query times out after `patience_s`. `primary_lsn` and `replication` (the
+    synchronous replication setting) come from the last response. `timeline` is the primary's timeline.
+
+    A broken connection alone is no failure: a new connection must also get no response within `patience_s`. A server
+    that rejects the login because it is starting or has too many clients counts as alive.
+
+    It also keeps a connection to each replica in `others`, so that a failover need not connect first. `take_sessions`
+    hands them over.
     """
 
     def __init__(
@@ -43,54 +46,57 @@ class Watch:
         self._others = {other.name: other.connect() for other in others}
         self.replication = synchronize.current(self._connection)
         self.timeline = sql.timeline(self._connection)
-        self._told = ""
+        self._last_settings = ""
         self.primary_lsn: int | None = None
         self.probe()
 
     def probe(self) -> str:
-        """Ask once; empty if it answered, else what went wrong."""
+        """Query the primary once. Return "" if it responded, otherwise the error message."""
         try:
-            lsn, told = sql.answer(self._connection, _QUESTION, self.patience_s).split(" ", 1)
+            lsn, settings = sql.answer(self._connection, _STATUS_QUERY, self.patience_s).split(" ", 1)
         except (psycopg.Error, ClusterError) as error:
             return str(error).strip().splitlines()[0]
         self.primary_lsn = parse_lsn(lsn)
-        if told != self._told:
-            level, _, names = told.partition(" ")
-            self.replication, self._told = Replication.from_setting(names, level), told
+        if settings != self._last_settings:
+            level, _, names = settings.partition(" ")
+            self.replication, self._last_settings = Replication.from_setting(names, level), settings
         return ""
 
     def streaming(self) -> set[str] | None:
-        """The application_name of every replica that streams from it; None if it does not answer."""
+        """Return the application_name of every streaming replica, or None if the primary does not respond."""
         try:
-            return set(sql.answer(self._connection, _STREAMING, self.patience_s).split())
+            return set(sql.answer(self._connection, _STREAMING_QUERY, self.patience_s).split())
         except (psycopg.Error, ClusterError):
             return None
 
     def failed(self) -> str:
-        """Ask once, and again over a new connection if it does not answer; why it failed, empty if it has not."""
+        """Probe the primary, retrying with a new connection. Return why it counts as failed, or "" if it is alive."""
         problem = self.probe()
-        refusal = self._refused(self.patience_s) if problem else ""
+        refusal = self._try_reconnect(self.patience_s) if problem else ""
         return f"{problem}; {refusal}" if refusal else ""
 
     def wait_for_failure(self, deadline_s: float = 30.0) -> str:
-        """Wait until the primary neither answers nor accepts connections; returns why. Raises WaitTimeout if it keeps
-        answering.
+        """Wait until the primary neither responds nor accepts connections, and return the reason.
+
+        Raises WaitTimeout if it keeps responding.
         """
-        give_up = time.monotonic() + deadline_s
-        while time.monotonic() < give_up:
+        deadline = time.monotonic() + deadline_s
+        while time.monotonic() < deadline:
             if problem := self.failed():
                 return problem
             time.sleep(self.interval_s)
-        raise WaitTimeout(f"timed out after {deadline_s:g} s waiting for it to fail: it answers", node=self.node.name)
+        raise WaitTimeout(
+            f"timed out after {deadline_s:g} s waiting for it to fail: it still responds", node=self.node.name
+        )
 
-    def _refused(self, patience_s: float) -> str:
-        """Why a new connection gets no answer; empty if it does. One that can be made takes the old one's place."""
+    def _try_reconnect(self, patience_s: float) -> str:
+        """Try to replace the connection with a new one. Return why the server did not respond, or "" if it did."""
         try:
             fresh = self.node.connect(connect_timeout=patience_s)
         except ClusterError as error:
             hangs = isinstance(error.__cause__, psycopg.errors.ConnectionTimeout)
-            if hangs and patience_s < _BUSY_S and answers(self.node):
-                return self._refused(_BUSY_S)
+            if hangs and patience_s < _SLOW_LOGIN_S and answers(self.node):
+                return self._try_reconnect(_SLOW_LOGIN_S)
             return error.reason if hangs or not answers(self.node) else ""
         with contextlib.suppress(psycopg.Error):
             self._connection.close()
@@ -98,7 +104,7 @@ class Watch:
         return ""
 
     def hold(self, others: Sequence[Node]) -> None:
-        """Have connections to these replicas from now on, as far as they answer."""
+        """Keep connections to exactly these replicas, skipping those that do not respond."""
         wanted = {other.name: other for other in others}
         for name in self._others.keys() - wanted.keys():
             self._others.pop(name).close()
@@ -107,12 +113,12 @@ class Watch:
                 self._others[name] = wanted[name].connect(connect_timeout=2)
 
     def take_sessions(self) -> dict[str, sql.Connection]:
-        """The connections to the others, by node; the caller closes them."""
+        """Hand over the connections to the replicas, by node name. The caller must close them."""
         taken, self._others = self._others, {}
         return taken
 
     def close(self) -> None:
-        """Close what is not handed over."""
+        """Close all connections that were not handed over."""
         for other in self._others.values():
             other.close()
         with contextlib.suppress(psycopg.Error):
