@@ -1,7 +1,7 @@
 """labkit's pytest plugin: the fixtures `postgres_cluster` and `postgres_session_cluster` (docs/testing.md).
 
-pytest loads it in every project of an environment. So it lies outside the package `labkit`, and imports that only when
-a fixture is used.
+pytest loads the plugin for every project in the environment. It is therefore outside the `labkit` package, and imports
+`labkit` only when a fixture is used.
 """
 
 from __future__ import annotations
@@ -23,59 +23,64 @@ if TYPE_CHECKING:
 
 _CLUSTER: pytest.StashKey[TemporaryCluster] = pytest.StashKey()
 _USED = pytest.StashKey[bool]()
-"""Whether a test has had `postgres_cluster` since the last reset."""
+"""Whether a test has used `postgres_cluster` since the last reset."""
 _CLEAN = pytest.StashKey[bool]()
-"""Whether the test that runs now began with a clean cluster, or with none."""
-_TAKER = pytest.StashKey[object]()
-"""The session, module, class or test for which code runs now: a snapshot lasts as long as that does."""
+"""Whether the current test started with a freshly reset cluster, or before any cluster existed."""
+_SNAPSHOT_SCOPE = pytest.StashKey[object]()
+"""The session, module, class or test whose code is running. A snapshot lives as long as its scope."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("labkit_replicas", "how many replicas postgres_cluster has (default: 2)", default="2")
-    parser.addini("labkit_settings", "PostgreSQL's settings for postgres_cluster, NAME = VALUE", type="linelist")
+    parser.addini("labkit_settings", "PostgreSQL settings for postgres_cluster, NAME = VALUE", type="linelist")
 
 
 @pytest.fixture(scope="session")
 def postgres_session_cluster(pytestconfig: pytest.Config) -> Iterator[TemporaryCluster]:
-    """The cluster of `postgres_cluster`, for fixtures of a wider scope. Its `snapshot()` keeps what they have made."""
+    """Provide the cluster of `postgres_cluster` to fixtures of a wider scope. Call `snapshot()` to keep their setup."""
     import labkit
-    from pytest_labkit.reports import hide_in_logs
+    from pytest_labkit.redaction import redact_logs
 
-    replicas, settings = _asked(pytestconfig)
+    replicas, settings = _read_options(pytestconfig)
     with labkit.cluster(replicas, settings=settings) as cluster:
         cluster.snapshot()
         pytestconfig.stash[_CLUSTER] = cluster
-        hide_in_logs(pytestconfig, _passwords())
+        redact_logs(pytestconfig, _passwords())
         yield cluster
         del pytestconfig.stash[_CLUSTER]
 
 
 @pytest.fixture
 def postgres_cluster(postgres_session_cluster: TemporaryCluster, pytestconfig: pytest.Config) -> TemporaryCluster:
-    """A PostgreSQL primary and its replicas, clean for this test: kill them, cut their links, fail over."""
-    if not pytestconfig.stash[_CLEAN]:  # it is asked for by `getfixturevalue`
+    """Provide a PostgreSQL primary and its replicas, reset for this test, to kill, partition or fail over."""
+    if not pytestconfig.stash[_CLEAN]:  # requested late, through `getfixturevalue`
         postgres_session_cluster.reset()
     pytestconfig.stash[_USED] = True
     return postgres_session_cluster
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Reset before any fixture of the test: a reset ends their connections, and they must not meet old faults."""
+    """Reset the cluster before the test's fixtures run: a later reset would close their connections.
+
+    They must not see the faults of earlier tests either.
+    """
     stash = item.config.stash
     stash[_CLEAN] = _CLUSTER not in stash
-    _take_for(item.config, item)
-    asks = _asks(item)
+    _set_snapshot_scope(item.config, item)
+    uses_cluster = _uses_cluster(item)
     if _CLUSTER in stash:
-        outlived = stash[_CLUSTER]._snapshots.keep_only([None, *item.listchain()[:-1]])
-        if outlived or asks or stash.get(_USED, False):
+        dropped_snapshots = stash[_CLUSTER]._snapshots.keep_only([None, *item.listchain()[:-1]])
+        if dropped_snapshots or uses_cluster or stash.get(_USED, False):
             stash[_CLUSTER].reset()
             stash[_CLEAN] = True
-    stash[_USED] = asks
+    stash[_USED] = uses_cluster
 
 
-def _asks(item: pytest.Item) -> bool:
-    """Whether the test gets a cluster. One that only a fixture of a wider scope has does not count: with `autouse`,
-    every test of the project would wait for a reset."""
+def _uses_cluster(item: pytest.Item) -> bool:
+    """Return whether the test uses a cluster.
+
+    Use by a fixture of a wider scope alone does not count: with `autouse`, every test would wait for a reset.
+    """
     names = getattr(item, "fixturenames", ())
     if "postgres_session_cluster" in names and isinstance(item, pytest.Function):
         return "postgres_cluster" in names or "postgres_session_cluster" in inspect.signature(item.function).parameters
@@ -84,21 +89,21 @@ def _asks(item: pytest.Item) -> bool:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, object, None]:
-    """A fixture's snapshot belongs to its scope."""
-    before = request.config.stash.get(_TAKER, None)
-    _take_for(request.config, None if request.scope == "session" else request.node)
+    """Assign snapshots that a fixture takes to the fixture's scope."""
+    before = request.config.stash.get(_SNAPSHOT_SCOPE, None)
+    _set_snapshot_scope(request.config, None if request.scope == "session" else request.node)
     yield
-    _take_for(request.config, before)
+    _set_snapshot_scope(request.config, before)
 
 
-def _take_for(config: pytest.Config, taker: object) -> None:
-    config.stash[_TAKER] = taker
+def _set_snapshot_scope(config: pytest.Config, scope: object) -> None:
+    config.stash[_SNAPSHOT_SCOPE] = scope
     if _CLUSTER in config.stash:
-        config.stash[_CLUSTER]._snapshots.taker = taker
+        config.stash[_CLUSTER]._snapshots.scope = scope
 
 
-def _asked(config: pytest.Config) -> tuple[int, dict[str, str]]:
-    """The replicas and settings of pytest's configuration. Fails the test with all that is wrong with their form."""
+def _read_options(config: pytest.Config) -> tuple[int, dict[str, str]]:
+    """Return the replica count and settings from pytest's configuration. Fails the test, listing all format errors."""
     replicas, settings = str(_option(config, "labkit_replicas")), _option(config, "labkit_settings")
     if isinstance(settings, dict):
         settings = [f"{name} = {value}" for name, value in settings.items()]
@@ -124,24 +129,24 @@ def _option(config: pytest.Config, name: str) -> object:
         return (document if is_own_file else document["tool"])["pytest"][name]
 
 
-@pytest.hookimpl(hookwrapper=True)  # the form that pytest 7 knows too
+@pytest.hookimpl(hookwrapper=True)  # old-style wrapper, which pytest 7 supports too
 def pytest_runtest_makereport() -> Generator[None, pluggy.Result[pytest.TestReport], None]:
-    """Take the passwords of temporary clusters out of a report: pytest shows the arguments of a driver's functions."""
+    """Redact the passwords of temporary clusters from a report: tracebacks show the arguments of driver calls."""
     outcome = yield
     if passwords := _passwords():
-        from pytest_labkit.reports import hide
+        from pytest_labkit.redaction import redact_report
 
-        hide(outcome.get_result(), passwords)
+        redact_report(outcome.get_result(), passwords)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_warning_recorded(warning_message: warnings.WarningMessage) -> None:
-    """Take them out of the summary of warnings."""
+    """Redact the passwords of temporary clusters from the warnings summary."""
     if passwords := _passwords():
-        from pytest_labkit.reports import without
+        from pytest_labkit.redaction import redact
 
-        if (hidden := without(said := str(warning_message.message), passwords)) != said:
-            warning_message.message = hidden
+        if (redacted := redact(message := str(warning_message.message), passwords)) != message:
+            warning_message.message = redacted
 
 
 def _passwords() -> Collection[str]:

@@ -1,1 +1,4 @@
-"""A cluster for the tests of an application: made for one with-block, damaged at will, and gone afterwards."""
+"""Temporary clusters for an application's tests, from `labkit.cluster()` or the pytest fixtures.
+
+A cluster exists for one with-block. A test can inject faults into it, and reset it to a snapshot.
+"""

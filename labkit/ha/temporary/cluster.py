@@ -1,10 +1,11 @@
-"""TemporaryCluster: what a test can do to the cluster that `labkit.cluster()` gives it."""
+"""The cluster and nodes that `labkit.cluster()` gives to a test, with snapshot and reset."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from psycopg.conninfo import conninfo_to_dict
 
@@ -14,25 +15,65 @@ from labkit._internal.remedies import Argument, Remedy, Verb, advice
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, User, why_detached
+from labkit.clusters.providers import checks
+from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S
+from labkit.clusters.providers.embedded.server import server_of
 from labkit.clusters.stalls import SOON_S
+from labkit.clusters.system import account, processes
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
+from labkit.ha.failover import note
 from labkit.ha.failover.operations import check_all_reachable, rejoin_remedy
 from labkit.ha.managers import links
-from labkit.ha.temporary import servers
-from labkit.ha.temporary.node import TemporaryNode
-from labkit.ha.temporary.snapshot import Snapshots
-from labkit.ha.temporary.trash import Trash
+from labkit.ha.temporary.snapshot import KeptFolders, Snapshots, Trash
 
-_CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
-"""A command -> what a test calls in its place."""
+_PYTHON_CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
+"""labkit command -> the Python call that a test uses instead."""
+
+
+class TemporaryNode(Node):
+    """A node of a temporary cluster. It wraps `node`, which the other nodes reach through the relay at `peer`."""
+
+    def __init__(self, node: Node, peer: tuple[str, int]) -> None:
+        super().__init__(
+            node.name, node.host, node.port, node.control, node._passwords, node._options, peer, node.passfile
+        )
+
+    def url_for(self, user: User) -> Url:
+        """Return the node's URL through its relay.
+
+        The relay keeps its port while the server is down. Another user could then listen on the server's own port and
+        ask for passwords.
+        """
+        host, port = self.peer
+        return Url.of(conninfo_to_dict(super().url_for(user)) | {"host": host, "port": port})
+
+    def kill(self) -> None:
+        frozen_time.exempt()
+        super().kill()
+
+    def stop(self) -> None:
+        frozen_time.exempt()
+        super().stop()
+
+    def start(self, deadline_s: float = 60.0) -> None:
+        frozen_time.exempt()
+        super().start(deadline_s)
+
+    def connect(self, user: User = "admin", **kwargs: Any) -> sql.Connection:
+        """Connect as `Node.connect` does, but raise ClusterError at once if the node is frozen."""
+        frozen_time.exempt()
+        if self.is_frozen():
+            raise ClusterError("it is frozen", node=self.name, remedy=advice("its `resume()` unfreezes it"))
+        return super().connect(user, **kwargs)
 
 
 class TemporaryCluster(Cluster):
     """A primary and its replicas for tests, from `labkit.cluster()` or the fixture `postgres_cluster`.
 
-    Nothing happens by itself: the test kills, freezes or cuts off a node, and the test calls `failover` and `rejoin`.
+    There is no automatic failover: the test kills, freezes or partitions a node, and then calls
+    `failover` and `rejoin`.
     """
 
     def __init__(self, made: Cluster, folder: Path, port: int, trash: Trash) -> None:
@@ -50,27 +91,27 @@ class TemporaryCluster(Cluster):
 
     @property
     def relays(self) -> links.Relays:
-        """The network between the nodes."""
+        """Return the TCP relays that carry the traffic between the nodes."""
         return self._links
 
     @property
     def url(self) -> Url:
-        """The application's URL for the whole cluster: each new connection goes to the node that is primary then."""
+        """Return the application's URL for the cluster. Each new connection goes to the current primary."""
         return self._url("app")
 
     @property
     def admin_url(self) -> Url:
-        """As `url`, for a superuser."""
+        """Return a URL like `url`, but for a superuser."""
         return self._url("admin")
 
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
-        """As `Cluster.wait_for_catchup`; also raises ClusterError if a failover has left a replica behind."""
-        with self._in_use():
+        """Wait as `Cluster.wait_for_catchup` does. Also raises ClusterError if a failover left a replica behind."""
+        with self._in_data_folder():
             super().wait_for_catchup(deadline_s)
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
         if reason := why_detached(node, self.without(self.primary().name).nodes):
-            # It may stream from another replica. Its own word does not tell: it notices a lost sender only later.
+            # The node may stream from another replica. Its own status is unreliable: it notices a lost WAL sender late.
             try:
                 wait_until(
                     lambda: (sql.wal_position(connection).replayed or 0) >= target, min(deadline_s, SOON_S), "replay"
@@ -78,52 +119,97 @@ class TemporaryCluster(Cluster):
             except WaitTimeout:
                 raise ClusterError(reason, node=node.name, remedy=rejoin_remedy(self, node)) from None
 
-    # --- back to the beginning --------------------------------------------------------------------------------------
+    # --- snapshot and reset ---------------------------------------------------------------------------------------
 
     def snapshot(self) -> None:
-        """Keep the cluster as it is now, with its tables, roles and settings, for `reset`. The servers are restarted.
+        """Save the cluster's current tables, roles and settings for `reset`. This restarts the servers.
 
-        Raises ClusterError, with nothing changed, unless every node runs and follows the primary.
+        Raises ClusterError, and changes nothing, unless every node is running and every replica follows the primary.
         """
         primary = self.primary()
-        check_all_reachable(self, "there is no snapshot")
+        check_all_reachable(self, "no snapshot can be taken")
         with primary.session() as connection:
             following = sql.followers(connection, 0)
         for node in self.nodes:
             if node is not primary and node.name not in following:
-                reason = f"it does not follow {primary.name}, so there is no snapshot"
+                reason = f"it does not follow {primary.name}, so no snapshot can be taken"
                 raise ClusterError(reason, node=node.name, remedy=rejoin_remedy(self, node))
         log.info("taking a snapshot of cluster %s", self.name)
         try:
-            servers.copy(self, self._snapshots)
+            _snapshot_servers(self, self._snapshots)
         finally:
-            servers.start(self)
+            _start_servers(self)
 
     def reset(self) -> None:
-        """Put the cluster back as it was at the last `snapshot`, whatever was done. URLs stay; connections end."""
+        """Restore the cluster to the last `snapshot`, from any state. URLs stay valid, but connections are closed."""
         if (snapshot := self._snapshots.last) is None:
             raise ClusterError("there is no snapshot to go back to", remedy=advice("`cluster.snapshot()` takes one"))
-        with self._in_use():
-            servers.end(self, self._folder)
+        with self._in_data_folder():
+            _kill_servers(self, self._folder)
             self.network = self._links = links.up(self._folder, self._ports, primary=self._port)
-            servers.restore(self, snapshot, self._trash)
+            _restore_servers(self, snapshot, self._trash)
         self.lost_commits = 0
 
-    # --- parts ------------------------------------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------------------------------
 
     def remedy(self, verb: Verb, effect: str = "", **arguments: Argument) -> Remedy:
-        """A remedy as a call that a test can make: labkit's commands would find this cluster in use."""
-        call = _CALLS.get(verb, "cluster.reset()").format(node=repr(arguments.get("node")))
+        """Return a remedy phrased as a Python call, because labkit's commands refuse a cluster that is in use."""
+        call = _PYTHON_CALLS.get(verb, "cluster.reset()").format(node=repr(arguments.get("node")))
         return advice(f"`{call}` {effect}".strip())
 
     def _url(self, user: User) -> Url:
         return Url.of(conninfo_to_dict(self.nodes[0].url_for(user)) | {"host": self.nodes[0].host, "port": self._port})
 
     @contextlib.contextmanager
-    def _in_use(self) -> Iterator[None]:
-        """Work in the cluster's data folder: the test may have changed its own folder, or its environment."""
+    def _in_data_folder(self) -> Iterator[None]:
+        """Switch to the cluster's data folder: the test may have changed its working directory or environment."""
         if not self._folder.exists():
             raise ClusterError(f"cluster {self.name} is gone: its with-block has ended")
         frozen_time.exempt()
         with paths.data_in(self._data):
             yield
+
+
+def _snapshot_servers(cluster: Cluster, snapshots: Snapshots) -> None:
+    """Stop the servers, and take a snapshot of their folders. Raises ClusterError, WaitTimeout."""
+    servers = sorted(map(server_of, cluster.nodes), key=lambda server: not server.is_primary_by_data)
+    for server in servers:  # the primary first, so that it sends its last WAL to the replicas
+        server.stop("fast")
+        server.state.log.unlink()
+    with _reporting_disk_errors("copied"):
+        snapshots.take([server.state.folder for server in servers], account.choose())
+
+
+def _kill_servers(cluster: Cluster, folder: Path) -> None:
+    """Kill the servers, whatever their state, and any PostgreSQL tools working in `folder`. Raises WaitTimeout."""
+    for server in map(server_of, cluster.nodes):
+        with contextlib.suppress(ClusterError):  # the server is not running
+            server.kill()
+    processes.end_within(folder)
+
+
+def _restore_servers(cluster: Cluster, snapshot: KeptFolders, trash: Trash) -> None:
+    """Restore the snapshot on stopped servers, clear the failover journal, and start them.
+
+    Raises ClusterError, WaitTimeout.
+    """
+    note.remove(cluster)
+    for node in cluster.nodes:
+        note.remove_return(cluster, node.name)
+    with _reporting_disk_errors("restored"), trash.batch() as discarded:
+        snapshot.restore(discarded)
+        _start_servers(cluster)
+
+
+def _start_servers(cluster: Cluster) -> None:
+    """Start all servers, and wait until the replicas stream. Raises ClusterError, WaitTimeout."""
+    checks.start_all(cluster, READY_DEADLINE_S)
+    cluster.wait_streaming(READY_DEADLINE_S)
+
+
+@contextlib.contextmanager
+def _reporting_disk_errors(action: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise ClusterError(f"the servers' files cannot be {action}: {error}", remedy=checks.FREE_DISK) from error

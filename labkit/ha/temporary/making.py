@@ -1,14 +1,18 @@
-"""`labkit.cluster()`: a temporary cluster is made, opened to an application, and deleted."""
+"""`labkit.cluster()`: create a temporary cluster, prepare it for an application, and delete it afterwards."""
 
 from __future__ import annotations
 
 import contextlib
+import random
+import socket
+import sys
 from collections.abc import Iterator, Mapping
 
 from psycopg.sql import SQL, Identifier
 
 from labkit._internal import frozen_time, paths
 from labkit._internal.progress import log
+from labkit._internal.remedies import setting
 from labkit.clusters.node import DATABASE, USERS
 from labkit.clusters.providers import checks
 from labkit.clusters.providers.declared import EMBEDDED
@@ -16,57 +20,59 @@ from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import server_of
 from labkit.clusters.providers.provisioning import ClusterSpec
+from labkit.clusters.system import local_ports
+from labkit.errors import ClusterError
 from labkit.ha import leases
-from labkit.ha.temporary import ports
 from labkit.ha.temporary.cluster import TemporaryCluster
-from labkit.ha.temporary.trash import Trash
+from labkit.ha.temporary.snapshot import Trash
 
 SETTINGS = {
-    "synchronous_commit": "on",  # PostgreSQL's default: a server that is killed has all that it acknowledged
+    "synchronous_commit": "on",  # PostgreSQL's default: a killed server keeps every acknowledged commit
     "fsync": "off",  # matters only if the machine fails, and then the test is over
     "shared_buffers": "32MB",
     "wal_retrieve_retry_interval": "50ms",
 }
-"""What differs from configs/postgresql/, which is made for measurements."""
-_ANY_ROLE = "host all all samehost scram-sha-256\n"
+"""Overrides of configs/postgresql/, which is tuned for benchmarks."""
+_HBA_ANY_ROLE = "host all all samehost scram-sha-256\n"
 passwords: set[str] = set()
 """The passwords of all temporary clusters of this process: the pytest plugin keeps them out of its reports."""
 
 
 @contextlib.contextmanager
 def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> Iterator[TemporaryCluster]:
-    """A new cluster for a with-block: a primary `pg1` and its replicas `pg2` …, on this machine.
+    """Create a cluster on this machine for a with-block: a primary `pg1` and its replicas `pg2` ….
 
         with labkit.cluster(replicas=2) as c:
             c.primary().kill()
             new = c.failover()
 
-    It has a name and ports of its own, and is deleted at the end, also if this process is killed. `settings` are
-    PostgreSQL's, for every node. Raises BadInput, ClusterError, and ProviderUnavailable if servers cannot run here.
+    The cluster has its own name and ports. It is deleted at the end, even if this process is killed. `settings` are
+    PostgreSQL settings for every node. Raises BadInput, ClusterError, and ProviderUnavailable if this machine cannot
+    run servers.
     """
-    name, chosen = leases.unique_name(), SETTINGS | dict(settings or {})
-    checks.check_spec(ClusterSpec(name, replicas, settings=chosen))
+    name, all_settings = leases.unique_name(), SETTINGS | dict(settings or {})
+    checks.check_spec(ClusterSpec(name, replicas, settings=all_settings))
     frozen_time.exempt()
-    with ports.held(replicas + 2) as held, leases.temporary(EMBEDDED.name, name):
+    with _reserve_ports(replicas + 2) as ports, leases.temporary(EMBEDDED.name, name):
         log.info("making cluster %s", name)
-        made = EmbeddedProvider().up(ClusterSpec(name, replicas, held[1], chosen))
+        created = EmbeddedProvider().up(ClusterSpec(name, replicas, ports[1], all_settings))
         passwords.update(state.read_passwords(paths.clusters(), name).values())
-        folder = server_of(made.nodes[0]).state.folder.parent
+        folder = server_of(created.nodes[0]).state.folder.parent
         with contextlib.closing(Trash(folder / "trash")) as trash:
-            ready = TemporaryCluster(made, folder, held[0], trash)
-            _open(ready)
+            ready = TemporaryCluster(created, folder, ports[0], trash)
+            _prepare_for_application(ready)
             try:
                 yield ready
             finally:
                 frozen_time.exempt()
 
 
-def _open(made: TemporaryCluster) -> None:
-    """Give the application its database, let any role log in, and have the replicas stream through the relays."""
-    primary, *replicas = made.nodes
+def _prepare_for_application(created: TemporaryCluster) -> None:
+    """Make the application's role own its database, let any role log in, and route replication through the relays."""
+    primary, *replicas = created.nodes
     app = Identifier(USERS["app"])
-    for node in made.nodes:
-        server_of(node).allow(_ANY_ROLE)
+    for node in created.nodes:
+        server_of(node).allow(_HBA_ANY_ROLE)
         node.reload()
     for node in replicas:
         node.repoint(primary)
@@ -77,4 +83,35 @@ def _open(made: TemporaryCluster) -> None:
         connection.execute(SQL("GRANT CONNECT, TEMPORARY ON DATABASE {} TO PUBLIC").format(Identifier(DATABASE)))
         connection.execute(SQL("ALTER SCHEMA public OWNER TO {}").format(app))
         connection.execute("GRANT USAGE ON SCHEMA public TO PUBLIC")
-    made.wait_for_catchup()
+    created.wait_for_catchup()
+
+
+@contextlib.contextmanager
+def _reserve_ports(count: int) -> Iterator[range]:
+    """Reserve `count` consecutive free ports, so that parallel tests cannot take them while a server is down.
+
+    On Linux, a socket that is bound but not listening makes its port look taken, yet a server can still listen there
+    once both have SO_REUSEADDR (socket(7)). On other systems the ports are only checked, not reserved. Raises
+    ClusterError, BadInput.
+    """
+    allowed = local_ports.ports()
+    starts = range(allowed.start, allowed.stop - count + 1)
+    for first in random.SystemRandom().sample(starts, len(starts)):  # tests may seed `random` alike in all workers
+        with contextlib.ExitStack() as sockets:
+            ports = range(first, first + count)
+            if all(_try_bind(sockets.enter_context(socket.socket()), port) for port in ports):
+                if sys.platform != "linux":
+                    sockets.close()
+                yield ports
+                return
+    reason = f"no {count} free ports in a row between {allowed[0]} and {allowed[-1]}"
+    raise ClusterError(reason, remedy=setting("LABKIT_PORTS", "a wider range, such as 20000-20999"))
+
+
+def _try_bind(holder: socket.socket, port: int) -> bool:
+    try:
+        holder.bind((local_ports.HOST, port))
+    except OSError:
+        return False
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return True

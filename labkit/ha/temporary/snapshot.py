@@ -1,86 +1,118 @@
-"""A copy of folders, and the way back to it: only what has changed since is copied again."""
+"""Snapshots of data directories. A restore copies only the files that changed, and deletes in the background."""
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
 import shutil
 import stat
+import threading
 import uuid
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 from labkit.clusters.system.account import Account
-from labkit.ha.temporary.trash import Trash
 
-_LONG_AGO = (1, 1)
-"""The time that files are given. With it a write shows, however coarse the clock of the file system is."""
+_OLD_TIMESTAMPS = (1, 1)
+"""The timestamps given to copied files, so that any later write changes the mtime even with a coarse clock."""
+
+
+class Trash:
+    """A folder whose contents are deleted in the background. It must be on the same file system as the files.
+
+    On some disks, deleting a thousand files takes seconds, while moving them takes almost no time.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._numbers = folder, itertools.count()
+        self._deleters: list[threading.Thread] = []
+
+    @contextlib.contextmanager
+    def batch(self) -> Iterator[Path]:
+        """Yield a new folder to move files into. It is deleted in the background after the with-block."""
+        folder = self._folder / str(next(self._numbers))
+        folder.mkdir(mode=0o700, parents=True)
+        try:
+            yield folder
+        finally:
+            deleter = threading.Thread(target=shutil.rmtree, args=(folder, True), daemon=True)
+            deleter.start()
+            self._deleters = [*filter(threading.Thread.is_alive, self._deleters), deleter]
+
+    def close(self) -> None:
+        """Wait until all deletions have finished, so that the parent folder can be removed."""
+        for deleter in self._deleters:
+            deleter.join()
 
 
 class KeptFolders:
-    """The `folders` as they are now, kept in the new folder `place`. Nothing may work in them while they are copied
-    or restored. Raises OSError."""
+    """A copy of `folders`, stored in the new folder `place`. Raises OSError.
+
+    No process may use the folders while they are copied or restored.
+    """
 
     def __init__(self, folders: Sequence[Path], place: Path, owner: Account) -> None:
         self.place, self._owner = place, owner
         self._copies = {folder: place / folder.name for folder in folders}
         self._unchanged: dict[str, tuple[int, ...]] = {}
-        """File -> its marks when it was last equal to its copy."""
+        """File path -> its fingerprint when it last matched its copy."""
         place.mkdir(mode=0o700)
         for folder, copy in self._copies.items():
-            shutil.copytree(folder, copy, symlinks=True, copy_function=self._keep)
+            shutil.copytree(folder, copy, symlinks=True, copy_function=self._copy_file)
 
-    def restore(self, bag: Path) -> None:
-        """Make the folders what they were; what does not belong there is moved into `bag`. Raises OSError."""
+    def restore(self, discarded: Path) -> None:
+        """Restore the folders, moving new and changed files into `discarded`. Raises OSError."""
         for folder, copy in self._copies.items():
-            self._restore(str(copy), str(folder), bag)
+            self._restore(str(copy), str(folder), discarded)
 
-    def _keep(self, file: str, copy: str) -> None:
+    def _copy_file(self, file: str, copy: str) -> None:
         shutil.copy(file, copy)
-        self._note(file)
+        self._remember_unchanged(file)
 
-    def _note(self, file: str) -> None:
-        os.utime(file, _LONG_AGO)
-        self._unchanged[file] = _marks(os.lstat(file))
+    def _remember_unchanged(self, file: str) -> None:
+        os.utime(file, _OLD_TIMESTAMPS)
+        self._unchanged[file] = _fingerprint(os.lstat(file))
 
-    # Text in the place of Path, which would double the time for the 4,000 files of three servers.
-    def _restore(self, copy: str, folder: str, bag: Path) -> None:
+    # Paths are strings here: Path objects would double the time for the 4,000 files of three servers.
+    def _restore(self, copy: str, folder: str, discarded: Path) -> None:
         Path(folder).mkdir(exist_ok=True)
         shutil.copymode(copy, folder)
         self._owner.give(Path(folder))
         with os.scandir(copy) as copies, os.scandir(folder) as entries:
-            kept, there = {each.name: each for each in copies}, list(entries)
-        for entry in there:
-            found, wanted = entry.stat(follow_symlinks=False), kept.get(entry.name)
-            if self._unchanged.get(entry.path) == _marks(found):
-                del kept[entry.name]
-            elif not (stat.S_ISDIR(found.st_mode) and wanted and wanted.is_dir(follow_symlinks=False)):
-                Path(entry).rename(bag / uuid.uuid4().hex)
-        for name, wanted in kept.items():
+            saved, current = {entry.name: entry for entry in copies}, list(entries)
+        for entry in current:
+            status, wanted = entry.stat(follow_symlinks=False), saved.get(entry.name)
+            if self._unchanged.get(entry.path) == _fingerprint(status):
+                del saved[entry.name]
+            elif not (stat.S_ISDIR(status.st_mode) and wanted and wanted.is_dir(follow_symlinks=False)):
+                Path(entry).rename(discarded / uuid.uuid4().hex)
+        for name, wanted in saved.items():
             path = f"{folder}/{name}"
             if wanted.is_dir(follow_symlinks=False):
-                self._restore(wanted.path, path, bag)
+                self._restore(wanted.path, path, discarded)
                 continue
             shutil.copy(wanted, path, follow_symlinks=False)
             if not wanted.is_symlink():
                 self._owner.give(Path(path))
-                self._note(path)
+                self._remember_unchanged(path)
 
 
 class Snapshots:
-    """The snapshots of a cluster, kept in `folder`: the last that each taker has taken."""
+    """The snapshots of a cluster, stored in `folder`. Only the latest snapshot of each scope is kept."""
 
     def __init__(self, folder: Path, trash: Trash) -> None:
-        self.taker: object = None
-        """Whose the next snapshot is. The pytest plugin names the session, module, class or test."""
+        self.scope: object = None
+        """The scope of the next snapshot. The pytest plugin sets it to the session, module, class or test."""
         self._folder, self._trash = folder, trash
-        self._kept: dict[object, KeptFolders] = {}
+        self._by_scope: dict[object, KeptFolders] = {}
 
     @property
     def last(self) -> KeptFolders | None:
-        return next(reversed(self._kept.values()), None)
+        return next(reversed(self._by_scope.values()), None)
 
     def take(self, folders: Sequence[Path], owner: Account) -> None:
-        """Take a snapshot for the current `taker`. Raises OSError; the earlier ones then stay."""
+        """Take a snapshot for the current `scope`. Raises OSError, in which case the earlier snapshots are kept."""
         self._folder.mkdir(mode=0o700, exist_ok=True)
         place = self._folder / uuid.uuid4().hex
         try:
@@ -88,17 +120,17 @@ class Snapshots:
         except OSError:
             shutil.rmtree(place, ignore_errors=True)
             raise
-        self.keep_only(self._kept.keys() - {self.taker})
-        self._kept[self.taker] = taken
+        self.keep_only(self._by_scope.keys() - {self.scope})
+        self._by_scope[self.scope] = taken
 
-    def keep_only(self, takers: Collection[object]) -> bool:
-        """Delete those of all other takers; whether there were any."""
-        others = [taker for taker in self._kept if taker not in takers]
-        for taker in others:
-            with self._trash.bag() as bag:
-                self._kept.pop(taker).place.rename(bag / "snapshot")
+    def keep_only(self, scopes: Collection[object]) -> bool:
+        """Delete the snapshots of all other scopes, and return whether there were any."""
+        others = [scope for scope in self._by_scope if scope not in scopes]
+        for scope in others:
+            with self._trash.batch() as discarded:
+                self._by_scope.pop(scope).place.rename(discarded / "snapshot")
         return bool(others)
 
 
-def _marks(found: os.stat_result) -> tuple[int, ...]:
-    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_mode
+def _fingerprint(status: os.stat_result) -> tuple[int, ...]:
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_mode
