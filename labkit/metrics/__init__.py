@@ -1,4 +1,8 @@
-"""What servers, host and load generator are doing while a run goes on, once a second by default."""
+"""Metrics of the servers, the host and the load generator, sampled during a run (once a second by default).
+
+Each probe reads one source, and `Sampler` polls the probes and stores their readings in the run. `wal_positions.py`
+records LSNs separately, at a higher rate.
+"""
 
 from labkit.metrics.sampler import Sampler
 from labkit.metrics.service import ServiceProbe

@@ -1,4 +1,4 @@
-"""Probes of the machine the lab runs on, and of the lab's own processes."""
+"""Probes of the host machine and of labkit's own processes."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from labkit.metrics.probe import Probe, Reading
 from labkit.results.checkers.host_cpu import BUSY, HOST, IDLE, KERNEL, LAB, PIECES, PIECES_CPU, PROCESSES, STOLEN
 
 NO_ACCOUNT = (
-    "this system does not say who used its CPU: what other programs used, and what the hypervisor took, is not known"
+    "this system has no CPU accounting: the CPU time of other programs and the hypervisor's steal time are unknown"
 )
 
 
 class HostProbe(Probe):
-    """The whole machine: load averages, CPU of all cores together, memory, network.
+    """A probe of the whole machine: load averages, total CPU, memory and network traffic.
 
-    Network counts every interface, loopback too: a cluster on this machine is reached through loopback.
+    Network traffic includes the loopback interface, through which a local cluster is reached.
     """
 
     node, name = "host", "host"
 
     def __init__(self) -> None:
         self.accounts = procfs.HERE and sum(psutil.cpu_times()) > 0
-        """Whether the kernel says what its CPU was used for; some sandboxes show nothing but zeros."""
+        """Whether the kernel provides CPU accounting. Some sandboxes report only zeros."""
         self.not_measured: dict[str, str] = {}
         if not hasattr(psutil.virtual_memory(), "cached"):
             self.not_measured["cached_bytes"] = "this operating system does not report its page cache"
@@ -66,41 +66,41 @@ class HostProbe(Probe):
         return [(self.node, metric, float(value)) for metric, value in values.items()]
 
     def _cpu(self, times: Any) -> dict[str, float]:
-        """Percent of all cores since the last reading, none at the first; and the counters of the account."""
+        """Return the CPU time counters and, except at the first reading, the utilisation since the last one."""
         stolen = getattr(times, "steal", 0.0)
         idle = times.idle + getattr(times, "iowait", 0.0)
-        # Added up, not what is left of the total: that would fall by a rounding where nothing was used. What guests of
-        # this machine used is part of `user` and `nice` already.
+        # Sum the busy fields: total minus idle could decrease through rounding on an idle machine. Guest time is
+        # already included in `user` and `nice`.
         busy = sum(getattr(times, field, 0.0) for field in ("user", "nice", "system", "irq", "softirq"))
         total = busy + idle + stolen
-        found = {BUSY: busy, IDLE: idle, STOLEN: stolen} if self.accounts else {}
+        metrics = {BUSY: busy, IDLE: idle, STOLEN: stolen} if self.accounts else {}
         if self._cpu_before is not None and total > self._cpu_before[0]:
             spent, unused = total - self._cpu_before[0], idle - self._cpu_before[1]
-            found["cpu_percent"] = max(100 * (1 - unused / spent), 0.0)
+            metrics["cpu_percent"] = max(100 * (1 - unused / spent), 0.0)
         self._cpu_before = total, idle
-        return found
+        return metrics
 
 
 class SpeedProbe(Probe):
-    """How much a processor does in a second of CPU time: a piece of work, always the same, and how long it took.
+    """A probe of CPU speed, which measures the CPU time of a small, fixed computation.
 
-    No counter of the kernel shows it. Where another virtual machine uses the other half of a core, or a processor is
-    hot, the same program takes up to twice the CPU time, and every figure changes with that.
+    No kernel counter shows this. If another virtual machine uses the sibling hyperthread, or the processor is hot, the
+    same program takes up to twice the CPU time, which affects every result.
     """
 
     node, name = HOST, "speed"
-    _WORK = range(2_000)  # some 0.1 ms
-    _TRIES = 2  # the shorter counts: the other may have been interrupted
+    _WORK = range(2_000)  # takes about 0.1 ms
+    _TRIES = 2  # the faster try counts, as the other may have been interrupted
 
     def __init__(self) -> None:
         self._pieces, self._cpu_ns = 0, 0
 
     async def read(self) -> list[Reading]:
         self._pieces += 1
-        self._cpu_ns += min(self._once() for _ in range(self._TRIES))
+        self._cpu_ns += min(self._time_work() for _ in range(self._TRIES))
         return [(self.node, PIECES, float(self._pieces)), (self.node, PIECES_CPU, self._cpu_ns / 1e9)]
 
-    def _once(self) -> int:
+    def _time_work(self) -> int:
         begun_ns, total = time.thread_time_ns(), 0
         for number in self._WORK:
             total += number * number
@@ -108,9 +108,10 @@ class SpeedProbe(Probe):
 
 
 class ProcessProbe(Probe):
-    """CPU time and resident memory of named processes and their children, all of one name added up.
+    """A probe of the total CPU time and resident memory of a group of processes and their children.
 
-    `pids` may grow. What a process had used counts on after its end, as long as one of them is left.
+    `pids` may grow. The CPU time of a process that has exited stays in the total while any process of the group is
+    alive.
     """
 
     name = "processes"
@@ -126,11 +127,11 @@ class ProcessProbe(Probe):
             try:
                 used_s, memory = self._usage(pid)
                 for child in procfs.children_of_all_threads(pid) if procfs.HERE else ():
-                    with contextlib.suppress(psutil.NoSuchProcess):  # its CPU is its parent's from then on
+                    with contextlib.suppress(psutil.NoSuchProcess):  # its CPU time passes to its parent
                         child_s, child_memory = self._usage(child)
                         used_s, memory = used_s + child_s, memory + child_memory
                 memory_bytes.append(memory)
-                # What a child used that ended just now is missing for a moment.
+                # Keep the counter monotonic: the CPU time of a child that has just exited is briefly missing.
                 self._cpu_s[pid] = max(used_s, self._cpu_s.get(pid, 0.0))
             except (psutil.NoSuchProcess, FileNotFoundError) as error:
                 gone = error
@@ -142,17 +143,17 @@ class ProcessProbe(Probe):
         ]
 
     def _usage(self, pid: int) -> tuple[float, int]:
-        """CPU seconds of a process and of the children that it has collected, and its memory."""
+        """Return the CPU seconds of a process and its reaped children, and its resident memory."""
         process = self._processes.get(pid) or psutil.Process(pid)
         self._processes[pid] = process
         with process.oneshot():
             times = process.cpu_times()
-            collected_s = times.children_user + times.children_system
-            return times.user + times.system + collected_s, process.memory_info().rss
+            reaped_s = times.children_user + times.children_system
+            return times.user + times.system + reaped_s, process.memory_info().rss
 
 
 class LabProbe(Probe):
-    """CPU time of this process and of its children, apart from servers and from the processes of `others`."""
+    """A probe of the CPU time of this process and its children, excluding PostgreSQL and the processes in `others`."""
 
     node, name = LAB, "lab"
 
@@ -164,36 +165,36 @@ class LabProbe(Probe):
     async def read(self) -> list[Reading]:
         now: dict[int, int] = {}
         others = {pid for pids in self._others for pid in pids}
-        self._add(procfs.children_of_all_threads(os.getpid()), others, now)
-        # This process's own counters would get all that a server has ever used when it collects one that ended.
+        self._collect_ticks(procfs.children_of_all_threads(os.getpid()), others, now)
+        # Track exited children here: this process's child counters would include the CPU time of every reaped server.
         self._ended_ticks += sum(ticks for pid, ticks in self._ticks.items() if now.get(pid, -1) < ticks)
         self._ticks = now
         own_s = 0.0 if os.getpid() in others else time.process_time()
         ticks = self._ended_ticks + sum(now.values())
         return [(self.node, PROCESSES, own_s + ticks / procfs.TICKS_PER_S)]
 
-    def _add(self, pids: Sequence[int], others: set[int], now: dict[int, int]) -> None:
+    def _collect_ticks(self, pids: Sequence[int], others: set[int], now: dict[int, int]) -> None:
         for pid in pids:
             try:
                 command, fields = procfs.stat(pid)
                 if pid in others or command == "postgres":
                     continue
                 now[pid] = procfs.own_ticks(fields)
-                self._add(procfs.children(pid), others, now)
-            except (OSError, psutil.NoSuchProcess):  # it has ended meanwhile
+                self._collect_ticks(procfs.children(pid), others, now)
+            except (OSError, psutil.NoSuchProcess):  # the process has exited meanwhile
                 continue
 
 
 class KernelProbe(Probe):
-    """CPU time of the kernel's own threads: what disks and network cost beside the processes that use them.
+    """A probe of the CPU time of kernel threads: the cost of disk and network I/O that no process is charged for.
 
-    There are some sixty on two cores and over a thousand on a large machine, so they are read no more often than takes
-    2 % of a core; in between the last value holds.
+    There are about sixty such threads on two cores, and over a thousand on a large machine. Reading them is therefore
+    limited to 2 % of one core, and the last value is repeated in between.
     """
 
     node, name = KERNEL, "kernel threads"
-    _PARENT = 2  # kthreadd, the parent of all others
-    _SHARE = 0.02
+    _KTHREADD_PID = 2  # the parent of all other kernel threads
+    _MAX_CPU_SHARE = 0.02
 
     def __init__(self) -> None:
         self._ticks: dict[int, int] = {}
@@ -202,48 +203,48 @@ class KernelProbe(Probe):
 
     @classmethod
     def can_see(cls) -> bool:
-        """Whether they are visible: not in a container, nor where there is no /proc."""
+        """Return whether kernel threads are visible. They are not in a container, or without /proc."""
         try:
-            return procfs.HERE and procfs.stat(cls._PARENT)[0] == "kthreadd"
+            return procfs.HERE and procfs.stat(cls._KTHREADD_PID)[0] == "kthreadd"
         except OSError:
             return False
 
     async def read(self) -> list[Reading]:
         if (begun_s := time.monotonic()) >= self._due_s:
             now: dict[int, int] = {}
-            for pid in [self._PARENT, *procfs.children(self._PARENT)]:
-                with contextlib.suppress(OSError):  # it has ended meanwhile
+            for pid in [self._KTHREADD_PID, *procfs.children(self._KTHREADD_PID)]:
+                with contextlib.suppress(OSError):  # the thread has exited meanwhile
                     now[pid] = procfs.own_ticks(procfs.stat(pid)[1])
             if self._due_s:
                 self._total += sum(max(ticks - self._ticks.get(pid, 0), 0) for pid, ticks in now.items())
             self._ticks = now
             ended_s = time.monotonic()
-            self._due_s = ended_s + (ended_s - begun_s) / self._SHARE
+            self._due_s = ended_s + (ended_s - begun_s) / self._MAX_CPU_SHARE
         return [(self.node, PROCESSES, self._total / procfs.TICKS_PER_S)]
 
 
 RELAY = "docker-proxy"
-"""Docker's process that carries what goes to a port of this machine into a container."""
+"""The Docker process that forwards a host port to a container."""
 
 
 def docker_proxies(ports: Collection[int]) -> list[int]:
-    """The processes that carry a load to containers by these ports: their CPU is the servers', not other programs'."""
-    found = []
+    """Return the ids of the docker-proxy processes for these ports, whose CPU time counts as the servers'."""
+    pids = []
     for process in psutil.process_iter(["name", "cmdline"]):
-        words = process.info["cmdline"] or []
-        if process.info["name"] == RELAY and "-host-port" in words:
-            port = words[words.index("-host-port") + 1]
-            found += [process.pid] if port in map(str, ports) else []
-    return found
+        arguments = process.info["cmdline"] or []
+        if process.info["name"] == RELAY and "-host-port" in arguments:
+            port = arguments[arguments.index("-host-port") + 1]
+            pids += [process.pid] if port in map(str, ports) else []
+    return pids
 
 
 def on_this_machine(host: str) -> bool:
-    """Whether a server's address is one of this machine; also where its name cannot be resolved."""
+    """Return whether a host name or address belongs to this machine. An unresolvable name counts as local."""
     if not host or host.startswith(("/", "@")):
         return True
     try:
-        found = {str(info[4][0]).partition("%")[0] for info in socket.getaddrinfo(host, None)}
+        resolved = {str(info[4][0]).partition("%")[0] for info in socket.getaddrinfo(host, None)}
     except OSError:
         return True
-    own = {address.address.partition("%")[0] for addresses in psutil.net_if_addrs().values() for address in addresses}
-    return any(address in own or ipaddress.ip_address(address).is_loopback for address in found)
+    local = {address.address.partition("%")[0] for addresses in psutil.net_if_addrs().values() for address in addresses}
+    return any(address in local or ipaddress.ip_address(address).is_loopback for address in resolved)

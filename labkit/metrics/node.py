@@ -1,4 +1,4 @@
-"""Probes of what one server's processes and files use, through the powers of its provider."""
+"""Probes of one server's CPU, memory, I/O and disk usage, as its provider measures them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LAG_METRICS = ("lag_bytes", "lag_s")
 
 
 class UsageProbe(Probe):
-    """CPU, memory, storage and network use of a node; what the provider cannot measure is absent, never zero."""
+    """A probe of a node's CPU, memory, storage and network use. Unmeasurable metrics are absent, never zero."""
 
     name = "usage"
 
@@ -35,7 +35,7 @@ class UsageProbe(Probe):
 
     async def read(self) -> list[Reading]:
         if self._on_demand is not None:
-            usage = await asyncio.to_thread(self._on_demand.usage_now)  # other probes must not wait for an engine
+            usage = await asyncio.to_thread(self._on_demand.usage_now)  # do not block other probes on Docker
         else:
             usage = self._control.usage()
         values = ((metric, getattr(usage, name)) for name, metric in USAGE_METRICS.items())
@@ -44,7 +44,7 @@ class UsageProbe(Probe):
 
 
 class DiskProbe(Probe):
-    """Bytes on disk of a node's data directory and of the WAL in it."""
+    """A probe of the size of a node's data directory and of its pg_wal."""
 
     name = "disk"
 
@@ -52,16 +52,16 @@ class DiskProbe(Probe):
         self.node, self._control = node, control
 
     async def read(self) -> list[Reading]:
-        # In a container it takes a process there: other probes must not wait for that.
-        counted = await asyncio.to_thread(self._control.disk_usage)
-        return [(self.node, metric, float(value)) for metric, value in counted.items()]
+        # For a container this starts a process inside it, which must not block the other probes.
+        sizes = await asyncio.to_thread(self._control.disk_usage)
+        return [(self.node, metric, float(value)) for metric, value in sizes.items()]
 
 
 def not_measurable(node: Node) -> dict[str, str]:
-    """Metric name -> reason, for a node whose provider measures nothing at all."""
-    reason = "labkit did not start this server: it sees what SQL shows, not the server's processes and files"
-    found = dict.fromkeys((*USAGE_METRICS.values(), *DISK_METRICS), reason)
+    """Return metric name -> the reason why it is missing, for a node whose provider measures nothing."""
+    reason = "labkit did not start this server: it can run SQL there, but cannot see its processes and files"
+    reasons = dict.fromkeys((*USAGE_METRICS.values(), *DISK_METRICS), reason)
     if node.application_name is None:
         unnamed = "several replicas have one application_name, so the primary does not tell them apart"
-        found |= dict.fromkeys(LAG_METRICS, unnamed)
-    return found
+        reasons |= dict.fromkeys(LAG_METRICS, unnamed)
+    return reasons

@@ -1,6 +1,7 @@
-"""How far the WAL of every node has come, 20 times a second: what a replay of a failover is made from.
+"""Recording of every node's WAL positions 20 times a second, from which a failover is animated afterwards.
 
-One thread asks all nodes at once and waits for none of them. A node that hangs or is gone has no rows meanwhile.
+One thread queries all nodes concurrently and never blocks on any of them. A node produces no rows while it is hung or
+down.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ from labkit.results.parts import PartWriter
 from labkit.results.store import Run
 
 INTERVAL_S = 0.05
-_PATIENCE_S = 2.0  # then the connection is given up: that of a host that was cut off may never answer again
-_AGAIN_S = 0.5  # between logins: each costs a server as much as a hundred questions
-_ROWS_AT_ONCE = 4096
-_NAME = b"labkit_positions"
-_NEVER = (b"42", b"0A")  # classes of SQLSTATE: this user may not ask, or this server cannot answer
-# A server can leave recovery within the statement but not enter it, and a replica's functions work on a primary too.
-# Who is not in pg_read_all_stats sees of the WAL receiver only that there is one.
-_QUESTION = b"""
+_TIMEOUT_S = 2.0  # then the connection is dropped: a partitioned host may never respond on it
+_RECONNECT_DELAY_S = 0.5  # each login costs a server as much as a hundred queries
+_ROWS_PER_WRITE = 4096
+_STATEMENT_NAME = b"labkit_positions"
+_PERMANENT_ERRORS = (b"42", b"0A")  # SQLSTATE classes: access rule violation, feature not supported
+# A server can leave recovery during the statement but not enter it, and the replica functions also work on a primary.
+# Without pg_read_all_stats, a role sees only whether a WAL receiver exists.
+_POSITIONS_QUERY = b"""
 SELECT recovers,
        CASE WHEN recovers THEN CASE WHEN status = 'streaming' THEN to_hex(received_tli) END
             ELSE left(pg_walfile_name(pg_current_wal_lsn()), 8) END,
@@ -58,29 +59,29 @@ class _Row(NamedTuple):
 
 
 class PositionRecorder:
-    """Record the positions of `nodes` as a block's part of the run's table `positions`, from `start` until `close`.
+    """A recorder of the WAL positions of `nodes`, which writes to the run's `positions` table from `start` to `close`.
 
-    Also a context manager. `rows` counts what was recorded, `cpu_s` is what its thread has used.
+    It is also a context manager. `rows` counts the recorded rows, and `cpu_s` is the CPU time of its thread.
     """
 
     def __init__(self, nodes: Sequence[Node], run: Run, block: int) -> None:
         self._run, self._block = run, block
-        self._lines = [_AskedNode(node) for node in nodes]
-        self._ending = threading.Event()
-        self._thread = threading.Thread(target=self._work, name="labkit-positions", daemon=True)
+        self._pollers = [_NodePoller(node) for node in nodes]
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._record, name="labkit-positions", daemon=True)
         self._buffer: list[_Row] = []
         self._writer: PartWriter | None = None
         self._error: Exception | None = None
         self.rows, self.cpu_s = 0, 0.0
 
     def start(self) -> None:
-        """Returns at once; nothing if it was started before."""
+        """Start recording in the background, unless it has already started."""
         if self._thread.ident is None:
             self._thread.start()
 
     def close(self) -> None:
-        """The part is whole afterwards. Waits for no server. Raises OSError if the part could not be written."""
-        self._ending.set()
+        """Stop recording and write the remaining rows, without waiting for a server. Raises OSError if that fails."""
+        self._stopping.set()
         if self._thread.ident is not None:
             self._thread.join()
         error, self._error = self._error, None
@@ -92,37 +93,37 @@ class PositionRecorder:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        with contextlib.suppress(*([OSError] if kind else [])):  # what went wrong first is what is told
+        with contextlib.suppress(*([OSError] if kind else [])):  # do not mask the original exception
             self.close()
 
-    def _work(self) -> None:
+    def _record(self) -> None:
         try:
-            with contextlib.ExitStack() as ends:
-                ends.callback(self._finish)
-                for line in self._lines:
-                    ends.callback(line.end)
-                while not self._ending.is_set():
-                    self._round()
+            with contextlib.ExitStack() as cleanup:
+                cleanup.callback(self._finish)
+                for poller in self._pollers:
+                    cleanup.callback(poller.stop)
+                while not self._stopping.is_set():
+                    self._poll_once()
                     self.cpu_s = time.thread_time()
         except Exception as error:
             self._error = error
 
-    def _round(self) -> None:
+    def _poll_once(self) -> None:
         asked_ns = self._run.now_ns()
         interval_ns = round(INTERVAL_S * 1e9)
         due_ns = (asked_ns // interval_ns + 1) * interval_ns
-        for line in self._lines:
-            line.ask(asked_ns)
+        for poller in self._pollers:
+            poller.send_query(asked_ns)
         while (left_ms := (due_ns - self._run.now_ns()) / 1e6) > 0:
-            asked = {line.socket: line for line in self._lines if line.asked_ns is not None}
+            in_flight = {poller.socket: poller for poller in self._pollers if poller.asked_ns is not None}
             waiting = select.poll()
-            for socket in asked:
+            for socket in in_flight:
                 waiting.register(socket, select.POLLIN)
             for socket, _ in waiting.poll(left_ms):
-                if (row := asked[socket].read(self._run)) is not None:
+                if (row := in_flight[socket].read(self._run)) is not None:
                     self._buffer.append(row)
                     self.rows += 1
-        if len(self._buffer) >= _ROWS_AT_ONCE:
+        if len(self._buffer) >= _ROWS_PER_WRITE:
             self._write()
 
     def _write(self) -> None:
@@ -140,34 +141,34 @@ class PositionRecorder:
                 self._writer.close()
 
 
-class _AskedNode:
-    """The connection to one node, with at most one question under way. Logins wait in threads of their own."""
+class _NodePoller:
+    """A connection to one node with at most one query in flight. Logins run in separate threads."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._connection: sql.Connection | None = None
         self._login: threading.Thread | None = None
-        self._ended = threading.Event()
-        self._handing = threading.Lock()
+        self._stopped = threading.Event()
+        self._handover_lock = threading.Lock()
         self.asked_ns: int | None = None
         self.socket = -1
 
-    def ask(self, now_ns: int) -> None:
+    def send_query(self, now_ns: int) -> None:
         if self._connection is None:
-            if not self._ended.is_set() and (self._login is None or not self._login.is_alive()):
+            if not self._stopped.is_set() and (self._login is None or not self._login.is_alive()):
                 self._login = threading.Thread(target=self._log_in, name="labkit-positions-login", daemon=True)
                 self._login.start()
         elif self.asked_ns is None:
             try:
-                self._connection.pgconn.send_query_prepared(_NAME, None)
+                self._connection.pgconn.send_query_prepared(_STATEMENT_NAME, None)
                 self.asked_ns, self.socket = now_ns, self._connection.pgconn.socket
             except psycopg.Error:
-                self._drop()
-        elif now_ns - self.asked_ns > _PATIENCE_S * 1e9:
-            self._drop()
+                self._disconnect()
+        elif now_ns - self.asked_ns > _TIMEOUT_S * 1e9:
+            self._disconnect()
 
     def read(self, run: Run) -> _Row | None:
-        """Take what has arrived; the answer, if it is among that."""
+        """Consume the pending input without blocking, and return the row if the response has arrived."""
         assert self._connection is not None
         assert self.asked_ns is not None
         pgconn, row = self._connection.pgconn, None
@@ -179,55 +180,57 @@ class _AskedNode:
                     break
                 if self._succeeded(result):
                     values = [result.get_value(0, column) for column in range(result.nfields)]
-                    row = _row(self.asked_ns, run.now_ns(), self._node.name, values)
+                    row = _parse_row(self.asked_ns, run.now_ns(), self._node.name, values)
         except psycopg.Error:
-            self._drop()
-        if self._ended.is_set():
-            self._drop()
+            self._disconnect()
+        if self._stopped.is_set():
+            self._disconnect()
         return row
 
-    def end(self) -> None:
-        with self._handing:
-            self._ended.set()
-        self._drop()
+    def stop(self) -> None:
+        with self._handover_lock:
+            self._stopped.set()
+        self._disconnect()
 
-    def _drop(self) -> None:
+    def _disconnect(self) -> None:
         if self._connection is not None:
             self._connection.close()
         self._connection, self.asked_ns = None, None
 
     def _succeeded(self, result: pq.abc.PGresult) -> bool:
-        """A server that will never answer is not asked again: it would log every attempt."""
-        if (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").startswith(_NEVER):
-            self._ended.set()
+        """Return whether a query succeeded. A permanent error stops the polling, as the server logs every attempt."""
+        if (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").startswith(_PERMANENT_ERRORS):
+            self._stopped.set()
         return result.status in (pq.ExecStatus.TUPLES_OK, pq.ExecStatus.COMMAND_OK)
 
     def _log_in(self) -> None:
-        with contextlib.suppress(ClusterError, psycopg.Error), contextlib.ExitStack() as failed:
-            connection = failed.enter_context(contextlib.closing(self._node.connect(connect_timeout=_PATIENCE_S)))
-            connection.pgconn.send_prepare(_NAME, _QUESTION)
+        with contextlib.suppress(ClusterError, psycopg.Error), contextlib.ExitStack() as on_failure:
+            connection = on_failure.enter_context(contextlib.closing(self._node.connect(connect_timeout=_TIMEOUT_S)))
+            connection.pgconn.send_prepare(_STATEMENT_NAME, _POSITIONS_QUERY)
             prepared = False
-            while sql.answered(connection, _PATIENCE_S):
+            while sql.answered(connection, _TIMEOUT_S):
                 if (result := connection.pgconn.get_result()) is None:
-                    with self._handing:
-                        if prepared and not self._ended.is_set():
+                    with self._handover_lock:
+                        if prepared and not self._stopped.is_set():
                             self._connection = connection
-                            failed.pop_all()
+                            on_failure.pop_all()
                     break
                 prepared = self._succeeded(result)
-        self._ended.wait(_AGAIN_S)
+        self._stopped.wait(_RECONNECT_DELAY_S)
 
 
-def _row(asked_ns: int, t_ns: int, node: str, values: Sequence[bytes | None]) -> _Row:
+def _parse_row(asked_ns: int, t_ns: int, node: str, values: Sequence[bytes | None]) -> _Row:
     recovers, timeline, *lsns, streams, names, level = values
     received, replayed, flushed, inserted = (int(lsn or -1) for lsn in lsns)
-    role, waits_for = ("replica", 0) if recovers == b"t" else ("primary", _waits_for(names or b"", level or b""))
-    line, streaming = int(timeline or b"-1", 16), int(streams == b"t")
-    return _Row(asked_ns, t_ns, node, role, line, received, replayed, flushed, inserted, streaming, waits_for)
+    role, waits_for = (
+        ("replica", 0) if recovers == b"t" else ("primary", _sync_standby_count(names or b"", level or b""))
+    )
+    timeline_id, streaming = int(timeline or b"-1", 16), int(streams == b"t")
+    return _Row(asked_ns, t_ns, node, role, timeline_id, received, replayed, flushed, inserted, streaming, waits_for)
 
 
 @functools.lru_cache(maxsize=16)
-def _waits_for(names: bytes, level: bytes) -> int:
+def _sync_standby_count(names: bytes, level: bytes) -> int:
     try:
         return Replication.from_setting(names.decode(errors="replace"), level.decode()).promises
     except BadInput:

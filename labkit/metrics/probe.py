@@ -1,4 +1,4 @@
-"""What the sampler asks of a probe."""
+"""The interface between the sampler and its probes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Reading = tuple[str, str, float]
 
 
 class Dated(list[Reading]):
-    """Readings that were true some time ago: at `at_ns`, on the monotonic clock."""
+    """Readings that were taken earlier, at `at_ns` on the monotonic clock."""
 
     def __init__(self, readings: Iterable[Reading], at_ns: int) -> None:
         super().__init__(readings)
@@ -27,11 +27,11 @@ class Probe(ABC):
 
     @abstractmethod
     async def read(self) -> list[Reading]:
-        """Read once.
+        """Return the current readings.
 
-        Raises ClusterError, psycopg.Error, psutil.Error or OSError while there is nothing to be read; a later
-        call tries again, reconnecting if need be.
+        Raises ClusterError, psycopg.Error, psutil.Error or OSError while the source is unavailable. A later call tries
+        again, and reconnects if necessary.
         """
 
-    def close(self) -> None:  # noqa: B027  most hold nothing open
-        """Let go of everything at once, even in the middle of a read."""
+    def close(self) -> None:  # noqa: B027  most probes have nothing to close
+        """Release all resources immediately, even during a read."""

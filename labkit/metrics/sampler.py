@@ -1,6 +1,6 @@
-"""One thread that reads every probe at fixed times and writes what it read to the run.
+"""The sampler: a thread that reads every probe on a schedule and stores the readings in the run.
 
-The thread runs an event loop: a server that does not answer keeps only its own probe waiting.
+The thread runs an event loop, so an unresponsive server blocks only its own probe.
 """
 
 from __future__ import annotations
@@ -40,29 +40,30 @@ from labkit.results.schema.events import ProbeFailed, ProbeRecovered, SamplerFai
 from labkit.results.store import Run
 
 DISK_INTERVAL_S = 10.0  # walking a data directory of 1300 files costs 5 ms, more than all other probes of a tick
-PATIENCE_S = 2.0  # a probe that has not answered by then has failed
+PATIENCE_S = 2.0  # a probe that takes longer counts as failed
 FLUSH_S = 60.0
-_ABSENT = (ClusterError, psycopg.Error, psutil.Error, OSError)
+_PROBE_ERRORS = (ClusterError, psycopg.Error, psutil.Error, OSError)
 
-_Answer = tuple[int, "list[Reading] | Exception"]
-"""When it came, on the run's clock, and what it was."""
+_ProbeResult = tuple[int, "list[Reading] | Exception"]
+"""The time of a read on the run's clock, and its readings or its error."""
 
 
 class Sampler:
-    """Sample `nodes`, this host and named processes into a run's `samples` while the with-block runs.
+    """A context manager that samples `nodes`, the host and named processes into the run's `samples` table.
 
-    `pids` gives process ids by the name under which they appear as a node, `generator` for the load generator; such a
-    list may grow meanwhile. What else this process and its children use appears as the node `lab`.
-    `probes` are read at every tick too, a ServiceProbe for one.
-    Samples are due every `interval_s` from the start; one that could not be taken in time is left out and counted.
-    `align` moves them to the boundaries of a block, so that even a short block has a rate of every counter.
-    A probe that cannot read leaves its values absent, logs one event `probe_failed` (node, probe, reason), is
-    tried again at every tick, and logs `probe_recovered` when it reads again.
+    `pids` maps a node name, such as `generator` for the load generator, to a list of process ids, which may grow. All
+    other CPU use of this process and its children appears as the node `lab`. `probes` are extra probes to read at every
+    tick, such as a ServiceProbe.
 
-    With `cpu_only` nothing is asked of the servers and nothing is written: the counters of the account stay in memory.
+    A sample is due every `interval_s`. One that cannot be taken in time is skipped and counted. `align` moves the ticks
+    to the boundaries of a block, so that even a short block has a rate for every counter. A probe that fails records no
+    values and logs one `probe_failed` event (node, probe, reason). It is retried at every tick, and logs
+    `probe_recovered` when it succeeds.
 
-    `account()` says who used the machine's CPU so far. On exit: `summary()` has the sampler's own cost. An error
-    inside the sampler itself is raised on exit.
+    With `cpu_only`, the servers are not queried and nothing is written: only the CPU counters are kept, in memory.
+
+    `cpu_counters()` returns the CPU use so far, and `summary()` the sampler's own cost. An error in the sampler itself
+    is raised on exit.
     """
 
     def __init__(
@@ -88,29 +89,31 @@ class Sampler:
         if host.accounts:
             self._every_tick.append(LabProbe(list(groups.values())))
             self._every_tick += [KernelProbe()] if KernelProbe.can_see() else []
-        if relays := docker_proxies({node.port for node in nodes}):
-            self._every_tick.append(ProcessProbe(RELAY, relays))
-        # Servers here whose CPU cannot be read would pass for other programs.
-        self._blind = any(not isinstance(n.control, Measurable) and on_this_machine(n.host) for n in nodes)
-        self._disk: list[Probe] = []
+        if proxies := docker_proxies({node.port for node in nodes}):
+            self._every_tick.append(ProcessProbe(RELAY, proxies))
+        # The CPU time of a local server that cannot be measured would be attributed to other programs.
+        self._has_unmeasured_servers = any(
+            not isinstance(n.control, Measurable) and on_this_machine(n.host) for n in nodes
+        )
+        self._disk_probes: list[Probe] = []
         for node in nodes:
             if not cpu_only:
                 self._every_tick.append(ServerProbe(node, [other for other in nodes if other is not node]))
             if isinstance(node.control, Measurable):
                 self._every_tick.append(UsageProbe(node.name, node.control, fresh=not cpu_only))
-                self._disk += [] if cpu_only else [DiskProbe(node.name, node.control)]
+                self._disk_probes += [] if cpu_only else [DiskProbe(node.name, node.control)]
             else:
                 self.not_measured[node.name] = not_measurable(node)
         self._every_tick += probes
         for probe in self._every_tick:
             if probe.not_measured:
                 self.not_measured.setdefault(probe.node, {}).update(probe.not_measured)
-        self._reading: dict[Probe, tuple[float, asyncio.Task[_Answer]]] = {}
+        self._in_flight: dict[Probe, tuple[float, asyncio.Task[_ProbeResult]]] = {}
         self._failing: set[Probe] = set()
         self._buffer: list[tuple[int, Reading]] = []
         self._counters: dict[tuple[str, str], tuple[array[int], array[float]]] = {}
-        self._counting = threading.Lock()
-        self._late: set[str] = set()
+        self._counters_lock = threading.Lock()
+        self._delayed_nodes: set[str] = set()
         self._flushed_at = self._ticked_at = time.monotonic()
         self._cpu_s = self._duration_s = 0.0
         self._error: BaseException | None = None
@@ -118,11 +121,11 @@ class Sampler:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._awake: asyncio.Event | None = None
         self._ending = False
-        self._asked: list[threading.Event] = []
-        self._thread = threading.Thread(target=self._work, name="labkit-sampler", daemon=True)
+        self._sample_requests: list[threading.Event] = []
+        self._thread = threading.Thread(target=self._run_loop, name="labkit-sampler", daemon=True)
 
     def __enter__(self) -> Self:
-        """Return when the first samples are taken, or have failed."""
+        """Start sampling, and return once the first samples have been taken or have failed."""
         self._thread.start()
         self._started.wait()
         return self
@@ -137,9 +140,9 @@ class Sampler:
             raise self._error
 
     def sample_now(self) -> None:
-        """Take one more sample, not waiting for when it is due; returns when it is there, or could not be taken."""
+        """Take an extra sample now, and wait until it has been taken or has failed."""
         taken = threading.Event()
-        self._asked.append(taken)
+        self._sample_requests.append(taken)
         self._wake()
         if self._thread.is_alive():
             taken.wait(2 * PATIENCE_S)
@@ -150,17 +153,16 @@ class Sampler:
         self._wake()
 
     def sample_between(self) -> None:
-        """Take one more sample between two loads, unless one was taken just now: the end of one and the beginning of
-        the next are then not mixed."""
+        """Take an extra sample between two loads, so that no interval spans both, unless one was just taken."""
         if time.monotonic() - self._ticked_at > self.interval_s / 4:
             self.sample_now()
 
     def account(self) -> CpuCounters:
-        """Who used this machine's CPU, as far as it has been sampled."""
-        with self._counting:
+        """Return the CPU time counters of the host, the servers and labkit's processes, as sampled so far."""
+        with self._counters_lock:
             counters = {key: (list(times), list(values)) for key, (times, values) in self._counters.items()}
-            late = set(self._late)
-        return CpuCounters(counters, psutil.cpu_count() or 1, blind=self._blind, late=late)
+            late = set(self._delayed_nodes)
+        return CpuCounters(counters, psutil.cpu_count() or 1, blind=self._has_unmeasured_servers, late=late)
 
     @property
     def missed(self) -> int:
@@ -168,11 +170,11 @@ class Sampler:
 
     @property
     def cost_fraction(self) -> float:
-        """CPU time of the sampler's thread, as a fraction of one core over the time it has run."""
+        """Return the CPU time of the sampler's thread as a fraction of its elapsed time."""
         return self._cpu_s / self._duration_s if self._duration_s else 0.0
 
     def summary(self) -> Sampling:
-        """What sampling has cost so far."""
+        """Return the sampler's counts of ticks and rows, and its CPU cost so far."""
         return Sampling(
             interval_s=self.interval_s,
             ticks=self.ticks,
@@ -184,18 +186,18 @@ class Sampler:
 
     def _wake(self) -> None:
         if self._loop is not None and self._awake is not None:
-            with contextlib.suppress(RuntimeError):  # the loop has ended by itself
+            with contextlib.suppress(RuntimeError):  # the event loop is already closed
                 self._loop.call_soon_threadsafe(self._awake.set)
 
-    def _work(self) -> None:
+    def _run_loop(self) -> None:
         try:
             asyncio.run(self._sample())
         except BaseException as error:
             self._error = error
-            with contextlib.suppress(OSError):  # a full disk ends the load, which says so
+            with contextlib.suppress(OSError):  # a full disk also stops the load, which reports it
                 self._run.note(SamplerFailed(reason=f"{type(error).__name__}: {error}"))
         finally:
-            for taken in (self._started, *self._asked):
+            for taken in (self._started, *self._sample_requests):
                 taken.set()
 
     async def _sample(self) -> None:
@@ -204,7 +206,7 @@ class Sampler:
         self._schedule, disk_due = TickSchedule(self.interval_s, start), start
         try:
             while True:
-                began, ending, asked = time.monotonic(), self._ending, len(self._asked)
+                began, ending, requests = time.monotonic(), self._ending, len(self._sample_requests)
                 first_or_last = ending or not self.ticks
                 if with_disk := first_or_last or began >= disk_due:
                     disk_due = began + DISK_INTERVAL_S - self.interval_s / 2
@@ -216,14 +218,14 @@ class Sampler:
                 if ending:
                     return
                 self._started.set()
-                for taken in self._asked[:asked]:
+                for taken in self._sample_requests[:requests]:
                     taken.set()
-                del self._asked[:asked]
+                del self._sample_requests[:requests]
                 self._schedule.advance(began, now)
                 await self._sleep_until_due(self._awake)
         finally:
-            # Connections first: cancelling a read makes psycopg wait for the server, which may never answer.
-            for probe in (*self._every_tick, *self._disk):
+            # Close connections first: cancelling a read makes psycopg wait for the server, which may never respond.
+            for probe in (*self._every_tick, *self._disk_probes):
                 probe.close()
             self._flush()
             self._cpu_s, self._duration_s = time.thread_time() - start_cpu, time.monotonic() - start
@@ -235,7 +237,7 @@ class Sampler:
             if (block := self._block) is not None:
                 self._block = None
                 self._schedule.align(*block)
-            if self._ending or self._asked or (left_s := self._schedule.next_due - time.monotonic()) <= 0:
+            if self._ending or self._sample_requests or (left_s := self._schedule.next_due - time.monotonic()) <= 0:
                 return
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(awake.wait(), left_s)
@@ -243,59 +245,62 @@ class Sampler:
     async def _tick(self, with_disk: bool, *, waits_for_all: bool) -> None:
         self.ticks += 1
         self._ticked_at = now = time.monotonic()
-        for probe in (*self._every_tick, *(self._disk if with_disk else ())):
-            if probe not in self._reading:
-                self._reading[probe] = (now, asyncio.create_task(self._answer(probe)))
+        for probe in (*self._every_tick, *(self._disk_probes if with_disk else ())):
+            if probe not in self._in_flight:
+                self._in_flight[probe] = (now, asyncio.create_task(self._read_probe(probe)))
         # Disk space is slow to count in a container. Waiting for it could delay the sample at a block's boundary.
-        awaited = [task for probe, (_, task) in self._reading.items() if waits_for_all or probe not in self._disk]
+        awaited = [
+            task for probe, (_, task) in self._in_flight.items() if waits_for_all or probe not in self._disk_probes
+        ]
         await asyncio.wait(awaited, timeout=PATIENCE_S if waits_for_all else min(PATIENCE_S, 0.8 * self.interval_s))
-        for probe, (asked_at, task) in list(self._reading.items()):
+        for probe, (started_at, task) in list(self._in_flight.items()):
             if task.done():
-                del self._reading[probe]
-                self._take(probe, *task.result())
-            elif time.monotonic() - asked_at >= PATIENCE_S:
-                self._failed(probe, f"no answer within {PATIENCE_S:g} s")
+                del self._in_flight[probe]
+                self._store_result(probe, *task.result())
+            elif time.monotonic() - started_at >= PATIENCE_S:
+                # analysis/frames/outages.py matches these words in stored runs.
+                self._report_failure(probe, f"no answer within {PATIENCE_S:g} s")
         if time.monotonic() - self._flushed_at >= FLUSH_S:
             self._flush()
 
-    async def _answer(self, probe: Probe) -> _Answer:
+    async def _read_probe(self, probe: Probe) -> _ProbeResult:
         try:
             readings = await probe.read()
-        except _ABSENT as error:
+        except _PROBE_ERRORS as error:
             return self._run.now_ns(), error
         if not isinstance(readings, Dated):
             return self._run.now_ns(), readings
-        with self._counting:
-            self._late.add(probe.node)
+        with self._counters_lock:
+            self._delayed_nodes.add(probe.node)
         return readings.at_ns - self._run.epoch_ns, readings
 
-    def _take(self, probe: Probe, t_ns: int, answer: list[Reading] | Exception) -> None:
-        if isinstance(answer, Exception):
-            # Without the tail of the server's log that a ClusterError shows: that file is kept anyway.
-            reason = answer.reason if isinstance(answer, ClusterError) else str(answer).strip()
-            self._failed(probe, reason or type(answer).__name__)
+    def _store_result(self, probe: Probe, t_ns: int, result: list[Reading] | Exception) -> None:
+        if isinstance(result, Exception):
+            # Omit the server log lines that a ClusterError includes: the log file is kept anyway.
+            reason = result.reason if isinstance(result, ClusterError) else str(result).strip()
+            self._report_failure(probe, reason or type(result).__name__)
             return
         if probe in self._failing:
             self._failing.remove(probe)
-            self._note(ProbeRecovered(node=probe.node, probe=probe.name))
+            self._record_event(ProbeRecovered(node=probe.node, probe=probe.name))
         if not self._cpu_only:
-            self._buffer += [(t_ns, reading) for reading in answer]
-            for node, metric, _ in answer:  # a CPU limit, for one, may be set while the run is in progress
+            self._buffer += [(t_ns, reading) for reading in result]
+            for node, metric, _ in result:  # a CPU limit, for example, may be set during the run
                 self.not_measured.get(node, {}).pop(metric, None)
-        with self._counting:
-            for node, metric, value in answer:
+        with self._counters_lock:
+            for node, metric, value in result:
                 if metric in COUNTERS:
                     times, values = self._counters.setdefault((node, metric), (array("q"), array("d")))
                     times.append(t_ns)
                     values.append(value)
 
-    def _failed(self, probe: Probe, reason: str) -> None:
+    def _report_failure(self, probe: Probe, reason: str) -> None:
         if probe not in self._failing:
             self._failing.add(probe)
-            self._note(ProbeFailed(node=probe.node, probe=probe.name, reason=reason))
+            self._record_event(ProbeFailed(node=probe.node, probe=probe.name, reason=reason))
 
-    def _note(self, event: Event) -> None:
-        if not self._cpu_only:  # a server that is killed there is no trouble of the sampler's
+    def _record_event(self, event: Event) -> None:
+        if not self._cpu_only:  # in this mode servers may be killed on purpose
             self._run.note(event)
 
     def _flush(self) -> None:

@@ -1,4 +1,4 @@
-"""When the sampler's ticks are due: at a fixed interval, and at the boundaries of a block that is being measured."""
+"""The schedule of the sampler's ticks: at a fixed interval, and at the boundaries of each measured block."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _BEFORE_END_S = 0.1
 
 
 class TickSchedule:
-    """All times are seconds on the monotonic clock. `missed` counts the ticks that could not be taken in time."""
+    """The due times of ticks, in seconds on the monotonic clock. `missed` counts the ticks that were skipped."""
 
     def __init__(self, interval_s: float, start: float) -> None:
         self.missed = 0
@@ -28,7 +28,7 @@ class TickSchedule:
         return self.next_due == self._block_start
 
     def align(self, start: float, end: float) -> None:
-        """Put ticks at both boundaries of a block, and cut it into equal spans as near to the interval as possible."""
+        """Put ticks at both boundaries of a block, and space them evenly in between, close to the usual interval."""
         spans = max(1, round((end - start) / self._interval_s))
         warmup_ticks = math.floor((start - self.next_due) / self._interval_s + 0.5)  # none right before the start
         warmup = (self.next_due + tick * self._interval_s for tick in range(warmup_ticks))
@@ -37,7 +37,7 @@ class TickSchedule:
         self._block_start, self._regular = start, end + self._interval_s
 
     def advance(self, began: float, ended: float) -> None:
-        """Move past a tick. A regular tick that fell due meanwhile is skipped; one of a block is taken late."""
+        """Move past a tick. A regular tick that became due meanwhile is skipped, but a block's tick is taken late."""
         was_due, passed = self.next_due <= began, 0
         while self._in_block and self._in_block[0] <= began:
             self._in_block.popleft()

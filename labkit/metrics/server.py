@@ -1,4 +1,4 @@
-"""The probe that asks a server itself: its connections and, on the primary, how far behind the replicas are."""
+"""The SQL probe of a server: connections from pg_stat_activity, and replica lag from pg_stat_replication."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from labkit.metrics.probe import Probe, Reading
 
 APPLICATION_NAME = "labkit-sampler"
 
-# pg_current_wal_lsn() is an error in recovery, so a server in recovery is asked for no lag; it may have replicas of
-# its own, but theirs is not the distance from the primary.
+# pg_current_wal_lsn() fails during recovery, so lag is read only on the primary. A replica may have cascading replicas,
+# but their lag behind it is not their lag behind the primary.
 _QUERY = f"""
 WITH clients AS (
     SELECT state FROM pg_stat_activity
@@ -30,19 +30,19 @@ SELECT count(*) AS clients,
        (SELECT json_agg(lags) FROM lags) AS lags,
        pg_is_in_recovery() AS in_recovery
 FROM clients"""
-_TIMEOUT = """
+_SET_TIMEOUT = """
 SELECT set_config(name, least(nullif(setting::int, 0), 2000)::text, false) FROM pg_settings
 WHERE name = 'statement_timeout'"""
 _STATES = ("active", "idle", "idle_in_transaction")
 
 
 class ServerProbe(Probe):
-    """Client connections by state, the sampler's own left out, the role, and the lag of every replica of this node.
+    """A probe of a server's role, its client connections by state (excluding the sampler's), and its replicas' lag.
 
-    lag_bytes is the WAL the primary has written and the replica has not replayed, both as the primary sees them at
-    one moment. lag_s is the primary's `replay_lag`. That is NULL once a replica has been caught up and idle for a
-    while, which is no lag: 0. The replica's now() - pg_last_xact_replay_timestamp() would not do, it grows on an
-    idle primary.
+    lag_bytes is the WAL that the primary has written and the replica has not replayed, as the primary sees both at one
+    moment. lag_s is `replay_lag` on the primary. That column becomes NULL once a replica has been caught up and idle
+    for a while, which is recorded as 0. now() - pg_last_xact_replay_timestamp() on the replica is no substitute,
+    because it grows while the primary is idle.
     """
 
     name = "server"
@@ -50,7 +50,7 @@ class ServerProbe(Probe):
     def __init__(self, node: Node, others: Collection[Node]) -> None:
         self.node = node.name
         self._replicas = {other.application_name: other.name for other in others if other.application_name}
-        # A server that is stopped, not dead, never answers; statement_timeout bounds only one that runs.
+        # A frozen server never responds, and statement_timeout works only on a running one.
         self._conninfo = node.own_conninfo(
             application_name=APPLICATION_NAME, connect_timeout=2, tcp_user_timeout=5000, target_session_attrs="any"
         )
@@ -58,33 +58,33 @@ class ServerProbe(Probe):
 
     async def read(self) -> list[Reading]:
         try:
-            row = await self._ask()
+            row = await self._query()
         except psycopg.errors.IdleSessionTimeout:
-            row = await self._ask()
+            row = await self._query()
         assert row is not None
         clients, *counts, lags, in_recovery = row
         readings: list[Reading] = [
             (self.node, f"connections_{state}", float(count)) for state, count in zip(_STATES, counts, strict=True)
         ]
-        # Starting up, in a function call of the old protocol, or with track_activities off.
+        # Other backends are starting up, are in a fast-path function call, or have track_activities off.
         readings.append((self.node, "connections_other", float(clients - sum(counts))))
         readings.append((self.node, "in_recovery", float(in_recovery)))
         for lag in lags or ():
             replica = self._replicas.get(lag["application_name"])
             lag_bytes, lag_s = max(0, lag["lag_bytes"]), lag["lag_s"]
             if replica is None:
-                continue  # pg_basebackup, for one
+                continue  # not a node: pg_basebackup, for example
             readings.append((replica, "lag_bytes", float(lag_bytes)))
             if lag_s is not None or lag_bytes == 0:
                 readings.append((replica, "lag_s", float(lag_s or 0.0)))
         return readings
 
-    async def _ask(self) -> tuple[Any, ...] | None:
+    async def _query(self) -> tuple[Any, ...] | None:
         try:
             if (connection := self._connection) is None:
                 connection = await psycopg.AsyncConnection.connect(self._conninfo, autocommit=True, prepare_threshold=0)
                 self._connection = connection
-                await connection.execute(_TIMEOUT)
+                await connection.execute(_SET_TIMEOUT)
             return await (await connection.execute(_QUERY)).fetchone()
         except psycopg.Error:
             self.close()
@@ -92,7 +92,7 @@ class ServerProbe(Probe):
 
     def close(self) -> None:
         if self._connection is not None:
-            # Not AsyncConnection.close(), which only the event loop could await: this one also ends a read that
-            # waits for a server that does not answer.
+            # AsyncConnection.close() would have to be awaited in the event loop. finish() also aborts a read that is
+            # waiting for an unresponsive server.
             self._connection.pgconn.finish()
             self._connection = None

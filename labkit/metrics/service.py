@@ -1,4 +1,4 @@
-"""The probe that reads what the HTTP service says of its pools of connections."""
+"""The probe that reads connection pool metrics from the HTTP service's /metrics endpoint."""
 
 from __future__ import annotations
 
@@ -25,36 +25,36 @@ METRICS = {
     "labkit_query_seconds_sum": "query_seconds_total",
     "labkit_query_seconds_count": "queries_total",
 }
-"""The service's name of a metric -> its name in the samples."""
+"""Prometheus metric name -> its name in the run's samples."""
 
-_PATIENCE_S = 2.0
+_TIMEOUT_S = 2.0
 
 
 class ServiceProbe(Probe):
-    """The pools of the service at `url()`, each as a metric of the database node that it leads to.
+    """A probe of the service's connection pools. Each pool is reported under the database node that it connects to.
 
-    `url` is asked at every reading, so that it may name another service from then on; empty: there is none now, which
-    is no failure and gives no readings.
+    `url` is called at every reading, so the service can change during a run. An empty URL means that no service is
+    running, which gives no readings and is not a failure.
     """
 
     node, name = "service", "pools"
 
     def __init__(self, url: Callable[[], str]) -> None:
         self._url = url
-        self._place = ""
+        self._address = ""
         self._connection: http.client.HTTPConnection | None = None
 
     async def read(self) -> list[Reading]:
-        """Raises ClusterError, OSError."""
-        place = urlsplit(self._url()).netloc
-        if place != self._place:
+        """Return the current pool metrics. Raises ClusterError, OSError."""
+        address = urlsplit(self._url()).netloc
+        if address != self._address:
             self.close()
-            self._place = place
-        # In a thread: the service may be slow to answer while it is under load, and other probes are not to wait.
-        return await asyncio.to_thread(lambda: list(self._readings())) if place else []
+            self._address = address
+        # Use a thread: the service may respond slowly under load, and must not block the other probes.
+        return await asyncio.to_thread(lambda: list(self._readings())) if address else []
 
     def close(self) -> None:
-        """A reading that is under way ends at once."""
+        """Close the connection, aborting any request in flight."""
         connection, self._connection = self._connection, None
         if connection is not None:
             if connection.sock is not None:
@@ -63,23 +63,23 @@ class ServiceProbe(Probe):
             connection.close()
 
     def _readings(self) -> Iterator[Reading]:
-        said = self._ask()
-        # Buckets are most of it, and samples have no use for them.
-        lines = [line for line in said.splitlines() if line.partition("{")[0] in METRICS]
+        text = self._fetch_metrics()
+        # Skip the histogram buckets, which make up most of the text and are not sampled.
+        lines = [line for line in text.splitlines() if line.partition("{")[0] in METRICS]
         for family in text_string_to_metric_families("\n".join([*lines, ""])):
             for sample in family.samples:
                 yield sample.labels["node"], METRICS[sample.name], sample.value
 
-    def _ask(self) -> str:
-        connection = self._connection or http.client.HTTPConnection(self._place, timeout=_PATIENCE_S)
+    def _fetch_metrics(self) -> str:
+        connection = self._connection or http.client.HTTPConnection(self._address, timeout=_TIMEOUT_S)
         self._connection = connection
         try:
             connection.request("GET", "/metrics")
-            answer = connection.getresponse()
-            text = answer.read().decode()
+            response = connection.getresponse()
+            text = response.read().decode()
         except (http.client.HTTPException, OSError) as error:
             connection.close()  # the next reading opens it again
-            raise ClusterError(f"the service at {self._place} does not report its state: {error!r}") from error
-        if answer.status != 200:
-            raise ClusterError(f"the service at {self._place} answered with status {answer.status}")
+            raise ClusterError(f"the service at {self._address} does not report its state: {error!r}") from error
+        if response.status != 200:
+            raise ClusterError(f"the service at {self._address} responded with status {response.status}")
         return text
