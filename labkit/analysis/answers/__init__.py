@@ -1,13 +1,14 @@
-"""What experiments make their Answer of, and how it is shown.
+"""Building blocks for an experiment's Answer, the summary of a run, and the renderers that display it.
 
-digits    numbers as people read them
-changes   rows of paired rounds, and what their ranges show
-loads     what the answers of all read loads share
-doubts    what casts doubt on runs of any kind
-two_runs  the answer of a comparison of runs
-explained why a statement takes longer on a replica
-text      an answer in a terminal
-html      an answer on a page and in a notebook
+Wording, number formats and warnings that several experiments share belong here. Each experiment assembles its own
+Answer in its `answer.py`.
 
-For imports, offered_rates tells whether a change in throughput only shows what was sent.
+    formatting         numbers and confidence intervals as text
+    paired_changes     changes between two arms, and the conclusion that their confidence intervals support
+    read_loads         the parts that the summaries of all read loads share
+    caveats            warnings about a measurement
+    run_comparison     the summary of `labkit compare`
+    explain_diagnosis  why a statement is slower on a replica, from EXPLAIN
+    offered_rates      throughput changes in imported runs that only reflect the offered load
+    plain_text, html   renderers for terminals, reports and notebooks
 """

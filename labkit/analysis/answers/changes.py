@@ -1,4 +1,4 @@
-"""Rows of paired rounds, and what their ranges show of a gain."""
+"""Changes between two arms measured in paired rounds, and the conclusion that their confidence intervals support."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from labkit.results.schema.answer import MOST_SHORT, Better, Row
 from labkit.results.store import Run
 
 MOST_ROWS = 6
-"""The most rows that an answer has."""
+"""The maximum number of rows in an Answer."""
 TOO_WIDE = 0.3
-"""A range that holds both no change and a gain of this share tells too little for "no gain shown"."""
+"""A confidence interval that includes both zero and a gain this large (0.3 is 30 %) is inconclusive."""
 MEASURES: dict[str, tuple[str, Better]] = {
     "requests_per_s": ("requests/s", "more"),
     "p50_ms": ("p50, ms", "less"),
@@ -34,7 +34,7 @@ MEASURES: dict[str, tuple[str, Better]] = {
 def paired(
     label: str, measure: str, better: Better, before: npt.ArrayLike, after: npt.ArrayLike, widened_by: float = 1.0
 ) -> Row:
-    """Figures of the same rounds on two sides. Its values are geometric means, so they agree with its change."""
+    """Build a row from paired measurements. Its values are geometric means, so that they agree with its change."""
     sides = [np.asarray(side, dtype=np.float64) for side in (before, after)]
     limits = intervals.widened(intervals.ratio_of_pairs(*sides), widened_by)
     middle, low, high = (digits.known(float(limit) - 1) for limit in limits)
@@ -53,7 +53,7 @@ def paired(
 
 
 def typical(values: npt.ArrayLike) -> float | None:
-    """The geometric mean; the plain one where some value is zero."""
+    """Return the geometric mean, or the arithmetic mean if a value is not positive. NaN is ignored."""
     sample = np.asarray(values, dtype=np.float64)
     sample = sample[~np.isnan(sample)]
     if not len(sample):
@@ -62,14 +62,15 @@ def typical(values: npt.ArrayLike) -> float | None:
 
 
 def widening(run: Run) -> float:
-    """How many times as wide the ranges of a run's changes are."""
+    """Return the factor by which the run's confidence intervals are widened to allow for early stopping."""
     return max((block.widening for block in counted(run)), default=1.0)
 
 
 def of_arms(run: Run, arm: str, against: str, metric: str) -> list[Row]:
-    """A row for each workload that both arms of a run measured in the same rounds. `metric`: one of `MEASURES`.
+    """Return a row for each workload that both arms measured in the same rounds. `metric` is a key of `MEASURES`.
 
-    If the arms also took turns, the change of throughput is that of the turns, and the values are those of the rounds.
+    If the arms were also interleaved in short turns, the throughput change comes from the turns, while the row's values
+    still come from the rounds.
     """
     rounds, rows = frames.rounds(run), []
     widened_by = widening(run)
@@ -87,7 +88,7 @@ def of_arms(run: Run, arm: str, against: str, metric: str) -> list[Row]:
 
 
 def rate_beside_ratio(row: Row) -> str:
-    """Label a ratio with its rate; not if the ratio is from turns, which the rate of continuous load may contradict."""
+    """Format the row's rate; empty if its change is from interleaved turns, which the rate may contradict."""
     return "" if row.interleaved else f"{digits.figure(row.value)}/s"
 
 
@@ -97,7 +98,7 @@ def worth_drawing(rows: Sequence[Row]) -> Sequence[Row]:
 
 
 def pairs(blocks: pd.DataFrame, arm: str, against: str, metric: str) -> tuple[pd.Series[float], pd.Series[float]]:
-    """A figure of `against` and of `arm` in the rounds that both have. `blocks`: one workload of `frames.rounds`."""
+    """Return the metric of `against` and of `arm` in their common rounds. `blocks`: a workload of `frames.rounds`."""
     before, after = (blocks[blocks["arm"] == name].groupby("round")[metric].first() for name in (against, arm))
     both = before.index.intersection(after.index)
     return before[both], after[both]
@@ -105,7 +106,7 @@ def pairs(blocks: pd.DataFrame, arm: str, against: str, metric: str) -> tuple[pd
 
 @dataclass(frozen=True)
 class Gain:
-    """What some rows of one measure show together, in the words of an Answer."""
+    """The conclusion from several rows of one measure. `says`, `adds` and `short` are as in an Answer."""
 
     shown: Literal["gain", "some gain", "no gain", "some loss", "loss", "nothing"]
     says: str
@@ -114,80 +115,87 @@ class Gain:
 
 
 def gain(rows: Sequence[Row], what: str = "reads", where: str = "on this machine") -> Gain:
-    """The answer to "is it better?". `what` is the measure as a sentence names it: `reads`, `p99 latency`."""
-    ranged = [row for row in rows if row.low is not None and row.high is not None]
-    if not rows or len(ranged) < len(rows):
-        n = min((len(row.rounds) for row in rows if row not in ranged), default=0)
-        return Gain("nothing", "Cannot tell.", no_range(n), "cannot tell")
+    """Decide whether the rows show an improvement. `what` names the measure in prose: `reads`, `p99 latency`."""
+    with_interval = [row for row in rows if row.low is not None and row.high is not None]
+    if not rows or len(with_interval) < len(rows):
+        n = min((len(row.rounds) for row in rows if row not in with_interval), default=0)
+        return Gain("nothing", "Inconclusive.", no_range(n), "inconclusive")
     better, worse = ([row for row in rows if row.shows == shows] for shows in ("better", "worse"))
-    least = min(_gains(row)[0] for row in rows)
-    most = max(_gains(row)[1] for row in rows)
+    min_gain = min(_gain_bounds(row)[0] for row in rows)
+    max_gain = max(_gain_bounds(row)[1] for row in rows)
     if len(better) == len(rows):
-        said = _by(rows, what)
-        return Gain("gain", f"Yes: {said}.", f"The gain is at least {_size(least, math.floor)}.", said)
+        summary = _describe_change(rows, what)
+        return Gain("gain", f"Yes: {summary}.", f"The gain is at least {_format_size(min_gain, math.floor)}.", summary)
     if len(worse) == len(rows):
-        said = _by(rows, what)
-        return Gain("loss", f"No: {said}.", f"The loss is at least {_size(most, math.floor)}.", said)
-    unmoved = [row for row in rows if row.shows == "nothing"]
+        summary = _describe_change(rows, what)
+        return Gain("loss", f"No: {summary}.", f"The loss is at least {_format_size(max_gain, math.floor)}.", summary)
+    unchanged = [row for row in rows if row.shows == "nothing"]
     if better:
-        said = f"{_by(better, what)} for {_named(better)}"
-        other = f"{_named(worse)}: {_by(worse, what)}" if worse else f"{_named(unmoved)}: no gain is shown"
-        return Gain("some gain", f"In part: {said}.", f"For {other}.", said)
+        summary = f"{_describe_change(better, what)} for {_workload_names(better)}"
+        other = (
+            f"{_workload_names(worse)}: {_describe_change(worse, what)}"
+            if worse
+            else f"{_workload_names(unchanged)}: no significant difference"
+        )
+        return Gain("some gain", f"In part: {summary}.", f"For {other}.", summary)
     if worse:
-        said, rest = f"{_by(worse, what)} for {_named(worse)}", gain(unmoved).short
-        return Gain("some loss", f"{said}.", f"For {_named(unmoved)}: {rest}.", said)
-    return Gain("nothing" if most >= TOO_WIDE else "no gain", *not_shown("gain", rows, most, where))
+        summary, rest = f"{_describe_change(worse, what)} for {_workload_names(worse)}", gain(unchanged).short
+        return Gain("some loss", f"{summary}.", f"For {_workload_names(unchanged)}: {rest}.", summary)
+    return Gain("nothing" if max_gain >= TOO_WIDE else "no gain", *not_shown("gain", rows, max_gain, where))
 
 
 def not_shown(what: str, rows: Sequence[Row], most: float, where: str, of: str = "") -> tuple[str, str, str]:
-    """`says`, `adds` and `short` where no range shows `what`, such as a gain; `most` is the largest that one allows."""
+    """Return `says`, `adds` and `short` for rows without a significant effect.
+
+    `what` names the effect, such as "gain". `most` is the largest effect that any of the confidence intervals allows.
+    """
     limits = digits.change_range(min(row.low or 0.0 for row in rows), max(row.high or 0.0 for row in rows))
     if most >= TOO_WIDE:
         between = limits.replace("…", "and")
-        return "Cannot tell.", f"The change{of} lies between {between} %.", f"cannot tell ({limits} %)"
-    under = f"If there is one {where}, it is under {_size(max(most, 0.001), math.ceil)}."
-    return f"No {what} shown.", under, f"no {what} shown ({limits} %)"
+        return "Inconclusive.", f"The change{of} is between {between} %.", f"inconclusive ({limits} %)"
+    upper_bound = f"Any {what} {where} is under {_format_size(max(most, 0.001), math.ceil)}."
+    return f"No significant {what}.", upper_bound, f"no significant {what} ({limits} %)"
 
 
 def listed(rows: Sequence[Row]) -> str:
-    """`get-user +2 % (−6 … +11), search-users …`."""
+    """List each row's change and confidence interval: `get-user +2 % (−6 … +11), search-users …`."""
     return ", ".join(
-        f"{_named([row])} "
-        + (f"{digits.change(row.change)} ({digits.range_of(row)})" if row.low is not None else "no range")
+        f"{_workload_names([row])} "
+        + (f"{digits.change(row.change)} ({digits.range_of(row)})" if row.low is not None else "no CI")
         for row in rows
     )
 
 
 def no_range(n: int, unit: str = "round") -> str:
-    """Why so many rounds, or runs, show nothing."""
+    """Explain why n rounds, or runs, give no confidence interval."""
     if not n:
-        return f"No {unit} gave figures to compare."
+        return f"No {unit} gave values to compare."
     if n >= intervals.FEWEST:
-        return f"The {unit}s give no range: one has no figure, or all are alike."
-    return f"{count(n, unit)} {'gives' if n == 1 else 'give'} no range; it takes {intervals.FEWEST}."
+        return f"The {unit}s give no confidence interval: one has no value, or all are equal."
+    return f"{count(n, unit)} {'gives' if n == 1 else 'give'} no confidence interval; {intervals.FEWEST} are needed."
 
 
 def fitted(short: str) -> str:
-    """For a list: names that users gave may be of any length."""
+    """Truncate an Answer's `short` to its maximum length. It may contain user-defined names of any length."""
     return short if len(short) <= MOST_SHORT else f"{short[: MOST_SHORT - 1]}…"
 
 
-def _gains(row: Row) -> tuple[float, float]:
-    """The least and the most that its range leaves of a gain."""
+def _gain_bounds(row: Row) -> tuple[float, float]:
+    """Return the smallest and the largest gain within the row's confidence interval."""
     low, high = row.low or 0.0, row.high or 0.0
     return (low, high) if row.better == "more" else (-high, -low)
 
 
-def _size(share: float, rounding: digits.Rounding) -> str:
+def _format_size(share: float, rounding: digits.Rounding) -> str:
     return f"{digits.points(share, rounding)} %"
 
 
-def _by(rows: Sequence[Row], what: str) -> str:
-    """`12 % more reads`, `3 to 7 % lower p99 latency`, of rows that changed in one direction."""
+def _describe_change(rows: Sequence[Row], what: str) -> str:
+    """Describe rows that changed in one direction: `12 % more reads`, `3 to 7 % lower p99 latency`."""
     sizes = digits.span((abs(row.change or 0.0) for row in rows), digits.points)
     up, down = ("more", "fewer") if rows[0].better == "more" else ("higher", "lower")
     return f"{sizes} % {up if (rows[0].change or 0) > 0 else down} {what}"
 
 
-def _named(rows: Sequence[Row]) -> str:
+def _workload_names(rows: Sequence[Row]) -> str:
     return named([row.label.partition(",")[0] for row in rows], "load")

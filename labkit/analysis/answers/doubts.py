@@ -1,4 +1,4 @@
-"""What casts doubt on runs of any kind, each in one phrase."""
+"""Warnings that make a run's result less trustworthy, such as shared CPU, noise or a saturated load generator."""
 
 from __future__ import annotations
 
@@ -18,40 +18,43 @@ from labkit.analysis.words import arm_in_prose
 from labkit.results.schema.answer import Doubt
 from labkit.results.store import Run
 
-_LONGEST = 140  # characters of a phrase that quotes a server
+_MAX_PHRASE_CHARS = 140  # for a warning that quotes a server's error message
 BY_HAND = "by hand"
-"""The tag of a doubt that outweighs other programs: a reader's pauses are longer than any delay that they cause."""
+"""The tag for a run stepped through by hand. It outranks shared CPU, because a person's pauses are the longer delay."""
 
 
 def with_disturbance(run: Run, own: Sequence[Doubt]) -> list[Doubt]:
-    """An answer's own doubts, and that others took CPU: first if they did in half of the measurements or more."""
-    own = [*own, *_quota(run)]
-    if (found := shared(run)) is None:
+    """Add the warnings about a CPU quota and about other programs using the CPU to an Answer's own warnings.
+
+    The warning about other programs comes first if they affected at least half of the measurements.
+    """
+    own = [*own, *_cpu_quota(run)]
+    if (sharing := shared(run)) is None:
         return own
-    blocks, every, mean = found
-    who = "Other virtual machines" if (mean.stolen or 0) > (mean.others or 0) else "Other programs"
-    when = "" if blocks == every else f" in {blocks} of {every} measurements"
-    used = f"{who} used {digits.percent(mean.taken / mean.cores)} of the CPU{when}"
-    doubt = Doubt(phrase=f"{used}: times and rates may be off", tag="shared CPU")
-    first = 2 * blocks >= every and all(mine.tag != BY_HAND for mine in own)
-    return [doubt, *own] if first else [*own, doubt]
+    blocks, total, mean = sharing
+    culprit = "Other virtual machines" if (mean.stolen or 0) > (mean.others or 0) else "Other programs"
+    when = "" if blocks == total else f" in {blocks} of {total} measurements"
+    usage = f"{culprit} used {digits.percent(mean.taken / mean.cores)} of the CPU{when}"
+    doubt = Doubt(phrase=f"{usage}: times and rates may be off", tag="shared CPU")
+    comes_first = 2 * blocks >= total and all(warning.tag != BY_HAND for warning in own)
+    return [doubt, *own] if comes_first else [*own, doubt]
 
 
-def _quota(run: Run) -> list[Doubt]:
+def _cpu_quota(run: Run) -> list[Doubt]:
     if (host := run.record.host) is None or host.cores_given is None:
         return []
-    phrase = f"The run was given {host.cores_given:g} of {host.cores} cores: times and rates are those of that share"
+    phrase = f"The run was limited to {host.cores_given:g} of {host.cores} cores: times and rates reflect that quota"
     return [Doubt(phrase=phrase, tag="CPU quota")]
 
 
 def unaccounted(run: Run) -> list[Doubt]:
-    """That it is not known whether other programs took CPU; empty if they did in some block."""
-    phrase = "The run does not say whether other programs used the machine"
+    """Warn if other programs' CPU use was not measured, unless some block already shows that they used CPU."""
+    phrase = "The run did not record whether other programs used the machine"
     return [Doubt(phrase=phrase, tag="")] if frames.unaccounted(run) and shared(run) is None else []
 
 
 def noise(run: Run) -> list[Doubt]:
-    """That the machine was not equally fast in all rounds."""
+    """Warn if the machine's speed varied between rounds."""
     if (speed := slowest(run)) >= STEADY:
         return []
     times = digits.figure(1 / speed, 2)
@@ -59,15 +62,15 @@ def noise(run: Run) -> list[Doubt]:
 
 
 def no_range(rounds: int) -> Doubt:
-    """That so many rounds give no range."""
+    """Return the warning that this number of rounds gives no confidence interval."""
     return Doubt(phrase=changes.no_range(rounds).removesuffix("."), tag=count(rounds, "round"))
 
 
 def confounded(run: Run) -> list[Doubt]:
-    """Comparisons in which several things differ."""
+    """Warn about the first comparison whose arms differ in more than one factor."""
     return [
         Doubt(
-            phrase=f"The sides differ in {' and in '.join(what.thing for what in pair.differs)}: the cause is unknown",
+            phrase=f"The arms differ in {' and in '.join(what.thing for what in pair.differs)}: the cause is unknown",
             tag=f"{len(pair.differs)} things differ",
         )
         for pair in compare.comparisons(run)
@@ -76,8 +79,8 @@ def confounded(run: Run) -> list[Doubt]:
 
 
 def of_the_load(run: Run) -> list[Doubt]:
-    """Where a load measured something else than the servers: its own queue, its own CPU, or wrongly."""
-    found = [
+    """Warn about a growing request queue, a violation of Little's law, errors and a saturated load generator."""
+    warnings = [
         Doubt(
             phrase=f"Requests piled up on {arm_in_prose(row.arm)}, at {digits.figure(row.ended_per_s)} of "
             f"{digits.figure(row.offered_per_s)} a second: latency grows with the run's length",
@@ -85,7 +88,7 @@ def of_the_load(run: Run) -> list[Doubt]:
         )
         for row in each(frames.piled_up(run))
     ]
-    found += [
+    warnings += [
         Doubt(
             phrase=f"Little's law is off by {digits.change(row.deviation_percent / 100)} for {row.workload} on "
             f"{arm_in_prose(row.arm)}: rounds may be too short",
@@ -94,19 +97,32 @@ def of_the_load(run: Run) -> list[Doubt]:
         for row in each(frames.littles_law(run))
         if not row.ok and digits.known(row.deviation_percent) is not None
     ][:1]
-    return found + few_errors(run) + generator_busy(run)
+    return warnings + few_errors(run) + generator_busy(run)
 
 
 def few_errors(run: Run) -> list[Doubt]:
-    """That some requests failed, though too few to make the run worthless."""
+    """Warn if some requests failed, but too few to make the run invalid."""
     loads = [load for load in each(frames.headline(run)) if load.errors > 0]
     if not loads or any(load.errors > ERROR_LIMIT * load.requests for load in loads):
         return []
     failed = f"{sum(load.errors for load in loads):,} of {frames.headline(run)['requests'].sum():,} requests failed"
-    return [Doubt(phrase=cut(f"{failed}{first_error(counted(run))}", _LONGEST), tag="errors")]
+    return [Doubt(phrase=cut(f"{failed}{first_error(counted(run))}", _MAX_PHRASE_CHARS), tag="errors")]
 
 
 def generator_busy(run: Run) -> list[Doubt]:
-    """That the load generator had hardly any time left, which is no proof that it was the limit."""
-    phrase = "The load generator's core was nearly full, so it may be the limit: raise `processes` to see"
+    """Warn if the load generator's CPU was nearly saturated. This does not prove that it was the bottleneck."""
+    phrase = "The load generator's core was nearly full and may be the bottleneck: raise `processes` to check"
     return [Doubt(phrase=phrase, tag="busy generator")] if single_blocks.generator_busy(run) else []
+
+
+def unflushed_commits(run: Run) -> list[Doubt]:
+    """Warn if labkit's servers ran on macOS with a `wal_sync_method` other than `fsync_writethrough`."""
+    record = run.record
+    if record.host is None or not record.host.os.startswith("Darwin") or record.provider == "attach":
+        return []
+    if {node.settings.get("wal_sync_method") for node in record.nodes if node.settings} == {"fsync_writethrough"}:
+        return []
+    cause = "Commit times on macOS exclude flushing the drive's cache: wal_sync_method was not fsync_writethrough"
+    if record.provider == "docker":
+        cause = "Commit times on macOS may exclude flushing the drive's cache: Docker's virtual machine decides that"
+    return [Doubt(phrase=cause, tag="no cache flush")]

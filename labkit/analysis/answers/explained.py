@@ -1,4 +1,7 @@
-"""Why a statement takes another time on a replica. A cause is named only where plans, pages and times show it."""
+"""Diagnosis of why a statement's execution time differs between the primary and a replica.
+
+It is based on EXPLAIN (ANALYZE, BUFFERS). A cause is named only if the plans, page counts and timings show it.
+"""
 
 from __future__ import annotations
 
@@ -25,30 +28,34 @@ Cause = Literal[
     "no difference", "another plan", "colder cache", "visibility check", "replay conflicts", "less CPU", "cannot tell"
 ]
 UNNAMED: tuple[Cause, ...] = ("no difference", "cannot tell")
-_Found = dict[Cause, str]
-"""Causes with their evidence, the main one first."""
-_DIFFERS, _ALIKE = 1.05, 1.15
-"""A range of the ratio wholly beyond the first shows a difference; else one wholly within the second shows none."""
-_PARTS = FEWEST_TURNS
-_MORE_PAGES = 0.1
-_LEAST_MS = 0.001  # the last digit of EXPLAIN
-_VISIBILITY = (
-    "In a sequential scan the primary trusts a page that is marked as visible to all. "
-    "A replica does not, and checks each row."
+_Evidence = dict[Cause, str]
+"""The evidence for each cause, the main cause first."""
+_DIFFERENT_FACTOR, _SIMILAR_FACTOR = 1.05, 1.15
+"""Times differ if the ratio's CI is entirely beyond the first factor; else they match if it is within the second."""
+_BATCHES = FEWEST_TURNS
+_PAGE_TOLERANCE = 0.1
+_MIN_MS = 0.001  # the resolution of EXPLAIN's timings
+_VISIBILITY_NOTE = (
+    "In a sequential scan the primary trusts a page's all-visible flag. A replica does not, and checks each row."
 )
-_RECENT = " If its rows have changed lately, try again after VACUUM (FREEZE): checking such rows costs a replica more."
+_VACUUM_HINT = (
+    " If its rows changed recently, try again after VACUUM (FREEZE): checking such rows costs a replica more."
+)
 
 
 @dataclass(frozen=True)
 class Explanation(Chart):
-    """A statement on a primary and on a replica. It shows itself in a notebook, and prints as its sentences.
+    """A statement's timing on the primary and on a replica, with the cause of any difference.
+
+    A notebook displays it as a chart; `str()` returns its sentences.
 
     Attributes:
         ratio: the replica's time ÷ the primary's, from the fastest execution in each sixth of the turns. `low` and
-            `high` are its 95 % range, NaN for fewer than six turns.
-        says: how the times compare. `because`: the `cause` with its evidence, or why it cannot be told.
-        also: further causes that are shown.
-        is_held_up: whether "less CPU" is the replica's and shows only in the means, whatever the `ratio` says.
+            `high` are its 95 % confidence interval, NaN for fewer than six turns.
+        says: a sentence that compares the times.
+        because: the `cause` with its evidence, or why the cause is unknown.
+        also: further causes that the evidence supports.
+        is_held_up: whether the replica gets "less CPU" in a way that only the means show, regardless of `ratio`.
     """
 
     measured: Explained
@@ -69,21 +76,21 @@ class Explanation(Chart):
 
     @property
     def is_ratio_known(self) -> bool:
-        """Whether the times are shown to differ, or to be alike."""
-        return _differ(self.low, self.high) or _alike(self.low, self.high)
+        """Whether the confidence interval shows that the times differ, or that they are about equal."""
+        return _is_different(self.low, self.high) or _is_similar(self.low, self.high)
 
     def bars(self) -> Bars:
-        """The time on each server, beside the scans of its plan and its pages."""
+        """Return a bar chart of the time on each server, labelled with its scan types and page count."""
         sides: list[tuple[Executions, str, Tone]] = [
             (self.measured.primary, "primary", "blue"),
             (self.measured.replica, "replica", "red"),
         ]
         bars = []
         for side, role, tone in sides:
-            took_ms, small = _typical(side.took_ms), f"{scans(side)}, {count(side.hit + side.read, 'page')}"
+            took_ms, small = _typical_ms(side.took_ms), f"{scans(side)}, {count(side.hit + side.read, 'page')}"
             bars.append(Bar(f"{side.node}, {role}", took_ms, digits.duration(took_ms), small, tone=tone))
         turns = count(len(self.measured.primary.took_ms), "turn")
-        return Bars(f"Execution time of {self.measured.statement}", bars, f"the fastest ones of {turns}")
+        return Bars(f"Execution time of {self.measured.statement}", bars, f"the fastest of {turns}")
 
     def html(self) -> Markup:
         return tag("div", self.bars().html(), tag("p", tag("b", self.says), " ", self.because))
@@ -93,146 +100,154 @@ class Explanation(Chart):
 
 
 def explanation(measured: Explained) -> Explanation:
-    """What these executions show."""
+    """Compare a statement's executions on the primary and the replica, and find the cause of any difference."""
     primary, replica = measured.primary, measured.replica
-    ratio, low, high = _ratio(primary.took_ms, replica.took_ms)
+    ratio, low, high = _time_ratio(primary.took_ms, replica.took_ms)
     times = f"{digits.figure(ratio, 3)} times as long"
     says = (
         f"On the replica it takes {times} ({digits.figure(low, 3, math.floor)} to {digits.figure(high, 3, math.ceil)})."
     )
-    found: _Found = {}
+    evidence: _Evidence = {}
     if replica.cancelled:
         tries = count(replica.cancelled + len(replica.took_ms), "execution")
-        found["replay conflicts"] = f"Replay conflicts ended {replica.cancelled:,} of {tries} on {replica.node}."
+        evidence["replay conflicts"] = f"Replay conflicts cancelled {replica.cancelled:,} of {tries} on {replica.node}."
     if math.isnan(low):
-        says = "Cannot tell how the times compare." if found else "Cannot tell."
-        found["cannot tell"] = f"There was time for {count(len(primary.took_ms), 'turn')}; a range takes six."
-    elif _differ(low, high):
-        found |= _causes(primary, replica, low)
-    elif _alike(low, high):
+        says = "The timing comparison is inconclusive." if evidence else "Inconclusive."
+        evidence["cannot tell"] = (
+            f"There was time for {count(len(primary.took_ms), 'turn')}; a confidence interval needs six."
+        )
+    elif _is_different(low, high):
+        evidence |= _find_causes(primary, replica, low)
+    elif _is_similar(low, high):
         says = f"It takes about as long on both: on the replica {ratio:.2f} times as long."
-        found["no difference"] = (
-            "" if primary.plan == replica.plan else f"Yet the plans differ: {_plans(primary, replica)}."
+        evidence["no difference"] = (
+            "" if primary.plan == replica.plan else f"Yet the plans differ: {_plan_difference(primary, replica)}."
         )
     else:
-        found["cannot tell"] = "The times scatter too much to name a cause."
-    if held_up := "" if "less CPU" in found else _held_up(primary, replica):
-        says, found["less CPU"] = f"At best: {says[0].lower()}{says[1:]}", held_up
-    cause, *also = [each for each in found if each not in UNNAMED] or list(found)
-    because = " ".join(filter(None, [*found.values(), _at_first(primary, replica)]))
+        evidence["cannot tell"] = "The times vary too much to name a cause."
+    if held_up := "" if "less CPU" in evidence else _throttling_evidence(primary, replica):
+        says, evidence["less CPU"] = f"At best: {says[0].lower()}{says[1:]}", held_up
+    cause, *also = [name for name in evidence if name not in UNNAMED] or list(evidence)
+    because = " ".join(filter(None, [*evidence.values(), _cold_start_note(primary, replica)]))
     return Explanation(measured, ratio, low, high, cause, says, because, tuple(also), bool(held_up))
 
 
 def scans(side: Executions) -> str:
-    """The kinds of scans in its plan: `Seq Scan`."""
+    """List the scan types in the plan, such as `Seq Scan`."""
     kinds = [line.strip().partition(" Scan")[0] + " Scan" for line in side.plan if " Scan" in line]
     return " + ".join(dict.fromkeys(kinds)) or "no scan"
 
 
 def _fastest(took_ms: tuple[float, ...]) -> list[float]:
-    """Of each part of the turns. Other programs only ever add time, so the fastest execution says most."""
-    return _of_parts(took_ms, min)
+    """Return the fastest time in each batch of turns. Interference only adds time, so the minimum is most reliable."""
+    return _per_batch(took_ms, min)
 
 
-def _of_parts(took_ms: tuple[float, ...], one: Callable[[list[float]], float]) -> list[float]:
-    return [max(one(part.tolist()), _LEAST_MS) for part in np.array_split(took_ms, min(_PARTS, len(took_ms)))]
+def _per_batch(took_ms: tuple[float, ...], aggregate: Callable[[list[float]], float]) -> list[float]:
+    return [max(aggregate(batch.tolist()), _MIN_MS) for batch in np.array_split(took_ms, min(_BATCHES, len(took_ms)))]
 
 
-def _typical(took_ms: tuple[float, ...]) -> float:
+def _typical_ms(took_ms: tuple[float, ...]) -> float:
     return statistics.geometric_mean(_fastest(took_ms))
 
 
 def _means(took_ms: tuple[float, ...]) -> list[float]:
-    return _of_parts(took_ms, statistics.fmean)
+    return _per_batch(took_ms, statistics.fmean)
 
 
-def _ratio(
+def _time_ratio(
     before: tuple[float, ...],
     after: tuple[float, ...],
-    of_parts: Callable[[tuple[float, ...]], list[float]] = _fastest,
+    per_batch: Callable[[tuple[float, ...]], list[float]] = _fastest,
 ) -> tuple[float, float, float]:
-    middle, low, high = map(float, intervals.ratio_of_pairs(of_parts(before), of_parts(after)))
-    if len(before) < _PARTS:
+    middle, low, high = map(float, intervals.ratio_of_pairs(per_batch(before), per_batch(after)))
+    if len(before) < _BATCHES:
         return middle, math.nan, math.nan
-    return (middle, middle, middle) if math.isnan(low) else (middle, low, high)  # alike to EXPLAIN's last digit
+    return (middle, middle, middle) if math.isnan(low) else (middle, low, high)  # NaN: all ratios are equal
 
 
-def _differ(low: float, high: float) -> bool:
-    return low > _DIFFERS or high < 1 / _DIFFERS
+def _is_different(low: float, high: float) -> bool:
+    return low > _DIFFERENT_FACTOR or high < 1 / _DIFFERENT_FACTOR
 
 
-def _alike(low: float, high: float) -> bool:
-    return low > 1 / _ALIKE and high < _ALIKE
+def _is_similar(low: float, high: float) -> bool:
+    return low > 1 / _SIMILAR_FACTOR and high < _SIMILAR_FACTOR
 
 
-def _causes(primary: Executions, replica: Executions, low: float) -> _Found:
+def _find_causes(primary: Executions, replica: Executions, low: float) -> _Evidence:
     slow, fast = (replica, primary) if low > 1 else (primary, replica)
     if primary.plan != replica.plan:
-        return {"another plan": f"The plans differ: {_plans(primary, replica)}."}
+        return {"another plan": f"The plans differ: {_plan_difference(primary, replica)}."}
     pages, others = (side.hit + side.read + side.temporary for side in (slow, fast))
-    if abs(pages - others) > _MORE_PAGES * max(pages, others):
+    if abs(pages - others) > _PAGE_TOLERANCE * max(pages, others):
         differ = f"{slow.node} handles {count(pages, 'page')} and {fast.node} {others:,}"
-        return {"cannot tell": f"Cannot tell why: the plan is the same, but {differ}. Compare their data and work_mem."}
-    found: _Found = {}
-    if slow.read - fast.read > _MORE_PAGES * pages:
+        return {"cannot tell": f"Cause unknown: the plan is the same, but {differ}. Compare their data and work_mem."}
+    evidence: _Evidence = {}
+    if slow.read - fast.read > _PAGE_TOLERANCE * pages:
         fetches = f"{slow.node} fetches {slow.read:,} of its {pages:,} pages from outside shared_buffers"
-        found["colder cache"] = f"The plan is the same, but one cache is colder: {fetches}, {fast.node} {fast.read:,}."
+        evidence["colder cache"] = (
+            f"The plan is the same, but one cache is colder: {fetches}, {fast.node} {fast.read:,}."
+        )
         if slow is replica and primary.all_visible_rows:
-            found["colder cache"] += " Cannot tell how much the replica's check of each row adds."
-    cpu, cpu_low, _ = _ratio(fast.control_ms, slow.control_ms)
+            evidence["colder cache"] += " The added cost of the replica's visibility checks is unknown."
+    cpu, cpu_low, _ = _time_ratio(fast.control_ms, slow.control_ms)
     control = f"a statement that reads no table takes {digits.figure(cpu, 3)} times as long there"
-    if cpu_low > _DIFFERS:
-        found["less CPU"] = f"{slow.node} gets less CPU: {control}."
-    if "colder cache" in found:
-        return found
-    # What is left when each time is counted in the control's of the same server and part.
-    rest, rest_low, _ = _ratio(_in_controls(fast), _in_controls(slow), list)
+    if cpu_low > _DIFFERENT_FACTOR:
+        evidence["less CPU"] = f"{slow.node} gets less CPU: {control}."
+    if "colder cache" in evidence:
+        return evidence
+    # The slowdown that remains after normalising for CPU speed.
+    rest, rest_low, _ = _time_ratio(_normalised_times(fast), _normalised_times(slow), list)
     same = "the plan and the pages are the same"
-    if not rest_low > (_DIFFERS if found else 1):
-        return found or {"cannot tell": f"Cannot tell why: {same}, and {control}. It may get less CPU."}
-    extra_ms = _typical(slow.took_ms) * (1 - 1 / rest)
-    # Checking a row costs less than making one and counting it, as the control does. More than that has another cause.
-    if slow is primary or extra_ms > primary.all_visible_rows * _typical(replica.control_ms) / CONTROL_ROWS:
-        why = "" if slow is primary else ", and no sequential scan meets enough all-visible pages to explain it"
-        perhaps = " The primary may be busier." if slow is primary else _RECENT * (pages > 0)
-        said = f"Cannot tell the rest: {same}{why}." if found else f"Cannot tell why: {same}{why}.{perhaps}"
-        return found | {"cannot tell": said}
-    each_ns = digits.rough(1e6 * extra_ms / primary.all_visible_rows)
-    cost = f"That is {each_ns} ns for each of {count(primary.all_visible_rows, 'row')}; frozen rows cost least."
-    left = (
+    if not rest_low > (_DIFFERENT_FACTOR if evidence else 1):
+        return evidence or {"cannot tell": f"Cause unknown: {same}, and {control}. It may get less CPU."}
+    extra_ms = _typical_ms(slow.took_ms) * (1 - 1 / rest)
+    # A visibility check costs less per row than the control's generating and counting. A larger cost has another cause.
+    if slow is primary or extra_ms > primary.all_visible_rows * _typical_ms(replica.control_ms) / CONTROL_ROWS:
+        why = "" if slow is primary else ", and no sequential scan reads enough all-visible pages to explain it"
+        hint = " The primary may be busier." if slow is primary else _VACUUM_HINT * (pages > 0)
+        reason = f"The rest is unexplained: {same}{why}." if evidence else f"Cause unknown: {same}{why}.{hint}"
+        return evidence | {"cannot tell": reason}
+    per_row_ns = digits.rough(1e6 * extra_ms / primary.all_visible_rows)
+    cost = f"That is {per_row_ns} ns for each of {count(primary.all_visible_rows, 'row')}; frozen rows cost least."
+    lead_in = (
         "That does not explain all of it."
-        if found
+        if evidence
         else "The plan, the pages and the speed of the CPU do not explain it."
     )
-    return found | {"visibility check": f"{left} {_VISIBILITY} {cost}"}
+    return evidence | {"visibility check": f"{lead_in} {_VISIBILITY_NOTE} {cost}"}
 
 
-def _in_controls(side: Executions) -> tuple[float, ...]:
+def _normalised_times(side: Executions) -> tuple[float, ...]:
+    """Divide each batch's fastest time by that of the control statement, which reads no table."""
     return tuple(
         took / control for took, control in zip(_fastest(side.took_ms), _fastest(side.control_ms), strict=True)
     )
 
 
-def _held_up(primary: Executions, replica: Executions) -> str:
-    """A limit on the CPU, or another program, lets some executions through at full speed: it shows in the means."""
-    took, took_low, _ = _ratio(primary.took_ms, replica.took_ms, _means)
-    cpu, cpu_low, _ = _ratio(primary.control_ms, replica.control_ms, _means)
-    if not (took_low > _ALIKE and cpu_low > _ALIKE):
+def _throttling_evidence(primary: Executions, replica: Executions) -> str:
+    """Return evidence that the replica gets less CPU on average; empty if there is none.
+
+    A CPU quota or another program lets some executions run at full speed, so only the means reveal it.
+    """
+    took, took_low, _ = _time_ratio(primary.took_ms, replica.took_ms, _means)
+    cpu, cpu_low, _ = _time_ratio(primary.control_ms, replica.control_ms, _means)
+    if not (took_low > _SIMILAR_FACTOR and cpu_low > _SIMILAR_FACTOR):
         return ""
     times = f"{digits.figure(took, 3)} times as long there, and one that reads no table {digits.figure(cpu, 3)} times"
     return f"{replica.node} gets less CPU: on average the statement takes {times}."
 
 
-def _plans(primary: Executions, replica: Executions) -> str:
-    """Where the two plans differ."""
+def _plan_difference(primary: Executions, replica: Executions) -> str:
+    """Describe the first line in which the two plans differ."""
     pairs = itertools.zip_longest(primary.plan, replica.plan, fillvalue="nothing")
     one, other = next(pair for pair in pairs if pair[0] != pair[1])
     return f"{primary.node} has {one.strip()} where {replica.node} has {other.strip()}"
 
 
-def _at_first(primary: Executions, replica: Executions) -> str:
-    """The turns warm a cache, so one that was colder before them shows only in the first execution."""
+def _cold_start_note(primary: Executions, replica: Executions) -> str:
+    """Report a colder cache on the replica. Only the first execution shows it, because it warms the cache."""
     more = replica.first_read - replica.read - (primary.first_read - primary.read)
-    if more <= max(_MORE_PAGES * (replica.hit + replica.read), 10):
+    if more <= max(_PAGE_TOLERANCE * (replica.hit + replica.read), 10):
         return ""
     return f"The first time, the replica also had to fetch {count(more, 'page')} more than the primary."

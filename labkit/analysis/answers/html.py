@@ -1,4 +1,4 @@
-"""An answer as HTML: the first screen of a report, and what a notebook shows of a run."""
+"""HTML rendering of an Answer, for the top of a report and for notebooks."""
 
 from __future__ import annotations
 
@@ -13,32 +13,32 @@ from labkit.analysis.charts.notebook import Output, html_output
 from labkit.analysis.words import not_valid
 from labkit.results.schema.answer import Answer, Next
 
-_LONG = 160  # characters of a heading that needs smaller type
+_LONG_HEADING_CHARS = 160  # a longer heading gets a smaller font
 
 
 def html(answer: Answer, picture: Chart | None, anchor: Callable[[str], str], heading: str = "h1") -> Markup:
-    """Question, answer, doubt, the picture and the next questions.
+    """Render the question, the answer, the main warning, the chart and the follow-up questions.
 
-    `anchor` gives the id of a section by its heading, or nothing if the page lacks that section.
+    `anchor` maps a section's heading to its id, or to an empty string if the page has no such section.
     """
     return tag(
         "div.lk.lk-answer",
         tag(f"{heading}.question", answer.question),
         [tag("p.invalid", with_code(problem)) for problem in not_valid(answer.problems)],
         tag(
-            f"p.says.{'long' * (len(answer.heading) > _LONG)}",
+            f"p.says.{'long' * (len(answer.heading) > _LONG_HEADING_CHARS)}",
             tag("strong", unbroken(answer.says)),
             " ",
             unbroken(answer.adds),
         ),
         tag("p.doubt", with_code(f"{answer.doubt}.")) if answer.doubt else "",
         picture.html() if picture else "",
-        tag("div.cards", [_card(each, anchor) for each in answer.next]) if answer.next else "",
+        tag("div.cards", [_follow_up_card(follow_up, anchor) for follow_up in answer.next]) if answer.next else "",
     )
 
 
 def in_notebook(answer: Answer, picture: Chart | None, below: str = "") -> str:
-    """With its styles. JupyterLab names a heading by its words, with hyphens between them."""
+    """Render an Answer with its style sheet. Links use JupyterLab's anchors: the heading with hyphens for spaces."""
     return styled(html(answer, picture, lambda section: section.replace(" ", "-"), "p") + tag("small", below))
 
 
@@ -54,25 +54,30 @@ def summary_output(answer: Answer) -> Output:
 def next_output(answer: Answer, below: str) -> Output:
     """Return the further questions and their answers, as a notebook shows them below the figure."""
     items = [
-        tag("li", tag("b", each.question), " ", with_code(f"{each.answer} `{each.command}`".removesuffix(" ``")))
-        for each in answer.next
+        tag(
+            "li",
+            tag("b", follow_up.question),
+            " ",
+            with_code(f"{follow_up.answer} `{follow_up.command}`".removesuffix(" ``")),
+        )
+        for follow_up in answer.next
     ]
     return html_output(tag("ul", items) if items else "", tag("em", below))
 
 
 def with_code(sentence: str) -> Markup:
-    """Text in which `this` is code."""
+    """Escape a sentence for HTML, and turn text in backticks into <code> elements."""
     parts = re.split("`([^`]+)`", sentence)
     return Markup().join(tag("code", part) if i % 2 else unbroken(part) for i, part in enumerate(parts))
 
 
 def unbroken(sentence: str) -> str:
-    """A number stays on one line with its unit, and an interval stays whole."""
+    """Insert no-break spaces between a number and its unit, and inside a confidence interval."""
     return re.sub(r"(?<=\d) (?=%|…|(m?s|cores?)\b)|(?<=[±…]) (?=[−+\d])", "\N{NO-BREAK SPACE}", sentence)
 
 
-def _card(asked: Next, anchor: Callable[[str], str]) -> Markup:
-    place = anchor(asked.section) if asked.section else ""
-    more = tag("a", "More", href=f"#{place}", title=asked.section) if place else ""
-    command = tag("code", asked.command) if asked.command else ""
-    return tag("section", tag("b", asked.question), tag("p", with_code(asked.answer), " ", command, " ", more))
+def _follow_up_card(follow_up: Next, anchor: Callable[[str], str]) -> Markup:
+    place = anchor(follow_up.section) if follow_up.section else ""
+    more = tag("a", "More", href=f"#{place}", title=follow_up.section) if place else ""
+    command = tag("code", follow_up.command) if follow_up.command else ""
+    return tag("section", tag("b", follow_up.question), tag("p", with_code(follow_up.answer), " ", command, " ", more))

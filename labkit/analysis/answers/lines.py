@@ -1,4 +1,4 @@
-"""Words that have to fit the width of a terminal."""
+"""Wrapping and truncation of text to the width of a terminal."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ WIDTH = 100
 
 
 def wrapped(words: str, width: int, indent: str = "") -> list[str]:
-    """As many lines as it takes. A percentage, a range and a name with hyphens each stay on one line."""
+    """Wrap text into lines without breaking a percentage, a confidence interval or a hyphenated name."""
     lines = textwrap.wrap(
         words.replace(" %", "\0%").replace(" … ", "\0…\0"), width, subsequent_indent=indent, break_on_hyphens=False
     )
@@ -16,7 +16,7 @@ def wrapped(words: str, width: int, indent: str = "") -> list[str]:
 
 
 def cut(words: str, width: int) -> str:
-    """One line of at most `width` characters. It is cut after a word: half of a number would be another number."""
+    """Truncate text to one line of at most `width` characters, at a word boundary: a partial number would mislead."""
     line = " ".join(words.split())
     if len(line) <= width:
         return line

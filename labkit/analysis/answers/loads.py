@@ -1,4 +1,4 @@
-"""Parts of an answer that all read loads share."""
+"""The parts that the summaries of all read-load experiments share."""
 
 from __future__ import annotations
 
@@ -23,73 +23,75 @@ from labkit.results.schema.answer import Answer, Next, Row
 from labkit.results.schema.events import RoundsEnded
 from labkit.results.store import Run
 
-_KNOWN_BY = {
-    "offered": "All of it was answered.",
+_BOTTLENECK_EVIDENCE = {
+    "offered": "All of it was served.",
     "pool": "More of them raised throughput.",
-    "users": "Half as many got more answers.",
+    "users": "Half as many gave more throughput.",
     "client": "One more raised throughput.",
     "servers": "A higher one raised throughput.",
-    "host": "It was used up, and nothing else that was tried helped.",
+    "host": "It was saturated, and nothing else that was tried helped.",
 }
 
 
 def if_answered(answer: Callable[[Run], Answer]) -> Callable[[Run], Answer]:
-    """For an experiment's `answer`: no verdict where a node was down or an arm failed its requests. Those have no
-    latency, and cost the servers nothing, so such an arm can look better as well as worse."""
+    """Decorate an experiment's `answer` so that it is inconclusive if a node was down or an arm's requests failed.
+
+    Failed requests have no latency and cost the servers nothing, so they can make an arm look better or worse.
+    """
 
     @functools.wraps(answer)
     def checked(run: Run) -> Answer:
-        found = answer(run)
-        rows = tuple(row.changed(change=None, low=None, high=None) for row in found.rows)
-        no_verdict = found.changed(says="Cannot tell.", rows=rows, next=(), notes=())
+        result = answer(run)
+        rows = tuple(row.changed(change=None, low=None, high=None) for row in result.rows)
+        no_verdict = result.changed(says="Inconclusive.", rows=rows, next=(), notes=())
         for _, arm, blocks in groups(run):
             sent = sum(block.requests - block.errors[DROPPED] for block in blocks)
             failed = sent - sum(block.right for block in blocks)
-            if failed > offered.ERROR_LIMIT * sent or (not sent and offered.failing([each.facts for each in blocks])):
+            if failed > offered.ERROR_LIMIT * sent or (not sent and offered.failing([block.facts for block in blocks])):
                 how_many = f"{failed:,} of {sent:,} requests" if sent else "Requests"
                 adds = f"{how_many} to {arm_in_prose(arm)} failed."
                 return no_verdict.changed(adds=adds, short="requests failed")
         if outages.outages(run):
             return no_verdict.changed(says="The result is inconclusive.", adds="", short="inconclusive")
-        return found
+        return result
 
     return checked
 
 
 def setup(run: Run) -> str:
-    """`1,000 users`, `200 requests/s`; empty where the load was not the same all the time."""
-    asked = {
+    """Describe the load, such as `1,000 users` or `200 requests/s`; empty if it varied during the run."""
+    loads = {
         count(round(block.vus), "user") if block.vus else f"{digits.figure(block.offered_per_s)} requests/s"
         for block in counted(run)
     }
-    return asked.pop() if len(asked) == 1 else ""
+    return loads.pop() if len(loads) == 1 else ""
 
 
 def how_sure(rows: Sequence[Row], section: str) -> Next:
-    """How many rounds there were, and how small a difference they can show."""
+    """Build the follow-up question about precision: the number of rounds and the margin of error."""
     n = min((len(row.rounds) for row in rows), default=0)
     widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
-    shows = f"The change is known to about ± {digits.points(max(widths))} %." if widths else ""
-    said = f"{count(n, 'round')} of each side, in turn. {shows or f'A range takes {FEWEST} that differ.'}"
+    margin = f"The change is known to about ± {digits.points(max(widths))} %." if widths else ""
+    text = f"{count(n, 'round')} per arm, interleaved. {margin or f'A confidence interval needs {FEWEST} that differ.'}"
     if any(row.interleaved for row in rows):
-        said = f"The arms alternated in short turns, so the machine's drift cancels out. {shows}".strip()
-    return Next(question="How sure is this?", answer=said if n else changes.no_range(n), section=section)
+        text = f"The arms alternated in short turns, so the machine's drift cancels out. {margin}".strip()
+    return Next(question="How sure is this?", answer=text if n else changes.no_range(n), section=section)
 
 
 def ended(run: Run) -> list[str]:
-    """Why rounds that could end early ended, and what that did to the ranges; nothing for other runs."""
-    said = []
+    """Explain why a run with early stopping ended, and how much its intervals were widened; empty for other runs."""
+    notes = []
     for event in run.events_of(RoundsEnded):
         within = run.parameter("within_percent", float)
-        why = {
+        reasons = {
             "within_percent": f"the change was known to ± {within:g} %",
             "time_limit_s": "time was up",
-            "rounds": "no more were allowed",
+            "rounds": "that was the maximum",
         }
-        said.append(f"Measuring ended after {count(event.rounds, 'round')}: {why[event.why]}.")
+        notes.append(f"Measuring ended after {count(event.rounds, 'round')}: {reasons[event.why]}.")
     if (factor := changes.widening(run)) > 1:
-        said.append(f"Ranges of changes are {factor:g} times as wide, as rounds that agree by chance end a run sooner.")
-    return [" ".join(said)] if said else []
+        notes.append(f"Confidence intervals are {factor:g} times as wide, to allow for stopping early by chance.")
+    return [" ".join(notes)] if notes else []
 
 
 def turns_skipped(run: Run) -> list[str]:
@@ -100,31 +102,34 @@ def turns_skipped(run: Run) -> list[str]:
 
 
 def limit(run: Run, arm: str, question: str, section: str = "What was the bottleneck?") -> Next:
-    """What limited the throughput of an arm, as far as changing one thing has shown it; else what was seen."""
-    found = bottleneck(run)
-    limits = dict(found.loc[found["arm"] == arm, ["workload", "limit"]].itertuples(index=False, name=None))
+    """Build the follow-up question about an arm's bottleneck.
+
+    A bottleneck is stated only if changing one factor has confirmed it. Otherwise saturated CPU is named as probable.
+    """
+    table = bottleneck(run)
+    limits = dict(table.loc[table["arm"] == arm, ["workload", "limit"]].itertuples(index=False, name=None))
     kinds = set(limits.values())
     if len(kinds) > 1:
-        said = capital("; ".join(f"for {workload}: {WORDS[kind]}" for workload, kind in limits.items()) + ".")
+        text = capital("; ".join(f"for {workload}: {WORDS[kind]}" for workload, kind in limits.items()) + ".")
     elif kinds - {UNKNOWN}:
-        said = f"The limit was {WORDS[kind := kinds.pop()]}. {_KNOWN_BY[kind]}"
+        text = f"The bottleneck was {WORDS[kind := kinds.pop()]}. {_BOTTLENECK_EVIDENCE[kind]}"
     else:
         blocks = [block for block in counted(run) if block.arm == arm]
         account, is_healthy = account_of(run, blocks), not (outages.outages(run) or offered.failing(blocks))
-        said = "This run does not show the limit."
+        text = "This run does not identify the bottleneck."
         if is_healthy and account is not None and account.servers and account.used_up:
-            said = f"Probably CPU: the machine's {count(account.cores, 'core was', 'cores were')} full."
-    return Next(question=question, answer=said, section=section)
+            text = f"Probably CPU: the machine's {count(account.cores, 'core was', 'cores were')} full."
+    return Next(question=question, answer=text, section=section)
 
 
 def originally(run: Run) -> str:
-    """What replicas did to the throughput of this run's workloads in the original report; empty if it had none."""
-    seen = original_differences(run).query("metric == 'requests_per_s'").dropna()
-    seen = seen[seen["workload"].isin(frames.headline(run)["workload"])]
-    return " and ".join(f"{digits.change(row.relative)} for {row.workload}" for row in each(seen))
+    """Describe the replicas' effect on these workloads' throughput in the original report; empty if it has none."""
+    original = original_differences(run).query("metric == 'requests_per_s'").dropna()
+    original = original[original["workload"].isin(frames.headline(run)["workload"])]
+    return " and ".join(f"{digits.change(row.relative)} for {row.workload}" for row in each(original))
 
 
 def rates(rows: Sequence[Row]) -> Chart | None:
-    """Requests per second of rows that are compared with nothing."""
+    """Return a bar chart of requests per second, for rows that have no baseline."""
     bars = [Bar(row.label, row.value) for row in rows if row.measure == "requests/s"]
     return Bars("Requests per second", bars) if bars else None

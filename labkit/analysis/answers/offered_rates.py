@@ -1,4 +1,7 @@
-"""Whether a change in throughput tells what a side can do, or only what was sent to it. Imports do not record that."""
+"""Detection of throughput changes that reflect the offered load rather than capacity.
+
+Imported runs need this, because they do not record their offered load.
+"""
 
 from __future__ import annotations
 
@@ -10,35 +13,37 @@ from labkit.results.schema import ImportedBlock
 from labkit.results.schema.answer import Doubt, Row
 
 OTHER_LOADS = Doubt(
-    phrase="The sides seem to have had different loads: throughput does not tell which is faster", tag="other loads"
+    phrase="The offered loads seem to differ: throughput does not show which is faster", tag="other loads"
 )
-_LARGE = 0.1
+_LARGE_CHANGE = 0.1
 
 
 @dataclass(frozen=True)
 class Offered:
-    """Rows of throughput."""
+    """The throughput rows that cannot decide which of baseline and candidate is faster."""
 
     undeciding: tuple[Row, ...] = ()
-    other_loads: tuple[Row, ...] = ()  # those of them that show that the sides were sent different amounts
+    other_loads: tuple[Row, ...] = ()  # the subset that shows clearly different offered loads
 
 
 def among(rows: Sequence[Row], blocks: Sequence[ImportedBlock]) -> Offered:
-    """`rows`: requests/s, mean and p99 of one side against another.
+    """Find the throughput rows that reflect the offered load. `rows` compare requests/s, mean latency and p99.
 
-    Clients that wait for their answers get more done only as far as the mean latency falls (Little's law). What goes
-    beyond that comes from a rate, a share of the traffic, or more clients. And at any rate, a round lasts longer by the
-    latency of its last requests.
+    By Little's law, closed-loop clients gain throughput only as far as the mean latency falls. A larger change comes
+    from a fixed rate, a traffic share or more clients. A very small change is ignored too, because the latency of a
+    round's last requests lengthens the round.
     """
     rates, means, tails = ([r for r in rows if r.measure == name] for name in ("requests/s", "mean, ms", "p99, ms"))
-    # Of all workloads: the same clients may send them, and then a slow one holds up the others.
-    least = min([1.0, *(1 / (1 + row.high) for row in means if row.high is not None)])
-    most = max([1.0, *(1 / (1 + row.low) for row in means if row.low is not None and row.low > -1)])
-    beyond = [row for row in rates if 1 + (row.low or 0) > most or 1 + (row.high or 0) < least]
+    # Bounds over all workloads: if they share clients, a slow workload delays the others.
+    min_ratio = min([1.0, *(1 / (1 + row.high) for row in means if row.high is not None)])
+    max_ratio = max([1.0, *(1 / (1 + row.low) for row in means if row.low is not None and row.low > -1)])
+    unexplained = [row for row in rates if 1 + (row.low or 0) > max_ratio or 1 + (row.high or 0) < min_ratio]
     shortest_ms = min(1000 * block.measured_s * (pieces.PIECES if block.cut else 1) for block in blocks)
-    edge = min(_LARGE, max([0.0, *(ms or 0 for row in tails for ms in (row.before, row.value))]) / shortest_ms)
-    slight = [row for row in rates if row.shows != "nothing" and abs(row.change or 0) < edge]
+    edge_effect = min(
+        _LARGE_CHANGE, max([0.0, *(ms or 0 for row in tails for ms in (row.before, row.value))]) / shortest_ms
+    )
+    slight = [row for row in rates if row.shows != "nothing" and abs(row.change or 0) < edge_effect]
     return Offered(
-        tuple(rates if all(block.paced for block in blocks) else beyond + slight),
-        tuple(row for row in beyond if abs(row.change or 0) > _LARGE),
+        tuple(rates if all(block.paced for block in blocks) else unexplained + slight),
+        tuple(row for row in unexplained if abs(row.change or 0) > _LARGE_CHANGE),
     )

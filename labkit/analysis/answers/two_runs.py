@@ -1,4 +1,4 @@
-"""The answer of a comparison: whether the runs of side B differ from those of side A."""
+"""The summary of `labkit compare`: whether the candidate runs (B) differ from the baseline runs (A)."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from labkit.results.schema import IMPORTED, ImportedBlock
 from labkit.results.schema.answer import Answer, Better, Doubt, Next, Row
 from labkit.results.store import Run
 
-_MOST_NAMED = 3
-_OF_THE_LOAD = ("vus", "rate", "users", "connections", "workloads", "workload", "think_s", "hit_ratio", "replicas")
-"""These are named first: they change the figures more than how long or how often was measured."""
+_MAX_LISTED = 3
+_LOAD_PARAMETERS = ("vus", "rate", "users", "connections", "workloads", "workload", "think_s", "hit_ratio", "replicas")
+"""Differences in these parameters are listed first: they affect the results more than duration or rounds do."""
 
 
 class _Measure(NamedTuple):
@@ -50,7 +50,7 @@ _MEASURES = {
 }
 
 
-class _Told(NamedTuple):
+class _Conclusion(NamedTuple):
     says: str
     adds: str
     short: str
@@ -58,111 +58,127 @@ class _Told(NamedTuple):
 
 @compare.of_sides
 def answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
-    """B against A, for each workload and arm that all runs have. A run is one value; a range takes three a side.
+    """Compare B with A for each workload and arm that all runs share.
 
-    `metrics` are some of `compare.METRICS`: by default throughput and p99 latency, or the latency alone where the rate
-    of requests was fixed in some run.
+    Each run counts as one value, and a confidence interval needs three runs each of A and B. `metrics` are names from
+    `compare.METRICS`. The default is throughput and p99 latency, or only the latency if any run had a fixed request
+    rate.
     """
     if not metrics:
-        metrics = ["p99_ms"] if any(map(_at_a_rate, [*a, *b])) else ["requests_per_s", "p99_ms"]
-    found = {_MEASURES[metric]: _rows(a, b, metric) for metric in metrics}
-    every = [row for rows in found.values() for row in rows]
-    shown = sorted(sorted(every, key=lambda row: row.shows == "nothing")[:MOST_ROWS], key=every.index)
+        metrics = ["p99_ms"] if any(map(_has_fixed_rate, [*a, *b])) else ["requests_per_s", "p99_ms"]
+    by_measure = {_MEASURES[metric]: _metric_rows(a, b, metric) for metric in metrics}
+    all_rows = [row for rows in by_measure.values() for row in rows]
+    shown = sorted(sorted(all_rows, key=lambda row: row.shows == "nothing")[:MOST_ROWS], key=all_rows.index)
     n, sides = min(len(a), len(b)), compare.side_names(a, b)
     (first, _), (second, _) = compare.called(a, b)
-    itself = len(a) == len(b) == 1 and bool(compare.one_run(a[0], b[0]))
-    disturbed, errors = [] if itself else _disturbed(a, b), _errors(a, b)
+    is_same_run = len(a) == len(b) == 1 and bool(compare.one_run(a[0], b[0]))
+    disturbed, errors = [] if is_same_run else _shared_cpu_warnings(a, b), _error_warnings(a, b)
     problems = tuple(dict.fromkeys(f"{run.id}: {why}" for run in (*a, *b) for why in run.answer.problems))
-    offered = _offered(a, b) if "requests_per_s" in metrics and n >= FEWEST and not errors else offered_rates.Offered()
-    if itself:
-        said = _Told("A and B are the same run.", "Name two different runs.", "the same run")
-    elif not every:
-        said = _Told("Nothing was compared.", "No workload and arm is in all runs.", "nothing compared")
+    offered = (
+        _offered_load_rows(a, b)
+        if "requests_per_s" in metrics and n >= FEWEST and not errors
+        else offered_rates.Offered()
+    )
+    if is_same_run:
+        result = _Conclusion("A and B are the same run.", "Name two different runs.", "the same run")
+    elif not all_rows:
+        result = _Conclusion("Nothing was compared.", "No workload and arm is in all runs.", "nothing compared")
     elif n < FEWEST:
-        said = _Told(f"Cannot tell from {_runs(a, b)}.", f"It takes {FEWEST} runs of each.", "cannot tell")
+        result = _Conclusion(
+            f"Inconclusive with {_describe_run_counts(a, b)}.",
+            f"At least {FEWEST} runs of each are needed.",
+            "cannot tell",
+        )
     elif errors and problems:
-        said = _Told("Cannot tell.", "Too many requests failed.", "cannot tell")
+        result = _Conclusion("Inconclusive.", "Too many requests failed.", "cannot tell")
     else:
-        deciding = {measure: [r for r in rows if r not in offered.undeciding] for measure, rows in found.items()}
-        deciding = {measure: rows for measure, rows in deciding.items() if rows} or found
-        said = _said(deciding, second, disturbed=any(shared(run) is not None for run in (*a, *b)))
+        deciding = {measure: [r for r in rows if r not in offered.undeciding] for measure, rows in by_measure.items()}
+        deciding = {measure: rows for measure, rows in deciding.items() if rows} or by_measure
+        result = _conclude(deciding, second, disturbed=any(shared(run) is not None for run in (*a, *b)))
     return Answer(
         question=f"Does {second} differ from {first}?",
-        says=said.says,
-        adds=said.adds,
-        short=changes.fitted(said.short),
+        says=result.says,
+        adds=result.adds,
+        short=changes.fitted(result.short),
         setup=f"{count(len(a), 'run')} of {first} and {len(b)} of {second}",
         rows=tuple(shown),
         sides=sides,
-        doubts=(*errors, *[offered_rates.OTHER_LOADS] * bool(offered.other_loads), *_confounded(a, b), *disturbed),
-        next=() if itself else (_what_differs(a, b), _how_sure(a, b)),
-        notes=() if itself else (*_notes(a, b), *compare.disturbances(a, b)),
+        doubts=(
+            *errors,
+            *[offered_rates.OTHER_LOADS] * bool(offered.other_loads),
+            *_confounder_warnings(a, b),
+            *disturbed,
+        ),
+        next=() if is_same_run else (_parameters_follow_up(a, b), _precision_follow_up(a, b)),
+        notes=() if is_same_run else (*_user_notes(a, b), *compare.disturbances(a, b)),
         problems=problems,
     )
 
 
-def with_verdict(found: Answer, judged: Decisions, a: Side, b: Side) -> Answer:
-    """The answer to show with thresholds. If it cannot tell and they can, it gives their verdict and its assumption."""
-    broken = [row for row in judged.rows if row.verdict == "broken"]
-    all_held = judged.passed and all(row.verdict == "held" for row in judged.rows)
-    if found.short != "cannot tell" or not (broken or all_held):
-        return found
-    rows, (_, (name, _)) = broken or judged.rows, compare.called(a, b)
+def with_verdict(summary: Answer, decisions: Decisions, a: Side, b: Side) -> Answer:
+    """Replace an inconclusive heading by the thresholds' verdict and its assumption, if the thresholds give one."""
+    broken = [row for row in decisions.rows if row.verdict == "broken"]
+    all_held = decisions.passed and all(row.verdict == "held" for row in decisions.rows)
+    if summary.short != "cannot tell" or not (broken or all_held):
+        return summary
+    rows, (_, (name, _)) = broken or decisions.rows, compare.called(a, b)
     texts = list(dict.fromkeys(row.threshold.text for row in rows))
-    said = f"{name} {'breaks' if broken else 'holds'} {texts[0] if len(texts) == 1 else count(len(texts), 'threshold')}"
-    short = changes.fitted(said)
+    verdict = (
+        f"{name} {'breaks' if broken else 'meets'} {texts[0] if len(texts) == 1 else count(len(texts), 'threshold')}"
+    )
+    short = changes.fitted(verdict)
     if min(len(a), len(b)) >= FEWEST or all(row.threshold.of != "change" for row in rows):
-        return found.changed(says=f"{said}.", adds="", short=short)
-    assumes = f"That assumes {100 * BETWEEN_RUNS:g} % of noise between runs, or that of their rounds if it is more."
-    return found.changed(says=f"{said}.", adds=assumes, short=short)
+        return summary.changed(says=f"{verdict}.", adds="", short=short)
+    assumes = f"That assumes {100 * BETWEEN_RUNS:g} % noise between runs, or the noise between rounds if larger."
+    return summary.changed(says=f"{verdict}.", adds=assumes, short=short)
 
 
-def picture(found: Answer) -> Chart | None:
-    """Each change with its range; where there are no ranges, the figures of both sides as bars."""
-    rows = found.rows
+def picture(summary: Answer) -> Chart | None:
+    """Chart each change with its confidence interval, or the values of A and B as bars if there are no intervals."""
+    rows = summary.rows
     if any(row.low is not None for row in rows):
-        return Changes(rows, found.sides, "run")
+        return Changes(rows, summary.sides, "run")
     bars: dict[str, list[Bar]] = {}
     for row in rows:
-        first, second = (f"{row.label}: {side}" for side in found.sides)
+        first, second = (f"{row.label}: {side}" for side in summary.sides)
         pair = [Bar(first, row.before, tone="grey"), Bar(second, row.value)]
         bars.setdefault(row.measure, []).extend(pair)
     return Beside([Bars(measure, pairs) for measure, pairs in bars.items()]) if bars else None
 
 
-def _at_a_rate(run: Run) -> bool:
+def _has_fixed_rate(run: Run) -> bool:
     return frames.is_open(run) or any(isinstance(block, ImportedBlock) and block.paced for block in run.blocks)
 
 
-def _offered(a: Side, b: Side) -> offered_rates.Offered:
-    """Of labkit's own runs the parameters tell the load."""
+def _offered_load_rows(a: Side, b: Side) -> offered_rates.Offered:
+    """Find throughput rows that reflect the offered load. Only imports need this: other runs record their load."""
     if not (blocks := [block for run in (*a, *b) for block in run.blocks if isinstance(block, ImportedBlock)]):
         return offered_rates.Offered()
-    rows = [row for metric in ("requests_per_s", "mean_ms", "p99_ms") for row in _rows(a, b, metric)]
+    rows = [row for metric in ("requests_per_s", "mean_ms", "p99_ms") for row in _metric_rows(a, b, metric)]
     return offered_rates.among(rows, blocks)
 
 
-def _notes(a: Side, b: Side) -> list[str]:
-    """What people have noted of the runs, each once."""
+def _user_notes(a: Side, b: Side) -> list[str]:
+    """Return the users' notes on the runs, without duplicates."""
     sides = compare.called(a, b)
-    said = (f"Note on {name}: {run.record.note}" for name, side in sides for run in side if run.record.note)
-    return list(dict.fromkeys(said))
+    notes = (f"Note on {name}: {run.record.note}" for name, side in sides for run in side if run.record.note)
+    return list(dict.fromkeys(notes))
 
 
-def _rows(a: Side, b: Side, metric: str) -> list[Row]:
-    """The values are those of a typical run, so that they agree with the change."""
+def _metric_rows(a: Side, b: Side, metric: str) -> list[Row]:
+    """Build the rows of one metric. Their values are geometric means of the runs, so they agree with the change."""
     sides = [[{(load, arm): figures(blocks)[metric] for load, arm, blocks in groups(run)} for run in s] for s in (a, b)]
     rows = []
-    for found in each(compare.runs(a, b, [metric])):
-        before, value = (changes.typical([run[found.workload, found.arm] for run in side]) for side in sides)
-        low, high = digits.known(found.relative_low), digits.known(found.relative_high)
+    for diff in each(compare.runs(a, b, [metric])):
+        before, value = (changes.typical([run[diff.workload, diff.arm] for run in side]) for side in sides)
+        low, high = digits.known(diff.relative_low), digits.known(diff.relative_high)
         rows.append(
             Row(
-                label=f"{found.workload}, {arm_words(found.arm)}",
+                label=f"{diff.workload}, {arm_words(diff.arm)}",
                 measure=_MEASURES[metric].name,
                 before=before,
                 value=value,
-                change=None if low is None else digits.known(found.relative),
+                change=None if low is None else digits.known(diff.relative),
                 low=low,
                 high=high,
                 better=_MEASURES[metric].better,
@@ -171,28 +187,29 @@ def _rows(a: Side, b: Side, metric: str) -> list[Row]:
     return rows
 
 
-def _said(found: dict[_Measure, list[Row]], side: str, *, disturbed: bool) -> _Told:
-    """What the ranges show. Runs are not paired as rounds are, so other programs can cause or hide any difference.
+def _conclude(by_measure: dict[_Measure, list[Row]], side: str, *, disturbed: bool) -> _Conclusion:
+    """State what the confidence intervals show.
 
-    That it is unknown whether there were any, as with servers attached on this machine, is only a doubt.
+    Unlike rounds, runs are not paired, so other programs' CPU use can cause or hide any difference. If that CPU use is
+    merely unknown, as with attached servers on this machine, the result only gets a warning.
     """
-    differences = [said for measure, rows in found.items() if (said := _difference(measure, rows))]
+    differences = [text for measure, rows in by_measure.items() if (text := _describe_difference(measure, rows))]
     if disturbed:
-        seen = "The runs differ, but other programs may be the cause." if differences else ""
-        return _Told("Cannot tell.", seen or "Other programs may hide a difference.", "cannot tell")
+        caveat = "The runs differ, but other programs may be the cause." if differences else ""
+        return _Conclusion("Inconclusive.", caveat or "Other programs may hide a difference.", "cannot tell")
     if differences:
         first, *more = differences
-        return _Told(f"{side} has {first}.", f"It has {more[0]}." if more else "", f"{side}: {first}")
-    measure, rows = next(iter(found.items()))
+        return _Conclusion(f"{side} has {first}.", f"It has {more[0]}." if more else "", f"{side}: {first}")
+    measure, rows = next(iter(by_measure.items()))
     limits = [limit for row in rows for limit in (row.low, row.high) if limit is not None]
     if not rows or len(limits) < 2 * len(rows):
-        return _Told("Cannot tell.", changes.no_range(FEWEST, "run"), "cannot tell")
+        return _Conclusion("Inconclusive.", changes.no_range(FEWEST, "run"), "cannot tell")
     where = f"in {measure.noun}"
-    return _Told(*changes.not_shown("difference", rows, max(map(abs, limits)), where, f" {where}"))
+    return _Conclusion(*changes.not_shown("difference", rows, max(map(abs, limits)), where, f" {where}"))
 
 
-def _difference(measure: _Measure, rows: Sequence[Row]) -> str:
-    """`18 to 22 % higher throughput in 2 of 4 loads`; empty if every range includes no change."""
+def _describe_difference(measure: _Measure, rows: Sequence[Row]) -> str:
+    """Describe significant changes, such as `18 to 22 % higher throughput in 2 of 4 loads`; empty if none is."""
     moved = [row.change for row in rows if row.shows != "nothing" and row.change is not None]
     if not moved:
         return ""
@@ -204,77 +221,79 @@ def _difference(measure: _Measure, rows: Sequence[Row]) -> str:
     return f"{sizes} % {measure.up if up else measure.down} {measure.noun}{where}"
 
 
-def _errors(a: Side, b: Side) -> list[Doubt]:
-    """Requests that failed have no latency, so a side that fails them can look faster."""
-    found = []
+def _error_warnings(a: Side, b: Side) -> list[Doubt]:
+    """Warn about failed requests. They have no latency, so a run with many failures can look faster."""
+    warnings = []
     for name, side in compare.called(a, b):
         loads = [load for run in side for load in each(frames.headline(run)) if load.requests]
-        if (most := max((load.errors / load.requests for load in loads), default=0.0)) > ERROR_LIMIT:
-            share = digits.percent(most, math.ceil)
-            phrase = f"Up to {share} of the requests of {name} failed: latency leaves them out"
-            found.append(Doubt(phrase=phrase, tag="errors"))
-    return found
+        if (worst := max((load.errors / load.requests for load in loads), default=0.0)) > ERROR_LIMIT:
+            share = digits.percent(worst, math.ceil)
+            phrase = f"Up to {share} of the requests of {name} failed: latency excludes them"
+            warnings.append(Doubt(phrase=phrase, tag="errors"))
+    return warnings
 
 
-def _disturbed(a: Side, b: Side) -> list[Doubt]:
-    runs, found = [*a, *b], []
-    if taken := sum(shared(run) is not None for run in runs):
-        phrase = f"Other programs used the CPU in {taken} of {len(runs)} runs: times and rates may be off"
-        found.append(Doubt(phrase=phrase, tag="shared CPU"))
+def _shared_cpu_warnings(a: Side, b: Side) -> list[Doubt]:
+    runs, warnings = [*a, *b], []
+    if affected := sum(shared(run) is not None for run in runs):
+        phrase = f"Other programs used the CPU in {affected} of {len(runs)} runs: times and rates may be off"
+        warnings.append(Doubt(phrase=phrase, tag="shared CPU"))
     if unknown := sum(bool(frames.unaccounted(run)) for run in runs):
         phrase = f"For {unknown} of {len(runs)} runs it is unknown whether other programs used the machine"
-        found.append(Doubt(phrase=phrase, tag="CPU unknown"))
-    return found
+        warnings.append(Doubt(phrase=phrase, tag="CPU unknown"))
+    return warnings
 
 
-def _confounded(a: Side, b: Side) -> list[Doubt]:
-    found = []
+def _confounder_warnings(a: Side, b: Side) -> list[Doubt]:
+    warnings = []
     if mixed := compare.mixed(a, b):
-        phrase = f"Runs of one side differ in {_named(mixed)}: they do not repeat one measurement"
-        found.append(Doubt(phrase=phrase, tag="mixed side"))
-    if len(differing := _differing(a, b)) > 1:
+        phrase = f"Runs within A or B differ in {_list_names(mixed)}: they are not repetitions"
+        warnings.append(Doubt(phrase=phrase, tag="mixed side"))
+    if len(differing := _differing_parameters(a, b)) > 1:
         things = "things" if servers.differences(a, b) else "parameters"
         phrase = f"{len(differing)} {things} differ: any of them may be the cause of a difference"
-        found.append(Doubt(phrase=phrase, tag=f"{len(differing)} things differ"))
-    return found
+        warnings.append(Doubt(phrase=phrase, tag=f"{len(differing)} things differ"))
+    return warnings
 
 
-def _differing(a: Side, b: Side) -> list[str]:
+def _differing_parameters(a: Side, b: Side) -> list[str]:
     rows = [row for row in each(compare.parameters(a, b)) if row.parameter != "seed"]
-    places = {name: place for place, name in enumerate(_OF_THE_LOAD)}
-    # One that an earlier release did not record may not differ at all.
+    places = {name: place for place, name in enumerate(_LOAD_PARAMETERS)}
+    # List parameters that an earlier release did not record last: they may not differ at all.
     rows.sort(key=lambda row: (row.A is None or row.B is None, places.get(row.parameter.split()[0], len(places))))
-    return [f"{row.parameter} ({_value(row.A)} → {_value(row.B)})" for row in rows]
+    return [f"{row.parameter} ({_format_parameter(row.A)} → {_format_parameter(row.B)})" for row in rows]
 
 
-def _value(parameter: object) -> str:
-    """A run of an earlier release lacks the parameters that came later."""
+def _format_parameter(parameter: object) -> str:
+    """Format a parameter's value. None means that the run is from a release without that parameter."""
     return "not recorded" if parameter is None else str(parameter) or "empty"
 
 
-def _named(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _MOST_NAMED} more" if len(names) > _MOST_NAMED else ""
-    return ", ".join(names[:_MOST_NAMED]) + more
+def _list_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+    return ", ".join(names[:_MAX_LISTED]) + more
 
 
-def _what_differs(a: Side, b: Side) -> Next:
+def _parameters_follow_up(a: Side, b: Side) -> Next:
     same = "No parameter differs. A difference would come from the machine, or from another version of the software."
     if all(run.experiment == IMPORTED for run in (*a, *b)):
         is_noted = all(run.record.label or run.record.note for run in (*a, *b))
-        same = "Imported runs do not say." + ("" if is_noted else " Give them a label or a note to remember it.")
+        same = "Imported runs do not record that." + (
+            "" if is_noted else " Give them a label or a note to remember it."
+        )
     elif servers.are_known([*a, *b]):
-        same = "No parameter differs, nor any setting or index that labkit notes. The data or the machine may."
-    differing = _differing(a, b)
-    return Next(question="What was changed?", answer=f"{_named(differing)}." if differing else same)
+        same = "No parameter differs, nor any setting or index that labkit records. The data or the machine may."
+    differing = _differing_parameters(a, b)
+    return Next(question="What was changed?", answer=f"{_list_names(differing)}." if differing else same)
 
 
-def _runs(a: Side, b: Side) -> str:
-    return f"{count(len(a), 'run')} a side" if len(a) == len(b) else f"{count(len(a), 'run')} against {len(b)}"
+def _describe_run_counts(a: Side, b: Side) -> str:
+    return f"{count(len(a), 'run')} each" if len(a) == len(b) else f"{count(len(a), 'run')} against {len(b)}"
 
 
-def _how_sure(a: Side, b: Side) -> Next:
+def _precision_follow_up(a: Side, b: Side) -> Next:
     if min(len(a), len(b)) >= FEWEST:
-        said = f"{_runs(a, b)}. Each run counts as one value, so the ranges include the noise between runs."
-        return Next(question="How sure is this?", answer=said)
-    said = f"Runs with the same parameters differ too. By how much shows only with {FEWEST} runs of each."
-    return Next(question="Why more runs?", answer=said, command="labkit compare A1,A2,A3 B1,B2,B3")
+        text = f"{_describe_run_counts(a, b)}. Each run is one value, so the intervals include the noise between runs."
+        return Next(question="How sure is this?", answer=text)
+    text = f"Runs with the same parameters differ too. Estimating that noise takes {FEWEST} runs of each."
+    return Next(question="Why more runs?", answer=text, command="labkit compare A1,A2,A3 B1,B2,B3")
