@@ -1,14 +1,15 @@
-"""Charts as HTML and SVG: they fit any width, follow the page's light or dark colours, and need no script.
+"""Charts as HTML and SVG that fit any width, follow the page's light or dark theme, and need no JavaScript.
 
-    Changes     rows of an answer: the change with its range, and a dot for each round
-    Bars        values with ranges, or of several parts
-    Phases      where a span of time went
-    Plot        lines, dots and columns over two axes
-    Grid        a table whose cells are coloured
-    Panels, Views   small plots on one scale, and a choice between them: what `labkit.over_time` is made of
-    Beside, Below   several of them as one
+Each chart is a dataclass. Reports embed its HTML; notebooks show it as an image, which survives every export. The
+matplotlib code belongs in `labkit.analysis.plots`.
 
-Each is a record. A report holds its HTML; a notebook shows it as an image, which survives every export.
+    ChangeChart           relative changes with confidence intervals, and a dot for each round
+    BarChart              plain or stacked bars, with optional confidence intervals
+    PhaseChart            a duration split into consecutive phases
+    Plot                  lines, dots and columns on x and y axes
+    GridChart             a table with coloured cells
+    Panels, ChartTabs     small plots on shared axes, and tabs to switch between them (`labkit.over_time`)
+    SideBySide, Stacked   layouts of several charts
 """
 
 # mypy: implicit-reexport

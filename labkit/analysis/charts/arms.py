@@ -1,4 +1,4 @@
-"""The arms of a load as charts: their throughput beside the original report's, and what each changed."""
+"""Charts that compare the arms of a load: throughput next to the original report's, and relative changes."""
 
 from __future__ import annotations
 
@@ -16,19 +16,22 @@ from labkit.results.store import Run
 
 
 def throughput_chart(run: Run) -> Chart:
-    """For each workload the mean requests per second of each arm's rounds, with its 95 % range from three rounds on.
+    """Chart the mean requests per second of each arm, for each workload.
 
-    The original report's figures stand beside them on a scale of their own, where it measured that workload.
+    With three or more rounds, the bars have 95 % confidence intervals. If the original report measured the workload,
+    its results appear alongside, on their own scale.
     """
     rounds, original = frames.rounds(run), frames.reference(run)
     rows = []
-    for workload, mine in rounds.groupby("workload", sort=False):
-        sides = {"this run": mine, "original report": original[original["workload"] == workload]}
-        rows.append(Beside([_bars(f"{workload}, {side}", frame) for side, frame in sides.items() if len(frame)]))
+    for workload, measured in rounds.groupby("workload", sort=False):
+        sides = {"this run": measured, "original report": original[original["workload"] == workload]}
+        rows.append(
+            Beside([_throughput_bars(f"{workload}, {side}", frame) for side, frame in sides.items() if len(frame)])
+        )
     return Below(rows)
 
 
-def _bars(title: str, rounds: pd.DataFrame) -> Bars:
+def _throughput_bars(title: str, rounds: pd.DataFrame) -> Bars:
     bars = []
     for arm, tone in arm_tones(rounds["arm"]).items():
         rates = rounds.loc[rounds["arm"] == arm, "requests_per_s"]
@@ -38,9 +41,9 @@ def _bars(title: str, rounds: pd.DataFrame) -> Bars:
 
 
 def changes_chart(run: Run) -> Chart:
-    """For each comparison of two arms the change in throughput, p50 and p99, with its 95 % range and its rounds."""
-    found = []
+    """Chart the change in throughput, p50 and p99 for each pair of arms, with 95 % confidence intervals and rounds."""
+    charts = []
     for pair in compare.comparisons(run):
         if rows := [row for metric in MEASURES for row in of_arms(run, pair.arm, pair.against, metric)]:
-            found.append(Changes(worth_drawing(rows), (arm_words(pair.against), arm_words(pair.arm))))
-    return Below(found)
+            charts.append(Changes(worth_drawing(rows), (arm_words(pair.against), arm_words(pair.arm))))
+    return Below(charts)

@@ -1,4 +1,4 @@
-"""Bars: values with their ranges, or made of parts."""
+"""Bar charts: plain or stacked bars, and a duration split into phases."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from labkit.analysis.charts.scales import Axis, Scale
 
 @dataclass(frozen=True)
 class Part:
-    """A part of a whole. `text` is its value in words."""
+    """One segment of a stacked bar or one phase of a phase chart. `text` is its formatted value."""
 
     name: str
     value: float
@@ -24,7 +24,7 @@ class Part:
 
 @dataclass(frozen=True)
 class Bar:
-    """`text` stands at its end, the value if it is empty; `small` after that. With `parts` it is made of them."""
+    """One bar, stacked if it has `parts`. It is followed by `text` (by default the value) and then by `small`."""
 
     label: str
     value: float | None
@@ -38,7 +38,7 @@ class Bar:
 
 @dataclass(frozen=True)
 class Bars(Chart):
-    """Bars from zero. Those that stand beside others get the same `most`, the value at the right edge."""
+    """Horizontal bars that start at zero. `most` sets the axis maximum, so that adjacent charts can share a scale."""
 
     title: str
     bars: Sequence[Bar]
@@ -51,35 +51,37 @@ class Bars(Chart):
     def html(self) -> Markup:
         scale = self.scale()
         keys = legend((part.name, part.tone) for bar in self.bars for part in bar.parts)
-        rows = tag("div.rows", [_bar(bar, scale) for bar in self.bars])
+        rows = tag("div.rows", [_render_bar(bar, scale) for bar in self.bars])
         return titled("bars", self.title, rows, keys, hint=self.hint)
 
 
-def _bar(bar: Bar, scale: Scale) -> Markup:
-    value, low, high = (known(each) for each in (bar.value, bar.low, bar.high))
-    drawn, begins = [], 0.0
+def _render_bar(bar: Bar, scale: Scale) -> Markup:
+    value, low, high = (known(number) for number in (bar.value, bar.low, bar.high))
+    shapes, start = [], 0.0
     for part in bar.parts or [Part(bar.label, value or 0.0, bar.text, bar.tone)]:
-        place = at(left=scale.share(begins), width=scale.share(begins + part.value) - scale.share(begins))
-        drawn.append(tag(f"i.{part.tone}", style=place, title=f"{part.name}: {part.text or figure(part.value)}"))
-        begins += part.value
+        position = at(left=scale.share(start), width=scale.share(start + part.value) - scale.share(start))
+        shapes.append(tag(f"i.{part.tone}", style=position, title=f"{part.name}: {part.text or figure(part.value)}"))
+        start += part.value
     if low is not None and high is not None:
-        place = at(left=scale.share(low), width=scale.share(high) - scale.share(low))
-        drawn.append(tag("u", style=place, title=value_range(low, high)))
-    said = tag("span.value", tag("b", bar.text or figure(bar.value)), " ", tag("small", bar.small) if bar.small else "")
-    return tag("div", tag("span.name", bar.label), tag("span.track", drawn), said)
+        position = at(left=scale.share(low), width=scale.share(high) - scale.share(low))
+        shapes.append(tag("u", style=position, title=value_range(low, high)))
+    value_label = tag(
+        "span.value", tag("b", bar.text or figure(bar.value)), " ", tag("small", bar.small) if bar.small else ""
+    )
+    return tag("div", tag("span.name", bar.label), tag("span.track", shapes), value_label)
 
 
 @dataclass(frozen=True)
 class Phases(Chart):
-    """Where a span of time went: its parts in their order, each as wide as it was long where its words allow."""
+    """A duration split into consecutive phases. Widths are proportional to time, as far as the labels allow."""
 
     title: str
     parts: Sequence[Part]
 
     def html(self) -> Markup:
-        whole = sum(part.value for part in self.parts) or 1.0
+        total = sum(part.value for part in self.parts) or 1.0
         boxes = [
-            tag(f"span.{part.tone}", tag("b", part.text), part.name, style=f"flex-grow:{100 * part.value / whole:.3g}")
+            tag(f"span.{part.tone}", tag("b", part.text), part.name, style=f"flex-grow:{100 * part.value / total:.3g}")
             for part in self.parts
         ]
         return titled("phases", self.title, tag("div", boxes))

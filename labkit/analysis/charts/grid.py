@@ -1,4 +1,4 @@
-"""A table whose cells are coloured."""
+"""A chart in the form of a table with coloured cells."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from labkit.analysis.charts.markup import Chart, Tone, legend, tag, titled
 
 @dataclass(frozen=True)
 class GridCell:
-    """`small` stands after the text; without a tone it has no colour."""
+    """One cell. `small` follows the text in a smaller font. A cell without a `tone` is not coloured."""
 
     text: str
     small: str = ""
@@ -21,7 +21,7 @@ class GridCell:
 
 @dataclass(frozen=True)
 class Grid(Chart):
-    """`rows`: the name of each, and its cells in the order of `columns`."""
+    """A table with coloured cells. `rows` maps each row's name to its cells, in the order of `columns`."""
 
     title: str
     columns: Sequence[str]
@@ -30,13 +30,13 @@ class Grid(Chart):
 
     def html(self) -> Markup:
         head = tag("tr", tag("td"), [tag("th", name, scope="col") for name in self.columns])
-        body = [tag("tr", tag("th", name, scope="row"), map(_cell, cells)) for name, cells in self.rows.items()]
+        body = [tag("tr", tag("th", name, scope="row"), map(_render_cell, cells)) for name, cells in self.rows.items()]
         return titled("grid", self.title, tag("table", tag("thead", head), tag("tbody", body)), hint=self.hint)
 
 
 @dataclass(frozen=True)
 class Legend(Chart):
-    """What the colours of the grids above it mean."""
+    """A colour legend for the grid charts above it."""
 
     meanings: Mapping[str, Tone]
 
@@ -44,5 +44,5 @@ class Legend(Chart):
         return tag("div.of-grids", legend(self.meanings.items()))
 
 
-def _cell(cell: GridCell) -> Markup:
+def _render_cell(cell: GridCell) -> Markup:
     return tag(f"td.{cell.tone or ''}", cell.text, " ", tag("small", cell.small) if cell.small else "")

@@ -1,4 +1,4 @@
-"""What all charts are made of. Whatever is not Markup is text, and stays text."""
+"""The Chart base class, colours and HTML helpers. Any string that is not Markup is escaped."""
 
 from __future__ import annotations
 
@@ -16,71 +16,73 @@ from labkit._internal import names
 from labkit.analysis.charts.notebook import Output, display_outputs
 
 Tone = Literal["blue", "red", "green", "purple", "yellow", "sky", "grey"]
-"""Colours that colour-blind readers can distinguish. Red is for what is lost or worse, or the second of two sides."""
+"""Colours that colour-blind readers can distinguish. Red marks a loss, a worse result or the second of two arms."""
 TONES: tuple[Tone, ...] = ("blue", "red", "green", "purple", "yellow", "sky", "grey")
 COLOURS = dict(zip(TONES, ("#0072b2", "#c4480a", "#00855f", "#b0558a", "#b87800", "#4aa3d6", "#7b848f"), strict=True))
-"""As in answer.css, on a light page."""
-_ARMS: dict[str, Tone] = {names.PRIMARY_ONLY: "blue", names.REPLICAS: "red", names.PRIMARY_ONLY_MORE: "green"}
+"""The light theme's colours, as in answer.css."""
+_ARM_TONES: dict[str, Tone] = {names.PRIMARY_ONLY: "blue", names.REPLICAS: "red", names.PRIMARY_ONLY_MORE: "green"}
 
 
 def arm_tones(arms: Iterable[str]) -> dict[str, Tone]:
-    """Each arm once, with its colour: the usual arms have the same in every chart."""
-    each_once = list(dict.fromkeys(arms))
-    taken = {_ARMS[arm] for arm in each_once if arm in _ARMS}
+    """Assign a colour to each distinct arm. The standard arms have the same colour in every chart."""
+    distinct = list(dict.fromkeys(arms))
+    taken = {_ARM_TONES[arm] for arm in distinct if arm in _ARM_TONES}
     free = itertools.cycle([tone for tone in TONES if tone not in taken])
-    return {arm: _ARMS[arm] if arm in _ARMS else next(free) for arm in each_once}
+    return {arm: _ARM_TONES[arm] if arm in _ARM_TONES else next(free) for arm in distinct}
 
 
 def tag(name: str, /, *content: str | Iterable[str], **attributes: object) -> Markup:
-    """An element: `tag("p.small.faint", "text", data_x=1)`. Attributes that are None or empty are left out."""
+    """Build an HTML element: `tag("p.small.faint", "text", data_x=1)`. None and empty attributes are omitted."""
     element, *classes = name.split(".")
-    named = {"class": " ".join(filter(None, classes))} | attributes
-    given = "".join(
-        f' {key.replace("_", "-")}="{escape(value)}"' for key, value in named.items() if value not in (None, "")
+    all_attributes = {"class": " ".join(filter(None, classes))} | attributes
+    rendered = "".join(
+        f' {key.replace("_", "-")}="{escape(value)}"'
+        for key, value in all_attributes.items()
+        if value not in (None, "")
     )
-    inside = "".join(escape(part) for each in content for part in ([each] if isinstance(each, str) else each))
-    return Markup(f"<{element}{given}>{inside}</{element}>")
+    inside = "".join(escape(part) for item in content for part in ([item] if isinstance(item, str) else item))
+    return Markup(f"<{element}{rendered}>{inside}</{element}>")
 
 
 def at(**shares: float) -> str:
-    """A style that places something by shares of its parent: `at(left=0.25)`."""
+    """Return inline CSS that positions an element by fractions of its parent: `left=0.25` gives `left:25%`."""
     return ";".join(f"{name}:{100 * share:.4g}%" for name, share in shares.items())
 
 
 def titled(kind: str, title: str, *content: str | Iterable[str], hint: str = "", **attributes: object) -> Markup:
-    """A figure under its title."""
+    """Build a <figure> of the CSS class `kind`, with the title as its caption."""
     caption = tag("figcaption", title, " ", tag("small", hint) if hint else "") if title else ""
     return tag(f"figure.{kind}", caption, *content, **attributes)
 
 
-def legend(named: Iterable[tuple[str, str]]) -> Markup:
-    """Of (name, classes of its key), each name once."""
-    keys = [tag("span", tag(f"i.{kind}"), name, data_name=name) for name, kind in dict(named).items() if name]
+def legend(entries: Iterable[tuple[str, str]]) -> Markup:
+    """Build a legend from pairs of a name and the CSS classes of its swatch, listing each name once."""
+    keys = [tag("span", tag(f"i.{kind}"), name, data_name=name) for name, kind in dict(entries).items() if name]
     return tag("div.legend", keys) if keys else Markup()
 
 
 @cache
 def style() -> str:
-    """The style sheet of all charts and of an answer. It holds within the class `lk`."""
+    """Return the style sheet for charts and Answers. Its rules apply only inside the CSS class `lk`."""
     return "".join(file.read_text(encoding="utf-8") for file in sorted(Path(__file__).parent.glob("*.css")))
 
 
 def styled(content: Markup) -> str:
-    """For a notebook, which has no style sheet of ours."""
+    """Prepend the style sheet, for notebooks, which do not load labkit's CSS."""
     return f"<style>{style()}</style>{content}"
 
 
-def unstyled(shown: str) -> str:
-    """What `styled` gave, for a page that has the style sheet; other HTML stays as it is."""
-    return shown.partition("</style>")[2] if shown.startswith("<style>.lk") else shown
+def unstyled(html: str) -> str:
+    """Remove labkit's prepended style sheet, for a page that already has it. Other HTML is returned unchanged."""
+    return html.partition("</style>")[2] if html.startswith("<style>.lk") else html
 
 
 class Chart(ABC):
-    """Something to look at."""
+    """The base class of charts, which render as HTML in reports and as images in notebooks."""
 
     @abstractmethod
     def html(self) -> Markup:
-        """Its elements, for a place within the class `lk`."""
+        """Return the chart's HTML, to be placed inside an element of the CSS class `lk`."""
 
     def outputs(self) -> list[Output]:
         """Return the images, plain tables and text that a notebook's cell shows of the chart."""
@@ -100,7 +102,7 @@ class Chart(ABC):
 
 @dataclass(frozen=True)
 class Beside(Chart):
-    """Next to each other; on a narrow screen below each other."""
+    """Charts side by side, or stacked on a narrow screen."""
 
     charts: Sequence[Chart]
 
@@ -110,7 +112,7 @@ class Beside(Chart):
 
 @dataclass(frozen=True)
 class Below(Chart):
-    """Below each other."""
+    """Charts stacked vertically."""
 
     charts: Sequence[Chart]
 

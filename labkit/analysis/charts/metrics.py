@@ -1,4 +1,4 @@
-"""What can be shown of a load over time: each metric with its source, its unit and what to look for."""
+"""The metrics that `labkit.over_time` can chart, each with its source, its unit and a hint for reading it."""
 
 from __future__ import annotations
 
@@ -10,8 +10,12 @@ from labkit._internal.units import MIB
 
 @dataclass(frozen=True)
 class Metric:
-    """`name` is on its button. `columns` are those of `per_second`, or metrics of `resources`, which are added up for
-    each node unless `lines` names a line for each. An `optional` one is left out where the run knows nothing of it."""
+    """The definition of one chartable metric.
+
+    `name` labels its tab. `columns` are columns of the `per_second` frame or metrics of the `resources` frame; the
+    latter are summed per node unless `lines` names a line for each. An `optional` metric is omitted if the run has no
+    data on it.
+    """
 
     name: str
     title: str
@@ -21,54 +25,58 @@ class Metric:
     frame: Literal["per_second", "resources", "ecdf"] = "resources"
     nodes: Literal["servers", "host"] = "servers"
     lines: tuple[str, ...] = ()
-    per: float = 1.0  # of the frame's unit make one of `unit`
+    per: float = 1.0  # the divisor that converts the frame's values to `unit`
     optional: bool = False
-    of_servers: str = ""  # more of the hint, where it is known that PostgreSQL answered
+    of_servers: str = ""  # appended to the hint if the requests are known to have gone to PostgreSQL
 
 
-def _times(name: str, title: str, prefix: str, hint: str) -> Metric:
+def _latency_metric(name: str, title: str, prefix: str, hint: str) -> Metric:
     lines = ("p50", "p90", "p99")
     return Metric(name, title, "ms", tuple(f"{prefix}{line}_ms" for line in lines), hint, "per_second", lines=lines)
 
 
-def _bytes(name: str, title: str, column: str, hint: str) -> Metric:
+def _byte_metric(name: str, title: str, column: str, hint: str) -> Metric:
     unit = "MiB/s" if column.endswith("_per_s") else "MiB"
     return Metric(name, title, unit, (column,), hint, nodes="host" if name.startswith("host") else "servers", per=MIB)
 
 
-_STEPS = "A step between rounds: the load or the machine changed."
-_DIP = "A dip may be a checkpoint, vacuum or another program."
-_STATES = tuple(f"connections_{state}" for state in ("active", "idle", "idle_in_transaction", "other"))
-_GROWTH = "It should not grow while the requests stay the same."
-_CACHE = "The kernel's cache of files. If it stays level, the data fits."
-_TRAFFIC = "Requests reach the servers, and answers leave them."
-_LOOPBACK = "This includes the loopback interface, if the system counts it."
-_LAG = "A read on a replica can be this stale. Without writes it should stay near zero."
+_STEP_HINT = "A step between rounds: the load or the machine changed."
+_DIP_HINT = "A dip may be a checkpoint, vacuum or another program."
+_CONNECTION_STATES = tuple(f"connections_{state}" for state in ("active", "idle", "idle_in_transaction", "other"))
+_GROWTH_HINT = "It should not grow while the requests stay the same."
+_CACHE_HINT = "The kernel's page cache. If it stays level, the data fits in memory."
+_TRAFFIC_HINT = "The servers receive requests and send responses."
+_LOOPBACK_HINT = "This includes the loopback interface, if the system counts it."
+_LAG_HINT = "A read on a replica can be this stale. Without writes it should stay near zero."
 
 METRICS = (
-    Metric("throughput", "Throughput", "requests/s", ("requests_per_s",), _STEPS, "per_second", of_servers=_DIP),
-    Metric("errors", "Errors", "per minute", ("errors_per_minute",), "Requests without a right answer.", "per_second"),
-    _times("latency", "Latency", "", "The further p99 lies above p50, the less even the service is."),
+    Metric(
+        "throughput", "Throughput", "requests/s", ("requests_per_s",), _STEP_HINT, "per_second", of_servers=_DIP_HINT
+    ),
+    Metric(
+        "errors", "Errors", "per minute", ("errors_per_minute",), "Requests without a correct response.", "per_second"
+    ),
+    _latency_metric("latency", "Latency", "", "The further p99 is above p50, the more the latency varies."),
     Metric(
         "distribution",
         "Distribution of latency",
         "% of requests",
         ("share",),
-        "The share of requests that took at most so long. A steep curve means even service; its flat end is the tail.",
+        "The share of requests up to each latency. A steep curve means little variation; its flat end is the tail.",
         "ecdf",
     ),
-    _times(
+    _latency_metric(
         "acquire time",
         "Waiting for a connection",
         "wait_",
         "If this is most of the latency, users queue for connections.",
     ),
-    _times("service time", "Latency without the wait for a connection", "service_", "What a request itself takes."),
-    Metric("connections", "Open connections", "", _STATES, "More users than connections means waiting."),
-    Metric("active", "Connections that run a query", "", _STATES[:1], "The others wait for their client."),
+    _latency_metric("service time", "Latency without the wait for a connection", "service_", "Time on the connection."),
+    Metric("connections", "Open connections", "", _CONNECTION_STATES, "More users than connections means waiting."),
+    Metric("active", "Connections running a query", "", _CONNECTION_STATES[:1], "The others wait for their client."),
     Metric(
         "pool in use",
-        "Connections of the service's pools that are in use",
+        "Connections in use in the service's pools",
         "",
         ("pool_in_use",),
         "If requests wait while some are free, the service is too busy to hand them out.",
@@ -102,7 +110,7 @@ METRICS = (
     ),
     Metric(
         "throttled",
-        "Time that a CPU limit kept a server waiting",
+        "Time throttled by a CPU limit",
         "%",
         ("throttled_percent",),
         "Above zero, the limit slows the server.",
@@ -118,48 +126,48 @@ METRICS = (
         nodes="host",
         lines=("1 min", "5 min", "15 min", "runnable now"),
     ),
-    _bytes("memory", "Memory", "memory_bytes", f"{_GROWTH} Each server keeps its own copy of a page."),
-    _bytes("host memory", "Memory in use on the host", "memory_used_bytes", _GROWTH),
-    _bytes("cached", "Cached memory of the servers", "cached_bytes", _CACHE),
-    _bytes("host cached", "Cached memory of the host", "cached_bytes", _CACHE),
-    _bytes("data read", "Data read from storage", "read_bytes_per_s", "Reads of cached data need almost none."),
-    _bytes(
+    _byte_metric("memory", "Memory", "memory_bytes", f"{_GROWTH_HINT} Each server keeps its own copy of a page."),
+    _byte_metric("host memory", "Memory in use on the host", "memory_used_bytes", _GROWTH_HINT),
+    _byte_metric("cached", "Cached memory of the servers", "cached_bytes", _CACHE_HINT),
+    _byte_metric("host cached", "Cached memory of the host", "cached_bytes", _CACHE_HINT),
+    _byte_metric("data read", "Data read from storage", "read_bytes_per_s", "Reads of cached data need almost none."),
+    _byte_metric(
         "data written",
         "Data written to storage",
         "written_bytes_per_s",
         "Under a read load, writes come from hint bits, statistics and replication.",
     ),
-    _bytes("received", "Network received by the servers", "received_bytes_per_s", _TRAFFIC),
-    _bytes("sent", "Network sent by the servers", "sent_bytes_per_s", _TRAFFIC),
-    _bytes("host received", "Network received by the host", "received_bytes_per_s", _LOOPBACK),
-    _bytes("host sent", "Network sent by the host", "sent_bytes_per_s", _LOOPBACK),
-    Metric("lag", "Replication lag", "KiB of WAL", ("lag_bytes",), _LAG, per=1024),
-    Metric("lag in time", "Replication lag in time", "s", ("lag_s",), _LAG),
+    _byte_metric("received", "Network received by the servers", "received_bytes_per_s", _TRAFFIC_HINT),
+    _byte_metric("sent", "Network sent by the servers", "sent_bytes_per_s", _TRAFFIC_HINT),
+    _byte_metric("host received", "Network received by the host", "received_bytes_per_s", _LOOPBACK_HINT),
+    _byte_metric("host sent", "Network sent by the host", "sent_bytes_per_s", _LOOPBACK_HINT),
+    Metric("lag", "Replication lag", "KiB of WAL", ("lag_bytes",), _LAG_HINT, per=1024),
+    Metric("lag in time", "Replication lag in time", "s", ("lag_s",), _LAG_HINT),
 )
 
 _BY_NAME = {metric.name: metric for metric in METRICS}
 
 
-def _brief(name: str, title: str, hint: str = "", **changes: Any) -> Metric:
+def _overview_metric(name: str, title: str, hint: str = "", **changes: Any) -> Metric:
     return replace(_BY_NAME[name], title=title, hint=hint, of_servers="", **changes)
 
 
 OVERVIEW = (
-    _brief("throughput", "Throughput"),
-    _brief("latency", "Latency", "Includes the wait for a connection."),
-    _brief("CPU", "CPU"),
-    _brief("memory", "Memory", "Private and shared, without the page cache."),
-    _brief("cached", "Page cache", optional=True),
-    _brief("data read", "Disk reads", "Zero while the data is cached."),
-    _brief("data written", "Disk writes"),
-    _brief("received", "Network received", optional=True),
-    _brief("sent", "Network sent", optional=True),
-    _brief(
+    _overview_metric("throughput", "Throughput"),
+    _overview_metric("latency", "Latency", "Includes the wait for a connection."),
+    _overview_metric("CPU", "CPU"),
+    _overview_metric("memory", "Memory", "Private and shared, without the page cache."),
+    _overview_metric("cached", "Page cache", optional=True),
+    _overview_metric("data read", "Disk reads", "Zero while the data is cached."),
+    _overview_metric("data written", "Disk writes"),
+    _overview_metric("received", "Network received", optional=True),
+    _overview_metric("sent", "Network sent", optional=True),
+    _overview_metric(
         "load average",
         "Load average",
-        "The host's. It trails by a minute and carries over from the previous arm; runnable tasks do not.",
+        "Host-wide. It trails by a minute and carries over from the previous arm; runnable tasks do not.",
         columns=("load1", "runnable"),
         lines=("1 min", "runnable now"),
     ),
 )
-"""The metrics that a report shows without a click. The optional ones are measured only in containers."""
+"""The metrics that a report shows by default. The optional ones are measured only in containers."""

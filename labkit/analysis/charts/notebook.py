@@ -1,4 +1,4 @@
-"""Outputs for a notebook's cell that stay readable in an export, also without styles and scripts."""
+"""Notebook cell outputs that stay readable in exports that strip styles and scripts."""
 
 from __future__ import annotations
 

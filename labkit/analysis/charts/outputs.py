@@ -8,7 +8,7 @@ from typing import cast
 
 from markupsafe import Markup
 
-from labkit.analysis.answers.drift import drift_note
+from labkit.analysis.answers.digits import drift_note
 from labkit.analysis.charts.bars import Bar, Bars, Phases
 from labkit.analysis.charts.changes import Changes
 from labkit.analysis.charts.grid import Grid, Legend
@@ -17,16 +17,16 @@ from labkit.analysis.charts.notebook import Output, html_output
 from labkit.analysis.charts.panels import Overview, Panels, Views, on_shared_axes
 from labkit.analysis.plots.chart_images import Drawable, image
 
-_MOST_IN_ROW = 3
+_MAX_PER_ROW = 3
 
 
 def convert(chart: Chart) -> Iterator[Output]:
     """Yield the outputs of one of labkit's chart types. Any other chart keeps its own HTML."""
     match chart:
-        case Beside() if all(isinstance(each, Drawable) for each in chart.charts):
-            yield from _images(cast("Sequence[Drawable]", chart.charts))
+        case Beside() if all(isinstance(child, Drawable) for child in chart.charts):
+            yield from _image_outputs(cast("Sequence[Drawable]", chart.charts))
         case Beside() | Below():
-            yield from (output for each in chart.charts for output in each.outputs())
+            yield from (output for child in chart.charts for output in child.outputs())
         case Changes():
             yield image([chart])
             yield from map(html_output, drift_note(chart.rows))
@@ -34,32 +34,34 @@ def convert(chart: Chart) -> Iterator[Output]:
             bars = [Bar(part.name, part.value, part.text, tone=part.tone) for part in chart.parts]
             yield image([Bars(chart.title, bars)])
         case Panels() | Overview() | Views():
-            yield from _over_time(chart)
+            yield from _time_series_outputs(chart)
         case Grid() | Legend():
-            yield _table(chart)
+            yield _table_output(chart)
         case _:
             yield image([chart]) if isinstance(chart, Drawable) else Output({"text/html": chart._repr_html_()})
 
 
-def _images(charts: Sequence[Drawable], title: str = "") -> Iterator[Output]:
-    per_row = len(charts) if len(charts) <= _MOST_IN_ROW else 2
+def _image_outputs(charts: Sequence[Drawable], title: str = "") -> Iterator[Output]:
+    per_row = len(charts) if len(charts) <= _MAX_PER_ROW else 2
     for first in range(0, len(charts), max(1, per_row)):
         yield image(charts[first : first + per_row], title)
 
 
-def _over_time(chart: Panels | Overview | Views) -> Iterator[Output]:
+def _time_series_outputs(chart: Panels | Overview | Views) -> Iterator[Output]:
     if isinstance(chart, Views):
         yield from (output for view in chart.views.values() for output in view.outputs())
         yield from map(html_output, chart.lines)
         return
     for panels in chart.metrics if isinstance(chart, Overview) else [chart]:
         for name, plots in panels.rows.items():
-            yield from _images([replace(plot, height=9) for plot in on_shared_axes(plots)], f"{name}: {panels.title}")
+            yield from _image_outputs(
+                [replace(plot, height=9) for plot in on_shared_axes(plots)], f"{name}: {panels.title}"
+            )
         if panels.hint or panels.note:
             yield html_output(panels.hint, panels.note)
 
 
-def _table(chart: Grid | Legend) -> Output:
+def _table_output(chart: Grid | Legend) -> Output:
     if isinstance(chart, Legend):
         keys = (tag("span", words, style=_background(tone)) for words, tone in chart.meanings.items())
         return html_output(Markup(" · ").join(keys))

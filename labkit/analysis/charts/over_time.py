@@ -1,4 +1,4 @@
-"""A load over time: every metric, with the arms or two runs next to each other on one scale."""
+"""Time-series charts of a load's metrics, with the arms or two runs side by side on shared axes."""
 
 from __future__ import annotations
 
@@ -27,17 +27,20 @@ from labkit.results.schema import IMPORTED, LoadBlock
 from labkit.results.store import Run
 
 Values = npt.NDArray[np.float64]
-Place = tuple[str, str]  # of a plot: its row and its column
+Place = tuple[str, str]  # the row and the column of a plot
 Lines = dict[Place, dict[str, tuple[Values, Values]]]
 
 MOST_POINTS = 300
-"""Of one line."""
-_MOST_DIVIDERS = 30
-_GAP = 3.5  # usual steps without a value, from which on a line is broken
-_TIME, _LATENCY = Axis("measured time, the rounds end to end", "s"), Axis("latency (logarithmic)", "ms", log=True)
-_CONTINUOUS_TIME = Axis("time under load", "s")
+"""A line with more points is downsampled."""
+_MAX_DIVIDERS = 30
+_GAP_FACTOR = 3.5  # a line is broken at a gap longer than this many median sampling intervals
+_TIME_AXIS, _LATENCY_AXIS = (
+    Axis("measured time, rounds concatenated", "s"),
+    Axis("latency (logarithmic)", "ms", log=True),
+)
+_CONTINUOUS_TIME_AXIS = Axis("time under load", "s")
 _SHAPES: tuple[Shape, ...] = ("line", "dashed", "dotted")
-_NO_SERVERS: dict[str, tuple[Tone, Shape]] = {
+_NON_SERVER_STYLES: dict[str, tuple[Tone, Shape]] = {
     "host": ("blue", "line"),
     "service": ("yellow", "line"),
     "generator": ("purple", "line"),
@@ -55,34 +58,34 @@ def over_time(
     arms: Collection[str] = (),
     metrics: Collection[str] = (),
 ) -> Views:
-    """Every metric of a load over time, with a button for each: a row per workload, the arms next to each other.
+    """Chart every metric of a load over time: a tab per metric, a row per workload and a column per arm.
 
-    With `other`, two runs (or two lists of runs) stand next to each other, with a row per workload and arm. `arms`
-    leaves out all other arms. `metrics` shows only these, without buttons: ("throughput", "latency"). A metric that
-    was not measured, or is zero throughout, is one line of text. Raises BadInput for an unknown metric.
+    With `other`, two runs (or two lists of runs) appear side by side, with a row per workload and arm. `arms` selects
+    the arms to show. `metrics` selects metrics and shows them without tabs: ("throughput", "latency"). A metric that
+    was not measured, or is zero throughout, is reported in one line of text. Raises BadInput for an unknown metric.
     """
     known = [metric.name for metric in METRICS]
     if unknown := [name for name in metrics if name not in known]:
         raise BadInput(f"unknown metric {unknown[0]!r}; there are: {', '.join(known)}")
     a, b = ([side] if isinstance(side, Run) else list(side) for side in (run, other))
-    load = _Load(a, b, arms)
+    load = _LoadData(a, b, arms)
     if not load.columns:
         return Views("Over time", {}, ["No load was measured over time."])
     views: dict[str, Panels] = {}
-    nothing: dict[str, list[str]] = {}
-    for metric in (each for each in METRICS if not metrics or each.name in metrics):
-        lines, lacking = load.lines(metric), load.lacking(metric)
+    not_drawn: dict[str, list[str]] = {}
+    for metric in (spec for spec in METRICS if not metrics or spec.name in metrics):
+        lines, absences = load.lines(metric), load.missing_nodes(metric)
         values = np.concatenate([[], *(y for plot in lines.values() for _, y in plot.values())])
         if np.nan_to_num(values).any():
-            views[metric.name] = _panels(load, metric, lines, _gaps(lacking, lines))
+            views[metric.name] = _build_panels(load, metric, lines, _missing_note(absences, lines))
         elif np.isfinite(values).any():
-            said = "; ".join(filter(None, ("0 throughout", _gaps(lacking, lines))))
-            nothing.setdefault(said, []).append(metric.title)
-        elif load.driven and (lacking or not metric.optional):
-            reasons = "; ".join(lacking) or "the run holds no values"
-            nothing.setdefault(f"not measured ({reasons})", []).append(metric.title)
-    below = [f"{' · '.join(titles)}: {said}." for said, titles in nothing.items()]
-    return Views("Over time", views, below, choose=not metrics)
+            note = "; ".join(filter(None, ("0 throughout", _missing_note(absences, lines))))
+            not_drawn.setdefault(note, []).append(metric.title)
+        elif load.is_native and (absences or not metric.optional):
+            reasons = "; ".join(absences) or "the run has no values"
+            not_drawn.setdefault(f"not measured ({reasons})", []).append(metric.title)
+    footnotes = [f"{' · '.join(titles)}: {note}." for note, titles in not_drawn.items()]
+    return Views("Over time", views, footnotes, choose=not metrics)
 
 
 def overview(run: Run) -> Chart:
@@ -90,45 +93,47 @@ def overview(run: Run) -> Chart:
 
     Resources are drawn per server, also where they are zero throughout. A missing metric is named, with the reason.
     """
-    load = _Load([run], [], ())
+    load = _LoadData([run], [], ())
     roles = {node.name: f"{node.name} ({node.role})" if node.role else node.name for node in run.record.nodes}
     rows: dict[str, list[Panels]] = {workload: [] for workload in load.rows}
     missing: dict[str, list[str]] = {}
     for metric in OVERVIEW:
-        lines, lacking = load.lines(metric), load.lacking(metric)
+        lines, absences = load.lines(metric), load.missing_nodes(metric)
         if metric.frame == "resources" and metric.nodes == "servers":
             lines = {place: {n: line for n, line in plot.items() if n in roles} for place, plot in lines.items()}
-            lacking = {why: [n for n in nodes if n in roles] for why, nodes in lacking.items() if roles.keys() & nodes}
+            absences = {
+                why: [n for n in nodes if n in roles] for why, nodes in absences.items() if roles.keys() & nodes
+            }
         if any(lines.values()):
-            panels = _panels(load, metric, lines, _gaps(lacking, lines), roles)
+            panels = _build_panels(load, metric, lines, _missing_note(absences, lines), roles)
             for workload, plots in panels.rows.items():
                 rows[workload].append(replace(panels, rows={workload: plots}))
-        elif load.driven and (run.record.provider == "docker" or not metric.optional):
-            missing.setdefault("; ".join(lacking) or "the run holds no values", []).append(metric.title)
-    below = [f"{' · '.join(titles)}: not measured ({why})." for why, titles in missing.items()]
+        elif load.is_native and (run.record.provider == "docker" or not metric.optional):
+            missing.setdefault("; ".join(absences) or "the run has no values", []).append(metric.title)
+    footnotes = [f"{' · '.join(titles)}: not measured ({why})." for why, titles in missing.items()]
     figures = {workload: Overview(searches.label(run, workload), panels) for workload, panels in rows.items() if panels}
-    return Views("Over time", figures, below, choose=False)
+    return Views("Over time", figures, footnotes, choose=False)
 
 
 def has_time(run: Run) -> bool:
-    """Whether a run has a load whose single requests were recorded."""
-    return any(block.reported is None for block in _loads(run))
+    """Return whether the run has a load whose individual requests were recorded."""
+    return any(block.reported is None for block in _load_blocks(run))
 
 
-def _loads(run: Run) -> list[LoadBlock]:
+def _load_blocks(run: Run) -> list[LoadBlock]:
     return recorded.counted(run) if any(isinstance(block, LoadBlock) for block in run.blocks) else []
 
 
-class _Load:
-    """The frames of one run or of two sides, each read when it is first needed, with the place of every row."""
+class _LoadData:
+    """The lazily read frames of one run, or of baseline and candidate, and the layout of their plots."""
 
     def __init__(self, a: Sequence[Run], b: Sequence[Run], arms: Collection[str]) -> None:
         self._a, self._b = a, b
-        self.driven = any(each.experiment != IMPORTED for each in (*a, *b))
+        self.is_native = any(one.experiment != IMPORTED for one in (*a, *b))
         if len(a) > 1 and not b:
-            raise BadInput("over_time takes one run, or two sides to compare")
+            raise BadInput("over_time takes one run, or a baseline and a candidate to compare")
         sides = [("A", a), ("B", b)]
-        blocks = [(side, block) for side, runs in sides for run in runs for block in _loads(run)]
+        blocks = [(side, block) for side, runs in sides for run in runs for block in _load_blocks(run)]
         self._places = {
             (block.workload, block.arm, side): (f"{block.workload}, {arm_words(block.arm)}", side)
             if b
@@ -160,27 +165,27 @@ class _Load:
     def _missing(self) -> pd.DataFrame:
         return pd.concat([frames.not_measured(run) for run in (*self._a, *self._b)])
 
-    def lacking(self, metric: Metric) -> dict[str, list[str]]:
-        """Why a metric was not measured, with the nodes of each reason."""
+    def missing_nodes(self, metric: Metric) -> dict[str, list[str]]:
+        """Return the nodes on which the metric was not measured, grouped by reason."""
         if metric.frame != "resources":
             return {}
-        rows = _of(self._missing, metric)
-        return {str(why): list(dict.fromkeys(mine["node"])) for why, mine in rows.groupby("reason", sort=False)}
+        rows = _metric_rows(self._missing, metric)
+        return {str(why): list(dict.fromkeys(group["node"])) for why, group in rows.groupby("reason", sort=False)}
 
     def lines(self, metric: Metric) -> Lines:
-        """The x and y of every line of a metric, by its plot and its name."""
-        found: Lines = {}
-        frame, x = self._long(metric), "latency_ms" if metric.frame == "ecdf" else "second"
+        """Return the x and y values of each line of a metric, by plot and by line name."""
+        lines: Lines = {}
+        frame, x = self._long_format(metric), "latency_ms" if metric.frame == "ecdf" else "second"
         xs, ys = frame[x].to_numpy(float), frame["value"].to_numpy(float) / metric.per
         groups: Any = frame.groupby(["workload", "arm", "run", "line"], sort=False).indices
         for (workload, arm, side, line), rows in groups.items():
             if place := self._places.get((workload, arm, side)):
                 ordered = rows[np.argsort(xs[rows], kind="stable")]
-                found.setdefault(place, {})[line] = xs[ordered], ys[ordered]
-        return found
+                lines.setdefault(place, {})[line] = xs[ordered], ys[ordered]
+        return lines
 
-    def _long(self, metric: Metric) -> pd.DataFrame:
-        """With a row for each point: the name of its line, and its value."""
+    def _long_format(self, metric: Metric) -> pd.DataFrame:
+        """Return the metric in long format: a row per point, with the columns `line` and `value`."""
         named = dict(zip(metric.columns, metric.lines or itertools.repeat(""), strict=False))
         if metric.frame == "ecdf":
             frame = self._latencies()
@@ -188,15 +193,19 @@ class _Load:
             return frame.assign(line="", value=100 * frame["share"])[frame["share"] >= 0.002]
         if metric.frame == "per_second":
             return pd.concat([self._seconds.assign(line=line, value=self._seconds[c]) for c, line in named.items()])
-        rows = _of(self._usage, metric)
+        rows = _metric_rows(self._usage, metric)
         rows = rows.assign(line=rows["metric"].map(named) if metric.lines else rows["node"])
-        # The gauges of one sample have the same time.
+        # All gauges of one sample share a timestamp, so grouping by time sums each sample.
         keys = ["workload", "arm", "run", "line", "second"]
         return rows.groupby(keys, sort=False)["value"].sum().reset_index() if len(named) > 1 else rows
 
     def _latencies(self) -> pd.DataFrame:
-        answered = any(block.right for run in (*self._a, *self._b) for block in recorded.measured(run))
-        return compare.latencies(self._a, self._b) if self._b and answered else frames.ecdf(self._a[0]).assign(run="A")
+        has_responses = any(block.right for run in (*self._a, *self._b) for block in recorded.measured(run))
+        return (
+            compare.latencies(self._a, self._b)
+            if self._b and has_responses
+            else frames.ecdf(self._a[0]).assign(run="A")
+        )
 
 
 def _resources(run: Run) -> pd.DataFrame:
@@ -205,65 +214,67 @@ def _resources(run: Run) -> pd.DataFrame:
     return pd.concat([usage, service.acquire_times(usage)], ignore_index=True) if pooled else usage
 
 
-def _of(frame: pd.DataFrame, metric: Metric) -> pd.DataFrame:
+def _metric_rows(frame: pd.DataFrame, metric: Metric) -> pd.DataFrame:
     return frame[frame["metric"].isin(metric.columns) & ((frame["node"] == "host") == (metric.nodes == "host"))]
 
 
-def _gaps(lacking: dict[str, list[str]], lines: Lines) -> str:
-    """Which nodes have no line, and why."""
+def _missing_note(absences: dict[str, list[str]], lines: Lines) -> str:
+    """Describe which nodes have no line, and why."""
     drawn = {name for plot in lines.values() for name in plot}
-    absent = {why: [node for node in nodes if node not in drawn] for why, nodes in lacking.items()}
+    absent = {why: [node for node in nodes if node not in drawn] for why, nodes in absences.items()}
     return "; ".join(f"{', '.join(nodes)} not measured ({why})" for why, nodes in absent.items() if nodes)
 
 
-def _panels(load: _Load, metric: Metric, lines: Lines, note: str, labels: Mapping[str, str] | None = None) -> Panels:
+def _build_panels(
+    load: _LoadData, metric: Metric, lines: Lines, note: str, labels: Mapping[str, str] | None = None
+) -> Panels:
     named = {name for plot in lines.values() for name in plot}
-    order = list(metric.lines) or sorted(named, key=lambda name: (name in _NO_SERVERS, len(name), name))
+    order = list(metric.lines) or sorted(named, key=lambda name: (name in _NON_SERVER_STYLES, len(name), name))
     tones = arm_tones(load.columns)
     timed = metric.frame != "ecdf"
 
     def series(name: str, column: str, x: Values, y: Values) -> Series:
         place = order.index(name)
-        tone, shape = _NO_SERVERS.get(name) or (
+        tone, shape = _NON_SERVER_STYLES.get(name) or (
             TONES[place % len(TONES)] if name else tones[column],
             _SHAPES[place % 3],
         )
-        x, y = thinned(*_broken(x, y)) if timed else (x, y)
+        x, y = thinned(*_break_at_gaps(x, y)) if timed else (x, y)
         return Series(
             (labels or {}).get(name, name), x.tolist(), y.tolist(), tone, "dots" if np.isfinite(y).sum() == 1 else shape
         )
 
     def plot(row: str, column: str) -> Plot:
-        mine, ends = lines.get((row, column), {}), load.dividers[row, column][:-1]
-        has_rounds = any(len(each) > 1 for each in load.dividers.values())
+        plot_lines, ends = lines.get((row, column), {}), load.dividers[row, column][:-1]
+        has_rounds = any(len(round_ends) > 1 for round_ends in load.dividers.values())
         return Plot(
             arm_words(column),
-            [series(name, column, *mine[name]) for name in order if name in mine],
-            (_TIME if has_rounds else _CONTINUOUS_TIME) if timed else _LATENCY,
+            [series(name, column, *plot_lines[name]) for name in order if name in plot_lines],
+            (_TIME_AXIS if has_rounds else _CONTINUOUS_TIME_AXIS) if timed else _LATENCY_AXIS,
             Axis(unit=metric.unit),
             height=6,
-            dividers=ends if timed and len(ends) <= _MOST_DIVIDERS else (),
+            dividers=ends if timed and len(ends) <= _MAX_DIVIDERS else (),
         )
 
     rows = {row: [plot(row, column) for column in load.columns if (row, column) in load.measured] for row in load.rows}
-    hint = f"{metric.hint} {metric.of_servers * load.driven}".rstrip()
+    hint = f"{metric.hint} {metric.of_servers * load.is_native}".rstrip()
     return Panels(", ".join(filter(None, (metric.title, metric.unit))), rows, hint, note)
 
 
-def _broken(x: Values, y: Values) -> tuple[Values, Values]:
-    """With NaN where values are missing, so that no line is drawn there."""
+def _break_at_gaps(x: Values, y: Values) -> tuple[Values, Values]:
+    """Insert NaN at gaps in the samples, so that no line is drawn across them."""
     steps = np.diff(x)
-    gaps = np.flatnonzero(steps > _GAP * np.median(steps)) + 1 if len(steps) else np.empty(0, int)
+    gaps = np.flatnonzero(steps > _GAP_FACTOR * np.median(steps)) + 1 if len(steps) else np.empty(0, int)
     return np.insert(x, gaps, x[gaps]), np.insert(y, gaps, np.nan)
 
 
 def thinned(x: Values, y: Values) -> tuple[Values, Values]:
-    """About `MOST_POINTS` at most: of each span the lowest and the highest, so that peaks, dips and gaps stay."""
+    """Reduce a line to about `MAX_POINTS`, keeping the minimum, the maximum and any gap of each bucket."""
     if len(x) <= MOST_POINTS:
         return x, y
     kept: set[int] = set()
-    for span in np.array_split(np.arange(len(x)), MOST_POINTS // 2):
-        known = span[np.isfinite(y[span])]
-        kept.update(span[np.isnan(y[span])][:1])
-        kept.update(known[[y[known].argmin(), y[known].argmax()]] if len(known) else ())
+    for bucket in np.array_split(np.arange(len(x)), MOST_POINTS // 2):
+        finite = bucket[np.isfinite(y[bucket])]
+        kept.update(bucket[np.isnan(y[bucket])][:1])
+        kept.update(finite[[y[finite].argmin(), y[finite].argmax()]] if len(finite) else ())
     return x[sorted(kept)], y[sorted(kept)]

@@ -1,4 +1,4 @@
-"""Small plots next to each other on one scale, and a choice between such views that needs no script."""
+"""Small plots side by side on shared axes, and CSS-only tabs that switch between charts."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from labkit.analysis.charts.markup import Chart, tag, titled
 from labkit.analysis.charts.plot import Plot, keys
 
 CHOICE = '<form class="views choice"'
-"""How a chart with buttons begins."""
-_MOST_IN_LINE = 3  # plots that share the ticks of the first; more wrap, and each has its own
-_CHOSEN, _NOT_CHOSEN = (Markup(f'<input type="radio" name="view"{state}>') for state in (" checked", ""))
+"""The start of a tabbed chart's HTML, by which a report recognises it."""
+_MAX_PER_ROW = 3  # up to this many plots share the first one's y ticks; more plots wrap and get their own
+_CHECKED_RADIO, _UNCHECKED_RADIO = (Markup(f'<input type="radio" name="view"{state}>') for state in (" checked", ""))
 
 
 @dataclass(frozen=True)
 class Panels(Chart):
-    """Named rows of plots. The plots of a row get one scale. `note` says what is missing from them."""
+    """Named rows of plots. The plots of a row share their axes. `note` explains any missing data."""
 
     title: str
     rows: Mapping[str, Sequence[Plot]]
@@ -27,9 +27,9 @@ class Panels(Chart):
 
     def html(self) -> Markup:
         plots = [plot for row in self.rows.values() for plot in row]
-        series = [each for plot in plots for each in plot.series if each.name]
+        series = [line for plot in plots for line in plot.series if line.name]
         foot = tag("div.foot", keys(series), tag("span.axis", plots[0].x.label))
-        rows = [_row(name, row) for name, row in self.rows.items()]
+        rows = [_render_row(name, row) for name, row in self.rows.items()]
         return titled("panels", self.title, rows, foot, tag("small", self.note) if self.note else "", hint=self.hint)
 
 
@@ -42,29 +42,31 @@ class Overview(Chart):
 
     def html(self) -> Markup:
         rows = [(metric, plots) for metric in self.metrics for plots in metric.rows.values()]
-        end = max((x for _, plots in rows for plot in plots for each in plot.series for x in each.x), default=1.0)
+        end = max((x for _, plots in rows for plot in plots for line in plot.series for x in line.x), default=1.0)
         drawn = []
         for metric, plots in rows:
-            legend = keys(each for plot in plots for each in plot.series if each.name)
+            legend = keys(line for plot in plots for line in plot.series if line.name)
             note = tag("small", metric.note) if metric.note else ""
-            drawn.append(titled("panels", metric.title, _plots(self.title, plots, end), legend, note, hint=metric.hint))
+            drawn.append(
+                titled("panels", metric.title, _render_plots(self.title, plots, end), legend, note, hint=metric.hint)
+            )
         return titled("overview", self.title, drawn, tag("span.axis", rows[0][1][0].x.label))
 
 
-def _row(name: str, plots: Sequence[Plot]) -> Markup:
-    return tag("b.of", name) + _plots(name, plots)
+def _render_row(name: str, plots: Sequence[Plot]) -> Markup:
+    return tag("b.of", name) + _render_plots(name, plots)
 
 
 def on_shared_axes(plots: Sequence[Plot], end: float | None = None) -> list[Plot]:
     """Give the plots the same axes; x reaches at least to `end`."""
-    series = [each for plot in plots for each in plot.series]
-    x = plots[0].x.scale([end, *(value for each in series for value in each.x)], room=0.03)
-    y = plots[0].y.scale(value for each in series for value in each.y)
+    series = [line for plot in plots for line in plot.series]
+    x = plots[0].x.scale([end, *(value for line in series for value in line.x)], room=0.03)
+    y = plots[0].y.scale(value for line in series for value in line.y)
     axes = {"x": replace(plots[0].x, low=x.low, high=x.high), "y": replace(plots[0].y, low=y.low, high=y.high)}
     return [replace(plot, x=axes["x"], y=axes["y"]) for plot in plots]
 
 
-def _plots(name: str, plots: Sequence[Plot], end: float | None = None) -> Markup:
+def _render_plots(name: str, plots: Sequence[Plot], end: float | None = None) -> Markup:
     """Draw plots next to each other on shared axes."""
     drawn = [
         tag(
@@ -77,14 +79,14 @@ def _plots(name: str, plots: Sequence[Plot], end: float | None = None) -> Markup
         )
         for plot in on_shared_axes(plots, end)
     ]
-    return tag(f"div.{'in-line' if len(plots) <= _MOST_IN_LINE else 'wrapped'}", drawn)
+    return tag(f"div.{'in-line' if len(plots) <= _MAX_PER_ROW else 'wrapped'}", drawn)
 
 
 @dataclass(frozen=True)
 class Views(Chart):
-    """Charts by their names: all of them, or with `choose` the one whose button is pressed. Paper shows all.
+    """Named charts, shown as tabs if `choose` is true and otherwise all at once. Printing always shows all.
 
-    `lines` stand below them, for what needs no chart.
+    `lines` are footnotes below the charts.
     """
 
     title: str
@@ -94,7 +96,8 @@ class Views(Chart):
 
     def html(self) -> Markup:
         parts = [
-            (tag("label", _NOT_CHOSEN if place else _CHOSEN, name) if self.choose else Markup()) + chart.html()
+            (tag("label", _UNCHECKED_RADIO if place else _CHECKED_RADIO, name) if self.choose else Markup())
+            + chart.html()
             for place, (name, chart) in enumerate(self.views.items())
         ]
         lines = [tag("p.nothing", line) for line in self.lines]

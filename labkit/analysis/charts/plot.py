@@ -1,4 +1,4 @@
-"""Lines, dots and columns over two axes. Shapes are SVG that stretches; words are HTML, and keep their size."""
+"""Plots of lines, dots and columns on x and y axes. Shapes are SVG and stretch; text is HTML and keeps its size."""
 
 from __future__ import annotations
 
@@ -6,25 +6,28 @@ import itertools
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from markupsafe import Markup
 
 from labkit.analysis.answers.digits import figure
-from labkit.analysis.charts.labels import placed
 from labkit.analysis.charts.markup import Chart, Tone, at, legend, tag, titled
 from labkit.analysis.charts.scales import Axis, Scale, tick
 
 Shape = Literal["line", "dashed", "dotted", "dots", "line and dots", "columns"]
-_SIZE = 10_000  # of the drawing, in both directions
-_TALL = 14  # lines of text: from here on there is room for more ticks along y
+_VIEWBOX = 10_000  # width and height of the SVG viewBox
+_TALL_PLOT_LINES = 14  # a plot at least this many text lines high gets more y ticks
+_LINE_HEIGHT = 0.075  # of a label, as a fraction of the plot's height
+_CHAR_WIDTH = 0.02  # as a fraction of the plot's width on a narrow screen
+_LEADER_STYLE = "border:solid var(--grey);border-width:1px 0 0 1px;width:.3em;opacity:.5;pointer-events:none"
 
 
 @dataclass(frozen=True)
 class Series:
-    """Points of one kind. NaN breaks a line. Columns are as wide as the least step of x, and later ones cover earlier.
+    """One data series. NaN breaks a line.
 
-    `low` and `high` give each point a range, `labels` words beside it.
+    Columns are as wide as the smallest step of x, and later series cover earlier ones. `low` and `high` give each point
+    an error bar, and `labels` a label.
     """
 
     name: str
@@ -39,7 +42,7 @@ class Series:
 
 @dataclass(frozen=True)
 class Mark:
-    """Words at a place: a line at `x` or at `y`, or with `until` the span from `x` to there."""
+    """A labelled vertical line at `x`, a horizontal line at `y`, or a shaded band from `x` to `until`."""
 
     text: str
     x: float | None = None
@@ -50,7 +53,7 @@ class Mark:
 
 @dataclass(frozen=True)
 class Plot(Chart):
-    """The title says what the y axis shows. `height` is in lines of text. `dividers` are faint lines at these x."""
+    """A plot whose title names the y axis. `height` is in text lines. `dividers` are x values of faint lines."""
 
     title: str
     series: Sequence[Series]
@@ -66,21 +69,21 @@ class Plot(Chart):
         return titled("plot", self.title, self.area(), below, hint=self.hint)
 
     def scales(self) -> tuple[Scale, Scale]:
-        """Return the scales of x and y, which take in all series and marks."""
-        xs = [*(x for each in self.series for x in each.x), *(x for m in self.marks for x in (m.x, m.until))]
-        ys = [*(y for each in self.series for y in (*each.y, *each.high)), *(mark.y for mark in self.marks)]
+        """Return the x and y scales, which cover all series and annotations."""
+        xs = [*(x for series in self.series for x in series.x), *(x for m in self.marks for x in (m.x, m.until))]
+        ys = [*(y for series in self.series for y in (*series.y, *series.high)), *(mark.y for mark in self.marks)]
         return self.x.scale(xs, room=0.04), self.y.scale(ys, room=0.14 if self.marks else 0.06)
 
     def area(self, ticks: int = 6) -> Markup:
-        """Axes and shapes, with so many ticks along x at most. A report's script reads values off its scales."""
+        """Render the axes and shapes, with at most `ticks` x ticks. The report's script reads `data-x` and `data-y`."""
         x, y = self.scales()
-        levels = 6 if self.height >= _TALL else 4
-        dividers = "".join(f"M{_SIZE * x.share(each):.0f} 0V{_SIZE}" for each in self.dividers)
+        levels = 6 if self.height >= _TALL_PLOT_LINES else 4
+        dividers = "".join(f"M{_VIEWBOX * x.share(each):.0f} 0V{_VIEWBOX}" for each in self.dividers)
         shapes = tag(
             "svg",
             tag("path.dividers", d=dividers) if dividers else "",
-            [_shapes(each, x, y) for each in self.series],
-            viewBox=f"0 0 {_SIZE} {_SIZE}",
+            [_render_series(each, x, y) for each in self.series],
+            viewBox=f"0 0 {_VIEWBOX} {_VIEWBOX}",
             preserveAspectRatio="none",
             role="img",
             aria_label=f"{self.title} by {self.x.label}",
@@ -90,68 +93,76 @@ class Plot(Chart):
             [tag("span.y", tag("b", tick(each)), style=at(bottom=y.share(each))) for each in y.ticks(levels)],
             [tag("span.x", tick(each), style=at(left=x.share(each))) for each in x.ticks(ticks)],
             shapes,
-            [self._dot(each, *point, x, y) for each in self.series if "dots" in each.shape for point in _points(each)],
-            [_mark(mark, x, y) for mark in self.marks],
-            placed(
-                (x.share(px), y.share(py), label) for each in self.series for px, py, label in _points(each) if label
+            [
+                self._render_dot(each, *point, x, y)
+                for each in self.series
+                if "dots" in each.shape
+                for point in _finite_points(each)
+            ],
+            [_render_annotation(mark, x, y) for mark in self.marks],
+            _render_labels(
+                (x.share(px), y.share(py), label)
+                for each in self.series
+                for px, py, label in _finite_points(each)
+                if label
             ),
             style=f"--lines:{self.height:g}",
-            data_x=_limits(x, self.x.unit or self.x.name),
-            data_y=_limits(y, self.y.unit),
+            data_x=_scale_attribute(x, self.x.unit or self.x.name),
+            data_y=_scale_attribute(y, self.y.unit),
         )
 
-    def _dot(self, series: Series, px: float, py: float, label: str, x: Scale, y: Scale) -> Markup:
+    def _render_dot(self, series: Series, px: float, py: float, label: str, x: Scale, y: Scale) -> Markup:
         unit = self.x.unit or (self.x.name.removesuffix("s") if px == 1 else self.x.name)
-        said = f"{label or series.name}: {figure(py)} {self.y.unit} at {figure(px)} {unit}"
-        place = at(left=x.share(px), bottom=y.share(py))
-        return tag(f"i.dot.{series.tone}", style=place, title=" ".join(said.split()), data_name=series.name)
+        tooltip = f"{label or series.name}: {figure(py)} {self.y.unit} at {figure(px)} {unit}"
+        position = at(left=x.share(px), bottom=y.share(py))
+        return tag(f"i.dot.{series.tone}", style=position, title=" ".join(tooltip.split()), data_name=series.name)
 
 
 def keys(series: Iterable[Series]) -> Markup:
-    """The legend of these series."""
-    return legend((each.name, f"{each.tone}.{_class(each.shape)}") for each in series)
+    """Render the legend of these series."""
+    return legend((line.name, f"{line.tone}.{_css_class(line.shape)}") for line in series)
 
 
-def _limits(scale: Scale, unit: str) -> str:
+def _scale_attribute(scale: Scale, unit: str) -> str:
     return f"{scale.low:.7g} {scale.high:.7g} {'log' if scale.log else 'lin'} {unit}".strip()
 
 
-def _class(shape: Shape) -> str:
+def _css_class(shape: Shape) -> str:
     return shape.partition(" ")[0]
 
 
-def _points(series: Series) -> Iterator[tuple[float, float, str]]:
+def _finite_points(series: Series) -> Iterator[tuple[float, float, str]]:
     for px, py, label in zip(series.x, series.y, series.labels or itertools.repeat(""), strict=False):
         if math.isfinite(px) and math.isfinite(py):
             yield float(px), float(py), label
 
 
-def _shapes(series: Series, x: Scale, y: Scale) -> Markup:
+def _render_series(series: Series, x: Scale, y: Scale) -> Markup:
     def place(px: float, py: float) -> str:
-        return f"{_SIZE * x.share(px):.0f} {_SIZE * (1 - y.share(py)):.0f}"
+        return f"{_VIEWBOX * x.share(px):.0f} {_VIEWBOX * (1 - y.share(py)):.0f}"
 
     path = ""
     if series.shape == "columns":
         half = min((b - a for a, b in itertools.pairwise(series.x)), default=1.0) / 2
         path = "".join(
             f"M{place(px - half, y.low)} {place(px - half, py)} {place(px + half, py)} {place(px + half, y.low)}z"
-            for px, py, _ in _points(series)
+            for px, py, _ in _finite_points(series)
             if py
         )
     elif series.shape != "dots":
         pieces = itertools.groupby(zip(series.x, series.y, strict=True), lambda point: math.isfinite(sum(point)))
-        # A piece of one point is drawn as a dot.
-        path = "".join(f"M{' '.join(place(*point) for point in piece)}h0" for whole, piece in pieces if whole)
-    ranges = "".join(
+        # "h0" makes an isolated point visible as a dot.
+        path = "".join(f"M{' '.join(place(*point) for point in piece)}h0" for is_finite, piece in pieces if is_finite)
+    error_bars = "".join(
         f"M{place(px, low)} {place(px, high)}"
         for px, low, high in zip(series.x, series.low, series.high, strict=False)
         if math.isfinite(px + low + high)
     )
-    paths = [tag(f"path.{kind}", d=d) for kind, d in ((_class(series.shape), path), ("range", ranges)) if d]
+    paths = [tag(f"path.{kind}", d=d) for kind, d in ((_css_class(series.shape), path), ("range", error_bars)) if d]
     return tag(f"g.{series.tone}", paths, data_name=series.name)
 
 
-def _mark(mark: Mark, x: Scale, y: Scale) -> Markup:
+def _render_annotation(mark: Mark, x: Scale, y: Scale) -> Markup:
     words = tag("b", mark.text)
     if mark.x is None:
         return tag(f"span.mark.level.{mark.tone}", words, style=at(bottom=y.share(mark.y or 0.0)))
@@ -159,3 +170,39 @@ def _mark(mark: Mark, x: Scale, y: Scale) -> Markup:
     if mark.until is None:
         return tag(f"span.mark.moment.{mark.tone}.{'late' * (left > 0.7)}", words, style=at(left=left))
     return tag(f"span.mark.span.{mark.tone}", words, style=at(left=left, width=x.share(mark.until) - left))
+
+
+class PlacedLabel(NamedTuple):
+    """The label of the point (x, y), drawn at `height`. Positions are fractions of the plot's width and height."""
+
+    text: str
+    x: float
+    y: float
+    height: float
+    extends_left: bool
+    needs_leader: bool
+    """The label is so far above its point that a line must connect the two."""
+
+
+def stack_labels(
+    labels: Iterable[tuple[float, float, str]], char_width: float = _CHAR_WIDTH, line_height: float = _LINE_HEIGHT
+) -> Iterator[PlacedLabel]:
+    """Place (x, y, text) labels from the lowest up, each above the labels and labelled points that it would cover."""
+    occupied: list[tuple[float, float, float]] = []
+    points, near = sorted(labels, key=lambda label: label[1]), line_height / 2
+    for x, y, text in points:
+        extends_left, width = x > 0.6, char_width * len(text)
+        left, right = (x - width, x) if extends_left else (x, x + width)
+        covered = [other for begin, end, other in occupied if begin < right and left < end]
+        covered += [other for dot, other, _ in points if left < dot < right and dot != x and abs(other - y) < near]
+        height = max([y, *(other + line_height for other in covered)])
+        occupied.append((left, right, height))
+        yield PlacedLabel(text, x, y, height, extends_left, height - y > near)
+
+
+def _render_labels(labels: Iterable[tuple[float, float, str]]) -> Iterator[Markup]:
+    for label in stack_labels(labels):
+        height = min(label.height, 1.0)
+        if label.needs_leader:
+            yield tag("span", style=f"{at(left=label.x, bottom=label.y, height=height - label.y)};{_LEADER_STYLE}")
+        yield tag(f"span.label.{'late' * label.extends_left}", label.text, style=at(left=label.x, bottom=height))

@@ -2,15 +2,15 @@
 
     side_by_side(runs, metrics)         metrics over time: a row for each metric, a column for each run
 
-The other figures take frames:
+The other figures take DataFrames:
 
-    beside(frame, panels, missing)      panels for each workload, the arms next to each other on one y axis
-    headline(rounds, reference)         throughput with intervals, beside the original report's
-    differences(frame, original)        relative differences with intervals
-    ORIGINAL                            the panels of the original report's charts, by their names
+    beside(frame, panels, missing)      panels for each workload, with the arms side by side on one y axis
+    headline(rounds, reference)         throughput with confidence intervals, next to the original report's
+    differences(frame, original)        relative differences with confidence intervals
+    ORIGINAL                            the panels of the original report's charts, by title
 
-These return a sheet, which shows itself as SVG in a notebook; `sheet.savefig("x.png")` works as on any figure.
-Only `side_by_side` uses pyplot, and nothing here changes matplotlib's settings for others.
+These return a Sheet, a Figure that a notebook displays as SVG; `sheet.savefig("x.png")` works as usual.
+Only `side_by_side` uses pyplot, and nothing here changes matplotlib's global settings.
 """
 
 from labkit._internal import deprecation

@@ -22,13 +22,13 @@ from labkit.analysis.charts.bars import Bars, Part
 from labkit.analysis.charts.changes import Changes, change_tick, measure_title, row_tone
 from labkit.analysis.charts.markup import COLOURS
 from labkit.analysis.charts.notebook import Output
-from labkit.analysis.charts.plot import Mark, Plot, Series
+from labkit.analysis.charts.plot import Mark, Plot, Series, stack_labels
 from labkit.analysis.charts.scales import tick
 from labkit.analysis.plots.style import drawing
 
 Drawable = Bars | Changes | Plot
 _WIDTH_IN, _COLUMN_IN = 6.4, 3.7
-_DPI, _CSS_PX_PER_IN, _LETTERS_PER_IN = 160, 100, 12
+_DPI, _CSS_PX_PER_IN, _CHARS_PER_IN = 160, 100, 12
 _SMALL_PT = 9
 _LINE_STYLES = {"line": "-", "dashed": "--", "dotted": ":", "line and dots": "-", "dots": "none"}
 
@@ -38,25 +38,25 @@ def image(charts: Sequence[Drawable], title: str = "") -> Output:
     width_in = max(_WIDTH_IN, _COLUMN_IN * len(charts))
     height_in = max(map(_height_in, charts)) + 0.4 * bool(title)
     buffer = io.BytesIO()
-    # Users' labels stay text: a pair of dollar signs is no formula.
+    # Do not parse dollar signs in users' labels as mathtext.
     with drawing(), mpl.rc_context({"text.parse_math": False, "legend.fontsize": _SMALL_PT}):
         figure = Figure(figsize=(width_in, height_in), layout="constrained")
-        letters = int(_LETTERS_PER_IN * width_in / len(charts))
+        line_chars = int(_CHARS_PER_IN * width_in / len(charts))
         for chart, part in zip(charts, figure.subfigures(1, len(charts), squeeze=False)[0], strict=True):
             ax = part.subplots()
             if isinstance(chart, Plot):
-                keys = _draw_plot(chart, ax, letters)
+                handles = _draw_plot(chart, ax, line_chars)
             elif isinstance(chart, Bars):
-                keys = _draw_bars(chart, ax, letters)
+                handles = _draw_bars(chart, ax, line_chars)
             else:
-                keys = _draw_changes(chart, ax, letters)
-            if keys:
-                columns = max(1, letters // (max(map(len, keys)) + 7))
-                part.legend(keys.values(), keys, loc="outside lower left", ncols=columns)
+                handles = _draw_changes(chart, ax, line_chars)
+            if handles:
+                columns = max(1, line_chars // (max(map(len, handles)) + 7))
+                part.legend(handles.values(), handles, loc="outside lower left", ncols=columns)
         if title:
-            figure.suptitle(textwrap.fill(title, letters * len(charts)), x=0.01, ha="left", size=11, weight="bold")
+            figure.suptitle(textwrap.fill(title, line_chars * len(charts)), x=0.01, ha="left", size=11, weight="bold")
         figure.savefig(buffer, format="png", dpi=_DPI, facecolor="white", bbox_inches="tight")
-    alt = "; ".join(filter(None, [title, *map(_describe, charts)]))
+    alt = "; ".join(filter(None, [title, *map(_alt_text, charts)]))
     data = {"image/png": base64.b64encode(buffer.getvalue()).decode(), "text/plain": alt}
     return Output(data, {"image/png": {"alt": alt, "width": round(_CSS_PX_PER_IN * width_in)}})
 
@@ -69,7 +69,7 @@ def _height_in(chart: Drawable) -> float:
     return 1.3 + 0.7 * len(chart.rows)
 
 
-def _describe(chart: Drawable) -> str:
+def _alt_text(chart: Drawable) -> str:
     if isinstance(chart, Plot):
         return f"{chart.title} by {chart.x.label}"
     if isinstance(chart, Bars):
@@ -77,18 +77,18 @@ def _describe(chart: Drawable) -> str:
     return ", ".join(f"{row.label}, {row.measure}: {digits.change(row.change)}" for row in chart.rows)
 
 
-def _set_title(ax: Axes, title: str, hint: str, letters: int) -> None:
-    hint = textwrap.fill(hint, letters)
+def _set_title(ax: Axes, title: str, hint: str, line_chars: int) -> None:
+    hint = textwrap.fill(hint, line_chars)
     pad_pt = 6 + 12 * len(hint.splitlines())
-    ax.set_title(textwrap.fill(title, letters * 7 // 8), loc="left", weight="bold", pad=pad_pt)
+    ax.set_title(textwrap.fill(title, line_chars * 7 // 8), loc="left", weight="bold", pad=pad_pt)
     ax.annotate(hint, (0, 1), (0, 5), xycoords="axes fraction", textcoords="offset points", size=_SMALL_PT, alpha=0.7)
 
 
-def _draw_bars(chart: Bars, ax: Axes, letters: int) -> dict[str, Artist]:
-    """Draw each bar below its label and value, so that long labels take no width from it. Return the legend."""
-    _set_title(ax, chart.title, chart.hint, letters)
+def _draw_bars(chart: Bars, ax: Axes, line_chars: int) -> dict[str, Artist]:
+    """Draw each bar below its label and value, so that long labels do not shorten it. Return the legend."""
+    _set_title(ax, chart.title, chart.hint, line_chars)
     for place, bar in enumerate(chart.bars):
-        value, low, high = (digits.known(each) for each in (bar.value, bar.low, bar.high))
+        value, low, high = (digits.known(number) for number in (bar.value, bar.low, bar.high))
         left = 0.0
         for part in bar.parts or [Part(bar.label, value or 0.0, tone=bar.tone)]:
             ax.barh(place, part.value, 0.36, left, color=COLOURS[part.tone], edgecolor="white", linewidth=0.5)
@@ -97,60 +97,62 @@ def _draw_bars(chart: Bars, ax: Axes, letters: int) -> dict[str, Artist]:
             ax.plot([low, high], [place, place], color="black", linewidth=1, marker="|")
         label = ": ".join(filter(None, [bar.label, bar.text or digits.figure(bar.value)]))
         label += f" ({bar.small})" if bar.small else ""
-        ax.text(0, place - 0.22, textwrap.fill(label, letters * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
+        ax.text(0, place - 0.22, textwrap.fill(label, line_chars * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
     ax.set(xlim=(0, chart.scale().high * 1.01), ylim=(len(chart.bars) - 0.7, -0.7))
     ax.set_axis_off()
     return {part.name: Patch(color=COLOURS[part.tone]) for bar in chart.bars for part in bar.parts}
 
 
-def _draw_changes(chart: Changes, ax: Axes, letters: int) -> dict[str, Artist]:
-    """Draw each change with its confidence interval and the single rounds. Return the legend."""
-    _set_title(ax, f"Change from {chart.sides[0]} to {chart.sides[1]}", "", letters)
+def _draw_changes(chart: Changes, ax: Axes, line_chars: int) -> dict[str, Artist]:
+    """Draw each change with its confidence interval and the individual rounds. Return the legend."""
+    _set_title(ax, f"Change from {chart.sides[0]} to {chart.sides[1]}", "", line_chars)
     scale = chart.scale()
-    keys: dict[str, Artist] = {}
+    handles: dict[str, Artist] = {}
     for place, row in enumerate(chart.rows):
         colour = COLOURS[row_tone(row)]
         if row.low is not None and row.high is not None:
             limits = [row.low, row.high]
-            (keys["95 % CI"],) = ax.plot(limits, [place] * 2, color=colour, lw=8, alpha=0.4, solid_capstyle="butt")
+            (handles["95 % CI"],) = ax.plot(limits, [place] * 2, color=colour, lw=8, alpha=0.4, solid_capstyle="butt")
         if row.rounds:
             unit = "batch of turns" if row.interleaved else chart.unit
             rounds = np.clip(row.rounds, scale.low, scale.high)
-            keys[f"one {unit}"] = ax.scatter(rounds, [place] * len(rounds), 9, "black", alpha=0.5, clip_on=False)
+            handles[f"one {unit}"] = ax.scatter(rounds, [place] * len(rounds), 9, "black", alpha=0.5, clip_on=False)
         if row.change is not None:
             ax.plot(row.change, place, color=colour, marker="|", markersize=14, markeredgewidth=2.5)
         interval = f" ({digits.range_of(row)})" if digits.range_of(row) else ""
         values = f"{digits.figure(row.before)} → {digits.figure(row.value)}, {digits.change(row.change)}{interval}"
-        label = textwrap.fill(f"{measure_title(row.measure)}: {row.label}", letters * 9 // 8) + f"\n{values}"
+        label = textwrap.fill(f"{measure_title(row.measure)}: {row.label}", line_chars * 9 // 8) + f"\n{values}"
         ax.text(scale.low, place - 0.2, label, va="bottom", size=_SMALL_PT, bbox={"color": "white", "pad": 0})
     ax.axvline(0, color="black", linewidth=0.8, zorder=1)
     ax.set_xticks(scale.ticks(6), map(change_tick, scale.ticks(6)))
     ax.set(xlim=(scale.low, scale.high), ylim=(len(chart.rows) - 0.7, -0.75), yticks=[])
     ax.spines["left"].set_visible(False)
-    return keys
+    return handles
 
 
-def _draw_plot(chart: Plot, ax: Axes, letters: int) -> dict[str, Artist]:
-    """Draw the series and marks on the scales of the chart's HTML. Return the legend."""
-    _set_title(ax, chart.title, chart.hint, letters)
+def _draw_plot(chart: Plot, ax: Axes, line_chars: int) -> dict[str, Artist]:
+    """Draw the series and annotations on the scales of the chart's HTML. Return the legend."""
+    _set_title(ax, chart.title, chart.hint, line_chars)
     x, y = chart.scales()
     ax.set(xscale="log" if x.log else "linear", yscale="log" if y.log else "linear", xlabel=chart.x.label)
-    keys = {series.name: _draw_series(series, ax, y.low) for series in chart.series}
+    handles = {series.name: _draw_series(series, ax, y.low) for series in chart.series}
     for divider in chart.dividers:
         ax.axvline(divider, color=COLOURS["grey"], linewidth=0.5, alpha=0.4)
     for mark in chart.marks:
-        _draw_mark(mark, ax, is_late=mark.x is not None and x.share(mark.x) > 0.7)
+        _draw_annotation(mark, ax, extends_left=mark.x is not None and x.share(mark.x) > 0.7)
     points = [point for series in chart.series for point in zip(series.x, series.y, series.labels, strict=False)]
-    _draw_labels(ax, [(x.share(px), y.share(py), label) for px, py, label in points if math.isfinite(px + py)], letters)
+    _draw_labels(
+        ax, [(x.share(px), y.share(py), label) for px, py, label in points if math.isfinite(px + py)], line_chars
+    )
     ax.set_xticks(x.ticks(6), map(tick, x.ticks(6)))
     ax.set_yticks(y.ticks(5), map(tick, y.ticks(5)))
     ax.minorticks_off()
     ax.set(xlim=(x.low, x.high), ylim=(y.low, y.high))
-    return {name: key for name, key in keys.items() if name and len(keys) > 1}
+    return {name: key for name, key in handles.items() if name and len(handles) > 1}
 
 
 def _draw_series(series: Series, ax: Axes, bottom: float) -> Artist:
-    """Draw one series, and return its key for a legend."""
+    """Draw one series, and return its legend handle."""
     colour, x, y = COLOURS[series.tone], np.array(series.x, float), np.array(series.y, float)
     if len(series.low):
         ax.vlines(x, np.array(series.low, float), np.array(series.high, float), color=colour, linewidth=1)
@@ -165,7 +167,7 @@ def _draw_series(series: Series, ax: Axes, bottom: float) -> Artist:
     return ax.plot(x, y, color=colour, linestyle=_LINE_STYLES[series.shape], marker=marker, markersize=4)[0]
 
 
-def _draw_mark(mark: Mark, ax: Axes, *, is_late: bool) -> None:
+def _draw_annotation(mark: Mark, ax: Axes, *, extends_left: bool) -> None:
     colour = COLOURS[mark.tone]
     text: dict[str, Any] = {"color": colour, "size": _SMALL_PT, "textcoords": "offset points", "in_layout": False}
     if mark.x is None:
@@ -176,18 +178,14 @@ def _draw_mark(mark: Mark, ax: Axes, *, is_late: bool) -> None:
         ax.axvline(mark.x, color=colour, linestyle="--", linewidth=1)
     else:
         ax.axvspan(mark.x, mark.until, color=colour, alpha=0.15, linewidth=0)
-    offset, side = ((-3, -2), "right") if is_late else ((3, -2), "left")
+    offset, side = ((-3, -2), "right") if extends_left else ((3, -2), "left")
     ax.annotate(mark.text, (mark.x, 1), offset, xycoords=("data", "axes fraction"), ha=side, va="top", **text)
 
 
-def _draw_labels(ax: Axes, labels: Iterable[tuple[float, float, str]], letters: int) -> None:
-    """Write each label beside its point, above those that it would cover. Positions are shares of the axes."""
-    taken: list[tuple[float, float, float]] = []
-    for x, y, label in sorted((each for each in labels if each[2]), key=lambda each: each[1]):
-        is_late, width = x > 0.6, len(label) / letters
-        left, right = (x - width, x) if is_late else (x, x + width)
-        height = max([y + 0.02, *(other + 0.08 for begin, end, other in taken if begin < right and left < end)])
-        taken.append((left, right, height))
-        leader = {"arrowstyle": "-", "color": COLOURS["grey"], "linewidth": 0.5} if height - y > 0.06 else None
-        place: dict[str, Any] = {"xycoords": "axes fraction", "ha": "right" if is_late else "left", "va": "bottom"}
-        ax.annotate(label, (x, y), (x, height), arrowprops=leader, size=_SMALL_PT, **place)
+def _draw_labels(ax: Axes, labels: Iterable[tuple[float, float, str]], line_chars: int) -> None:
+    """Draw each label just above its point, stacked so that none overlap. Positions are fractions of the axes."""
+    for label in stack_labels((point for point in labels if point[2]), char_width=1 / line_chars, line_height=0.08):
+        leader = {"arrowstyle": "-", "color": COLOURS["grey"], "linewidth": 0.5} if label.needs_leader else None
+        options: dict[str, Any] = {"xycoords": "axes fraction", "ha": "right" if label.extends_left else "left"}
+        position = label.x, label.height + 0.02
+        ax.annotate(label.text, (label.x, label.y), position, arrowprops=leader, size=_SMALL_PT, va="bottom", **options)

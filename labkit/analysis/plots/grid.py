@@ -1,4 +1,4 @@
-"""Panels laid next to each other: arms (or runs) are columns and share the y axis, workloads are rows."""
+"""A grid of matplotlib panels: a column per arm or run, with a shared y axis, and a row per workload."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from labkit.analysis.words import SMALL_PT, arm_lines, arm_words
 Draw = Callable[[pd.DataFrame, Axes], Axes]
 
 _ROW_IN, _LINE_IN, _EMPTY_ROW_IN, _TOP_IN = 1.8, 0.16, 0.8, 0.5
-_HALF_A_TICK_IN = 0.14  # of the words below the first and the last tick, which stand out on both sides
-_MOST_BESIDE = 3  # panels in one line: of four, two and two stay readable
-_TITLES = 62  # characters that fit above the panels of one line
+_TICK_OVERHANG_IN = 0.14  # how far the first and last tick labels overhang a panel
+_MAX_PER_LINE = 3  # four panels are split into two lines of two, to stay readable
+_TITLE_CHARS = 62  # shared by the titles of one line of panels
 
 
 @dataclass(frozen=True)
 class Panel:
-    """One kind of panel. `draw(frame, ax)` gets the rows of one workload and arm and draws into `ax`.
+    """One kind of panel. `draw(frame, ax)` receives the rows of one workload and arm, and draws them into `ax`.
 
-    metrics, nodes: the rows of the frame `resources` that it draws; empty for other frames. A panel that finds none
-    says why, from the frame `not_measured`.
+    `metrics` and `nodes` select its rows from the `resources` frame, and are empty for other frames. A panel without
+    rows shows the reason from the `not_measured` frame.
     """
 
     title: str
@@ -38,26 +38,26 @@ class Panel:
     nodes: str = ""  # "servers", "host" or "" for any
 
     def rows(self, frame: pd.DataFrame) -> pd.DataFrame:
-        """The rows of a frame that this panel draws."""
+        """Select the rows of a frame that this panel draws."""
         if not self.metrics:
             return frame
-        mine = frame["metric"].isin(self.metrics)
+        selected = frame["metric"].isin(self.metrics)
         if self.nodes:
-            mine &= (frame["node"] == "host") == (self.nodes == "host")
-        return frame[mine]
+            selected &= (frame["node"] == "host") == (self.nodes == "host")
+        return frame[selected]
 
     def absence(self, missing: pd.DataFrame | None) -> str:
-        """Why there is nothing to draw."""
+        """Explain why the panel has no data."""
         reasons = [] if missing is None or not self.metrics else list(dict.fromkeys(self.rows(missing)["reason"]))
-        return "not measured: " + ("; ".join(reasons) or "the run holds no samples of it")
+        return "not measured: " + ("; ".join(reasons) or "the run has no samples of it")
 
     def gap(self, frame: pd.DataFrame, missing: pd.DataFrame | None) -> str:
-        """What is missing beside what is drawn; empty if nothing is."""
+        """Explain which nodes are missing from the panel, and why; empty if none is."""
         if missing is None or not self.metrics:
             return ""
-        lacking = self.rows(missing)
-        lacking = lacking[~lacking["node"].isin(self.rows(frame)["node"])]
-        by_reason = lacking.groupby("reason", sort=False)["node"].unique()
+        absent = self.rows(missing)
+        absent = absent[~absent["node"].isin(self.rows(frame)["node"])]
+        by_reason = absent.groupby("reason", sort=False)["node"].unique()
         return "; ".join(f"{', '.join(nodes)} not measured: {reason}" for reason, nodes in by_reason.items())
 
 
@@ -80,8 +80,8 @@ def beside(
     rows = [(group, panel) for group in groups for panel in panels]
     # A panel without data takes one line of text for all workloads.
     rows = [r for i, r in enumerate(rows) if len(r[1].rows(frame)) or r[1] not in [panel for _, panel in rows[:i]]]
-    titles = [arm_lines(name, _TITLES // _columns(names)) for name in names]
-    row_in = _lines(names) * (_ROW_IN + _LINE_IN * max(title.count("\n") for title in titles))
+    titles = [arm_lines(name, _TITLE_CHARS // _column_count(names)) for name in names]
+    row_in = _line_count(names) * (_ROW_IN + _LINE_IN * max(title.count("\n") for title in titles))
     heights = [row_in if len(panel.rows(frame)) else _EMPTY_ROW_IN for _, panel in rows]
     with new_sheet(sum(heights) + _TOP_IN) as sheet:
         bands = sheet.subfigures(len(rows), 1, squeeze=False, height_ratios=heights)[:, 0]
@@ -93,11 +93,13 @@ def beside(
                 say(band.subplots(), panel.absence(missing))
                 continue
             part = drawn[(drawn[keys] == list(group)).all(axis="columns")]
-            _row(band, part, panel, dict(zip(names, titles, strict=True)), columns)
-        notes = list(dict.fromkeys(filter(None, (panel.gap(frame, missing) for panel in panels if _has(panel, frame)))))
+            _draw_row(band, part, panel, dict(zip(names, titles, strict=True)), columns)
+        notes = list(
+            dict.fromkeys(filter(None, (panel.gap(frame, missing) for panel in panels if _has_data(panel, frame))))
+        )
         if notes:
             sheet.supxlabel(wrapped("; ".join(notes), 76), fontsize=SMALL_PT, color=GREY)
-        _legend(sheet)
+        _add_legend(sheet)
     sheet.alt = (
         f"{'; '.join(panel.title for panel in panels)}: {' beside '.join(map(arm_words, names))}, "
         f"for {', '.join(' '.join(map(arm_words, group)) for group in groups)}"
@@ -105,53 +107,56 @@ def beside(
     return sheet
 
 
-def _has(panel: Panel, frame: pd.DataFrame) -> bool:
+def _has_data(panel: Panel, frame: pd.DataFrame) -> bool:
     return bool(len(panel.rows(frame)))
 
 
-def _lines(names: Sequence[str]) -> int:
-    """In how many lines so many panels stand."""
-    return math.ceil(len(names) / _MOST_BESIDE)
+def _line_count(names: Sequence[str]) -> int:
+    """Return the number of lines needed for these panels."""
+    return math.ceil(len(names) / _MAX_PER_LINE)
 
 
-def _columns(names: Sequence[str]) -> int:
-    return math.ceil(len(names) / _lines(names))
+def _column_count(names: Sequence[str]) -> int:
+    return math.ceil(len(names) / _line_count(names))
 
 
-def _row(band: Any, part: pd.DataFrame, panel: Panel, titles: Mapping[str, str], columns: str) -> None:
-    columns_beside = _columns(list(titles))
-    axes = band.subplots(_lines(list(titles)), columns_beside, sharey=True, sharex=True, squeeze=False).flatten()
+def _draw_row(band: Any, part: pd.DataFrame, panel: Panel, titles: Mapping[str, str], columns: str) -> None:
+    columns_beside = _column_count(list(titles))
+    axes = band.subplots(_line_count(list(titles)), columns_beside, sharey=True, sharex=True, squeeze=False).flatten()
     for ax in axes[len(titles) :]:
         ax.set_axis_off()
     for (name, title), ax in zip(titles.items(), axes, strict=False):
-        mine = part[part[columns] == name]
+        selected = part[part[columns] == name]
         colour = arm_colour(name) if columns == "arm" else "black"
         ax.set_title(title, color=ink(colour))
-        if len(mine):
-            panel.draw(mine, ax)
+        if len(selected):
+            panel.draw(selected, ax)
         else:
             say(ax, "no sample in these rounds")
     for place, ax in enumerate(axes):
         if place % columns_beside:
             ax.set_ylabel("")
-            ax.get_tightbbox = functools.partial(_without_ticks, ax)
+            ax.get_tightbbox = functools.partial(_bbox_without_ticks, ax)
 
 
-def _without_ticks(ax: Axes, renderer: Any = None, **_: Any) -> BboxBase:
-    """The room of a panel whose ticks take no more than those to its left. To measure them too takes longest."""
-    panel, beside = ax.get_window_extent(renderer), _HALF_A_TICK_IN * ax.figure.dpi
+def _bbox_without_ticks(ax: Axes, renderer: Any = None, **_: Any) -> BboxBase:
+    """Return a panel's bounding box without measuring its tick labels.
+
+    Measuring them is the slowest part of the layout, and they need no more room than those of the panel to the left.
+    """
+    panel, beside = ax.get_window_extent(renderer), _TICK_OVERHANG_IN * ax.figure.dpi
     left_and_right = Bbox.from_extents(panel.x0 - beside, panel.y0, panel.x1 + beside, panel.y1)
     return Bbox.union([left_and_right, ax.title.get_window_extent(renderer)])
 
 
-def _legend(sheet: Sheet) -> None:
-    """One legend for all panels, outside of them; none if there is a single kind of line."""
-    known: dict[str, Any] = {}
+def _add_legend(sheet: Sheet) -> None:
+    """Add one legend for all panels, outside them, unless there is only one kind of line."""
+    handles: dict[str, Any] = {}
     for ax in (ax for band in sheet.subfigs for ax in band.axes):
         for handle, label in zip(*ax.get_legend_handles_labels(), strict=True):
-            same = known.setdefault(label, handle)
-            if isinstance(handle, Line2D) and same.get_color() != handle.get_color():
-                # The dashes say what the line is, the colour only whose it is.
-                known[label] = Line2D([], [], color="black", linestyle=handle.get_linestyle())
-    if len(known) > 1:
-        sheet.legend(list(known.values()), list(known), loc="outside upper right", ncols=min(len(known), 6))
+            first = handles.setdefault(label, handle)
+            if isinstance(handle, Line2D) and first.get_color() != handle.get_color():
+                # The line style identifies the metric and the colour only the arm, so the legend uses black.
+                handles[label] = Line2D([], [], color="black", linestyle=handle.get_linestyle())
+    if len(handles) > 1:
+        sheet.legend(list(handles.values()), list(handles), loc="outside upper right", ncols=min(len(handles), 6))

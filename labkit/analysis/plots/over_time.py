@@ -28,7 +28,7 @@ from labkit.results.store import Run
 
 @dataclass(frozen=True)
 class _PlottedMetric:
-    """`columns` of `per_second` or `resources`. Those of nodes are added up; the others are `lines` of their own."""
+    """A metric's `columns` in `per_second` or `resources`. Per-node columns are summed; others are separate `lines`."""
 
     label: str
     columns: tuple[str, ...]
@@ -70,7 +70,7 @@ def side_by_side(
         labkit.plots.side_by_side({"primary only": before, "replicas": after}, ["throughput", "latency", "cpu"])
 
     Args:
-        runs: a dict of titles and runs, a list of runs, or one run. A run's name will do. A run of several workloads
+        runs: a dict of titles and runs, a list of runs, or one run. Run names also work. A run of several workloads
             or arms gets a column for each.
         metrics: throughput, errors, latency, cpu, memory, disk, network, load_average, lag, lag_time, connections. By
             default throughput, latency, cpu, memory, disk and load_average.
@@ -80,12 +80,12 @@ def side_by_side(
         arm: show only this arm.
 
     Each node has one colour. Faults and other operations are vertical lines. A metric that was not measured is replaced
-    by the reason. Raises BadInput with all wrong arguments.
+    by the reason. Raises BadInput, listing all invalid arguments.
     """
     names = list(_DEFAULT if metrics is None else [metrics] if isinstance(metrics, str) else metrics)
-    columns = _columns(runs, workload, arm)
+    columns = _select_columns(runs, workload, arm)
     given = np.array(ax if axes is None else axes, dtype=object)
-    _check(names, columns, None if ax is None and axes is None else given)
+    _check_arguments(names, columns, None if ax is None and axes is None else given)
     grid = _new_axes(len(names), len(columns)) if ax is None and axes is None else given.reshape(len(names), -1)
     with drawing():
         for number, (name, row) in enumerate(zip(names, grid, strict=True)):
@@ -118,7 +118,9 @@ class _FigureColumn:
         return matching(frames.faults(self.run), **self.selection)
 
 
-def _columns(runs: Given | Sequence[Given] | Mapping[Any, Given], workload: str, arm: str) -> list[_FigureColumn]:
+def _select_columns(
+    runs: Given | Sequence[Given] | Mapping[Any, Given], workload: str, arm: str
+) -> list[_FigureColumn]:
     listed: Any = runs.values() if isinstance(runs, Mapping) else runs if isinstance(runs, list | tuple) else [runs]
     opened = [open_run(run) for run in listed]
     titles = [str(title) for title in runs] if isinstance(runs, Mapping) else [run.label for run in opened]
@@ -127,32 +129,36 @@ def _columns(runs: Given | Sequence[Given] | Mapping[Any, Given], workload: str,
         loads = dict(list(single_requests.per_second(run).groupby(["workload", "arm"], sort=False)))
         if not loads:
             raise BadInput(f"runs: {run.id} has no requests over time: {single_requests.why_none(run)}")
-        chosen = [(name, on) for name, on in loads if workload in ("", name) and arm in ("", on, arm_words(str(on)))]
+        chosen = [
+            (name, arm_name)
+            for name, arm_name in loads
+            if workload in ("", name) and arm in ("", arm_name, arm_words(str(arm_name)))
+        ]
         if not chosen:
-            there = "; ".join(f"workload={name!r}, arm={on!r}" for name, on in loads)
-            raise BadInput(f"runs: {run.id} has no such workload and arm; it has {there}")
-        for name, on in chosen:
-            own = f"{name}, {arm_words(str(on))}"
-            heading = own if not title else title if len(chosen) == 1 else f"{title}: {own}"
-            columns.append(_FigureColumn(heading, run, loads[name, on], {"workload": name, "arm": on}))
+            available = "; ".join(f"workload={name!r}, arm={arm_name!r}" for name, arm_name in loads)
+            raise BadInput(f"runs: {run.id} has no such workload and arm; it has {available}")
+        for name, arm_name in chosen:
+            load_name = f"{name}, {arm_words(str(arm_name))}"
+            heading = load_name if not title else title if len(chosen) == 1 else f"{title}: {load_name}"
+            columns.append(_FigureColumn(heading, run, loads[name, arm_name], {"workload": name, "arm": arm_name}))
     return columns
 
 
-def _check(names: Sequence[str], columns: Sequence[_FigureColumn], axes: Any) -> None:
+def _check_arguments(names: Sequence[str], columns: Sequence[_FigureColumn], axes: Any) -> None:
     problems = ["metrics: the list is empty"] * (not names) + ["runs: there is no run"] * (not columns)
     for name in (name for name in names if name not in _METRICS):
         near = difflib.get_close_matches(str(name).lower(), _METRICS, n=1)
         hint = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(_METRICS)}"
-        problems.append(f"metrics: {name!r} is no metric; {hint}")
+        problems.append(f"metrics: {name!r} is not a metric; {hint}")
     needed = len(names), len(columns)
     if axes is not None and (axes.size != needed[0] * needed[1] or (axes.ndim == 2 and axes.shape != needed)):
-        problems.append(f"axes: it takes a row per metric and a column per run, as from `plt.subplots{needed}`")
+        problems.append(f"axes: expected a row per metric and a column per run, as from `plt.subplots{needed}`")
     if problems:
         raise BadInput(problems, subject="arguments")
 
 
 class _PyplotSheet(Sheet):
-    """A figure that `plt.show()` knows. As the last value of a notebook's cell it is shown once, not twice."""
+    """A Sheet managed by pyplot. As the last value of a notebook cell it is displayed once, not twice."""
 
     def _repr_mimebundle_(self, **options: Any) -> tuple[dict[str, str], dict[str, dict[str, str]]]:
         if "inline" not in mpl.get_backend():
@@ -164,10 +170,10 @@ class _PyplotSheet(Sheet):
 
 
 def _new_axes(rows: int, columns: int) -> Any:
-    from matplotlib import pyplot  # chooses a backend, which the other figures do without
+    from matplotlib import pyplot  # selects a backend, which the other figures do not need
 
     size = (2.6 + max(3.0 * columns, 5.0), 0.8 + 1.6 * rows)
-    # Not within `drawing`: the first figure loads the backend, whose settings a notebook needs for all later ones.
+    # Outside `style_context`: the first figure loads the backend, and later figures need the settings that it makes.
     figure = pyplot.figure(figsize=size, layout="constrained", FigureClass=_PyplotSheet)
     with drawing():
         return figure.subplots(rows, columns, sharex="col", sharey="row", squeeze=False)
@@ -178,10 +184,10 @@ def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Seq
     roles: dict[str, list[str]] = {}
     top = 0.0
     for ax, column in zip(row, columns, strict=True):
-        lines = _lines(metric, column)
+        lines = _metric_lines(metric, column)
         for name, (x, y, style) in lines.items():
-            lonely = {"marker": style.get("marker", "o"), "markevery": 1} if np.isfinite(y).sum() < 3 else {}
-            (legend[name],) = ax.plot(x, y / metric.divisor, label=name, **style | lonely)
+            sparse_style = {"marker": style.get("marker", "o"), "markevery": 1} if np.isfinite(y).sum() < 3 else {}
+            (legend[name],) = ax.plot(x, y / metric.divisor, label=name, **style | sparse_style)
             top = max(top, np.nanmax(y) / metric.divisor)
         if metric.columns[0] in OF_NODES:
             for node, role in column.resources[["node", "role"]].itertuples(index=False):
@@ -200,9 +206,9 @@ def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Seq
         row[-1].legend(legend.values(), labels, loc="center left", bbox_to_anchor=(1, 0.5))
 
 
-def _lines(metric: _PlottedMetric, column: _FigureColumn) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
+def _metric_lines(metric: _PlottedMetric, column: _FigureColumn) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
     """Return x, y and style of each line that has values, by its name."""
-    found = {}
+    lines = {}
     if metric.columns[0] in OF_NODES:
         nodes = column.resources.groupby("node", sort=False)
         for place, (node, rows) in enumerate(nodes):
@@ -210,12 +216,12 @@ def _lines(metric: _PlottedMetric, column: _FigureColumn) -> dict[str, tuple[Any
             step = max(1, len(rows) // _MARKERS_PER_ROW)
             marks = {"marker": _MARKERS[place % len(_MARKERS)], "markevery": (place * step, nodes.ngroups * step)}
             style = node_style(str(node)) | marks | {"markersize": 5, "clip_on": False}
-            found[str(node)] = rows["second"], rows[list(metric.columns)].sum(axis=1, min_count=1), style
+            lines[str(node)] = rows["second"], rows[list(metric.columns)].sum(axis=1, min_count=1), style
     else:
         rows = column.resources.drop_duplicates("second") if metric.columns[0] in OF_HOST else column.requests
         for name, line, dashes in zip(metric.columns, metric.lines or [""], _DASHES, strict=False):
-            found[line] = rows["second"], rows[name], {"color": BLACK, "linestyle": dashes}
-    return {name: (x.to_numpy(), y.to_numpy(float), style) for name, (x, y, style) in found.items() if y.notna().any()}
+            lines[line] = rows["second"], rows[name], {"color": BLACK, "linestyle": dashes}
+    return {name: (x.to_numpy(), y.to_numpy(float), style) for name, (x, y, style) in lines.items() if y.notna().any()}
 
 
 def _why_missing(metric: _PlottedMetric, column: _FigureColumn) -> str:
@@ -225,8 +231,8 @@ def _why_missing(metric: _PlottedMetric, column: _FigureColumn) -> str:
         return f"not measured: this run of {column.run.experiment} has no samples of its nodes"
     missing = frames.not_measured(column.run)
     reasons = missing.loc[missing["metric"].isin(metric.columns), "reason"]
-    without = "no replica was streaming" if metric.columns[0].startswith("lag") else "the run has no samples of it"
-    return f"not measured: {next(iter(reasons), without)}"
+    fallback = "no replica was streaming" if metric.columns[0].startswith("lag") else "the run has no samples of it"
+    return f"not measured: {next(iter(reasons), fallback)}"
 
 
 def _mark_faults(ax: Axes, faults: pd.DataFrame, *, with_labels: bool) -> None:

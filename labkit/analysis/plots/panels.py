@@ -1,4 +1,4 @@
-"""Every panel of the read-scaling report."""
+"""The predefined panels for `labkit.plots.beside`: throughput, latency, resource usage and replication lag."""
 
 from __future__ import annotations
 
@@ -15,90 +15,90 @@ from labkit.analysis.plots.grid import Draw, Panel
 from labkit.analysis.plots.style import PLAIN, arm_colour, counts, ink, logarithmic, node_style
 from labkit.analysis.words import number
 
-_TIME = "measured time, s"
+_TIME_LABEL = "measured time, s"
 _QUANTILES = {"p50_ms": ("p50", "-"), "p90_ms": ("p90", "--"), "p99_ms": ("p99", ":")}
 
 
-_MOST_MARKED = 400
+_MAX_MARKED_POINTS = 400
 """A line with more points has no markers: they would run together, and make up most of a page's size."""
 
 
-def _over_time(frame: Any, ax: Axes, column: str, label: str | None = None, **style: Any) -> None:
-    """One line, broken where one round ends and the next begins: between them the other arm had its turn."""
+def _draw_line(frame: Any, ax: Axes, column: str, label: str | None = None, **style: Any) -> None:
+    """Draw one line, broken between rounds, where the other arms were measured."""
     rounds, names = pd.factorize(frame["round"])
     order = np.argsort(rounds, kind="stable")
     ends = np.flatnonzero(np.diff(rounds[order])) + 1
     x, y = (np.insert(frame[name].to_numpy(float)[order], ends, np.nan) for name in ("second", column))
-    lonely = len(frame) == len(names)
-    marker = "." if len(frame) <= _MOST_MARKED else ""
-    ax.plot(x, y, marker=marker, markersize=8 if lonely else 3, label=label, **style)
+    is_sparse = len(frame) == len(names)
+    marker = "." if len(frame) <= _MAX_MARKED_POINTS else ""
+    ax.plot(x, y, marker=marker, markersize=8 if is_sparse else 3, label=label, **style)
 
 
-def _dressed(frame: pd.DataFrame, ax: Axes, label: str) -> Axes:
-    """Axis labels, zero as the lowest value, and a faint line between rounds."""
+def _finish_axes(frame: pd.DataFrame, ax: Axes, label: str) -> Axes:
+    """Label the axes, start them at zero, and draw a faint line between rounds."""
     span = frame.groupby("round", sort=False)["second"].agg(["min", "max"]).sort_values("min")
     for end, begin in zip(span["max"].iloc[:-1], span["min"].iloc[1:], strict=True):
         ax.axvline((end + begin) / 2, color="#c4c4c4", linewidth=0.7, zorder=0.5)
-    ax.set_xlabel(_TIME)
+    ax.set_xlabel(_TIME_LABEL)
     ax.set_ylabel(label)
-    # Axes that share a scale are drawn one after the other: each takes in what is there already.
-    ax.set_xlim(0, _farthest(other.dataLim.x1 for other in ax.get_shared_x_axes().get_siblings(ax)) * 1.02)
-    ax.set_ylim(0, _farthest(other.dataLim.y1 for other in ax.get_shared_y_axes().get_siblings(ax)) * 1.08)
+    # Shared axes are drawn one by one, so the limits must include the data of those already drawn.
+    ax.set_xlim(0, _largest_limit(other.dataLim.x1 for other in ax.get_shared_x_axes().get_siblings(ax)) * 1.02)
+    ax.set_ylim(0, _largest_limit(other.dataLim.y1 for other in ax.get_shared_y_axes().get_siblings(ax)) * 1.08)
     return ax
 
 
-def _farthest(limits: Iterable[float]) -> float:
-    """The largest limit of axes that hold data; 1 where there is nothing but zeros, or nothing at all."""
+def _largest_limit(limits: Iterable[float]) -> float:
+    """Return the largest finite limit, or 1 if that is zero or there is none."""
     return max((limit for limit in limits if np.isfinite(limit)), default=0.0) or 1.0
 
 
 def throughput(frame: pd.DataFrame, ax: Axes) -> Axes:
-    """Right answers a second. `frame`: rows of `per_second` of one workload and arm."""
-    _over_time(frame, ax, "requests_per_s", color=arm_colour(frame["arm"].iloc[0]))
+    """Draw the correct responses per second. `frame`: the `per_second` rows of one workload and arm."""
+    _draw_line(frame, ax, "requests_per_s", color=arm_colour(frame["arm"].iloc[0]))
     ax.yaxis.set_major_formatter(counts())
-    return _dressed(frame, ax, "requests/s")
+    return _finish_axes(frame, ax, "requests/s")
 
 
-def _quantiles(prefix: str, label: str) -> Draw:
+def _quantile_lines(prefix: str, label: str) -> Draw:
     def draw(frame: pd.DataFrame, ax: Axes) -> Axes:
         for column, (name, dashes) in _QUANTILES.items():
             colour = arm_colour(frame["arm"].iloc[0])
-            _over_time(frame, ax, prefix + column, name, color=colour, linestyle=dashes)
-        return _dressed(frame, ax, label)
+            _draw_line(frame, ax, prefix + column, name, color=colour, linestyle=dashes)
+        return _finish_axes(frame, ax, label)
 
     return draw
 
 
-def _line(column: str, label: str) -> Draw:
-    """One column of the rows of `per_second` of one workload and arm."""
+def _single_line(column: str, label: str) -> Draw:
+    """Return a function that draws one column of the `per_second` rows of one workload and arm."""
 
     def draw(frame: pd.DataFrame, ax: Axes) -> Axes:
-        _over_time(frame, ax, column, color=arm_colour(frame["arm"].iloc[0]))
-        return _dressed(frame, ax, label)
+        _draw_line(frame, ax, column, color=arm_colour(frame["arm"].iloc[0]))
+        return _finish_axes(frame, ax, label)
 
     return draw
 
 
-errors = _line("errors_per_minute", "errors/min")
+errors = _single_line("errors_per_minute", "errors/min")
 
 
 def pool(frame: pd.DataFrame, ax: Axes) -> Axes:
-    """Connections of a service that are in use, and dotted how many are open. `frame`: rows of `resources`."""
-    _by("node", "connections")(frame[frame["metric"] == "pool_in_use"], ax)
-    for node, mine in frame[frame["metric"] == "pool_size"].groupby("node"):
-        ax.plot(mine["second"], mine["value"], color=node_style(str(node))["color"], linewidth=1, linestyle=":")
-    return _dressed(frame, ax, "connections")
+    """Draw a service's connections in use, and its open connections as a dotted line. `frame`: `resources` rows."""
+    _lines_by("node", "connections")(frame[frame["metric"] == "pool_in_use"], ax)
+    for node, samples in frame[frame["metric"] == "pool_size"].groupby("node"):
+        ax.plot(samples["second"], samples["value"], color=node_style(str(node))["color"], linewidth=1, linestyle=":")
+    return _finish_axes(frame, ax, "connections")
 
 
 def ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
-    """Share of requests that took at most so long. `frame`: rows of `ecdf` of one workload and arm."""
+    """Draw the cumulative distribution of latency. `frame`: the `ecdf` rows of one workload and arm."""
     colour = arm_colour(frame["arm"].iloc[0])
     # A handful of very fast requests would squeeze all others into a corner: the curve begins at 0.2 %.
     frame = frame[frame["share"] >= 0.002]
     ax.plot(frame["latency_ms"], frame["share"], color=colour)
     marks = [float(frame.loc[np.isclose(frame["share"], q), "latency_ms"].iloc[0]) for q in (0.5, 0.99)]
     ax.plot(marks, [0.5, 0.99], "o", color=colour, markersize=5)
-    # In a narrow panel no place beside the curve is surely free.
+    # The percentiles go in the title: in a narrow panel a label could cover the curve.
     words = "\n".join(f"p{q} {number(value)} ms" for q, value in zip((50, 99), marks, strict=True))
     ax.set_title(f"{ax.get_title()}\n{words}".strip(), color=ink(colour))
     drawn = [other.dataLim for other in ax.get_shared_x_axes().get_siblings(ax) if other.has_data()]
@@ -113,78 +113,82 @@ def ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
     return ax
 
 
-def _by(key: str, unit: str, *, scale: float = 1.0, short: Callable[[str], str] = str) -> Draw:
-    """A line for each node (or each metric), metrics of one node and moment added up where lines are nodes."""
+def _lines_by(key: str, unit: str, *, scale: float = 1.0, short: Callable[[str], str] = str) -> Draw:
+    """Return a function that draws a line per node or per metric. A node's line is the sum of its metrics."""
 
     def draw(frame: pd.DataFrame, ax: Axes) -> Axes:
-        # Gauges of one sample have one time: adding them up by time adds what belongs together.
+        # All gauges of one sample share a timestamp, so grouping by time sums each sample.
         values = frame.groupby(["round", key, "second"], sort=False, as_index=False)["value"].sum()
         values["value"] /= scale
-        for i, (name, line) in enumerate(sorted(values.groupby(key), key=lambda item: _order(str(item[0])))):
+        for i, (name, line) in enumerate(sorted(values.groupby(key), key=lambda item: _legend_order(str(item[0])))):
             style = node_style(str(name)) if key == "node" else node_style(f"pg{i + 1}")
-            _over_time(line, ax, "value", short(str(name)), **style)
-        return _dressed(frame, ax, unit)
+            _draw_line(line, ax, "value", short(str(name)), **style)
+        return _finish_axes(frame, ax, unit)
 
     return draw
 
 
-def _order(name: str) -> tuple[int, int, str]:
+def _legend_order(name: str) -> tuple[int, int, str]:
     return (name in ("host", "service", "generator", "lab", "kernel", "docker-proxy"), len(name), name)
 
 
-_CONNECTIONS = tuple(f"connections_{state}" for state in ("active", "idle", "idle_in_transaction", "other"))
+_CONNECTION_STATES = tuple(f"connections_{state}" for state in ("active", "idle", "idle_in_transaction", "other"))
 
 
-def _panel(title: str, metric: str | tuple[str, ...], unit: str, nodes: str = "", scale: float = 1.0) -> Panel:
-    return Panel(title, _by("node", unit, scale=scale), (metric,) if isinstance(metric, str) else metric, nodes)
+def _resource_panel(title: str, metric: str | tuple[str, ...], unit: str, nodes: str = "", scale: float = 1.0) -> Panel:
+    return Panel(title, _lines_by("node", unit, scale=scale), (metric,) if isinstance(metric, str) else metric, nodes)
 
 
 THROUGHPUT = Panel("throughput", throughput)
 ERRORS = Panel("errors per minute", errors)
-LATENCY = Panel("latency", _quantiles("", "latency, ms"))
-ACQUIRE = Panel("waiting for a connection", _quantiles("wait_", "wait, ms"))
-SERVICE = Panel("latency without that wait", _quantiles("service_", "service time, ms"))
+LATENCY = Panel("latency", _quantile_lines("", "latency, ms"))
+ACQUIRE = Panel("waiting for a connection", _quantile_lines("wait_", "wait, ms"))
+SERVICE = Panel("latency without the wait for a connection", _quantile_lines("service_", "service time, ms"))
 ECDF = Panel("distribution of latency", ecdf)
-CONNECTIONS = _panel("open connections", _CONNECTIONS, "connections", "servers")
-ACTIVE = _panel("connections running a query", "connections_active", "connections", "servers")
-CPU = _panel("CPU of servers, load generator and lab", "cpu_percent", "% of one core", "servers")
-CPU_OF_LIMIT = _panel("CPU of the servers, of their limit", "cpu_percent_of_limit", "% of limit", "servers")
-HOST_CPU = _panel("CPU of the host", "cpu_percent", "% of all cores", "host")
-THROTTLED = _panel("time a CPU limit kept a server waiting", "throttled_percent", "% of time", "servers")
-MEMORY = _panel("memory", "memory_bytes", "MiB", "servers", MIB)
-HOST_MEMORY = _panel("memory in use on the host", "memory_used_bytes", "MiB", "host", MIB)
-CACHED = _panel("cached memory of the servers", "cached_bytes", "MiB", "servers", MIB)
-HOST_CACHED = _panel("cached memory of the host", "cached_bytes", "MiB", "host", MIB)
-READ = _panel("data read from storage", "read_bytes_per_s", "MiB/s", "servers", MIB)
-WRITTEN = _panel("data written to storage", "written_bytes_per_s", "MiB/s", "servers", MIB)
-RECEIVED = _panel("network received by the servers", "received_bytes_per_s", "MiB/s", "servers", MIB)
-SENT = _panel("network sent by the servers", "sent_bytes_per_s", "MiB/s", "servers", MIB)
-HOST_RECEIVED = _panel("network received by the host", "received_bytes_per_s", "MiB/s", "host", MIB)
-HOST_SENT = _panel("network sent by the host", "sent_bytes_per_s", "MiB/s", "host", MIB)
-LAG_BYTES = _panel("replication lag", "lag_bytes", "KiB of WAL", "servers", 1024)
-LAG_S = _panel("replication lag in time", "lag_s", "s", "servers")
+CONNECTIONS = _resource_panel("open connections", _CONNECTION_STATES, "connections", "servers")
+ACTIVE = _resource_panel("connections running a query", "connections_active", "connections", "servers")
+CPU = _resource_panel("CPU of servers, load generator and lab", "cpu_percent", "% of one core", "servers")
+CPU_OF_LIMIT = _resource_panel(
+    "CPU of the servers, relative to their limit", "cpu_percent_of_limit", "% of limit", "servers"
+)
+HOST_CPU = _resource_panel("CPU of the host", "cpu_percent", "% of all cores", "host")
+THROTTLED = _resource_panel("time throttled by a CPU limit", "throttled_percent", "% of time", "servers")
+MEMORY = _resource_panel("memory", "memory_bytes", "MiB", "servers", MIB)
+HOST_MEMORY = _resource_panel("memory in use on the host", "memory_used_bytes", "MiB", "host", MIB)
+CACHED = _resource_panel("cached memory of the servers", "cached_bytes", "MiB", "servers", MIB)
+HOST_CACHED = _resource_panel("cached memory of the host", "cached_bytes", "MiB", "host", MIB)
+READ = _resource_panel("data read from storage", "read_bytes_per_s", "MiB/s", "servers", MIB)
+WRITTEN = _resource_panel("data written to storage", "written_bytes_per_s", "MiB/s", "servers", MIB)
+RECEIVED = _resource_panel("network received by the servers", "received_bytes_per_s", "MiB/s", "servers", MIB)
+SENT = _resource_panel("network sent by the servers", "sent_bytes_per_s", "MiB/s", "servers", MIB)
+HOST_RECEIVED = _resource_panel("network received by the host", "received_bytes_per_s", "MiB/s", "host", MIB)
+HOST_SENT = _resource_panel("network sent by the host", "sent_bytes_per_s", "MiB/s", "host", MIB)
+LAG_BYTES = _resource_panel("replication lag", "lag_bytes", "KiB of WAL", "servers", 1024)
+LAG_S = _resource_panel("replication lag in time", "lag_s", "s", "servers")
 ORIGINAL = {
     panel.title: panel
     for panel in (
         Panel("Throughput", throughput),
         Panel("Errors per minute", errors),
-        *(Panel(f"Latency, {name}", _line(column, "latency, ms")) for column, (name, _) in _QUANTILES.items()),
+        *(Panel(f"Latency, {name}", _single_line(column, "latency, ms")) for column, (name, _) in _QUANTILES.items()),
         Panel("Number of database connections", pool, ("pool_in_use", "pool_size"), "servers"),
-        _panel("Connection acquire time", "acquire_ms", "ms", "servers"),
-        _panel("CPU usage", "cpu_percent", "% of one core", "servers"),
-        _panel("Memory usage", "memory_bytes", "MiB", "servers", MIB),
-        _panel("Cached memory", "cached_bytes", "MiB", scale=MIB),
-        _panel("Data written", "written_bytes_per_s", "MiB/s", "servers", MIB),
-        _panel("Data read", "read_bytes_per_s", "MiB/s", "servers", MIB),
-        _panel("Received traffic", "received_bytes_per_s", "MiB/s", scale=MIB),
-        _panel("Sent traffic", "sent_bytes_per_s", "MiB/s", scale=MIB),
+        _resource_panel("Connection acquire time", "acquire_ms", "ms", "servers"),
+        _resource_panel("CPU usage", "cpu_percent", "% of one core", "servers"),
+        _resource_panel("Memory usage", "memory_bytes", "MiB", "servers", MIB),
+        _resource_panel("Cached memory", "cached_bytes", "MiB", scale=MIB),
+        _resource_panel("Data written", "written_bytes_per_s", "MiB/s", "servers", MIB),
+        _resource_panel("Data read", "read_bytes_per_s", "MiB/s", "servers", MIB),
+        _resource_panel("Received traffic", "received_bytes_per_s", "MiB/s", scale=MIB),
+        _resource_panel("Sent traffic", "sent_bytes_per_s", "MiB/s", scale=MIB),
     )
 }
-"""The fourteen charts of the original report, by its names and in its order. The first five draw `per_second`, the
-others `resources`, with `acquire_times` of a service."""
+"""The fourteen charts of the original report, with its titles and in its order.
+
+The first five draw `per_second`. The others draw `resources`, including a service's `acquire_times`.
+"""
 LOAD = Panel(
     "load average of the host",
-    _by("metric", "runnable tasks", short={"load1": "1 min", "load5": "5 min", "load15": "15 min"}.__getitem__),
+    _lines_by("metric", "runnable tasks", short={"load1": "1 min", "load5": "5 min", "load15": "15 min"}.__getitem__),
     ("load1", "load5", "load15"),
     "host",
 )

@@ -1,4 +1,4 @@
-"""Colours, words and the figure that shows itself."""
+"""The colours, line styles and helpers that all matplotlib figures share, and the Sheet figure class."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from labkit._internal import names
 from labkit._internal.replication import ASYNC, Level
 from labkit.analysis.words import SMALL_PT
 
-# M. Okabe, K. Ito, "Color Universal Design" (2008): colour-blind readers tell them apart; on paper the dashes do.
+# M. Okabe, K. Ito, "Color Universal Design" (2008): safe for colour-blind readers. Dashes help in greyscale.
 BLUE, VERMILLION, GREEN, PURPLE, ORANGE, SKY = "#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9"
 BLACK, GREY = "#000000", "#767676"
 
@@ -33,7 +33,7 @@ _ARM_COLOURS = {
     names.direct(names.PRIMARY_ONLY): SKY,
     names.direct(names.REPLICAS): ORANGE,
 }
-_NODES = {
+_NON_SERVER_STYLES = {
     "host": (BLACK, "-"),
     "generator": (PURPLE, "-."),
     "service": (BLACK, "--"),
@@ -41,8 +41,8 @@ _NODES = {
     "kernel": (GREY, "--"),
     "docker-proxy": (SKY, "-."),
 }
-_SERVERS = [(BLUE, "-"), (VERMILLION, "--"), (GREEN, ":"), (ORANGE, "-."), (SKY, "--"), (PURPLE, ":")]
-_OTHERS = [GREEN, PURPLE, ORANGE, SKY, BLACK]
+_SERVER_STYLES = [(BLUE, "-"), (VERMILLION, "--"), (GREEN, ":"), (ORANGE, "-."), (SKY, "--"), (PURPLE, ":")]
+_OTHER_ARM_COLOURS = [GREEN, PURPLE, ORANGE, SKY, BLACK]
 _MODE_COLOURS = {ASYNC: VERMILLION, "FIRST 1": ORANGE, "ANY 1": BLUE, "ANY 2": GREEN}
 _LEVEL_STYLES: dict[Level, tuple[str, str]] = {
     "off": (GREY, ":"),
@@ -51,9 +51,9 @@ _LEVEL_STYLES: dict[Level, tuple[str, str]] = {
     "on": (BLUE, "-"),
     "remote_apply": (GREEN, "--"),
 }
-_LEVEL_MARKS: dict[Level, str] = {"off": "x", "local": "v", "remote_write": "s", "on": "o", "remote_apply": "D"}
+_LEVEL_MARKERS: dict[Level, str] = {"off": "x", "local": "v", "remote_write": "s", "on": "o", "remote_apply": "D"}
 
-_SETTINGS: Any = {
+_RC_PARAMS: Any = {
     "font.family": "DejaVu Sans",
     "font.size": 10,
     "axes.titlesize": 10,
@@ -73,16 +73,16 @@ _SETTINGS: Any = {
     "svg.hashsalt": "labkit",
 }
 WIDTH_IN = 5.8
-"""On a page of 400 px a sheet of this width keeps its text readable."""
+"""At this figure width, the text is still readable on a screen 400 px wide."""
 
 
 def arm_colour(arm: str) -> str:
-    """The colour of an arm, the same in every figure."""
-    return _ARM_COLOURS.get(arm) or _OTHERS[sum(arm.encode()) % len(_OTHERS)]
+    """Return the colour of an arm, which is the same in every figure."""
+    return _ARM_COLOURS.get(arm) or _OTHER_ARM_COLOURS[sum(arm.encode()) % len(_OTHER_ARM_COLOURS)]
 
 
 def ink(colour: str) -> str:
-    """A colour as text has it: the same or darker, so that on white its contrast is 4.5 to 1 (WCAG 2.1, 1.4.3)."""
+    """Darken a colour until text in it has a contrast of 4.5:1 on white (WCAG 2.1, 1.4.3)."""
     while 1.05 / (_luminance(colour) + 0.05) < 4.5:
         red, green, blue = to_rgb(colour)
         colour = to_hex((0.98 * red, 0.98 * green, 0.98 * blue))
@@ -90,47 +90,47 @@ def ink(colour: str) -> str:
 
 
 def _luminance(colour: str) -> float:
-    """From 0 (black) to 1 (white), as WCAG 2.1 defines it."""
+    """Return the relative luminance from 0 (black) to 1 (white), as WCAG 2.1 defines it."""
     linear = [part / 12.92 if part <= 0.03928 else ((part + 0.055) / 1.055) ** 2.4 for part in to_rgb(colour)]
     return 0.2126 * linear[0] + 0.7152 * linear[1] + 0.0722 * linear[2]
 
 
 def in_order(arms: Iterable[str]) -> list[str]:
-    """Each arm once, in the order of every figure: that of the colours above, then those without one as they come."""
+    """Return the distinct arms in the order that all figures use: standard arms first, then others as given."""
     known = list(_ARM_COLOURS)
     return sorted(dict.fromkeys(arms), key=lambda arm: known.index(arm) if arm in known else len(known))
 
 
 def node_style(node: str) -> dict[str, Any]:
-    """Colour and dashes of a server, of the host, of the load generator or of the lab."""
+    """Return the colour and line style of a server, the host, the load generator or labkit itself."""
     number = int("".join(filter(str.isdigit, node)) or 1) - 1
-    colour, dashes = _NODES.get(node) or _SERVERS[number % len(_SERVERS)]
+    colour, dashes = _NON_SERVER_STYLES.get(node) or _SERVER_STYLES[number % len(_SERVER_STYLES)]
     return {"color": colour, "linestyle": dashes}
 
 
 def drawing() -> Any:
-    """The context in which figures of this project are made and saved; global settings stay as they were."""
-    return mpl.rc_context(_SETTINGS)
+    """Return a context manager that applies labkit's matplotlib settings without changing the global ones."""
+    return mpl.rc_context(_RC_PARAMS)
 
 
 class Sheet(Figure):
-    """A matplotlib figure that knows its description and shows itself as SVG, without pyplot."""
+    """A matplotlib Figure with alt text (`alt`), which a notebook displays as SVG without pyplot."""
 
     alt = ""
 
     def svg(self) -> str:
-        """The figure as one SVG element with its description in it."""
+        """Render the figure as one SVG element, with the alt text as its title."""
         buffer, layout = io.StringIO(), self.get_layout_engine()
         with drawing():
             if layout is not None:
-                # `savefig` has a figure laid out by drawing it once for nothing, which doubles the time.
+                # Lay out directly: `savefig` would draw the figure an extra time to do so, which doubles the cost.
                 layout.execute(self)
                 self.set_layout_engine(None)
             self.savefig(buffer, format="svg", metadata={"Date": None, "Title": self.alt})
             self.set_layout_engine(layout)
-        # Text stays text in the SVG. DejaVu Sans comes with matplotlib; Verdana, as wide, with most readers' systems.
+        # The SVG embeds no fonts. Readers may lack matplotlib's DejaVu Sans; Verdana is as wide and more common.
         text = buffer.getvalue().replace("'DejaVu Sans'", "'DejaVu Sans', Verdana")
-        return re.sub(rf'<g id="{_VALUE}([^"]*)">', r"<g><title>\1</title>", text)
+        return re.sub(rf'<g id="{_TOOLTIP_PREFIX}([^"]*)">', r"<g><title>\1</title>", text)
 
     def _repr_mimebundle_(self, **_: Any) -> tuple[dict[str, str], dict[str, dict[str, str]]]:
         data = {"image/svg+xml": self.svg(), "text/plain": self.alt}
@@ -139,17 +139,17 @@ class Sheet(Figure):
 
 @contextlib.contextmanager
 def new_sheet(height_in: float) -> Iterator[Sheet]:
-    """An empty sheet of the usual width, to draw on inside the context."""
+    """Yield an empty Sheet of the standard width, with labkit's matplotlib settings applied."""
     with drawing():
         yield Sheet(figsize=(WIDTH_IN, height_in), layout="constrained")
 
 
-_VALUE = "value: "
+_TOOLTIP_PREFIX = "value: "
 
 
 def told(artist: Artist, value: str) -> None:
-    """Have a browser show `value` while the mouse is over a bar or point, without a script: an SVG title."""
-    artist.set_gid(_VALUE + value)
+    """Give a bar or point a tooltip. It becomes an SVG <title>, so it needs no JavaScript."""
+    artist.set_gid(_TOOLTIP_PREFIX + value)
 
 
 def wrapped(text: str, width: int) -> str:
@@ -157,13 +157,13 @@ def wrapped(text: str, width: int) -> str:
 
 
 def say(ax: Axes, text: str) -> None:
-    """Text in the place of what an Axes would show."""
+    """Hide the Axes and show a message in its place."""
     ax.set_axis_off()
     ax.text(0.5, 0.5, wrapped(text, 68), ha="center", va="center", color=GREY, transform=ax.transAxes)
 
 
 def only_words(words: str) -> Sheet:
-    """A sheet that says why there is nothing to draw."""
+    """Return a Sheet that contains only a message, such as why there is nothing to draw."""
     with new_sheet(0.8) as sheet:
         say(sheet.subplots(), words)
     sheet.alt = words
@@ -174,12 +174,12 @@ PLAIN = FuncFormatter(lambda value, _: f"{value:g}".replace("-", "−"))
 
 
 def counts() -> Formatter:
-    """Ticks as 500, 10k, 2M; a new one for each axis, which it belongs to."""
+    """Return a formatter for ticks such as 500, 10k and 2M. Each axis needs its own instance."""
     return EngFormatter(sep="")
 
 
 def logarithmic(ax: Axes, axis: Literal["x", "y"], words: Formatter, steps: tuple[int, ...] = (1, 2, 5)) -> None:
-    """A logarithmic axis with ticks at these steps of each decade, in plain numbers."""
+    """Make an axis logarithmic, with ticks at `steps` in each decade and labels from the formatter `words`."""
     (ax.set_xscale if axis == "x" else ax.set_yscale)("log")
     scale = ax.xaxis if axis == "x" else ax.yaxis
     scale.set_major_locator(LogLocator(subs=steps))
@@ -188,16 +188,16 @@ def logarithmic(ax: Axes, axis: Literal["x", "y"], words: Formatter, steps: tupl
 
 
 def mode_colour(mode: str) -> str:
-    """The colour of a mode of replication (async, FIRST k, ANY k), the same in every figure."""
+    """Return the colour of a replication mode (async, FIRST k, ANY k), which is the same in every figure."""
     return _MODE_COLOURS.get(mode, PURPLE)
 
 
 def level_style(level: Level) -> dict[str, Any]:
-    """Colour and dashes of a level of synchronous_commit."""
+    """Return the colour and line style of a `synchronous_commit` level."""
     colour, dashes = _LEVEL_STYLES[level]
     return {"color": colour, "linestyle": dashes}
 
 
 def level_mark(level: Level) -> str:
-    """The mark of a level of synchronous_commit."""
-    return _LEVEL_MARKS[level]
+    """Return the marker of a `synchronous_commit` level."""
+    return _LEVEL_MARKERS[level]

@@ -1,4 +1,4 @@
-"""The figures that come first: the headline, and the differences with their intervals."""
+"""Summary figures: the throughput of each arm, and relative differences with confidence intervals."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ METRIC_WORDS = {"requests_per_s": "requests/s", "p50_ms": "p50 latency", "p99_ms
 
 
 def rate_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
-    """Requests per second of each arm as bars; a whisker is the 95 % interval of the mean over rounds.
+    """Draw each arm's mean requests per second as a bar, with its 95 % confidence interval as a whisker.
 
-    `frame`: rows of `rounds` (or of `reference`, whose single round gives no whisker) of one workload. Fewer than
-    three rounds give no whisker.
+    `frame`: the `rounds` or `reference` rows of one workload. Fewer than three rounds, as in `reference`, give no
+    whisker.
     """
     arms = in_order(frame["arm"])
     top = 0.0
@@ -44,19 +44,19 @@ def rate_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
 
 
 def headline(rounds: pd.DataFrame, reference: pd.DataFrame) -> Sheet:
-    """Throughput of each arm in this run, beside the original report's; one row per workload, with its own scale."""
+    """Plot each arm's throughput next to the original report's. Each workload has its own row and scale."""
     workloads = list(dict.fromkeys(rounds["workload"]))
     sides = {"this run": rounds} | ({"original report": reference} if len(reference) else {})
-    many = rounds["arm"].nunique() > 2  # too many for names below them
+    many = rounds["arm"].nunique() > 2  # too many to label below the bars
     with new_sheet(2.4 * len(workloads)) as sheet:
         widths = (3, 2)[: len(sides)] if many else None
         grid = sheet.subplots(len(workloads), len(sides), squeeze=False, width_ratios=widths)
         for row, workload in zip(grid, workloads, strict=True):
             for ax, (side, frame) in zip(row, sides.items(), strict=True):
-                mine = frame[frame["workload"] == workload]
+                rows = frame[frame["workload"] == workload]
                 ax.set_title(f"{workload}, {side}")
-                if len(mine):
-                    rate_bars(mine, ax)
+                if len(rows):
+                    rate_bars(rows, ax)
                 else:
                     say(ax, "not measured")
             for ax in row[1:]:
@@ -70,14 +70,14 @@ def headline(rounds: pd.DataFrame, reference: pd.DataFrame) -> Sheet:
     return sheet
 
 
-_ORIGINAL = "original report: single runs, a pool to each node"
+_ORIGINAL_LABEL = "original report: single runs, one pool per node"
 
 
 def relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFrame | None = None) -> Axes:
-    """Relative differences as points with their 95 % intervals, one line per workload and metric.
+    """Draw relative differences as points with 95 % confidence intervals, one line per workload and metric.
 
-    `frame`: rows of `compare.arms` or `compare.runs`, of one arm against one; one without an interval has no point
-    either. `original`: workload, arm, metric, relative, drawn as diamonds.
+    `frame`: rows of `compare.arms` or `compare.runs` for one pair of arms. A row without an interval gets no point.
+    `original`: the columns workload, arm, metric and relative, drawn as diamonds.
     """
     labels = []
     for place, row in enumerate(each(frame)):
@@ -92,7 +92,7 @@ def relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFrame |
         if original is not None and len(original):
             same = matching(original, workload=row.workload, arm=row.arm, metric=row.metric)
             for value in same["relative"].dropna():
-                label = _ORIGINAL if _ORIGINAL not in ax.get_legend_handles_labels()[1] else None
+                label = _ORIGINAL_LABEL if _ORIGINAL_LABEL not in ax.get_legend_handles_labels()[1] else None
                 ax.plot(100 * value, place, "D", mfc="white", mec=BLACK, markersize=6, label=label)
     ax.axvline(0, color=BLACK, linewidth=0.8)
     ax.set_yticks(range(len(labels)), labels)
@@ -101,13 +101,14 @@ def relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFrame |
     return ax
 
 
-_NO_INTERVAL = f"no difference: fewer than {intervals.FEWEST} values a side give no interval"
+_NO_INTERVAL = f"inconclusive: a confidence interval needs {intervals.FEWEST} values each"
 
 
 def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> Sheet:
-    """What each arm changed, in percent of the one that it is compared with: one panel per comparison.
+    """Plot each arm's difference from its baseline in percent, with one panel per comparison.
 
-    One line per workload and metric; `frame` and `original` as in `relative_differences`, of any arms.
+    Each workload and metric has one line. `frame` holds rows of `compare.arms` or `compare.runs`. `original` holds the
+    original report's differences (workload, arm, metric, relative), which are drawn as diamonds.
     """
     chosen = frame[frame["metric"].isin(list(METRIC_WORDS))]
     pairs = list(dict.fromkeys(zip(chosen["arm"], chosen["against"], strict=True))) or [("", "nothing")]
@@ -125,18 +126,18 @@ def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> Sh
                 title = wrapped(f"{arm_words(arm)} against {arm_words(name)}", 60)
                 ax.set_title(title, loc="left", color=ink(arm_colour(arm)))
         base = f" from {against.pop()}" if len(against) == 1 else ""
-        panels[-1, 0].set_xlabel(f"difference{base}, % (bar: 95 % interval)")
+        panels[-1, 0].set_xlabel(f"difference{base}, % (bar: 95 % CI)")
         if original is not None and len(original):
-            _legend(sheet, panels[:, 0])
+            _add_legend(sheet, panels[:, 0])
     what = "; ".join(f"{arm_words(arm)} against {arm_words(name)}" for arm, name in pairs)
-    sheet.alt = f"Differences in percent, with 95 % intervals: {what}"
+    sheet.alt = f"Differences in percent, with 95 % confidence intervals: {what}"
     return sheet
 
 
-def _legend(sheet: Sheet, panels: Iterable[Axes]) -> None:
-    """What a point is and what a diamond: once for all panels."""
-    known: dict[str, Any] = {}
+def _add_legend(sheet: Sheet, panels: Iterable[Axes]) -> None:
+    """Add one legend for the points and diamonds of all panels."""
+    handles: dict[str, Any] = {}
     for ax in panels:
         for handle, label in zip(*ax.get_legend_handles_labels(), strict=True):
-            known.setdefault(label, handle)
-    sheet.legend(list(known.values()), list(known), loc="outside upper right", ncols=2)
+            handles.setdefault(label, handle)
+    sheet.legend(list(handles.values()), list(handles), loc="outside upper right", ncols=2)
