@@ -1,6 +1,7 @@
-"""A recorded failover as frames of the picture: at each moment, what would be lost if this server took over now?
+"""Replays of recorded failovers, which show at each moment the rows that promoting each replica would lose.
 
-run -> Takeover (recorded.py) -> who reigns, who lacks what (reigns.py, lacking.py) -> frames (scene.py, story.py)
+`run_reader` turns a run into a FailoverRecord. `primary_history` and `loss_bounds` work out which node was the primary
+and which rows each replica was missing. `server_views`, `narration` and `clip_builder` turn that into animation frames.
 """
 
 from labkit.analysis.replay.shown import Replay, replay

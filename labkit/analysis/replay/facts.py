@@ -1,4 +1,4 @@
-"""What is known of one failover, whichever experiment recorded it. Times are ns since the run's epoch."""
+"""The data of one recorded failover, in the same form for all experiments. Times are ns since the run's epoch."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ def numbers(values: npt.ArrayLike = ()) -> Numbers:
 
 @dataclass(frozen=True)
 class Confirmed:
-    """Rows that one node has acknowledged, in the order of that: when each was sent, and when it was answered."""
+    """The rows that one node acknowledged, in that order, with the times at which each was sent and acknowledged."""
 
     sent_ns: Numbers = field(default_factory=numbers)
     done_ns: Numbers = field(default_factory=numbers)
 
     def by(self, at_ns: int) -> int:
-        """How many were acknowledged by then."""
+        """Count the rows acknowledged up to and including `at_ns`."""
         return int(np.searchsorted(self.done_ns, at_ns, side="right"))
 
     def between(self, from_ns: int, to_ns: int) -> Confirmed:
@@ -40,13 +40,13 @@ class Confirmed:
 
 @dataclass(frozen=True, slots=True)
 class NodeSample:
-    """One answer of a node, a row of the table `positions`. An LSN that it did not give is -1."""
+    """One sample of a node's role and WAL positions: a row of the `positions` table. A missing LSN is -1."""
 
     asked_ns: int
     t_ns: int
     role: str
     timeline: int | None
-    """Of a replica that does not stream, the last that it had."""
+    """For a replica that is not streaming, its last known timeline."""
     received: int
     replayed: int
     flushed: int = -1
@@ -56,28 +56,29 @@ class NodeSample:
 
     @property
     def has(self) -> int:
-        """Where the WAL ends that it would keep if it were promoted; of a primary, where its own history began."""
+        """The end of the WAL that the node would keep if promoted. For a primary, where its own timeline began."""
         return max(self.received, self.replayed)
 
 
 @dataclass(frozen=True)
 class NotFound:
-    """The rows that were looked up on a node and not found there, by the node that had acknowledged them.
+    """The acknowledged rows that the audit did not find on one node, grouped by the node that acknowledged them.
 
-    `lsn` is how far the node had come, and `since_ns` from when nothing more arrived there, where these are known.
+    If known, `lsn` is the end of the audited node's WAL, and `since_ns` the time at which it stopped receiving WAL.
     """
 
     rows: Mapping[str, Confirmed]
     lsn: int | None = None
     since_ns: int = NEVER
 
-    def by(self, at_ns: int, of: str) -> int:
-        return self.rows[of].by(at_ns) if of in self.rows else 0
+    def by(self, at_ns: int, primary: str) -> int:
+        """Count the missing rows that `primary` had acknowledged by `at_ns`."""
+        return self.rows[primary].by(at_ns) if primary in self.rows else 0
 
 
 @dataclass(frozen=True)
 class Harm:
-    """What a fault does to its node. `words` follow the node's name, or are a sentence if there is no {}."""
+    """The effect of a fault on its node. `words` describes it, with an optional {} for the node's name."""
 
     words: str
     sign: Sign = "kill"
@@ -87,7 +88,7 @@ class Harm:
 
 @dataclass(frozen=True)
 class Takeover:
-    """One fault, and what became of the servers and the rows."""
+    """One fault, and what happened to the servers and the acknowledged rows afterwards."""
 
     block: int
     title: str
@@ -102,25 +103,25 @@ class Takeover:
     to_ns: int
     confirmed: Mapping[str, Confirmed]
     samples: Mapping[str, Sequence[NodeSample]]
-    """Empty in a run that recorded no positions."""
+    """Empty if the run recorded no WAL positions."""
     replication: Replication | None = None
-    """None: not known, or not the same for all writers."""
+    """None if the setting is unknown or differs between writers."""
     rows_per_tx: int = 1
     estimated: bool = False
-    """The run keeps counts and spans only: its rows are spread evenly over these."""
+    """The run stores only row counts and time spans, so the rows are assumed to be evenly spaced."""
     lost: int | None = None
-    """By the audit; None without one."""
+    """The number of lost rows according to the audit; None without an audit."""
     missed: Mapping[str, NotFound] = field(default_factory=dict)
     promoted_ns: int | None = None
     fenced_ns: int = NEVER
     healed_ns: int = NEVER
     back_ns: int = NEVER
     held_ns: Mapping[str, int] = field(default_factory=dict)
-    """Replica -> when it was held back."""
+    """For each replica that was held back, the time at which it stopped receiving WAL."""
     follow_ns: int = NEVER
-    """When the other replicas followed the new primary."""
+    """The time at which the other replicas were repointed to the new primary."""
     claims: Sequence[Claim] = ()
     steps: Sequence[tuple[int, str]] = ()
-    """From when on what is being done about the fault, in a sentence."""
+    """The start time and a one-sentence description of each step of the failover."""
     by_steps: bool = False
-    """labkit's own steps keep the old primary away until `back_ns`."""
+    """The built-in failover was used, which keeps the old primary out of the cluster until `back_ns`."""

@@ -1,4 +1,4 @@
-"""The frames of one failover: every sample where things happen, and few where nothing does."""
+"""The animation frames of one failover: one for every sample near an event, and few in between."""
 
 from __future__ import annotations
 
@@ -13,97 +13,108 @@ from labkit.analysis.replay.facts import MS, SECOND, Takeover
 from labkit.analysis.replay.lacking import Lacking
 from labkit.analysis.replay.scene import Tableau
 
-_EVENLY = 70
+_EVENLY_SPACED_FRAMES = 70
 _STEP_NS = 50 * MS
-_NEAR_NS = 200 * MS
-_AROUND_NS = 5 * SECOND
-_ROWS_OF_A_RATE = 40
+_DENSE_WINDOW_NS = 200 * MS
+_MARGIN_NS = 5 * SECOND
+_MIN_ROWS_PER_RATE = 40
 
 
-def reel(of: Takeover, label: str, about: str = "") -> Reel:
-    """It opens while there are two primaries, else just before the promotion, else when most was at risk."""
-    scene = Tableau(Lacking(of))
-    times = moments(scene)
-    marks = tuple(mark for mark in story.happenings(scene, times[0]) if mark.time_s <= (times[-1] - times[0]) / 1e9)
+def reel(record: Takeover, label: str, about: str = "") -> Reel:
+    """Build the clip of a failover.
+
+    It opens on a split brain if there was one, else just before the promotion, else when most rows were at risk.
+    """
+    views = Tableau(Lacking(record))
+    times = moments(views)
+    marks = tuple(mark for mark in story.happenings(views, times[0]) if mark.time_s <= (times[-1] - times[0]) / 1e9)
     frames = []
     for before_ns, at_ns in zip([times[0], *times], times, strict=False):
-        servers = scene.servers(at_ns)
-        said, hint = story.told(scene, servers, at_ns)
+        servers = views.servers(at_ns)
+        headline, hint = story.told(views, servers, at_ns)
         frames.append(
             Frame(
                 (at_ns - times[0]) / 1e9,
-                said,
+                headline,
                 hint,
                 servers,
-                _writers(scene, servers, before_ns, at_ns),
-                at_risk=_at_risk(servers, of.new),
+                _writer_stats(views, servers, before_ns, at_ns),
+                at_risk=_rows_at_risk(servers, record.new),
                 marks=marks,
                 noun="row",
             )
         )
-    opens = max(frames[bisect.bisect_left(times, of.fault_ns) :], key=lambda frame: frame.at_risk or 0)
-    for successor in scene.lacking.tenures[1:2]:
-        opens = frames[max(0, bisect.bisect_left(times, successor.from_ns) - 1)]
-    divided = [frame for frame in frames if any(each.alone for each in frame.servers if each.name != of.new)]
-    return Reel(label, frames, (divided or [opens])[-1].time_s, f"{about} {story.how_known(scene)}".strip())
+    opening = max(frames[bisect.bisect_left(times, record.fault_ns) :], key=lambda frame: frame.at_risk or 0)
+    for successor in views.losses.tenures[1:2]:
+        opening = frames[max(0, bisect.bisect_left(times, successor.from_ns) - 1)]
+    split_brain = [
+        frame for frame in frames if any(server.alone for server in frame.servers if server.name != record.new)
+    ]
+    return Reel(label, frames, (split_brain or [opening])[-1].time_s, f"{about} {story.how_known(views)}".strip())
 
 
-def moments(scene: Tableau) -> list[int]:
-    """When something happened, and times at which the nodes were asked: between these less is known."""
-    of, later = scene.of, scene.lacking.tenures[1:]
-    turns = [of.fault_ns, *of.held_ns.values(), *(each.from_ns for each in later)]
-    turns += [int(each.confirmed.done_ns[0]) for each in later if len(each.confirmed.done_ns)]
-    turns += [int(rows.done_ns[-1]) for node, rows in of.confirmed.items() if node != of.new and len(rows.done_ns)]
-    # What comes long after the writers have ended would leave little of the strip to the failover.
-    latest_ns = of.to_ns + (of.to_ns - of.from_ns) // 2
-    ends = [at_ns for at_ns in (of.healed_ns, scene.recovered_ns, of.back_ns) if at_ns < latest_ns]
-    asked = sorted({sample.asked_ns for mine in of.samples.values() for sample in mine})
+def moments(views: Tableau) -> list[int]:
+    """Choose the times of the frames: events and sampling times, because less is known between samples."""
+    record, later = views.record, views.losses.tenures[1:]
+    key_times = [record.fault_ns, *record.held_ns.values(), *(tenure.from_ns for tenure in later)]
+    key_times += [int(tenure.confirmed.done_ns[0]) for tenure in later if len(tenure.confirmed.done_ns)]
+    key_times += [
+        int(rows.done_ns[-1]) for node, rows in record.confirmed.items() if node != record.new and len(rows.done_ns)
+    ]
+    # Ignore events long after the writers stopped: they would squeeze the failover into a corner of the time slider.
+    latest_ns = record.to_ns + (record.to_ns - record.from_ns) // 2
+    ends = [at_ns for at_ns in (record.healed_ns, views.recovered_ns, record.back_ns) if at_ns < latest_ns]
+    sampled = sorted({sample.asked_ns for samples in record.samples.values() for sample in samples})
     first_ns = max(
-        of.from_ns,
-        min(turns) - _AROUND_NS,
-        *(min(mine[0].asked_ns, of.from_ns + SECOND) for mine in of.samples.values()),
+        record.from_ns,
+        min(key_times) - _MARGIN_NS,
+        *(min(samples[0].asked_ns, record.from_ns + SECOND) for samples in record.samples.values()),
     )
-    first_ns = min(max(first_ns, of.from_ns + 2 * _STEP_NS), of.fault_ns)  # when there is a rate
-    last_ns = max(turns + ends) + _AROUND_NS if later or ends else of.to_ns
-    last_ns = max(min(last_ns, max(of.to_ns, *ends, first_ns)), *turns)
-    asked = [at_ns for at_ns in asked or range(first_ns, last_ns + 1, _STEP_NS) if first_ns <= at_ns <= last_ns]
-    evenly = np.searchsorted(asked, np.linspace(first_ns, last_ns, _EVENLY))
-    chosen = {asked[min(place, len(asked) - 1)] for place in evenly.tolist() if asked}
-    for turn_ns in turns:
-        chosen.update(asked[bisect.bisect(asked, turn_ns - _NEAR_NS) : bisect.bisect(asked, turn_ns + _NEAR_NS)])
-    events = {*turns, *ends, *(at_ns for at_ns, _ in of.steps), *(each.from_ns - MS for each in later)}
-    events |= {of.follow_ns, of.to_ns, last_ns} if not of.samples else set()
-    # A frame's time is kept in milliseconds. Of two in the same one, the later says more.
-    every = sorted(at_ns for at_ns in chosen | events if first_ns <= at_ns <= last_ns)
-    kept = [every[-1]]
-    for at_ns in reversed(every):
+    first_ns = min(max(first_ns, record.from_ns + 2 * _STEP_NS), record.fault_ns)  # late enough to compute a write rate
+    last_ns = max(key_times + ends) + _MARGIN_NS if later or ends else record.to_ns
+    last_ns = max(min(last_ns, max(record.to_ns, *ends, first_ns)), *key_times)
+    sampled = [at_ns for at_ns in sampled or range(first_ns, last_ns + 1, _STEP_NS) if first_ns <= at_ns <= last_ns]
+    evenly = np.searchsorted(sampled, np.linspace(first_ns, last_ns, _EVENLY_SPACED_FRAMES))
+    chosen = {sampled[min(place, len(sampled) - 1)] for place in evenly.tolist() if sampled}
+    for key_ns in key_times:
+        chosen.update(
+            sampled[
+                bisect.bisect(sampled, key_ns - _DENSE_WINDOW_NS) : bisect.bisect(sampled, key_ns + _DENSE_WINDOW_NS)
+            ]
+        )
+    events = {*key_times, *ends, *(at_ns for at_ns, _ in record.steps), *(tenure.from_ns - MS for tenure in later)}
+    events |= {record.follow_ns, record.to_ns, last_ns} if not record.samples else set()
+    # Frame times are stored in milliseconds. Of two frames in the same millisecond, keep the later.
+    candidates = sorted(at_ns for at_ns in chosen | events if first_ns <= at_ns <= last_ns)
+    kept = [candidates[-1]]
+    for at_ns in reversed(candidates):
         if kept[-1] - at_ns >= MS:
             kept.append(at_ns)
     return kept[::-1]
 
 
-def _writers(scene: Tableau, servers: Sequence[ServerView], before_ns: int, at_ns: int) -> Writers:
-    """The rate is that since the frame before; of a slow load over a longer time, or it would be mostly chance."""
-    of, per_s, to = scene.of, 0.0, []
+def _writer_stats(views: Tableau, servers: Sequence[ServerView], before_ns: int, at_ns: int) -> Writers:
+    """Compute the write rate since the previous frame, or over a longer window if writes are too few for that."""
+    record, per_s, to = views.record, 0.0, []
     for server in servers:
-        rows = of.confirmed.get(server.name)
-        if rows is None or server.role != "primary" or server.state != "up" or server.cut_off or at_ns > of.to_ns:
+        rows = record.confirmed.get(server.name)
+        if rows is None or server.role != "primary" or server.state != "up" or server.cut_off or at_ns > record.to_ns:
             continue
         if not (done := rows.by(at_ns)):
             continue
-        enough_ns = max(int(rows.done_ns[max(0, done - _ROWS_OF_A_RATE)]), at_ns - SECOND)
+        enough_ns = max(int(rows.done_ns[max(0, done - _MIN_ROWS_PER_RATE)]), at_ns - SECOND)
         since_ns = min(before_ns, at_ns - _STEP_NS, enough_ns)
         since_ns = min(max(since_ns, int(rows.done_ns[0])), at_ns - _STEP_NS)
         usual_ns = (int(rows.done_ns[done - 1]) - since_ns) / max(1, done - rows.by(since_ns))
         if at_ns - rows.done_ns[done - 1] <= max(2 * _STEP_NS, 20 * usual_ns):
             per_s += (done - rows.by(since_ns)) / (at_ns - since_ns) * SECOND
             to.append(server.name)
-    to = to or [scene.lacking.tenure(at_ns).node] * (at_ns <= of.to_ns)
-    return Writers(scene.lacking.confirmed(at_ns), round(per_s), tuple(to))
+    to = to or [views.losses.tenure(at_ns).node] * (at_ns <= record.to_ns)
+    return Writers(views.losses.confirmed(at_ns), round(per_s), tuple(to))
 
 
-def _at_risk(servers: Sequence[ServerView], stays: str | None) -> int:
-    """What the best copy lacks for certain; beside two primaries, what only the one has that does not stay."""
-    alone = [each.alone for each in servers if each.alone and each.name != stays]
-    lacking = [each.lacks for each in servers if each.role == "replica" and each.lacks is not None]
-    return min(alone or lacking, default=0)
+def _rows_at_risk(servers: Sequence[ServerView], final_primary: str | None) -> int:
+    """Return the rows that the best replica certainly lacks; in a split brain, those only on the losing primary."""
+    alone = [server.alone for server in servers if server.alone and server.name != final_primary]
+    missing = [server.lacks for server in servers if server.role == "replica" and server.lacks is not None]
+    return min(alone or missing, default=0)

@@ -1,4 +1,4 @@
-"""Who was the primary when, and where in its WAL the rows lie that it confirmed."""
+"""The sequence of primaries during a failover, and bounds on the LSNs of the rows that each acknowledged."""
 
 from __future__ import annotations
 
@@ -9,95 +9,103 @@ import numpy as np
 
 from labkit.analysis.replay.facts import NEVER, Confirmed, NodeSample, Takeover, numbers
 
-_COMMIT_BYTES = 40
-"""The least that a commit takes in the WAL: a header of 24 bytes, 2 before its data and 8 of time, aligned to 8."""
+_MIN_COMMIT_BYTES = 40
+"""The minimum size of a commit record: a 24-byte header, a 2-byte data header and a timestamp, aligned to 8."""
 
 
 class Tenure:
-    """A node as the newest primary, from `from_ns` on. `until_ns`: when it became that again, after another one.
+    """A node's period as primary, from `from_ns` on. `until_ns` is the start of the same node's next tenure.
 
-    No commit's LSN is recorded, but each sample of the primary bounds it. A row that was confirmed before the question
-    lies before the LSN of the answer, and a row that was sent after the answer lies behind it.
+    Commit LSNs are not recorded, but each sample of the primary bounds them. A row acknowledged before the sample was
+    requested precedes the sampled LSN, and a row sent after the sample's response follows it.
     """
 
-    def __init__(self, of: Takeover, node: str, from_ns: int, until_ns: int, *, first: bool) -> None:
-        self.node, self.from_ns, self._rows_per_tx = node, from_ns, of.rows_per_tx
+    def __init__(self, record: Takeover, node: str, from_ns: int, until_ns: int, *, first: bool) -> None:
+        self.node, self.from_ns, self._rows_per_tx = node, from_ns, record.rows_per_tx
         since_ns = -NEVER if first else from_ns
-        self.confirmed = of.confirmed.get(node, Confirmed()).between(since_ns - 1, until_ns - 1)
-        mine = [s for s in of.samples.get(node, ()) if s.role == "primary" and since_ns <= s.t_ns < until_ns]
-        self.timelines = {sample.timeline for sample in mine}
-        self.forked: tuple[int, int] | None = None
-        """What it had replayed and received when it was promoted; no commit lies between the two."""
-        if mine and not first and mine[0].replayed > 0:
-            self.forked = mine[0].replayed, mine[0].has
-        flushes = of.replication is not None and of.replication.level != "off"
-        self._asked, self._answered = numbers([s.asked_ns for s in mine]), numbers([s.t_ns for s in mine])
-        self._waits_for = [sample.waits_for for sample in mine]
-        # After a crash the WAL goes on from an earlier place. Both are made to rise, each to its safe side.
-        self._confirmed_to = np.maximum.accumulate(numbers([s.flushed if flushes else s.inserted for s in mine]))
-        self._sent_from = np.minimum.accumulate(numbers([s.inserted for s in reversed(mine)]))[::-1]
+        self.confirmed = record.confirmed.get(node, Confirmed()).between(since_ns - 1, until_ns - 1)
+        samples = [s for s in record.samples.get(node, ()) if s.role == "primary" and since_ns <= s.t_ns < until_ns]
+        self.timelines = {sample.timeline for sample in samples}
+        self.fork_lsns: tuple[int, int] | None = None
+        """The replayed and the received LSN at promotion. There is no commit between the two."""
+        if samples and not first and samples[0].replayed > 0:
+            self.fork_lsns = samples[0].replayed, samples[0].has
+        flushes = record.replication is not None and record.replication.level != "off"
+        self._requested_ns, self._responded_ns = (
+            numbers([s.asked_ns for s in samples]),
+            numbers([s.t_ns for s in samples]),
+        )
+        self._waits_for = [sample.waits_for for sample in samples]
+        # After a crash the WAL resumes from an earlier LSN. Make both series monotonic, each conservatively.
+        self._acknowledged_lsn = np.maximum.accumulate(numbers([s.flushed if flushes else s.inserted for s in samples]))
+        self._insert_lsn = np.minimum.accumulate(numbers([s.inserted for s in reversed(samples)]))[::-1]
 
     def least_behind(self, lsn: int, at_ns: int) -> int:
-        """How many of the rows that were confirmed by then lie behind that LSN for certain."""
+        """Return a lower bound on the number of rows acknowledged by `at_ns` whose commit follows `lsn`."""
         rows = self.confirmed.by(at_ns)
-        if self.forked and lsn <= self.forked[0]:
+        if self.fork_lsns and lsn <= self.fork_lsns[0]:
             return rows
-        reached = int(np.searchsorted(self._sent_from, lsn))
-        if reached == len(self._sent_from):
+        reached = int(np.searchsorted(self._insert_lsn, lsn))
+        if reached == len(self._insert_lsn):
             return 0
-        since_ns = int(self._answered[reached])
+        since_ns = int(self._responded_ns[reached])
         return int((self.confirmed.sent_ns[self.confirmed.by(since_ns) : rows] > since_ns).sum())
 
     def most_behind(self, lsn: int, at_ns: int) -> int:
-        """How many may lie behind it: those that no sample puts before it, and no more than there is room for."""
+        """Return an upper bound on the number of rows acknowledged by `at_ns` whose commit follows `lsn`.
+
+        These are the rows that no sample places before `lsn`, capped by the number of commits that fit in the WAL.
+        """
         rows = self.confirmed.by(at_ns)
-        if within := int(np.searchsorted(self._confirmed_to, lsn, side="right")):
-            rows = max(0, rows - self.confirmed.by(int(self._asked[within - 1]) - 1))
-        after = int(np.searchsorted(self._asked, at_ns))
-        if after < len(self._asked):
-            commits = -((lsn - int(self._confirmed_to[after])) // _COMMIT_BYTES)
+        if within := int(np.searchsorted(self._acknowledged_lsn, lsn, side="right")):
+            rows = max(0, rows - self.confirmed.by(int(self._requested_ns[within - 1]) - 1))
+        after = int(np.searchsorted(self._requested_ns, at_ns))
+        if after < len(self._requested_ns):
+            commits = -((lsn - int(self._acknowledged_lsn[after])) // _MIN_COMMIT_BYTES)
             rows = min(rows, max(0, commits) * self._rows_per_tx)
         return rows
 
     def waits_for(self, at_ns: int) -> int:
-        """For how many replicas its commits waited around that moment, by its own word. A manager may change that."""
-        after = int(np.searchsorted(self._asked, at_ns))
+        """Return how many replicas the primary reported waiting for around `at_ns`. An HA manager may change it."""
+        after = int(np.searchsorted(self._requested_ns, at_ns))
         return min(self._waits_for[max(0, after - 1) : after + 1], default=0)
 
     def is_followed(self, sample: NodeSample) -> bool:
-        """Whether a node's WAL is of this history, as far as the node says."""
+        """Return whether the sampled node is on one of this primary's timelines. An unknown timeline matches."""
         return sample.timeline is None or sample.timeline in self.timelines or not self.timelines
 
 
-def tenures(of: Takeover) -> list[Tenure]:
-    """The old primary's, and one for every promotion of another node."""
-    begins = [(claim.from_ns, claim.node) for claim in of.claims]
-    for node, mine in of.samples.items():
-        begins += [(at_ns, node) for at_ns in _promotions(mine)]
-    begins += [(int(rows.done_ns[0]), node) for node, rows in of.confirmed.items() if len(rows.done_ns)]
-    if of.new and of.promoted_ns is not None:
-        begins.append((of.promoted_ns, of.new))
-    if of.by_steps:  # its steps know better
-        begins = begins[-1:]
-    later = sorted((at_ns, node) for at_ns, node in begins if at_ns > of.fault_ns and _is_new(of, node, at_ns))
-    changes = [next(same) for _, same in itertools.groupby([(of.from_ns, of.old), *later], key=lambda each: each[1])]
-    again = [
-        next((at for at, other in changes[i + 1 :] if other == node), NEVER) for i, (_, node) in enumerate(changes)
+def tenures(record: Takeover) -> list[Tenure]:
+    """Return the old primary's tenure, followed by one for each promotion of a different node."""
+    starts = [(claim.from_ns, claim.node) for claim in record.claims]
+    for node, samples in record.samples.items():
+        starts += [(at_ns, node) for at_ns in _promotion_times(samples)]
+    starts += [(int(rows.done_ns[0]), node) for node, rows in record.confirmed.items() if len(rows.done_ns)]
+    if record.new and record.promoted_ns is not None:
+        starts.append((record.promoted_ns, record.new))
+    if record.by_steps:  # the built-in failover records the exact time of the promotion
+        starts = starts[-1:]
+    later = sorted(
+        (at_ns, node) for at_ns, node in starts if at_ns > record.fault_ns and _was_promoted(record, node, at_ns)
+    )
+    changes = [
+        next(same) for _, same in itertools.groupby([(record.from_ns, record.old), *later], key=lambda start: start[1])
     ]
-    return [Tenure(of, node, at_ns, again[i], first=not i) for i, (at_ns, node) in enumerate(changes)]
+    ends = [next((at for at, other in changes[i + 1 :] if other == node), NEVER) for i, (_, node) in enumerate(changes)]
+    return [Tenure(record, node, at_ns, ends[i], first=not i) for i, (at_ns, node) in enumerate(changes)]
 
 
-def _is_new(of: Takeover, node: str, at_ns: int) -> bool:
-    """An old primary that wakes up beside its successor was not promoted: it is on its timeline still."""
-    if node != of.old:
+def _was_promoted(record: Takeover, node: str, at_ns: int) -> bool:
+    """Return whether the node was promoted. An old primary that resumes on its original timeline was not."""
+    if node != record.old:
         return True
-    mine = [sample for sample in of.samples.get(node, ()) if sample.role == "primary"]
-    after = next((sample for sample in mine if sample.t_ns >= at_ns), None)
-    return after.timeline != mine[0].timeline if after else of.new == of.old
+    samples = [sample for sample in record.samples.get(node, ()) if sample.role == "primary"]
+    after = next((sample for sample in samples if sample.t_ns >= at_ns), None)
+    return after.timeline != samples[0].timeline if after else record.new == record.old
 
 
-def _promotions(samples: Sequence[NodeSample]) -> list[int]:
-    """When it was first seen as the primary of each timeline."""
+def _promotion_times(samples: Sequence[NodeSample]) -> list[int]:
+    """Return the time at which the node was first sampled as the primary of each timeline."""
     first: dict[int | None, int] = {}
     for sample in samples:
         if sample.role == "primary":

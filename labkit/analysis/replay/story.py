@@ -1,4 +1,4 @@
-"""What is said of a moment of a recorded failover, and of how its figures are known."""
+"""The text of a replay: the sentences for each moment, the event marks, and a note on the data's precision."""
 
 from __future__ import annotations
 
@@ -12,118 +12,129 @@ from labkit.analysis.replay.lacking import Bounds
 from labkit.analysis.replay.scene import Tableau
 
 
-def told(scene: Tableau, servers: Sequence[ServerView], at_ns: int) -> tuple[Phrase, Phrase]:
-    """The story and the hint."""
-    of, tenure = scene.of, scene.lacking.tenure(at_ns)
-    serving = [each.name for each in servers if each.role == "primary" and each.state == "up"]
-    doing = next((words for since_ns, words in reversed(of.steps) if since_ns <= at_ns), "")
-    if at_ns < of.fault_ns:
-        return _before(scene, at_ns)
+def told(views: Tableau, servers: Sequence[ServerView], at_ns: int) -> tuple[Phrase, Phrase]:
+    """Return the headline and the hint for one moment."""
+    record, tenure = views.record, views.losses.tenure(at_ns)
+    serving = [server.name for server in servers if server.role == "primary" and server.state == "up"]
+    step = next((text for since_ns, text in reversed(record.steps) if since_ns <= at_ns), "")
+    if at_ns < record.fault_ns:
+        return _before_fault(views, at_ns)
     if len(serving) > 1:
-        loses = [name for name in serving if of.new in serving and name != of.new]
-        hint = f"In the end {of.new} stays. What only {all_of(loses)} has is lost." if loses else ""
+        losers = [name for name in serving if record.new in serving and name != record.new]
+        hint = (
+            f"{record.new} remains the primary. Rows that are only on {all_of(losers)} will be lost." if losers else ""
+        )
         return (bad(f"{all_of(serving)} are primaries at the same time."),), (hint,)
-    if serving == [of.new] == [of.old] != [tenure.node]:
-        lost = _loss(None if of.lost is None else Bounds(of.lost, of.lost))
-        return (f"{of.old} is the only primary again. ", lost), (f"{tenure.node} was one for a while.",)
-    if tenure is not scene.lacking.tenures[0]:
-        when = "after" if of.samples or of.claims or of.promoted_ns else "within"  # else its first row tells
-        took = f"{tenure.node} took over {when} {duration((tenure.from_ns - _failed_ns(of)) / MS)}. "
-        return (took, _loss(scene.lacking.gone(tenure, at_ns))), (_afterwards(scene, servers, at_ns),)
-    if not scene.is_harmed(at_ns) and serving:
-        return (f"{of.old} is {'still' if of.harm.state == 'up' else 'again'} the primary.",), (_outcome(of),)
-    harm = f"{of.harm.words.format(of.victim)}."
-    if not serving or of.harm.cuts == "everything":
-        stopped = scene.is_harmed(at_ns) and (of.harm.state != "up" or of.harm.cuts == "everything")
-        dead = harm if stopped else "There is no primary."
-        return (bad(f"{dead} Nothing can be written."),), (doing or "Which copy takes over?",)
-    return (strong(harm),), (doing or f"{of.old} is the primary.",)
+    if serving == [record.new] == [record.old] != [tenure.node]:
+        lost = _describe_loss(None if record.lost is None else Bounds(record.lost, record.lost))
+        return (f"{record.old} is the only primary again. ", lost), (f"{tenure.node} was a primary for a while.",)
+    if tenure is not views.losses.tenures[0]:
+        when = (
+            "after" if record.samples or record.claims or record.promoted_ns else "within"
+        )  # only its first row is known
+        took = f"{tenure.node} took over {when} {duration((tenure.from_ns - _failure_time_ns(record)) / MS)}. "
+        return (took, _describe_loss(views.losses.gone(tenure, at_ns))), (_hint_after_promotion(views, servers, at_ns),)
+    if not views.is_harmed(at_ns) and serving:
+        return (f"{record.old} is {'still' if record.harm.state == 'up' else 'again'} the primary.",), (
+            _hint_without_promotion(record),
+        )
+    fault = f"{record.harm.words.format(record.victim)}."
+    if not serving or record.harm.cuts == "everything":
+        stopped = views.is_harmed(at_ns) and (record.harm.state != "up" or record.harm.cuts == "everything")
+        dead = fault if stopped else "There is no primary."
+        return (bad(f"{dead} Nothing can be written."),), (step or "Which replica takes over?",)
+    return (strong(fault),), (step or f"{record.old} is the primary.",)
 
 
-def _before(scene: Tableau, at_ns: int) -> tuple[Phrase, Phrase]:
-    of = scene.of
-    copies = [node for node in of.nodes if node != of.old]
-    waits = of.replication.promises if of.replication else None
-    if held := [node for node, since_ns in of.held_ns.items() if since_ns <= at_ns]:
-        story: Phrase = (strong(f"{all_of(held)} receive{'s' * (len(held) == 1)} nothing any more."),)
-        if waits and waits > len(copies) - len(held):
-            return story, ("Commits wait for them, so nothing more is confirmed.",)
-        return story, (f"{of.old} goes on confirming rows.",)
-    story = (
-        f"{of.old} takes the rows. {all_of(copies or ['Nobody'])} {'copy' if len(copies) > 1 else 'copies'} them.",
-    )
+def _before_fault(views: Tableau, at_ns: int) -> tuple[Phrase, Phrase]:
+    record = views.record
+    replicas = [node for node in record.nodes if node != record.old]
+    waits = record.replication.promises if record.replication else None
+    if held := [node for node, since_ns in record.held_ns.items() if since_ns <= at_ns]:
+        story: Phrase = (strong(f"{all_of(held)} receive{'s' * (len(held) == 1)} no more WAL."),)
+        if waits and waits > len(replicas) - len(held):
+            return story, ("Commits wait for them, so no more rows are acknowledged.",)
+        return story, (f"{record.old} keeps acknowledging rows.",)
+    verb = "replicate" if len(replicas) > 1 else "replicates"
+    story = (f"{record.old} takes the writes. {all_of(replicas or ['No node'])} {verb} them.",)
     if waits:
-        enough = "one copy" if waits == 1 else f"{waits} copies"
-        return story, (f"A row is confirmed once it is on {enough} too ({of.replication}).",)
-    return story, ("A row is confirmed without waiting for a copy. " * (waits == 0) + f"What if {of.old} dies now?",)
+        enough = "one replica" if waits == 1 else f"{waits} replicas"
+        return story, (f"A row is acknowledged once it is also on {enough} ({record.replication}).",)
+    return story, ("Commits do not wait for a replica. " * (waits == 0) + f"What if {record.old} dies now?",)
 
 
-def _failed_ns(of: Takeover) -> int:
-    """An operator acts some time after the signal: then the old primary's last answer counts."""
-    if of.harm.sign != "switch" or of.steps or of.old not in of.confirmed:
-        return of.fault_ns
-    others = [int(rows.done_ns[0]) for node, rows in of.confirmed.items() if node != of.old and len(rows.done_ns)]
-    promoted = [claim.from_ns for claim in of.claims if claim.node != of.old]
-    before = of.confirmed[of.old].between(of.fault_ns, min(others + promoted, default=NEVER) - 100 * MS).done_ns
-    return int(before[-1]) if len(before) else of.fault_ns
+def _failure_time_ns(record: Takeover) -> int:
+    """Return when the primary stopped serving. An operator acts late, so then its last acknowledgement counts."""
+    if record.harm.sign != "switch" or record.steps or record.old not in record.confirmed:
+        return record.fault_ns
+    others = [
+        int(rows.done_ns[0]) for node, rows in record.confirmed.items() if node != record.old and len(rows.done_ns)
+    ]
+    promoted = [claim.from_ns for claim in record.claims if claim.node != record.old]
+    before = (
+        record.confirmed[record.old].between(record.fault_ns, min(others + promoted, default=NEVER) - 100 * MS).done_ns
+    )
+    return int(before[-1]) if len(before) else record.fault_ns
 
 
-def _loss(gone: Bounds | None) -> Piece | str:
-    if gone is None or gone.most is None:
-        return "What was lost is not known."
-    if not gone.most:
-        return good("No confirmed row is lost.")
-    if not gone.least:
-        return f"At most {count(gone.most, 'confirmed row is', 'confirmed rows are')} gone."
-    between = "" if gone.is_exact else f"{gone.least:,} to "
-    return bad(f"{between}{count(gone.most, 'confirmed row is', 'confirmed rows are')} gone.")
+def _describe_loss(lost_rows: Bounds | None) -> Piece | str:
+    if lost_rows is None or lost_rows.most is None:
+        return "The number of lost rows is not known."
+    if not lost_rows.most:
+        return good("No acknowledged row is lost.")
+    if not lost_rows.least:
+        return f"At most {count(lost_rows.most, 'acknowledged row is', 'acknowledged rows are')} lost."
+    between = "" if lost_rows.is_exact else f"{lost_rows.least:,} to "
+    return bad(f"{between}{count(lost_rows.most, 'acknowledged row is', 'acknowledged rows are')} lost.")
 
 
-def _afterwards(scene: Tableau, servers: Sequence[ServerView], at_ns: int) -> str:
-    of, tenure = scene.of, scene.lacking.tenure(at_ns)
-    if any(each.name == of.old and each.follows == tenure.node and each.wire == "whole" for each in servers):
-        return f"{of.old} is back, as a copy of {tenure.node}."
-    if at_ns >= of.to_ns:
-        return "The writers have ended."
+def _hint_after_promotion(views: Tableau, servers: Sequence[ServerView], at_ns: int) -> str:
+    record, tenure = views.record, views.losses.tenure(at_ns)
+    if any(
+        server.name == record.old and server.follows == tenure.node and server.wire == "whole" for server in servers
+    ):
+        return f"{record.old} is back, as a replica of {tenure.node}."
+    if at_ns >= record.to_ns:
+        return "The writers have stopped."
     if not tenure.confirmed.by(at_ns):
-        return f"{tenure.node} has confirmed no row yet."
-    return f"The writers go on with {tenure.node}."
+        return f"{tenure.node} has not acknowledged a row yet."
+    return f"The writers continue on {tenure.node}."
 
 
-def _outcome(of: Takeover) -> str:
-    if of.new not in (None, of.old) or of.lost is None:
-        return "Nobody has taken over."
-    return f"Nobody took over. {spoken((_loss(Bounds(of.lost, of.lost)),))}"
+def _hint_without_promotion(record: Takeover) -> str:
+    if record.new not in (None, record.old) or record.lost is None:
+        return "No replica has taken over."
+    return f"No replica took over. {spoken((_describe_loss(Bounds(record.lost, record.lost)),))}"
 
 
-def happenings(scene: Tableau, zero_ns: int) -> list[Happening]:
-    """The marks on the strip of time, in seconds since `zero_ns`."""
-    of = scene.of
-    found = [Happening(of.fault_ns, of.harm.sign, of.harm.words.format(of.victim))]
-    if of.held_ns:
-        found.append(Happening(min(of.held_ns.values()), "cut", f"{all_of(of.held_ns)} held back"))
-    found += [Happening(each.from_ns, "crown", f"{each.node} takes over") for each in scene.lacking.tenures[1:]]
-    if of.healed_ns < NEVER:
-        found.append(Happening(of.healed_ns, "start", "The fault is taken away"))
-    if of.back_ns < NEVER:
-        found.append(Happening(of.back_ns, "copy", f"{of.old} is a copy"))
-    marks = (Happening((each.time_s - zero_ns) / 1e9, each.sign, each.words) for each in found)
+def happenings(views: Tableau, zero_ns: int) -> list[Happening]:
+    """Return the event marks for the time slider, in seconds since `zero_ns`."""
+    record = views.record
+    events = [Happening(record.fault_ns, record.harm.sign, record.harm.words.format(record.victim))]
+    if record.held_ns:
+        events.append(Happening(min(record.held_ns.values()), "cut", f"{all_of(record.held_ns)} held back"))
+    events += [Happening(item.from_ns, "crown", f"{item.node} takes over") for item in views.losses.tenures[1:]]
+    if record.healed_ns < NEVER:
+        events.append(Happening(record.healed_ns, "start", "The fault is removed"))
+    if record.back_ns < NEVER:
+        events.append(Happening(record.back_ns, "copy", f"{record.old} is a replica"))
+    marks = (Happening((item.time_s - zero_ns) / 1e9, item.sign, item.words) for item in events)
     return sorted(marks, key=lambda mark: mark.time_s)
 
 
-def how_known(scene: Tableau) -> str:
-    """What stands below the strip."""
-    of = scene.of
-    if of.samples:
-        said = "Each server was asked 20 times a second how far it had come; a range is what that leaves open."
-    elif of.missed:
-        said = "This run did not record how far each copy had come. While one receives, its figure is a lower bound: "
-        said += "the rows that it turned out to lack."
+def how_known(views: Tableau) -> str:
+    """Return the note below the time slider, which explains how the row counts were obtained."""
+    record = views.record
+    if record.samples:
+        note = "WAL positions were sampled 20 times a second, so some row counts are known only within bounds."
+    elif record.missed:
+        note = "This run did not record WAL positions. While a replica is streaming, its count is a lower bound: "
+        note += "the rows later found missing on it."
     else:
-        said = "This run did not record how far each copy had come, so what it lacked is not known."
-    said += " Commits waited, so the copy that has come furthest lacks nothing." * scene.lacking.trusts
-    if of.estimated:
-        said += " It keeps counts but no single rows, so rates are averages."
-    elif of.lost is not None and of.samples:
-        said += " What was lost was looked up row by row."
-    return said
+        note = "This run did not record WAL positions, so the rows missing on each replica are not known."
+    note += " Commits were synchronous, so the most advanced replica has every row." * views.losses.trusts_sync
+    if record.estimated:
+        note += " The run stores counts, not individual rows, so rates are averages."
+    elif record.lost is not None and record.samples:
+        note += " The loss was audited row by row."
+    return note
