@@ -1,6 +1,10 @@
-"""The one picture of a cluster: typed frames, and the component that draws them live, in reports and in notebooks."""
+"""The animated diagram of a cluster, shared by the playground and by failover replays.
 
-from labkit.analysis.animation.component import Reel, replay_html, replay_output, script
+`frame` defines the data of one moment, and the JavaScript in js/ draws it on live pages, in reports and in notebooks.
+Code that produces frames belongs to the callers.
+"""
+
+from labkit.analysis.animation.component import Reel, replay_html, replay_output, script, to_json
 from labkit.analysis.animation.frame import (
     Doing,
     Frame,
@@ -24,7 +28,6 @@ from labkit.analysis.animation.frame import (
     spoken,
     strong,
 )
-from labkit.analysis.animation.packing import to_json
 from labkit.analysis.animation.words import counted, price_words
 
 __all__ = [

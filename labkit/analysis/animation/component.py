@@ -1,69 +1,75 @@
-"""The component that draws frames, for a page, a widget or a report.
+"""The JavaScript component that draws frames: its bundle, its HTML embedding and its JSON input.
 
     const picture = labkitPicture.mount(element, {act})
 
-`act(verb, argument)` is called on a click. If it gives a promise of a string, or fails, that is shown as a refusal.
+`act(verb, argument)` is called on a click. If it resolves to a string or fails, the message is shown as a refusal.
 
-    picture.add(frames)          what `to_json()` gave, parsed or not; frames that it has already are skipped
-    picture.status(kind, words)  "live", "lost" (the connection) or "ended"; the words are optional
+    picture.add(frames)          the output of `to_json()`, parsed or not; frames that it already has are skipped
+    picture.status(kind, words)  "live", "lost" (the connection) or "ended"; `words` is an optional message
     picture.destroy()
 
-It draws in a shadow root and brings its style with it: a page needs no CSS, and its policy need allow only the script.
-With `fill: true` it takes the height of the window. `lessonHref(link)` may turn a quest's link into an address or null.
+The component draws in a shadow root with its own styles, so a page needs no CSS, and its Content Security Policy only
+has to allow the script. With `fill: true` it fills the window's height. The option `lessonHref(link)` maps a quest's
+link to a URL or null.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, fields, is_dataclass
 from functools import cache
 from html import escape
 from pathlib import Path
 
-from labkit.analysis.animation.frame import Frame
-from labkit.analysis.animation.packing import to_json
+from labkit._internal.lsn import lsn_text
+from labkit.analysis.animation import words
+from labkit.analysis.animation.frame import Frame, ServerView
 
 _HERE = Path(__file__).parent
-_PARTS = ("dom", "film", "cards", "panels", "wires", "scene", "strip", "hands", "surroundings", "picture", "mount")
+_JS_FILES = ("dom", "film", "cards", "panels", "wires", "scene", "strip", "hands", "surroundings", "picture", "mount")
 
 
 @cache
 def script() -> str:
-    """JavaScript that sets `labkitPicture` and starts the replays above it. It may run twice, and in a module."""
-    style = _bare(_HERE / "picture.css")
-    parts = "".join(_bare(_HERE / "js" / f"{name}.js") for name in _PARTS)
+    """Return JavaScript that defines `labkitPicture` and starts the replays above it.
+
+    The script is safe to run twice, and inside a module.
+    """
+    style = _read_minified(_HERE / "picture.css")
+    parts = "".join(_read_minified(_HERE / "js" / f"{name}.js") for name in _JS_FILES)
     return f'(() => {{\n"use strict";\nconst STYLE = {json.dumps(style)};\n{parts}}})();\n'
 
 
-def _bare(file: Path) -> str:
-    """Without indentation and lines of comment, since every report carries it."""
+def _read_minified(file: Path) -> str:
+    """Read a file without its indentation and comment lines, because every report embeds it."""
     lines = (line.strip() for line in file.read_text(encoding="utf-8").splitlines())
     return "".join(f"{line}\n" for line in lines if line and not re.fullmatch(r"//.*|/\*.*\*/", line))
 
 
 @dataclass(frozen=True, slots=True)
 class Reel:
-    """The frames of one replay. A single frame is a still, without the strip of time."""
+    """The frames of one replay. A single frame is shown as a still, without the time slider."""
 
     label: str
     frames: Sequence[Frame]
     start_s: float | None = None
-    """The moment at which it opens, and which paper shows. Without it, the first."""
+    """The moment that is shown first and in print. The default is the first frame."""
     note: str = ""
-    """Below the strip: how the figures are known."""
+    """Shown below the time slider, to explain how the numbers were obtained."""
 
 
 def replay_html(reels: Sequence[Reel], *, with_script: bool = True) -> str:
-    """A replay that needs no network; of several reels the reader chooses one.
+    """Return self-contained HTML for a replay. With several clips, the reader gets buttons to choose one.
 
-    A page with a policy for scripts leaves the script out, and has `script()` once, below all its replays.
+    A page with a Content Security Policy omits the script here and includes `build_script()` once, below all replays.
     """
-    if not reels or not all(reel.frames for reel in reels):
-        raise ValueError("a replay needs at least one reel, and each reel at least one frame")
+    if not reels or not all(clip.frames for clip in reels):
+        raise ValueError("a replay needs at least one clip, and each clip at least one frame")
     return (
-        f"<div data-labkit-replay><p>The replay needs JavaScript.</p>{''.join(map(_stored, reels))}</div>"
+        f"<div data-labkit-replay><p>The replay needs JavaScript.</p>{''.join(map(_json_element, reels))}</div>"
         + f"<script>{script()}</script>" * with_script
     )
 
@@ -78,9 +84,68 @@ def replay_output(reels: Sequence[Reel]) -> dict[str, str]:
     return {"application/javascript": code, "text/plain": ""}
 
 
-def _stored(reel: Reel) -> str:
-    start_s = reel.frames[0].time_s if reel.start_s is None else reel.start_s
+def _json_element(clip: Reel) -> str:
+    start_s = clip.frames[0].time_s if clip.start_s is None else clip.start_s
     return (
-        f'<script type="application/json" data-label="{escape(reel.label)}" data-note="{escape(reel.note)}"'
-        f' data-start-s="{start_s:.3f}">{to_json(reel.frames)}</script>'
+        f'<script type="application/json" data-label="{escape(clip.label)}" data-note="{escape(clip.note)}"'
+        f' data-start-s="{start_s:.3f}">{to_json(clip.frames)}</script>'
     )
+
+
+def to_json(frames: Iterable[Frame]) -> str:
+    """Serialise frames for the component's `add()`, as one line of ASCII that is safe inside a script element.
+
+    Consecutive frames are mostly equal, so each frame after the first is encoded as a difference from the previous one.
+    """
+    diffs: list[object] = []
+    previous: object = None
+    for frame in frames:
+        current = _encode_frame(frame)
+        diffs.append(_diff(previous, current))
+        previous = current
+    return json.dumps(diffs, separators=(",", ":")).replace("<", "\\u003c")
+
+
+def _encode_frame(frame: Frame) -> dict[str, object]:
+    losses = [item.price.rows for item in frame.servers if item.price]
+    return _encode_dataclass(frame) | {
+        "servers": [_encode_server(item, frame) for item in frame.servers],
+        "at_risk": min(losses, default=0) if frame.at_risk is None else frame.at_risk,
+    }
+
+
+def _encode_server(server: ServerView, frame: Frame) -> dict[str, object]:
+    # JavaScript's numbers cannot hold every LSN.
+    known = server.wal_lsn is not None and server.replayed_lsn is not None
+    return _encode_dataclass(server) | {
+        "wal_lsn": None if server.wal_lsn is None else lsn_text(server.wal_lsn),
+        "replayed_lsn": None,
+        "unreplayed_bytes": max(0, (server.wal_lsn or 0) - (server.replayed_lsn or 0)) if known else None,
+        "caption": server.caption or words.caption(server, frame),
+        "holds": _encode_value(server.holds or words.holdings(server, frame)),
+        "forecast": _encode_value(words.forecast(server, frame.noun)),
+    }
+
+
+def _encode_dataclass(record: object) -> dict[str, object]:
+    assert is_dataclass(record)
+    return {field.name: _encode_value(getattr(record, field.name)) for field in fields(record)}
+
+
+def _encode_value(value: object) -> object:
+    if value is None or isinstance(value, str | int):
+        return value
+    if isinstance(value, float):
+        return round(value, 3) if math.isfinite(value) else None
+    if isinstance(value, tuple | list):
+        return [_encode_value(item) for item in value]
+    return _encode_dataclass(value)
+
+
+def _diff(old: object, new: object) -> object:
+    """Return the differences by key or index if both values have the same shape; otherwise the new value."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        return {key: _diff(old[key], item) for key, item in new.items() if item != old[key]}
+    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        return {str(at): _diff(old[at], item) for at, item in enumerate(new) if item != old[at]}
+    return new

@@ -1,4 +1,4 @@
-"""A frame: all that the picture shows of one moment. Every string is shown as text, never as HTML."""
+"""The data of one animation frame. Every string is displayed as text, never as HTML."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from typing import Literal
 
 Tone = Literal["plain", "strong", "good", "late", "bad"]
 Sign = Literal["", "plug", "kill", "freeze", "cut", "start", "crown", "copy", "switch", "fence"]
-"""The small drawing on a button, or on the strip of time."""
+"""The icon on a button or on the time slider."""
 
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Words in one tone."""
+    """A span of text with one style."""
 
     text: str
     tone: Tone = "plain"
 
 
 Phrase = tuple[Piece | str, ...]
-"""Pieces that are shown one after the other, with nothing between them."""
+"""Spans of text that are concatenated without a separator."""
 
 
 def strong(text: str) -> Piece:
@@ -35,43 +35,43 @@ def bad(text: str) -> Piece:
 
 
 def spoken(phrase: Phrase) -> str:
-    """A phrase without its tones."""
-    return "".join(each if isinstance(each, str) else each.text for each in phrase)
+    """Return the text without its styles."""
+    return "".join(span if isinstance(span, str) else span.text for span in phrase)
 
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """A button on a server. A click calls `act(verb, the server's name)`."""
+    """A button on a server's card. A click calls `act(verb, server name)`."""
 
     verb: str
     words: str
     sign: Sign = ""
     note: str = ""
-    """A second line, such as `price_words()`. It may change in every frame."""
+    """A second line, such as the result of `format_loss()`. It may change in every frame."""
     tone: Tone = "plain"
     wide: bool = False
-    """On a line of its own: a way out of the present trouble."""
+    """Give the button its own line, for an action that resolves the current fault."""
     urged: bool = False
-    """The button that the hint speaks of."""
+    """Highlight the button, because the hint refers to it."""
     explanation: str = ""
     """One sentence, for a tooltip and for screen readers."""
     spare: bool = False
-    """Beside the point at the moment: it is shown when the reader asks for more."""
+    """Hide the button behind "more", because it is not relevant at the moment."""
 
 
 @dataclass(frozen=True, slots=True)
 class Price:
-    """The confirmed rows that would be lost if a server took over now."""
+    """The number of acknowledged rows that would be lost if a server were promoted now."""
 
     rows: int
     at_least: bool = False
     at_most: int | None = None
-    """Of a lower bound, if that is known too."""
+    """The upper bound, if `rows` is a lower bound and an upper bound is known."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServerView:
-    """One server. One that does not answer keeps the role and the positions that it had last."""
+    """One server in a frame. An unresponsive server keeps its last known role and WAL positions."""
 
     name: str
     role: Literal["primary", "replica"]
@@ -84,48 +84,48 @@ class ServerView:
     pid: int | None = None
     follows: str | None = None
     wire: Literal["whole", "cut"] = "whole"
-    """Of the wire from the server that it follows. It is drawn as cut, too, if one end is dead or cut off."""
+    """The state of the link from its upstream. It is also drawn as cut if either end is dead or partitioned."""
     has: int | None = None
-    """Confirmed rows that it has. None: not known."""
+    """The number of acknowledged rows on the server; None if unknown."""
     lacks: int | None = None
-    """Confirmed rows that it has not. They are the dots on its wire."""
+    """The number of acknowledged rows missing on the server, drawn as dots on its link."""
     alone: int = 0
-    """Confirmed rows that only this primary has, beside another one."""
+    """The number of acknowledged rows that only this primary has, during a split brain."""
     price: Price | None = None
-    """Shown as a line on a server without offers; an offer to take over carries it as its note."""
+    """Shown as a line of text if the server has no buttons; otherwise the promote button's note shows it."""
     offers: tuple[Offer, ...] = ()
     caption: str = ""
-    """Beside the name. Without it, `words.caption()`."""
+    """Shown next to the name. The default is `captions.server_caption()`."""
     holds: Phrase = ()
-    """Below the bar of rows. Without it, `words.holdings()`."""
+    """Shown below the bar of rows. The default is `captions.describe_rows()`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Writers:
-    """The clients that write."""
+    """The state of the writing clients."""
 
     confirmed: int
-    """Rows since the beginning. It never falls."""
+    """The total number of acknowledged rows. It never decreases."""
     per_s: float
     to: tuple[str, ...] = ()
-    """The servers that they send to, or try to."""
+    """The servers that the writers use or try to reach."""
     latency_ms: float | None = None
     waiting: int = 0
-    """Writers whose commit hangs."""
+    """The number of writers whose commit is blocked."""
 
 
 @dataclass(frozen=True, slots=True)
 class Readers:
-    """The clients that read."""
+    """The state of the reading clients."""
 
     ask: tuple[str, ...]
     stale_share: float | None
-    """From 0 to 1: reads that did not see the newest row. None: no read was answered."""
+    """The fraction of reads that missed the newest row; None if no read succeeded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Notch:
-    """One position of a switch."""
+    """One option of a switch."""
 
     value: str
     words: str
@@ -135,7 +135,7 @@ class Notch:
 
 @dataclass(frozen=True, slots=True)
 class Switch:
-    """A sentence with a choice at its end. A click calls `act(name, the notch's value)`."""
+    """A label followed by a choice of options. A click calls `act(name, option value)`."""
 
     name: str
     words: str
@@ -146,33 +146,33 @@ class Switch:
 
 @dataclass(frozen=True, slots=True)
 class Quest:
-    """Something to bring about. Its explanation and its lesson are shown once it is done."""
+    """A goal for the user to reach. Its explanation and lesson link appear once it is done."""
 
     name: str
     words: str
     done: bool = False
     explanation: str = ""
     lesson: str = ""
-    """The words of the link."""
+    """The text of the link."""
     link: str = ""
-    """The file name of the notebook, or an address; see `lessonHref`. Without it, `lesson` is plain text."""
+    """A notebook's file name or a URL; see `lessonHref`. Without it, `lesson` is plain text."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """Rows that an audit found: those that are gone, or those that only one of two primaries has."""
+    """A list of rows from an audit: lost rows, or rows that only one of two primaries has."""
 
     title: str
-    """Such as "Confirmed, and gone" or "Only on pg1". The count is put behind it."""
+    """Such as "Only on pg1". The count is appended."""
     count: int
     rows: tuple[str, ...] = ()
-    """Some of them, about 50 at most. The picture says how many more there are."""
+    """A sample of at most about 50 rows. The component shows how many more there are."""
     tone: Tone = "bad"
 
 
 @dataclass(frozen=True, slots=True)
 class Happening:
-    """A mark on the strip of time. It is enough that one frame has it; the same one in later frames counts once."""
+    """An event on the time slider. It only has to appear in one frame; repeats in later frames are ignored."""
 
     time_s: float
     sign: Sign
@@ -181,7 +181,7 @@ class Happening:
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """A manager's lease: when it runs out, the manager chooses another primary."""
+    """An HA manager's leader lease. When it expires, the manager elects another primary."""
 
     manager: str
     holder: str | None
@@ -191,7 +191,7 @@ class Lease:
 
 @dataclass(frozen=True, slots=True)
 class Doing:
-    """The verb under way, during which no button can be pressed; or why the last one was refused or failed."""
+    """The action in progress, which disables all buttons, or the reason why the last action was refused or failed."""
 
     words: str
     server: str | None = None
@@ -200,10 +200,10 @@ class Doing:
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One moment. A frame without servers shows its story and its hint only, as while the servers start."""
+    """One moment of the animation. Without servers, as during startup, only `story` and `hint` are shown."""
 
     time_s: float
-    """Rises from frame to frame."""
+    """Increases from frame to frame."""
     story: Phrase
     hint: Phrase = ()
     servers: tuple[ServerView, ...] = ()
@@ -211,7 +211,7 @@ class Frame:
     writers: Writers | None = None
     readers: Readers | None = None
     at_risk: int | None = None
-    """Drawn below the line of the strip. Without it, the lowest price."""
+    """The rows at risk, charted on the time slider. The default is the smallest potential loss of any server."""
     switches: tuple[Switch, ...] = ()
     quests: tuple[Quest, ...] = ()
     audit: tuple[Listing, ...] = ()

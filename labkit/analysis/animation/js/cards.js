@@ -1,11 +1,11 @@
-// A server: what it is, what it has, and what can be done to it.
+// A server's card: its role, its rows and its buttons.
 
 const CELLS = 20;
 
-/** A few rows are a cell each; thousands must fit, too. */
+/** The bar cells for a row count: one each up to four rows, then logarithmic so that thousands fit. */
 const cellsFor = (rows) => Math.min(CELLS - 1, rows <= 4 ? rows : Math.round(4 + 1.3 * Math.log2(rows / 4)));
 
-/** The servers in the primaries' place: those that live, or else the last that was one. */
+/** The servers to draw in the primary column: the live primaries, or else the most recent primary. */
 function leaders(servers) {
   const primaries = servers.filter((server) => server.role === "primary");
   const living = primaries.filter((server) => server.state === "up" || server.state === "frozen");
@@ -78,7 +78,7 @@ function drawOffers(card, server) {
 
 const isSpare = (offer) => offer.spare;
 
-/** To take over without a fence stands below the usual way, whose price it shares. */
+/** Sorts "promote without fencing" directly below the normal promote button, whose potential loss it shares. */
 function paired(offers) {
   const rank = (offer) => (offer.sign === "crown" ? 0 : offer.sign === "fence" ? 1 : 2);
   return [...offers].sort((a, b) => rank(a) - rank(b));
@@ -126,7 +126,7 @@ function drawOffer(button, offer) {
     "data-sign": offer.sign,
     "data-wide": offer.wide || null,
     "data-urged": offer.urged || null,
-    // The note is no part of the name, which a screen reader would say again at each change.
+    // Keep the note out of the label: a screen reader would repeat the label whenever the note changes.
     "aria-label": offer.words.includes(name) ? offer.words : `${offer.words}: ${name}`,
     "aria-description": [offer.note, offer.explanation].filter(Boolean).join(". ") || null,
     title: offer.explanation || null,

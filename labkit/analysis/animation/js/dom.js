@@ -1,8 +1,8 @@
-// Elements are made once and changed only where they differ, so focus, selection and clicks outlive a redraw.
+// DOM helpers. Elements are created once and updated in place, so focus, selection and clicks survive a redraw.
 
 const SVG = "http://www.w3.org/2000/svg";
 
-/** `make("div.card", {role: "group"}, child, "text")`; the names of SVG begin with "svg:". */
+/** Creates an element: `make("div.card", {role: "group"}, child, "text")`. SVG tag names start with "svg:". */
 function make(what, attributes = {}, ...children) {
   const [name, ...classes] = what.split(".");
   const node = name.startsWith("svg:") ? document.createElementNS(SVG, name.slice(4)) : document.createElement(name);
@@ -31,7 +31,7 @@ function write(node, text) {
   else node.textContent = text;
 }
 
-/** Gives `parent` one child for each item. A child lives as long as its key does. */
+/** Gives `parent` one child for each item. A child is reused as long as its key is present. */
 function each(parent, items, key, create, update) {
   const before = parent.kept ?? new Map();
   const now = (parent.kept = new Map());
@@ -76,7 +76,7 @@ const NUMBERS = new Intl.NumberFormat("en-US");
 const figure = (number) => NUMBERS.format(Math.round(number));
 const within = (low, value, high) => Math.max(low, Math.min(value, high));
 
-/** Where an element stands in another, whatever is scrolled or gliding. */
+/** Returns an element's box relative to `outer`, ignoring scrolling and running animations. */
 function boxOf(node, outer) {
   let [left, top] = [0, 0];
   for (let at = node; at && at !== outer; at = at.offsetParent) {
@@ -96,7 +96,7 @@ function boxOf(node, outer) {
   };
 }
 
-// Drawn, because fonts differ in which symbols they have. Those that begin with "F" are filled.
+// Icons are SVG paths, because not every font has these symbols. Paths that start with "F" are filled.
 const SIGNS = {
   plug: "FM14 1 4 14h6l-1 9 11-14h-7z",
   kill: "M5 5l14 14M19 5 5 19",

@@ -1,11 +1,11 @@
-// The frames that a picture has. They share what did not change, and a live film forgets its beginning.
+// The frame buffer. Consecutive frames share unchanged objects, and a live buffer drops its oldest frames.
 
 const KEPT_S = 300;
 const KEPT_FRAMES = 4000;
 
 const isRecord = (value) => value !== null && typeof value === "object";
 
-/** The reverse of `_changes` in packing.py. */
+/** Applies a difference produced by `_diff` in component.py. */
 function patched(old, changes) {
   if (!isRecord(old) || !isRecord(changes) || Array.isArray(changes)) return changes;
   const made = Array.isArray(old) ? [...old] : { ...old };
@@ -13,7 +13,7 @@ function patched(old, changes) {
   return made;
 }
 
-/** What equals `fresh`, made of the parts of `old` where they are the same. */
+/** Returns a value equal to `fresh` that reuses the unchanged parts of `old`. */
 function shared(old, fresh) {
   if (old === fresh || !isRecord(old) || !isRecord(fresh)) return fresh;
   const made = Array.isArray(fresh) ? [...fresh] : { ...fresh };
@@ -46,7 +46,7 @@ class Film {
     for (const changes of typeof packed === "string" ? JSON.parse(packed) : packed) {
       frame = patched(frame, changes);
       if (this.last && frame.time_s <= this.last.time_s) continue;
-      // What was said while the servers started is nothing to go back to.
+      // Drop the startup frames, which have no servers and are not worth rewinding to.
       if (this.first && !this.first.servers.length && this.bounded) this.frames.length = 0;
       this.frames.push((frame = shared(this.last, frame)));
       for (const mark of frame.marks) this.marks.set(`${mark.time_s} ${mark.words}`, mark);
@@ -56,7 +56,7 @@ class Film {
     for (const [key, mark] of this.marks) if (mark.time_s < this.first.time_s) this.marks.delete(key);
   }
 
-  /** Of the last frame that is not later than the moment; of the first, if all are. */
+  /** Returns the index of the last frame at or before `moment`, or 0 if all frames are later. */
   indexAt(moment) {
     let [low, high] = [0, this.frames.length - 1];
     while (low < high) {
@@ -71,7 +71,7 @@ class Film {
     return this.frames[this.indexAt(moment)];
   }
 
-  /** The frames of the last seconds before a moment, and its own. */
+  /** Returns the frames of the `seconds` up to and including `moment`. */
   before(moment, seconds) {
     return this.frames.slice(this.indexAt(moment - seconds), this.indexAt(moment) + 1);
   }

@@ -1,6 +1,6 @@
-// Clicks and focus in a picture that changes by itself.
+// Click handling, focus and screen reader announcements for a layout that changes while it is in use.
 
-const SETTLING_MS = 500; // a hand cannot stop sooner
+const SETTLING_MS = 500; // a user cannot abort a click faster than this
 const LONGEST_PRESS_MS = 3000;
 const VERBS = "button[data-verb]";
 
@@ -22,13 +22,13 @@ class Hands {
       this.hold(LONGEST_PRESS_MS);
       this.pressedUnsettled = this.unsettled(button);
     });
-    // On a touch screen the click comes a little after the finger has left.
+    // On a touch screen the click fires shortly after the finger is lifted.
     for (const name of ["pointerup", "pointercancel", "pointerleave"])
       body.addEventListener(name, () => this.pressing && this.hold(100));
     body.addEventListener("click", (event) => this.click(event));
   }
 
-  /** Nothing is redrawn under a button that is held down. */
+  /** Whether a button is held down. Redrawing is suspended meanwhile. */
   get pressing() {
     return performance.now() < this.pressedUntil;
   }
@@ -54,7 +54,7 @@ class Hands {
     else this.picture.press(button.dataset.verb, button.dataset.argument);
   }
 
-  /** After the layout has changed: a button that stands where another one stood takes no click for a moment. */
+  /** Call after a layout change. A button that has moved into another button's place briefly ignores clicks. */
   measure() {
     const now = performance.now();
     const places = [...this.body.querySelectorAll(VERBS)].map((button) => ({ button, ...boxOf(button, this.body) }));
@@ -71,7 +71,7 @@ class Hands {
     }
   }
 
-  /** `hindrance` says why no verb can be given now. Buttons are never `disabled`: that would take their focus. */
+  /** `hindrance` is the reason why actions are unavailable. Buttons are never `disabled`, which would drop focus. */
   draw(hindrance) {
     this.hindrance = hindrance;
     for (const { button } of this.places) {
@@ -81,7 +81,7 @@ class Hands {
     }
   }
 
-  /** Focus stays on what has it. If that goes, its group gets it, and never a button with another meaning. */
+  /** Runs `change` and keeps the focus. If the focused element is removed, its group gets it, never another button. */
   keepingFocus(change) {
     const root = this.body.getRootNode();
     const focused = root.activeElement;
@@ -96,7 +96,7 @@ class Hands {
 
 const STEADY_MS = 900;
 
-/** What a screen reader is told unasked: the story once it has stood for a moment, and not again for a new figure. */
+/** The aria-live region. It announces the headline once that is stable, but not when only its numbers change. */
 class Voice {
   constructor() {
     this.story = make("p");

@@ -1,4 +1,4 @@
-// The ways in: `labkitPicture.mount()` for a live page, and the replays that stand in the page.
+// Entry points: `labkitPicture.mount()` for a live page, and the automatic start of replays embedded in the page.
 
 function mount(element, options = {}) {
   const picture = new Picture(element, options);

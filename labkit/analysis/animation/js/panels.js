@@ -1,4 +1,4 @@
-// What stands around the servers: writers, readers, the audit's lists, a manager's lease, switches and quests.
+// The panels around the servers: writers, readers, audit lists, the HA manager's lease, switches and quests.
 
 function newClients(kind, label) {
   const parts = { icon: newSign(), number: make("b.number"), words: make("span.what"), trouble: make("b.trouble") };
@@ -19,7 +19,7 @@ function drawWriters(node, { writers, noun }) {
   sign(icon, noun);
   write(number, per_s === null ? "?" : figure(per_s));
   set(number, { "data-tone": per_s === 0 ? "bad" : null });
-  write(words, `${noun}s a second\nconfirmed${took && `, in ${took.replace(" ", "\u00a0")}`}`);
+  write(words, `${noun}s a second\nacknowledged${took && ` (${took.replace(" ", "\u00a0")})`}`);
   write(trouble, waiting ? `${figure(waiting)} ${who}${waiting === 1 ? " waits" : "s wait"}` : "");
 }
 
@@ -30,7 +30,7 @@ function drawReaders(node, { readers, noun }) {
   sign(icon, "eye");
   write(number, share === null ? "–" : `${share > 0 && share < 0.005 ? "<1" : figure(100 * share)}\u00a0%`);
   set(number, { "data-tone": share === null ? "bad" : share ? "late" : "good" });
-  write(words, share === null ? "no reader gets an answer" : `of readers miss the newest ${noun}`);
+  write(words, share === null ? "no read succeeds" : `of readers miss the newest ${noun}`);
 }
 
 function drawListings(node, listings) {
@@ -71,7 +71,7 @@ function drawLease(node, { lease, servers }) {
   const held = lease.holder !== null && lease.left_s > 0;
   set(node, { "data-tone": held && holder?.state === "up" && !holder.cut_off ? "good" : "bad" });
   write(words, held ? `${lease.manager}'s lease for ${lease.holder}` : `${lease.manager}'s lease`);
-  write(left, held ? `${lease.left_s.toFixed(1)} s left` : "has run out");
+  write(left, held ? `${lease.left_s.toFixed(1)} s left` : "has expired");
   node.lastChild.firstChild.style.width = `${held ? within(0, (100 * lease.left_s) / lease.ttl_s, 100) : 0}%`;
 }
 
@@ -110,7 +110,7 @@ function drawSwitches(node, switches) {
   );
 }
 
-/** The quests, and the explanation of the one that was done last or that the reader chose. */
+/** The quest list, with the explanation of the selected or most recently completed quest. */
 class Quests {
   constructor(lessonHref, redraw) {
     this.lessonHref = lessonHref;
@@ -130,7 +130,7 @@ class Quests {
     );
   }
 
-  /** Gives those that are done since the last call. */
+  /** Returns the quests completed since the last call. */
   notice(quests) {
     const fresh = quests.filter((quest) => quest.done && !this.done.has(quest.name));
     for (const quest of fresh) this.done.add((this.chosen = quest.name));

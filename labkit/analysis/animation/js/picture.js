@@ -1,4 +1,4 @@
-// The component. What it shows follows from its frames and a moment; all else here is about choosing that moment.
+// The top-level component. It draws the frame of the current moment, and controls playback and seeking.
 
 const TICK_MS = 50;
 const NOTE_MS = 4000;
@@ -106,7 +106,7 @@ class Picture {
       const refusal = await this.act?.(verb, argument);
       if (refusal && typeof refusal === "string") this.note(refusal);
     } catch (error) {
-      this.note(`The playground did not take that: ${error?.message ?? error}`);
+      this.note(`The playground rejected the action: ${error?.message ?? error}`);
     }
   }
 
@@ -127,7 +127,7 @@ class Picture {
     this.draw();
   }
 
-  /** Draws before the browser paints next; in a hidden tab that is not at all. */
+  /** Schedules a draw before the next paint. A hidden tab does not paint, so it draws nothing. */
   redraw(resized = false) {
     this.resized ||= resized;
     this.asked ??= requestAnimationFrame(() => {
@@ -212,7 +212,7 @@ class Picture {
           : doing
             ? [doing.refused ? "refused" : "doing", doing.words]
             : this.live && !following && kind === "live"
-              ? ["past", "You are looking back. The servers go on meanwhile."]
+              ? ["past", "You are viewing the past. The servers keep running."]
               : [null, ""];
     say(this.story, story);
     this.story.style.setProperty("--letters", spoken(story).length);
@@ -225,7 +225,7 @@ class Picture {
     if (following || this.playedAt) this.voice.tell(frame ? `${spoken(story)} ${second}` : spoken(story));
   }
 
-  /** Moves the dots between two frames, and keeps a replay going. Nothing runs while nothing moves or is seen. */
+  /** Animates the dots between frames and advances playback. No timer runs for a static or hidden diagram. */
   tick() {
     const { wires } = this.scene;
     const ahead = (performance.now() - this.arrivedAt) / 1000;
@@ -236,7 +236,7 @@ class Picture {
       this.seen &&
       wires.moving.length &&
       !CALM.matches;
-    // Frames arrive unevenly; the dots go by the clock, so that they do not jerk.
+    // Frames arrive at uneven intervals, so the dots follow the clock to move smoothly.
     if (flowing) wires.move(performance.now() / 1000);
     else if (this.moment !== null || CALM.matches) wires.move(CALM.matches ? 0 : this.moment);
     clearTimeout(this.timer);

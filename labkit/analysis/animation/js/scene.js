@@ -1,4 +1,4 @@
-// The cluster: who stands where, with the wires between them.
+// The layout of the cluster: server cards, clients and the links between them.
 
 const GLIDE_MS = 450;
 
@@ -29,7 +29,7 @@ class Scene {
     for (const node of [this.node, this.writers, this.readers, middle]) watch.observe(node);
   }
 
-  /** Gives a string that changes when a card or a button changes its place. */
+  /** Draws a frame. Returns a string that changes whenever a card or a button moves. */
   draw(frame, glide) {
     const { servers, audit } = frame;
     const leading = leaders(servers);
@@ -89,7 +89,7 @@ class Scene {
     card.animate({ transform: [from, "none"] }, { duration: GLIDE_MS, easing: "ease-in-out" });
   }
 
-  /** A scene does not shrink again, so that the strip and the page below it stay where they are. */
+  /** Keeps the scene from shrinking, so that the time slider and the page below it do not jump. */
   keepHeight(size) {
     const { style } = this.node;
     if (size !== this.size) style.minHeight = "";

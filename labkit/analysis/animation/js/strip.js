@@ -1,8 +1,8 @@
-// The strip of time: confirmed rows above the line, the price of a promotion below it. It is the slider, too.
+// The time slider. It charts the write rate above its baseline, and the rows that a promotion would lose below it.
 
 const COLUMNS = 400;
 const SHORTEST_LIVE_S = 30;
-const LINE = 60; // of a height of 100
+const LINE = 60; // y of the baseline, in a viewBox 100 high
 
 class Strip {
   /** `player` has seek(moment), toggle(), and goLive() or slower(). */
@@ -78,7 +78,7 @@ class Strip {
     event.stopPropagation();
   }
 
-  /** The time of the first frame that can show what a mark tells. */
+  /** Returns the time of the first frame that shows the marked event. */
   shownFrom(mark) {
     const at = this.film.indexAt(mark.time_s);
     return Math.max(
@@ -90,7 +90,7 @@ class Strip {
   draw(frame, { moment, following, playing, slow, connected }) {
     const { first, last } = this.film;
     this.moment = moment;
-    // What is dragged must not slide away under the pointer.
+    // Do not rescale the chart during a drag, or it would slide away under the pointer.
     const stale = this.drawnTo === undefined || last.time_s - this.drawnTo >= (connected ? this.span / COLUMNS : 1e-9);
     if (stale && !this.held) this.drawChart();
     const share = within(0, (moment - this.begin) / this.span, 1);
@@ -104,13 +104,13 @@ class Strip {
     write(this.clock, following ? "Drag to go back in time." : time);
     set(this.track, { title: near?.words });
     write(this.legends[0], `${frame.noun}s a second`);
-    write(this.legends[1], `${frame.noun}s that would be lost if the best copy took over`);
+    write(this.legends[1], `${frame.noun}s that would be lost if the best replica took over`);
     show(this.play, connected || !following);
     sign(this.play.firstChild, playing || following ? "pause" : "play");
     write(this.play.lastChild, playing || following ? "Pause" : "Play");
     if (this.live) write(this.other.lastChild, !connected ? "End" : following ? "Live" : "Back to live");
     set(this.other, { "aria-pressed": this.live ? following : slow, "data-ended": (this.live && !connected) || null });
-    // A screen reader says each new value, so only the reader's own moves give one.
+    // A screen reader announces every new value, so update it only when the user seeks.
     const told = following ? "live" : playing ? "playing" : moment;
     if (told === this.told) return;
     this.told = told;
@@ -131,7 +131,7 @@ class Strip {
     const rates = this.columns(frames, (frame) => frame.writers?.per_s ?? 0);
     const risks = this.columns(frames, (frame) => frame.at_risk);
     const [rate, risk] = [Math.max(...rates), Math.max(...risks)];
-    // The root keeps twenty rows visible beside two thousand.
+    // A square-root scale keeps twenty rows visible next to two thousand.
     set(this.areas[0], { d: area(rates, (value) => (-value / (rate || 1)) * 34) });
     set(this.areas[1], { d: area(risks, (value) => Math.sqrt(value / Math.max(risk, 80)) * 36) });
     write(this.peaks[0], rate ? `up to ${figure(rate)}` : "");
@@ -149,7 +149,7 @@ class Strip {
     );
   }
 
-  /** The highest value in each column. A frame holds until the next one, as in the picture. */
+  /** Returns the maximum of each chart column. A frame's value lasts until the next frame, as in the diagram. */
   columns(frames, value) {
     const column = (frame) => Math.min(COLUMNS - 1, Math.floor(((frame.time_s - this.begin) / this.span) * COLUMNS));
     const highest = new Array(column(frames.at(-1)) + 1).fill(0);

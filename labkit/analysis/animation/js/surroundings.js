@@ -1,10 +1,10 @@
-// What a picture takes from the page around it: its theme, its size, and whether it is printed.
+// Adaptation to the host page: its theme, its size, and printing.
 
 const DARK = matchMedia("(prefers-color-scheme: dark)");
 const CALM = matchMedia("(prefers-reduced-motion: reduce)");
 const PAPER_PX = 680;
 
-/** JupyterLab, VS Code and the site have a switch of their own, which wins over the system's. */
+/** JupyterLab, VS Code and the site have their own theme setting, which overrides the system's. */
 function isDark() {
   const { jpThemeLight, vscodeThemeKind, theme } = document.body?.dataset ?? {};
   if (jpThemeLight) return jpThemeLight === "false";
@@ -12,7 +12,7 @@ function isDark() {
   return theme === "dark" || (theme !== "light" && DARK.matches);
 }
 
-/** The layout and the size of the type for a width, and for a height if the picture must fit into one. */
+/** Chooses the layout and font size for a width, and for a height if the diagram must fit one. */
 function fitting(width, height, readers) {
   const wide = readers ? 80 : 64;
   if (width >= 13.2 * wide)
@@ -24,7 +24,7 @@ function fitting(width, height, readers) {
   return { layout: "narrow", em: within(12, width / 29, 15) };
 }
 
-// Held weakly: a notebook drops an output without telling anybody.
+// Weak references, because a notebook removes an output without notification.
 const pictures = new Set();
 
 function everyPicture(call) {
@@ -44,7 +44,7 @@ function watchPage(picture) {
     });
     for (const query of [DARK, CALM]) query.addEventListener("change", redraw);
     addEventListener("resize", redraw);
-    // No script runs once the page is laid out for paper, so the wires are measured before, at a width that fits there.
+    // Scripts do not run after the print layout, so route the links beforehand, at a width that fits the paper.
     addEventListener("beforeprint", () => everyPicture((one) => one.onPaper(true)));
     addEventListener("afterprint", () => everyPicture((one) => one.onPaper(false)));
   }

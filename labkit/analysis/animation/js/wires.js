@@ -1,10 +1,10 @@
-// The wires between writers, servers and readers, and the dots on them.
+// The links ("wires") between writers, servers and readers, and the dots that show their traffic.
 
 const WRITERS = Symbol("writers");
 const READERS = Symbol("readers");
 const MOST_DOTS = 60;
 
-/** The wires of a moment: {kind, from, to, flow, rows, sign}. `recent` are the frames that lead up to it. */
+/** Returns a frame's wires as {kind, from, to, flow, rows, sign}. `recent` are the frames that lead up to it. */
 function wiresOf(frame, recent) {
   const named = new Map(frame.servers.map((server) => [server.name, server]));
   const leading = leaders(frame.servers);
@@ -22,7 +22,7 @@ function wiresOf(frame, recent) {
     const wire = { kind: "wal", from: source.name, to: server.name };
     const ends = [source, server];
     const rows = server.lacks ?? 0;
-    // One late row in one frame would make the wire flicker.
+    // Show lag only if all recent frames have it; otherwise the wire would flicker.
     const late = recent.every((earlier) => earlier.servers[at]?.lacks > 0);
     const fed = writing && (!frame.writers.to.length || frame.writers.to.includes(source.name));
     if (server.wire === "cut" || ends.some((end) => gone(end) || end.cut_off))
@@ -64,7 +64,7 @@ const corner = (a, b, d) =>
   );
 const down = (a, d) => bend(a, [a[0], (a[1] + d[1]) / 2], [d[0], (a[1] + d[1]) / 2], d);
 
-/** The points of a wire from one box to another, around the `others`. */
+/** Returns the points of a wire from one box to another, avoiding the `others`. */
 function route(from, to, others, em, upright) {
   const between = (left, right, top, bottom) =>
     others.filter((box) => box.left < right && box.right > left && box.top < bottom && box.bottom > top);
@@ -86,7 +86,7 @@ function route(from, to, others, em, upright) {
     ];
   }
   if (upright && to.left > from.left + 4 * em && to.left < from.x - 2 * em && to.right >= from.right - 1) {
-    // One trunk, with a branch for each of many copies.
+    // One trunk, with a branch for each of many replicas.
     const trunk = from.left + 0.9 * em;
     const points = [
       [trunk, from.bottom],
@@ -112,7 +112,7 @@ function route(from, to, others, em, upright) {
   ];
 }
 
-/** A line of points that can be walked along. */
+/** A polyline whose points can be looked up by distance from its start. */
 class Course {
   constructor(points) {
     this.points = points;
@@ -123,11 +123,11 @@ class Course {
       );
     }
     this.length = this.marks.at(-1);
-    this.own = points.own ?? this.length; // the end of it that no other wire shares
+    this.own = points.own ?? this.length; // length of the final part that no other wire shares
     this.path = `M${points.map(pair).join("L")}`;
   }
 
-  /** The point that far along, and that far to the side. */
+  /** Returns the point at distance `far` along the line, offset sideways by `aside`. */
   at(far, aside = 0) {
     const next = Math.max(
       1,
@@ -142,7 +142,7 @@ class Course {
 
 const pair = ([x, y]) => `${x.toFixed(1)} ${y.toFixed(1)}`;
 
-/** One dot for each row, queued before the place where the wire ends, in as few lanes as hold them. */
+/** Returns a path with one dot per row, queued up before `end` in as few lanes as possible. */
 function queue(course, end, rows, em) {
   const pitch = 0.62 * em;
   const ranks = Math.max(1, Math.floor((end - (course.length - course.own) + 0.3 * em) / pitch));
@@ -222,10 +222,10 @@ class Wires {
     });
   }
 
-  /** Puts the dots where they are at a moment. */
+  /** Moves the dots to their positions at `moment`. */
   move(moment) {
     for (const [dots, flow] of this.moving) {
-      // The gaps of picture.css divide 12 em.
+      // Every dash period in picture.css divides 12 em, so the wrap-around is invisible.
       dots.setAttribute("stroke-dashoffset", (-((moment * (flow === "quick" ? 4.5 : 2)) % 12) * this.em).toFixed(1));
     }
   }
