@@ -1,10 +1,11 @@
-"""What a virtual user asks for: the SQL, its parameters, and what a right answer is.
+"""Workloads: the SQL that a virtual user sends, its parameters, and the check of each response.
 
-A workload is a small picklable description. `requests` and `checker` run inside the load generator, so what they
-give is made of bytes in PostgreSQL's binary format, and costs about a microsecond per request.
+A workload is a small picklable description. `requests` and `checker` run inside the load generator, so they work on
+bytes in PostgreSQL's binary format and cost about a microsecond per request.
 
-A module of this folder that names a class of `Read` as `OFFERED` is a choice of the parameters `workload` and
-`workloads`. Parameters and the service import it, so beside the standard library it imports only base.py and names.
+A module in this package that sets `OFFERED` to a subclass of `ReadWorkload` becomes a choice for the parameters
+`workload` and `workloads`. The parameter classes and the HTTP service import such a module, so it may import only the
+standard library, base.py and `labkit._internal.names`.
 """
 
 from __future__ import annotations
@@ -16,17 +17,19 @@ from labkit.errors import BadInput
 from labkit.loadgen.workloads.base import Dataset, Read
 from labkit.loadgen.workloads.get_user import GetUserByNumber
 
-_MODULES = [import_module(found.name) for found in pkgutil.iter_modules(__path__, f"{__name__}.")]
+_MODULES = [import_module(module.name) for module in pkgutil.iter_modules(__path__, f"{__name__}.")]
 
-READS: dict[str, type[Read]] = {each.OFFERED.name: each.OFFERED for each in _MODULES if hasattr(each, "OFFERED")}
+READS: dict[str, type[Read]] = {
+    module.OFFERED.name: module.OFFERED for module in _MODULES if hasattr(module, "OFFERED")
+}
 """The read workloads by name."""
 SERVED = {name: read.endpoint for name, read in READS.items() if read.endpoint}
-"""Those that the service answers."""
+"""The endpoints of the HTTP service, by workload name."""
 
 
 def workload(name: str, data: Dataset, *, hit_ratio: float = 0.0) -> Read:
-    """The workload of that name, or the benchmarks' own. Raises BadInput."""
-    known = READS | {GetUserByNumber.name: GetUserByNumber}
-    if name not in known:
+    """Create the named read workload, or the one that only the benchmarks use. Raises BadInput."""
+    classes = READS | {GetUserByNumber.name: GetUserByNumber}
+    if name not in classes:
         raise BadInput(f"unknown workload {name!r}")
-    return known[name](data, hit_ratio)
+    return classes[name](data, hit_ratio)

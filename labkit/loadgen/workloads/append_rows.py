@@ -1,4 +1,4 @@
-"""Writes whose keys the client makes, so that every acknowledged row can be looked up afterwards."""
+"""Insert workloads. The client generates the keys, so that every acknowledged row can be looked up afterwards."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from labkit.loadgen.workloads.base import INT8_OID, TEXT_OID, Check, Parameters,
 
 @dataclass(frozen=True)
 class AppendRows:
-    """One transaction of `rows_per_tx` new rows, whose keys the client makes: consecutive numbers, never used twice.
+    """A workload that inserts `rows_per_tx` rows per transaction, with consecutive keys that are never reused.
 
-    The table has no unique index on purpose: a row that was written twice must be able to show itself.
+    The table deliberately has no unique index, so that a row that was written twice can be detected.
     """
 
     rows_per_tx: int = 1
@@ -28,7 +28,7 @@ class AppendRows:
 
     @property
     def schema(self) -> list[str]:
-        """The statements that make an empty table."""
+        """The statements that recreate the table, empty."""
         return [
             f"DROP TABLE IF EXISTS {self.table}",
             f"CREATE TABLE {self.table} (key bigint NOT NULL, payload text NOT NULL)",
@@ -47,18 +47,18 @@ class AppendRows:
             yield [key.to_bytes(8, "big"), payload]
 
     def checker(self) -> Check:
-        written = self.rows_per_tx
+        expected_rows = self.rows_per_tx
 
-        def right(result: Result, parameters: Parameters) -> bool:
+        def is_correct(result: Result, parameters: Parameters) -> bool:
             del parameters
-            return result.command_tuples == written
+            return result.command_tuples == expected_rows
 
-        return right
+        return is_correct
 
 
 @dataclass(frozen=True)
 class Inserts(AppendRows):
-    """The workload `insert`. All load tests share one table, whose column `load` names the run of each row."""
+    """The workload `insert`. All load tests share one table, whose column `load` names the run that wrote each row."""
 
     table: str = "labkit_inserts"
     load: str = ""

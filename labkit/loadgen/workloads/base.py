@@ -1,4 +1,4 @@
-"""What every workload is: a statement, its parameters, and what a right answer is."""
+"""The protocols and base classes of workloads, for direct SQL and for the HTTP service."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from datetime import date
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, runtime_checkable
 from uuid import UUID
 
-if TYPE_CHECKING:  # the service's image has no numpy, and parameters do not wait for psycopg
+if TYPE_CHECKING:  # The service's image has no numpy, and importing the parameter classes must not load psycopg.
     import numpy as np
     from psycopg import pq
 
     from labkit.loadgen.dataset import DatasetSpec
 
 UUID_OID, TEXT_OID, INT8_OID = 2950, 25, 20
-CHUNK = 1024  # random choices are drawn this many at a time, a fraction of a millisecond
+CHUNK = 1024  # random values are sampled in batches of this size, which takes under a millisecond
 
 Dataset: TypeAlias = "DatasetSpec"
 Rng: TypeAlias = "np.random.Generator"
@@ -42,7 +42,7 @@ COLUMNS = ", ".join(USER_KEYS)
 
 
 class Workload(Protocol):
-    """One kind of request."""
+    """A source of requests: one SQL statement, a stream of parameters for it, and a check of its results."""
 
     @property
     def name(self) -> str: ...
@@ -61,71 +61,72 @@ class Workload(Protocol):
         ...
 
     def requests(self, rng: Rng) -> Iterator[Parameters]:
-        """Endless parameters, one list per request."""
+        """Yield one list of parameters per request, forever."""
         ...
 
     def checker(self) -> Check:
-        """A function that says whether an answer (binary format) to these parameters is right."""
+        """Return a function that checks whether a result (in binary format) is correct for its parameters."""
         ...
 
 
 def keys_of(workload: Workload) -> Keys | None:
-    """Its method `keys`, which a read has if a right answer is any one row that begins with a known value: it gives
-    these values, all of one length, for some requests. Its checker may then use `ntuples` and `get_value` only.
+    """Return the workload's optional `keys` method, or None.
 
-    It is not inherited, since a subclass may check more.
+    A read workload defines `keys` if a correct result is any single row that begins with a known value. The method
+    returns these values, all of the same length, for a batch of requests. The workload's checker may then use only
+    `ntuples` and `get_value`. An inherited `keys` is ignored, because a subclass may check more.
     """
     return getattr(workload, "keys", None) if "keys" in vars(type(workload)) else None
 
 
 class HttpAnswer:
-    """What a service answered with a status of success, as the load generator hands it to a workload's judges."""
+    """A successful HTTP response, as the load generator passes it to a workload's checks."""
 
     __slots__ = ("body", "code", "ntuples", "status")
 
     def __init__(self) -> None:
         self.body = b""
         self.ntuples = 0
-        """How many rows it holds: the judge notes it."""
+        """The number of rows in the body; the workload's checker sets it."""
         self.code = 0
         """The HTTP status."""
         self.status = 0
-        """What libpq would call it."""
+        """The equivalent libpq result status."""
 
 
 HttpRequest = Sequence[Any]
-"""The path that is asked for, as bytes, and what the judges need to know of the request."""
+"""The URL path as bytes, followed by any values that the workload needs to check the response."""
 HttpCheck = Callable[[HttpAnswer, HttpRequest], bool]
 HttpJudge = Callable[[Any, HttpRequest], bool]
 
 
 @runtime_checkable
 class OverHttp(Protocol):
-    """A workload that a service can be asked for too, the same requests in the same order."""
+    """A workload that can also be sent to the HTTP service, with the same requests in the same order."""
 
     def http_requests(self, rng: Rng) -> Iterator[HttpRequest]:
-        """Endless requests."""
+        """Yield HTTP requests forever."""
         ...
 
     def http_checker(self) -> HttpCheck:
-        """A function that judges an answer by its shape: it sees every answer, so it parses nothing."""
+        """Return a quick check of a response's raw body. It runs on every response, so it must not parse JSON."""
         ...
 
     def http_judge(self) -> HttpJudge:
-        """A function that says whether an answer's parsed JSON is right in all that is known of it."""
+        """Return a thorough check that compares a response's parsed JSON with all known values."""
         ...
 
 
 @dataclass(frozen=True)
 class Endpoint:
-    """How the service answers a workload's statement; its routes, their checks and its OpenAPI document follow.
+    """A workload's HTTP endpoint, from which the service builds its routes, validation and OpenAPI document.
 
     Attributes:
-        about: what it answers, in a sentence.
-        paths: where; `{name}` stands for a parameter, and the other parameters are in the query string.
-        parameters: their names and types, as pydantic takes them. A `str` has 1 to 100 characters.
-        arguments: makes the statement's $1, $2, … of the parameters; by default they are these, in order.
-        one: the answer is one row, or status 404. Otherwise it is a list, of at most `limit` rows.
+        about: a one-sentence description of the response.
+        paths: the URL paths. `{name}` is a path parameter; all other parameters are in the query string.
+        parameters: the parameters' names and pydantic types. A `str` must have 1 to 100 characters.
+        arguments: converts the parameters to the statement's $1, $2, …; by default they are passed on in order.
+        one: if true, the response is one row, or status 404. Otherwise it is a list of at most `limit` rows.
         row: a dataclass with the statement's columns.
     """
 
@@ -139,9 +140,10 @@ class Endpoint:
 
 @dataclass(frozen=True)
 class Read:
-    """A workload that reads the users table: a subclass adds what a `Workload` has, and for a service `OverHttp`.
+    """The base class of workloads that read the users table.
 
-    `hit_ratio` is the share of requests that find something, where a workload can ask for what is not there.
+    A subclass implements `Workload`, and also `HttpWorkload` if it has an endpoint. `hit_ratio` is the share of
+    requests that find a row, for workloads that can also search for missing rows.
     """
 
     data: Dataset
@@ -152,7 +154,7 @@ class Read:
     types: ClassVar[tuple[int, ...]]
     endpoint: ClassVar[Endpoint | None] = None
     k6_script: ClassVar[str] = "paths.js"
-    """Of configs/k6. This one chooses among the first 10,000 of `http_requests`."""
+    """The script in configs/k6 that k6 runs. The default one samples from the first 10,000 `http_requests`."""
 
     def requests(self, rng: Rng) -> Iterator[Parameters]:
         raise NotImplementedError

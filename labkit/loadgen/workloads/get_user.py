@@ -10,72 +10,72 @@ from labkit._internal import names
 from labkit.loadgen.workloads import base
 
 _PATH = b"/user/get/"
-_UUID = b"........-....-....-....-............"
+_UUID_TEMPLATE = b"........-....-....-....-............"
 
 
 class GetUser(base.Read):
-    """One random existing user by id."""
+    """A workload that reads one random existing user by id."""
 
     name = names.GET_USER
     statement = f"SELECT {base.COLUMNS} FROM users WHERE id = $1"
     types = (base.UUID_OID,)
     endpoint = base.Endpoint("One user.", ("/user/get/{id}", "/v1/user/{id}"), {"id": UUID}, one=True)
-    k6_script = "get_user.js"  # it asks for every user, where a list of paths would stay in the servers' buffers
+    k6_script = "get_user.js"  # requests all users; a fixed list of paths would stay cached on the servers
 
     def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
         while True:
             yield from [[user] for user in self.data.ids_of(rng.integers(0, self.data.users, base.CHUNK))]
 
     def checker(self) -> base.Check:
-        def right(result: base.Result, parameters: base.Parameters) -> bool:
+        def is_correct(result: base.Result, parameters: base.Parameters) -> bool:
             return result.ntuples == 1 and result.get_value(0, 0) == parameters[0]
 
-        return right
+        return is_correct
 
     def keys(self, requests: list[base.Parameters]) -> list[bytes]:
         return [user for (user,) in requests]
 
     def http_requests(self, rng: base.Rng) -> Iterator[base.HttpRequest]:
-        """Endless requests, each with the user's number."""
-        width = len(_PATH + _UUID)
-        paths = bytearray((_PATH + _UUID) * base.CHUNK)
-        places = [len(_PATH) + at for at, character in enumerate(_UUID) if character == ord(".")]
+        """Yield (path, user number) forever."""
+        width = len(_PATH + _UUID_TEMPLATE)
+        paths = bytearray((_PATH + _UUID_TEMPLATE) * base.CHUNK)
+        digit_offsets = [len(_PATH) + at for at, character in enumerate(_UUID_TEMPLATE) if character == ord(".")]
         while True:
-            chosen = rng.integers(0, self.data.users, base.CHUNK).tolist()
-            digits = b"".join(self.data.ids_of(chosen)).hex().encode()
-            for digit, place in enumerate(places):  # of all paths at once
-                paths[place::width] = digits[digit :: len(places)]
+            numbers = rng.integers(0, self.data.users, base.CHUNK).tolist()
+            digits = b"".join(self.data.ids_of(numbers)).hex().encode()
+            for digit, offset in enumerate(digit_offsets):  # fill in this hex digit in all paths at once
+                paths[offset::width] = digits[digit :: len(digit_offsets)]
             text = bytes(paths)
-            for at, user in zip(range(0, len(text), width), chosen, strict=True):
+            for at, user in zip(range(0, len(text), width), numbers, strict=True):
                 yield text[at : at + width], user
 
     def http_checker(self) -> base.HttpCheck:
-        begins = len(_PATH)
+        id_offset = len(_PATH)
 
-        def right(answer: base.HttpAnswer, request: base.HttpRequest) -> bool:
-            answer.ntuples = 1
-            return request[0][begins:] in answer.body
+        def is_correct(response: base.HttpAnswer, request: base.HttpRequest) -> bool:
+            response.ntuples = 1
+            return request[0][id_offset:] in response.body
 
-        return right
+        return is_correct
 
     def http_judge(self) -> base.HttpJudge:
-        known = self.data.names
+        user_names = self.data.names
 
-        def right(user: Any, request: base.HttpRequest) -> bool:
+        def is_correct(user: Any, request: base.HttpRequest) -> bool:
             return (
                 isinstance(user, dict)
                 and user.keys() == base.USER_KEYS
                 and user["id"] == request[0][len(_PATH) :].decode()
-                and (user["first_name"], user["second_name"]) == known.of(request[1])
+                and (user["first_name"], user["second_name"]) == user_names.of(request[1])
             )
 
-        return right
+        return is_correct
 
 
 class GetUserByNumber(base.Read):
-    """One random existing user, whose id the server computes from the user's number.
+    """A workload that reads one random existing user, whose id the server computes from the user's number.
 
-    The benchmark's query: pgbench can send a random number but no random uuid.
+    The benchmarks use it to compare with pgbench, which can send a random number but not a random uuid.
     """
 
     name = names.GET_USER_BY_NUMBER
@@ -92,11 +92,11 @@ class GetUserByNumber(base.Read):
     def checker(self) -> base.Check:
         ids = self.data.ids
 
-        def right(result: base.Result, parameters: base.Parameters) -> bool:
+        def is_correct(result: base.Result, parameters: base.Parameters) -> bool:
             i = 16 * int(parameters[0])
             return result.ntuples == 1 and result.get_value(0, 0) == ids[i : i + 16]
 
-        return right
+        return is_correct
 
     def keys(self, requests: list[base.Parameters]) -> list[bytes]:
         return self.data.ids_of([int(number) for (number,) in requests])

@@ -1,4 +1,4 @@
-"""Prefix searches on two names."""
+"""The workload that searches users by prefixes of their first and second names."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from urllib.parse import quote, unquote_to_bytes
 from labkit._internal import names
 from labkit.loadgen.workloads import base
 
-_PREFIX = 4
+_PREFIX_LENGTH = 4
 
 
 class SearchUsers(base.Read):
-    """All users whose two names begin with two given prefixes.
+    """A workload that selects all users whose first and second names begin with two given prefixes.
 
-    A hit takes the first four characters of both names of a random user; a miss takes four letters with which no
-    name begins. Misses are what the original report measured.
+    A hit uses the first four characters of both names of a random user; a miss uses four letters with which no name
+    begins. The original report measured misses.
     """
 
     name = names.SEARCH_USERS
@@ -27,29 +27,29 @@ class SearchUsers(base.Read):
         "Users whose two names begin with these prefixes.",
         ("/user/search", "/v1/user/search"),
         {"first_name": str, "last_name": str},
-        arguments=lambda first, last: (_starting_with(first), _starting_with(last)),
+        arguments=lambda first, last: (_like_pattern(first), _like_pattern(last)),
     )
 
     def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
-        return self._searches(rng, _pattern)
+        return self._prefix_pairs(rng, _encode_like_pattern)
 
-    def _searches(self, rng: base.Rng, written: Callable[[str], bytes]) -> Iterator[list[bytes]]:
-        """Endless pairs of prefixes, as they are to be written."""
+    def _prefix_pairs(self, rng: base.Rng, encode: Callable[[str], bytes]) -> Iterator[list[bytes]]:
+        """Yield pairs of name prefixes forever, each converted with `encode`."""
         names = self.data.names
         firsts, seconds = sorted(set(names.first_pool)), sorted(set(names.second_pool))
         letters = sorted({letter for name in seconds for letter in name[1:].lower() if letter.isalpha()})
-        known = {name[:_PREFIX] for name in (*firsts, *seconds)}
+        existing = {name[:_PREFIX_LENGTH] for name in (*firsts, *seconds)}
 
-        def absent(pool: list[str]) -> list[bytes]:
-            found: list[bytes] = []
-            while len(found) < base.CHUNK:
+        def missing_prefixes(pool: list[str]) -> list[bytes]:
+            prefixes: list[bytes] = []
+            while len(prefixes) < base.CHUNK:
                 start = pool[rng.integers(len(pool))][:1]
-                prefix = start + "".join(letters[i] for i in rng.integers(0, len(letters), _PREFIX - 1))
-                if prefix not in known:
-                    found.append(written(prefix))
-            return found
+                prefix = start + "".join(letters[i] for i in rng.integers(0, len(letters), _PREFIX_LENGTH - 1))
+                if prefix not in existing:
+                    prefixes.append(encode(prefix))
+            return prefixes
 
-        no_firsts, no_seconds = absent(firsts), absent(seconds)
+        missing_firsts, missing_seconds = missing_prefixes(firsts), missing_prefixes(seconds)
         while True:
             hits = (rng.random(base.CHUNK) < self.hit_ratio).tolist()
             users = rng.integers(0, self.data.users, base.CHUNK).tolist()
@@ -57,45 +57,45 @@ class SearchUsers(base.Read):
             for hit, user, (i, j) in zip(hits, users, misses, strict=True):
                 if hit:
                     first, second = names.of(user)
-                    yield [written(first[:_PREFIX]), written(second[:_PREFIX])]
+                    yield [encode(first[:_PREFIX_LENGTH]), encode(second[:_PREFIX_LENGTH])]
                 else:
-                    yield [no_firsts[i], no_seconds[j]]
+                    yield [missing_firsts[i], missing_seconds[j]]
 
     def checker(self) -> base.Check:
         seconds = set(self.data.names.second_pool)
-        known = {_pattern(name[:_PREFIX]): name[:_PREFIX].encode() for name in seconds}
+        existing = {_encode_like_pattern(name[:_PREFIX_LENGTH]): name[:_PREFIX_LENGTH].encode() for name in seconds}
         first_column, second_column = 1, 2
 
-        def right(result: base.Result, parameters: base.Parameters) -> bool:
-            second = known.get(parameters[1])
+        def is_correct(result: base.Result, parameters: base.Parameters) -> bool:
+            second = existing.get(parameters[1])
             if second is None:
                 return result.ntuples == 0
-            first = _unescaped(parameters[0])
+            first = _prefix_from_pattern(parameters[0])
             return result.ntuples > 0 and all(
                 (result.get_value(row, first_column) or b"").startswith(first)
                 and (result.get_value(row, second_column) or b"").startswith(second)
                 for row in range(result.ntuples)
             )
 
-        return right
+        return is_correct
 
     def http_requests(self, rng: base.Rng) -> Iterator[base.HttpRequest]:
-        """Endless requests, each with the two prefixes as they are written in the path."""
-        for first, second in self._searches(rng, _quoted):
+        """Yield (path, first prefix, second prefix) forever; the prefixes are URL-encoded."""
+        for first, second in self._prefix_pairs(rng, _url_encode):
             yield b"/user/search?first_name=%b&last_name=%b" % (first, second), first, second
 
     def http_checker(self) -> base.HttpCheck:
-        known = {_quoted(name[:_PREFIX]) for name in self.data.names.second_pool}
+        existing = {_url_encode(name[:_PREFIX_LENGTH]) for name in self.data.names.second_pool}
 
-        def right(answer: base.HttpAnswer, request: base.HttpRequest) -> bool:
-            # Within a text a quotation mark is escaped, so this is found once in each user, and nowhere else.
-            answer.ntuples = found = answer.body.count(b'"id":')
-            return (found > 0) == (request[2] in known)
+        def is_correct(response: base.HttpAnswer, request: base.HttpRequest) -> bool:
+            # JSON escapes quotation marks inside strings, so this pattern occurs exactly once per user.
+            response.ntuples = rows = response.body.count(b'"id":')
+            return (rows > 0) == (request[2] in existing)
 
-        return right
+        return is_correct
 
     def http_judge(self) -> base.HttpJudge:
-        def right(users: Any, request: base.HttpRequest) -> bool:
+        def is_correct(users: Any, request: base.HttpRequest) -> bool:
             first, second = (unquote_to_bytes(prefix).decode() for prefix in request[1:])
             return isinstance(users, list) and all(
                 isinstance(user, dict)
@@ -105,24 +105,23 @@ class SearchUsers(base.Read):
                 for user in users
             )
 
-        return right
+        return is_correct
 
 
-def _starting_with(prefix: str) -> str:
-    """The LIKE pattern for names that begin with `prefix`, whatever characters that holds."""
+def _like_pattern(prefix: str) -> str:
+    """Return the LIKE pattern for names that begin with `prefix`, with any wildcards in the prefix escaped."""
     return prefix.replace("\\", r"\\").replace("%", r"\%").replace("_", r"\_") + "%"
 
 
-def _pattern(prefix: str) -> bytes:
-    return _starting_with(prefix).encode()
+def _encode_like_pattern(prefix: str) -> bytes:
+    return _like_pattern(prefix).encode()
 
 
-def _quoted(prefix: str) -> bytes:
-    """The prefix as part of a query string."""
+def _url_encode(prefix: str) -> bytes:
     return quote(prefix, safe="").encode()
 
 
-def _unescaped(pattern: bytes) -> bytes:
+def _prefix_from_pattern(pattern: bytes) -> bytes:
     return re.sub(rb"\\(.)", rb"\1", pattern[:-1], flags=re.DOTALL)
 
 

@@ -1,6 +1,6 @@
-"""Workloads in pgbench's script language: read with every problem at once, and evaluated as pgbench does.
+"""Workloads written in pgbench's script language, parsed and evaluated as pgbench does.
 
-reading.py turns text into the steps of commands.py; expressions.py parses what \\set and \\if take, evaluation.py makes
-functions of it, values.py and randoms.py have the operators and functions. setup.py reads files that make tables.
-Only tables.py, which runs them, and asking.py need a server.
+parser.py turns a script into the steps of steps.py and reports all errors at once; expressions.py parses the
+expressions of \\set and \\if, and evaluation.py compiles them with values.py and random_functions.py. Only
+validation.py and setup_runner.py need a server.
 """

@@ -1,4 +1,4 @@
-"""What a script holds once it has been read: steps that are taken one after the other, and what belongs to them."""
+"""The parsed form of a pgbench script: a sequence of steps, such as SQL statements, \\set and \\sleep."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from typing import Final, Literal
 from labkit.loadgen.workloads.script.expressions import Constant, Expression
 from labkit.loadgen.workloads.script.values import Value, double
 
-_TRANSACTION: Final = re.compile(
+_TRANSACTION_CONTROL: Final = re.compile(
     r"(begin|start|commit|end|rollback|abort|savepoint|release|prepare\s+transaction)\b", re.IGNORECASE
 )
-_BEGINNING: Final = re.compile(r"(begin|start)\b", re.IGNORECASE)
+_BEGIN: Final = re.compile(r"(begin|start)\b", re.IGNORECASE)
 _COPY: Final = re.compile(r"copy\b", re.IGNORECASE)
-_SETTING: Final = re.compile(r"set\b|.*\bset_config\s*\(", re.IGNORECASE | re.DOTALL)
-_READ_ONLY: Final = re.compile(
+_CHANGES_SETTING: Final = re.compile(r"set\b|.*\bset_config\s*\(", re.IGNORECASE | re.DOTALL)
+_SETS_READ_ONLY: Final = re.compile(
     r"set\s+(?:session\s+|local\s+)?(?:default_)?transaction_read_only\s*(?:=|to\b)\s*'?(?:on|true|yes|1)'?\s*$",
     re.IGNORECASE,
 )
@@ -26,7 +26,7 @@ Comparison = Literal["=", "<>", "<", "<=", ">", ">="]
 
 @dataclass(frozen=True)
 class ExpectedRows:
-    """`-- expect rows>0`: how many rows a right answer has, or a right command has changed."""
+    """The check `-- expect rows>0`: the number of rows that a statement must return or change."""
 
     comparison: Comparison
     number: int
@@ -34,16 +34,17 @@ class ExpectedRows:
 
 @dataclass(frozen=True)
 class NotNull:
-    """`-- expect column balance is not null`: in every row."""
+    """The check `-- expect column balance is not null`, which applies to every row of the result."""
 
     column: str
 
 
 @dataclass(frozen=True)
 class Statement:
-    """SQL with $1, $2, … in the place of variables.
+    """An SQL statement, with $1, $2, … in place of the script's variables.
 
-    `into` is the prefix of the variables that \\gset or \\aset make of the answer's last row; \\gset wants exactly one.
+    `into` is the prefix of the variables that \\gset or \\aset set from the result's last row. `one_row` is true for
+    \\gset, which requires exactly one row.
     """
 
     sql: str
@@ -53,25 +54,25 @@ class Statement:
     into: str | None = None
     one_row: bool = True
     binary: bool = False
-    """Whether the answer comes in binary format: a server knows if all of its columns have one."""
+    """Whether to request the result in binary format. Validation sets it if every column's type supports that."""
 
     first: int = 0
-    """Where its first word is in `sql`: there may be comments before it."""
+    """The offset of the first keyword in `sql`, after any leading comments."""
 
     places: tuple[tuple[int, int, int], ...] = ()
-    """Where its parts are in the script, as $1 may be longer there: offset in `sql`, line, column."""
+    """A source map of (offset in `sql`, line, column), needed because `:name` and `$1` differ in length."""
 
     marks: tuple[int, ...] = ()
-    """Where $1, $2, … are in `sql`."""
+    """The offsets of $1, $2, … in `sql`."""
 
     types: tuple[int, ...] = ()
-    """The OIDs that it is prepared with, once a server was asked; else the server chooses them."""
+    """The parameter type OIDs to prepare with, set by validation. If empty, the server infers the types."""
 
     rows: str | None = None
-    """What COPY FROM stdin reads, in a file that makes tables."""
+    """The data for COPY FROM stdin, in a setup file."""
 
     def written_with(self, values: Mapping[int, str]) -> str:
-        """As plain pgbench sends it, with these values in the place of parameters, which are counted from 0."""
+        """Return the SQL with `values` (by 0-based parameter index) inlined, as pgbench's simple mode sends it."""
         sql = self.sql
         for number in sorted(values, reverse=True):
             at = self.marks[number]
@@ -79,7 +80,7 @@ class Statement:
         return sql
 
     def place(self, position: bytes | str | None) -> str:
-        """Line and column of a character of `sql` that a server names, counted from 1; its line if it names none."""
+        """Convert the 1-based error position from a server to "line:column" in the script, or "line" without one."""
         if not position or not self.places:
             return str(self.line)
         at = int(position) - 1
@@ -93,26 +94,32 @@ class Statement:
 
     @property
     def sets(self) -> bool:
-        """Whether it gives a setting of the session another value, judging by its text."""
-        return _SETTING.match(self.sql, self.first) is not None
+        """Whether the statement changes a session setting (SET or set_config), judging by its text."""
+        return _CHANGES_SETTING.match(self.sql, self.first) is not None
 
     @property
     def may_allow_writes(self) -> bool:
-        """Whether it gives the setting that forbids writes a value, and not plainly `on`."""
-        return self.sets and "transaction_read_only" in self.sql.lower() and not _READ_ONLY.match(self.sql, self.first)
+        """Whether the statement sets [default_]transaction_read_only to anything but a literal `on`."""
+        return (
+            self.sets
+            and "transaction_read_only" in self.sql.lower()
+            and not _SETS_READ_ONLY.match(self.sql, self.first)
+        )
 
     @property
     def begins_transaction(self) -> bool:
-        return _BEGINNING.match(self.sql, self.first) is not None
+        return _BEGIN.match(self.sql, self.first) is not None
 
     @property
     def changes_transaction(self) -> bool:
-        """Whether it begins or ends a transaction, or a part of one."""
-        return _TRANSACTION.match(self.sql, self.first) is not None
+        """Whether this is a transaction control statement, such as BEGIN, COMMIT or SAVEPOINT."""
+        return _TRANSACTION_CONTROL.match(self.sql, self.first) is not None
 
 
 @dataclass(frozen=True)
 class Set:
+    """A \\set command."""
+
     name: str
     value: Expression
     line: int
@@ -120,6 +127,8 @@ class Set:
 
 @dataclass(frozen=True)
 class Sleep:
+    """A \\sleep command."""
+
     time: Expression
     unit_s: float
     line: int
@@ -127,7 +136,7 @@ class Sleep:
 
 @dataclass(frozen=True)
 class Jump:
-    """Go on with the step of that number, unless a condition holds."""
+    """A jump to step number `to`, skipped if the condition `unless` is true. \\if blocks compile to jumps."""
 
     unless: Expression | None
     to: int
@@ -136,7 +145,7 @@ class Jump:
 
 @dataclass(frozen=True)
 class Pipeline:
-    """The statements between `start` and `end` are sent without waiting for answers."""
+    """A pipeline command. Statements between `start` and `end` are sent without waiting for results."""
 
     does: Literal["start", "sync", "end"]
     line: int
@@ -144,15 +153,15 @@ class Pipeline:
 
 @dataclass(frozen=True)
 class ValuesFrom:
-    """`-- values id from SELECT …`: every run of the script takes one row of the answer at random."""
+    """The directive `-- values id from SELECT …`: each run of the script sets variables from a random result row."""
 
     names: tuple[str, ...]
     query: str
     line: int
     column: int
-    """Where the query begins."""
+    """The column of the script at which the query begins."""
     rows: tuple[tuple[Value, ...], ...] = ()
-    """What a server answered, once it was asked."""
+    """The query's result, filled in by validation."""
 
 
 Step = Statement | Set | Sleep | Jump | Pipeline | ValuesFrom
@@ -160,29 +169,29 @@ Step = Statement | Set | Sleep | Jump | Pipeline | ValuesFrom
 
 @dataclass(frozen=True)
 class Script:
-    """A script that was read without a problem. `name` is what reports call it: its file's name."""
+    """A successfully parsed script. `name` is its file name, which reports show."""
 
     name: str
     steps: tuple[Step, ...]
     uses: frozenset[str] = frozenset()
-    """Names of variables that it reads."""
+    """The names of the variables that the script reads."""
 
     is_marked: bool = False
-    """Whether a comment says that it writes, whatever servers say of its statements."""
+    """Whether a `-- writes` comment marks the script as writing, regardless of what validation finds."""
 
     text: str = ""
 
     @property
     def sleeps_s(self) -> float:
-        """The sum of its constant sleeps outside branches, or the longest constant sleep if that is more."""
-        rests = {
+        """The sum of the constant sleeps outside \\if branches, or the longest constant sleep if that is more."""
+        sleeps = {
             i: double(step.time.value) * step.unit_s
             for i, step in enumerate(self.steps)
             if isinstance(step, Sleep) and isinstance(step.time, Constant)
         }
         jumps = [(i, step.to) for i, step in enumerate(self.steps) if isinstance(step, Jump)]
-        always = (rest for i, rest in rests.items() if not any(begin < i < end for begin, end in jumps))
-        return max(sum(always), *rests.values(), 0.0)
+        unconditional = (seconds for i, seconds in sleeps.items() if not any(begin < i < end for begin, end in jumps))
+        return max(sum(unconditional), *sleeps.values(), 0.0)
 
     @property
     def statements(self) -> list[Statement]:

@@ -1,7 +1,7 @@
-"""The types of a statement's parameters.
+"""Type inference for the parameters of a script's statements.
 
-Plain `pgbench -f` writes a value into the statement, where the server takes `9` for an integer and `0.5` for a numeric.
-A parameter gets the type that such a constant has, so that the same operators and functions are chosen.
+Plain `pgbench -f` inlines a value as a literal, so the server reads `9` as an integer and `0.5` as a numeric. labkit
+gives each parameter the type of that literal, so that the server chooses the same operators and functions.
 """
 
 from __future__ import annotations
@@ -15,40 +15,40 @@ from labkit.loadgen.workloads.script.values import HIGHEST, LOWEST
 
 UNTYPED, BOOL, INT8, INT4, NUMERIC = 0, 16, 20, 23, 1700  # OIDs
 WHOLE: Final = (INT4, INT8)
-_OF_CONSTANTS: Final = (BOOL, INT8, INT4, NUMERIC)
-# With a leading zero it is a postcode rather than a number.
-_CONSTANT: Final = re.compile(
-    rb"(?P<whole>-?(?:0|[1-9]\d{0,18}))|(?P<truth>true|false)|-?(?:(?:0|[1-9]\d*)(?:\.\d*)?|\.\d+)(?:e[-+]?\d+)?",
+_LITERAL_TYPES: Final = (BOOL, INT8, INT4, NUMERIC)
+# Digits with a leading zero, such as a postcode, are treated as text.
+_LITERAL: Final = re.compile(
+    rb"(?P<integer>-?(?:0|[1-9]\d{0,18}))|(?P<boolean>true|false)|-?(?:(?:0|[1-9]\d*)(?:\.\d*)?|\.\d+)(?:e[-+]?\d+)?",
     re.IGNORECASE,
 )
 
 
 def type_of(text: bytes) -> int:
-    """The type of a constant that is written so; UNTYPED if it is neither a number nor a boolean."""
-    match = _CONSTANT.fullmatch(text)
+    """Return the type OID that `text` has as an SQL literal; UNTYPED if it is neither a number nor a boolean."""
+    match = _LITERAL.fullmatch(text)
     if not match:
         return UNTYPED
-    if not match["whole"]:
-        return BOOL if match["truth"] else NUMERIC
+    if not match["integer"]:
+        return BOOL if match["boolean"] else NUMERIC
     number = int(text)
     return INT4 if -(2**31) <= number < 2**31 else INT8 if LOWEST <= number <= HIGHEST else NUMERIC
 
 
 def usual_type(texts: Iterable[bytes | None]) -> int:
-    """The type to prepare a parameter with, if these are some of its values."""
-    found = Counter(type_of(text) for text in texts if text is not None)
-    if INT8 in found:
-        found[INT8] += found.pop(INT4, 0)
-    return found.most_common(1)[0][0] if found else INT4
+    """Return the type OID to prepare a parameter with: the most common type among a sample of its values."""
+    counts = Counter(type_of(text) for text in texts if text is not None)
+    if INT8 in counts:
+        counts[INT8] += counts.pop(INT4, 0)
+    return counts.most_common(1)[0][0] if counts else INT4
 
 
 def types_for(prepared: tuple[int, ...], parameters: Sequence[bytes | None]) -> tuple[int, ...]:
-    """The types to send these values with: those that the statement was prepared with, as far as they fit."""
+    """Return the type OIDs to send `parameters` with: the prepared types, except where a value needs another."""
     types = prepared
     for at, text in enumerate(parameters):
-        has = prepared[at]
-        if text is None or (has in WHOLE and len(text) < 10 and text.isdigit() and text[0] != 48):  # as nearly all do
-            continue
-        if has in _OF_CONSTANTS and (needs := type_of(text)) != has and (needs, has) != WHOLE:
-            types = (*types[:at], needs, *types[at + 1 :])
+        current = prepared[at]
+        if text is None or (current in WHOLE and len(text) < 10 and text.isdigit() and text[0] != 48):
+            continue  # the common case
+        if current in _LITERAL_TYPES and (needed := type_of(text)) != current and (needed, current) != WHOLE:
+            types = (*types[:at], needed, *types[at + 1 :])
     return types

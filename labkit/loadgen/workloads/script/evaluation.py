@@ -1,4 +1,4 @@
-"""Expressions as functions of the variables. What is known before a script runs is calculated once."""
+"""Compiles pgbench expressions into Python functions of the variables, with constant folding."""
 
 from __future__ import annotations
 
@@ -24,64 +24,74 @@ Evaluated = Callable[[Variables], Value]
 
 
 class Evaluator:
-    """Makes functions of expressions. `known`: variables that no script changes. `rng`: where chance comes from."""
+    """An expression compiler. `known` holds the variables that no script changes; `rng` feeds the random functions."""
 
     def __init__(self, rng: Random, known: Mapping[str, Value]) -> None:
-        self._functions, self._rng = {**_SAME_EACH_TIME, **random_functions(rng)}, rng
+        self._functions, self._rng = {**_DETERMINISTIC, **random_functions(rng)}, rng
         self._known = known
 
-    def function(self, of: Expression) -> Evaluated:
-        """Gives the expression's value for some variables. That may raise ScriptError."""
-        return self._made(self._folded(of))
+    def function(self, expression: Expression) -> Evaluated:
+        """Return a function that evaluates the expression for given variables. That function may raise ScriptError."""
+        return self._compile_node(self._fold_constants(expression))
 
-    def limits(self, of: Expression) -> tuple[int, int] | None:
-        """The first and last number that an expression gives, each equally likely; None if it is not that simple."""
-        match self._folded(of):
+    def limits(self, expression: Expression) -> tuple[int, int] | None:
+        """Return (low, high) if the expression is an integer constant or `random` with constant bounds, else None."""
+        match self._fold_constants(expression):
             case Constant(int(value)) if type(value) is int:
                 return value, value
             case Call("random", (Constant(int(low)), Constant(int(high)))) if low <= high:
                 return low, high
         return None
 
-    def _folded(self, of: Expression) -> Expression:
-        """The same expression, with its value in the place of every part that always has the same."""
-        if isinstance(of, Variable) and of.name in self._known:
-            value = self._known[of.name]
+    def _fold_constants(self, expression: Expression) -> Expression:
+        """Return the expression with every constant subexpression replaced by its value."""
+        if isinstance(expression, Variable) and expression.name in self._known:
+            value = self._known[expression.name]
             try:
                 return Constant(from_text(value) if isinstance(value, str) else value)
             except ScriptError:
-                return of  # a text can be sent to a server, and not be calculated with
-        if not isinstance(of, Call):
-            return of
-        call = Call(of.function, tuple(map(self._folded, of.arguments)))
-        if (of.function in _SAME_EACH_TIME or of.function in _LAZY) and _constants(call.arguments) is not None:
+                return expression  # a string can be sent to the server, but not used in arithmetic
+        if not isinstance(expression, Call):
+            return expression
+        call = Call(expression.function, tuple(map(self._fold_constants, expression.arguments)))
+        if (expression.function in _DETERMINISTIC or expression.function in _NON_STRICT) and _constant_values(
+            call.arguments
+        ) is not None:
             try:
-                return Constant(self._made(call)({}))
+                return Constant(self._compile_node(call)({}))
             except ScriptError:
-                return call  # it may stand in a branch that is never taken
+                return call  # it may be in a branch that is never taken
         return call
 
-    def _made(self, of: Expression) -> Evaluated:
-        if isinstance(of, Constant):
-            value = of.value
+    def _compile_node(self, expression: Expression) -> Evaluated:
+        if isinstance(expression, Constant):
+            value = expression.value
             return lambda _: value
-        if isinstance(of, Variable):
-            return _read(of.name)
-        if of.function in _LAZY:
-            return _LAZY[of.function]([self._made(each) for each in of.arguments])
-        if of.function == "random" and (limits := _constants(of.arguments)) and None not in limits:
-            with contextlib.suppress(ScriptError):  # else it is raised when the script comes there
+        if isinstance(expression, Variable):
+            return _compile_variable(expression.name)
+        if expression.function in _NON_STRICT:
+            return _NON_STRICT[expression.function]([self._compile_node(argument) for argument in expression.arguments])
+        if (
+            expression.function == "random"
+            and (limits := _constant_values(expression.arguments))
+            and None not in limits
+        ):
+            with contextlib.suppress(ScriptError):  # the error is then raised when the script gets here
                 return between(self._rng, *limits)
-        return _strict(self._functions[of.function], of.arguments, [self._made(each) for each in of.arguments])
+        return _compile_strict_call(
+            self._functions[expression.function],
+            expression.arguments,
+            [self._compile_node(argument) for argument in expression.arguments],
+        )
 
 
-def _constants(arguments: Sequence[Expression]) -> list[Value] | None:
-    """Their values, if none depends on anything."""
-    values = [each.value for each in arguments if isinstance(each, Constant)]
+def _constant_values(arguments: Sequence[Expression]) -> list[Value] | None:
+    """Return the arguments' values if all are constants, otherwise None."""
+    values = [argument.value for argument in arguments if isinstance(argument, Constant)]
     return values if len(values) == len(arguments) else None
 
 
-def _read(name: str) -> Evaluated:
+def _compile_variable(name: str) -> Evaluated:
     def read(variables: Variables) -> Value:
         try:
             value = variables[name]
@@ -92,61 +102,68 @@ def _read(name: str) -> Evaluated:
     return read
 
 
-def _strict(function: Callable[..., Value], arguments: Sequence[Expression], made: Sequence[Evaluated]) -> Evaluated:
-    """NULL gives NULL."""
-    if (known := _constants(arguments)) is not None:
+def _compile_strict_call(
+    function: Callable[..., Value], arguments: Sequence[Expression], operands: Sequence[Evaluated]
+) -> Evaluated:
+    """Compile a call to a strict function, which returns NULL if any argument is NULL."""
+    if (known := _constant_values(arguments)) is not None:
         return (lambda _: None) if None in known else (lambda _: function(*known))
 
-    def called(variables: Variables) -> Value:
-        values = [each(variables) for each in made]
+    def call(variables: Variables) -> Value:
+        values = [operand(variables) for operand in operands]
         return None if None in values else function(*values)
 
-    return called
+    return call
 
 
-def _and(made: Sequence[Evaluated]) -> Evaluated:
-    """The second side is not evaluated if the first is false or NULL."""
-    first, second = made
+def _compile_and(operands: Sequence[Evaluated]) -> Evaluated:
+    """Compile AND. The right operand is not evaluated if the left one is false or NULL."""
+    first, second = operands
 
     def both(variables: Variables) -> Value:
-        one = first(variables)
-        if one is None or not boolean(one):
-            return one
-        other = second(variables)
-        return None if other is None else boolean(other)
+        left = first(variables)
+        if left is None or not boolean(left):
+            return left
+        right = second(variables)
+        return None if right is None else boolean(right)
 
     return both
 
 
-def _or(made: Sequence[Evaluated]) -> Evaluated:
-    first, second = made
+def _compile_or(operands: Sequence[Evaluated]) -> Evaluated:
+    first, second = operands
 
     def either(variables: Variables) -> Value:
-        one = first(variables)
-        if one is None or boolean(one):
-            return one
-        other = second(variables)
-        return None if other is None else boolean(other)
+        left = first(variables)
+        if left is None or boolean(left):
+            return left
+        right = second(variables)
+        return None if right is None else boolean(right)
 
     return either
 
 
-def _case(made: Sequence[Evaluated]) -> Evaluated:
-    cases, otherwise = list(zip(made[:-1:2], made[1::2], strict=True)), made[-1]
+def _compile_case(operands: Sequence[Evaluated]) -> Evaluated:
+    cases, otherwise = list(zip(operands[:-1:2], operands[1::2], strict=True)), operands[-1]
 
-    def chosen(variables: Variables) -> Value:
-        for holds, value in cases:
-            if truth(holds(variables)):
+    def choose(variables: Variables) -> Value:
+        for condition, value in cases:
+            if truth(condition(variables)):
                 return value(variables)
         return otherwise(variables)
 
-    return chosen
+    return choose
 
 
-def _is(made: Sequence[Evaluated]) -> Evaluated:
-    tested, against = made
+def _compile_is(operands: Sequence[Evaluated]) -> Evaluated:
+    tested, against = operands
     return lambda variables: same(tested(variables), against(variables))
 
 
-_LAZY: Mapping[str, Callable[[Sequence[Evaluated]], Evaluated]] = {"and": _and, "or": _or, "case": _case, "is": _is}
-_SAME_EACH_TIME: Mapping[str, Callable[..., Value]] = {**OPERATORS, **FUNCTIONS, "permute": permute}
+_NON_STRICT: Mapping[str, Callable[[Sequence[Evaluated]], Evaluated]] = {
+    "and": _compile_and,
+    "or": _compile_or,
+    "case": _compile_case,
+    "is": _compile_is,
+}
+_DETERMINISTIC: Mapping[str, Callable[..., Value]] = {**OPERATORS, **FUNCTIONS, "permute": permute}

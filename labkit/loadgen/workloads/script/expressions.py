@@ -1,7 +1,7 @@
-"""The expressions of \\set, \\if and \\elif: text into a tree.
+"""The parser for the expressions of \\set, \\if and \\elif.
 
-Precedence is that of postgres' src/bin/pgbench/exprparse.y, from loose to tight: or; and; not; is; comparisons, which
-do not chain; bits; + and -; * / %; signs.
+Precedence follows PostgreSQL's src/bin/pgbench/exprparse.y, from lowest to highest: or; and; not; is; comparisons,
+which do not chain; bitwise operators; + and -; * / %; unary signs.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from labkit.results.checkers.expectations import NAME, WORD
 
 
 class Wrong(Exception):
-    """Something in a script is wrong, at an offset of its text."""
+    """A syntax error at the character offset `at` of a script."""
 
     def __init__(self, at: int, why: str) -> None:
         self.at, self.why = at, why
@@ -32,12 +32,12 @@ class Constant:
 class Variable:
     name: str
     at: int
-    """Its position in the script."""
+    """The variable's character offset in the script."""
 
 
 @dataclass(frozen=True)
 class Call:
-    """An operator or a function: `case` has conditions and values in turn, and the last value for all other cases."""
+    """An operator or function call. The arguments of `case` are condition, value, …, and finally the ELSE value."""
 
     function: str
     arguments: tuple[Expression, ...]
@@ -52,7 +52,7 @@ _TOO_DEEP: Final = (
     f"the expression is nested more than {MAX_DEPTH} levels deep, counting parentheses, operators, functions and CASE; "
     "split it into several \\set commands"
 )
-_ARGUMENTS: Final = {
+_ARITY: Final = {
     **dict.fromkeys(("abs", "double", "exp", "int", "ln", "sqrt"), (1, 1)),
     **dict.fromkeys(("mod", "pow", "power", "random"), (2, 2)),
     **dict.fromkeys(("random_exponential", "random_gaussian", "random_zipfian"), (3, 3)),
@@ -61,13 +61,13 @@ _ARGUMENTS: Final = {
     "permute": (2, 3),
     "pi": (0, 0),
 }
-"""How many each function takes, at least and at most."""
+"""The minimum and maximum number of arguments of each function."""
 _SEEDED: Final = {"hash": 2, "hash_murmur2": 2, "hash_fnv1a": 2, "permute": 3}
-"""Those with a seed as their last argument, if they have so many; else it is `default_seed`."""
-_OTHER_NAMES: Final = {"pow": "power", "hash": "hash_murmur2", "!=": "<>"}
+"""Functions whose last argument is an optional seed (default: `default_seed`), with their full argument count."""
+_ALIASES: Final = {"pow": "power", "hash": "hash_murmur2", "!=": "<>"}
 
 _OR, _AND, _NOT, _IS, _COMPARISON, _BITS, _SUM, _PRODUCT, _SIGN = range(1, 10)
-_BINARY: Final = {
+_BINARY_PRECEDENCE: Final = {
     "or": _OR,
     "and": _AND,
     **dict.fromkeys(("<", "<=", ">", ">=", "=", "<>", "!="), _COMPARISON),
@@ -96,11 +96,11 @@ class _Token(NamedTuple):
 
 
 def parse(script: str, begin: int, end: int) -> Expression:
-    """Parse a part of a script as an expression. Raises Wrong."""
-    expression = _Parser(script, begin, end).whole()
+    """Parse `script[begin:end]` as an expression. Raises ParseError."""
+    expression = _Parser(script, begin, end).parse_all()
     level = [expression]
     for _ in range(MAX_DEPTH + 1):  # a chain such as 1 + 1 + … is parsed in a loop, but gives a deep tree
-        level = [argument for each in level if isinstance(each, Call) for argument in each.arguments]
+        level = [argument for node in level if isinstance(node, Call) for argument in node.arguments]
         if not level:
             return expression
     raise Wrong(begin, _TOO_DEEP)
@@ -108,7 +108,7 @@ def parse(script: str, begin: int, end: int) -> Expression:
 
 class _Parser:
     def __init__(self, script: str, begin: int, end: int) -> None:
-        found = (
+        tokens = (
             _Token(str(match.lastgroup), match[str(match.lastgroup)], match.start())
             for match in _TOKEN.finditer(script, begin, end)
         )
@@ -116,34 +116,34 @@ class _Parser:
             token._replace(kind="symbol", text=token.text.lower())
             if token.kind == "word" and token.text.lower() in _KEYWORDS
             else token
-            for token in found
+            for token in tokens
             if token.kind != "blank"
         ]
         self._tokens.append(_Token("end", "", end))
         self._next = self._depth = 0
 
-    def whole(self) -> Expression:
-        found = self._expression(0)
+    def parse_all(self) -> Expression:
+        expression = self._parse_expression(0)
         if self._token.kind != "end":
             raise self._unexpected("an operator")
-        return found
+        return expression
 
     @property
     def _token(self) -> _Token:
         return self._tokens[self._next]
 
-    def _take(self) -> _Token:
+    def _advance(self) -> _Token:
         self._next += 1
         return self._tokens[self._next - 1]
 
-    def _takes(self, symbol: str) -> bool:
-        """Take this symbol if it is the next."""
-        found = self._token.kind == "symbol" and self._token.text == symbol
-        self._next += found
-        return found
+    def _accept(self, symbol: str) -> bool:
+        """Consume the next token if it is `symbol`, and return whether it was."""
+        matches = self._token.kind == "symbol" and self._token.text == symbol
+        self._next += matches
+        return matches
 
     def _expect(self, symbol: str) -> None:
-        if not self._takes(symbol):
+        if not self._accept(symbol):
             raise self._unexpected(f"`{symbol}`")
 
     def _unexpected(self, wanted: str) -> Wrong:
@@ -152,122 +152,126 @@ class _Parser:
             return Wrong(token.at, f"the expression ends where {wanted} should follow")
         return Wrong(token.at, f"{token.text!r} where {wanted} should be")
 
-    def _expression(self, loosest: int) -> Expression:
-        """An operand, and every operator after it that binds at least as tightly."""
+    def _parse_expression(self, min_precedence: int) -> Expression:
+        """Parse an operand and all following operators whose precedence is at least `min_precedence`."""
         if self._depth > MAX_DEPTH:
             raise Wrong(self._token.at, _TOO_DEEP)
         self._depth += 1
-        left = self._operand()
+        left = self._parse_operand()
         while self._token.kind == "symbol":
             symbol = self._token.text
-            if symbol in ("is", "isnull", "notnull") and loosest <= _IS:
-                left = self._tested(left)
+            if symbol in ("is", "isnull", "notnull") and min_precedence <= _IS:
+                left = self._parse_is_test(left)
                 continue
-            level = _BINARY.get(symbol)
-            if level is None or level < loosest:
+            precedence = _BINARY_PRECEDENCE.get(symbol)
+            if precedence is None or precedence < min_precedence:
                 break
-            self._take()
-            right = self._expression(level + 1)
-            if level == _COMPARISON and self._token.kind == "symbol" and _BINARY.get(self._token.text) == level:
+            self._advance()
+            right = self._parse_expression(precedence + 1)
+            if (
+                precedence == _COMPARISON
+                and self._token.kind == "symbol"
+                and _BINARY_PRECEDENCE.get(self._token.text) == precedence
+            ):
                 raise Wrong(self._token.at, f"{self._token.text!r} after another comparison: use parentheses")
             if symbol in (">", ">="):
                 left, right, symbol = right, left, symbol.replace(">", "<")
-            left = Call(_OTHER_NAMES.get(symbol, symbol), (left, right))
+            left = Call(_ALIASES.get(symbol, symbol), (left, right))
         self._depth -= 1
         return left
 
-    def _tested(self, value: Expression) -> Expression:
-        """`value IS [NOT] NULL | TRUE | FALSE`, or one of the two short forms."""
-        word = self._take().text
+    def _parse_is_test(self, value: Expression) -> Expression:
+        """Parse `IS [NOT] NULL | TRUE | FALSE`, `ISNULL` or `NOTNULL` after `value`."""
+        word = self._advance().text
         negated, against = word == "notnull", Constant(None)
         if word == "is":
-            negated = self._takes("not")
+            negated = self._accept("not")
             if self._token.kind != "word" or self._token.text.lower() not in _LITERALS:
                 raise self._unexpected("null, true or false")
-            against = Constant(_LITERALS[self._take().text.lower()])
+            against = Constant(_LITERALS[self._advance().text.lower()])
         test = Call("is", (value, against))
         return Call("not", (test,)) if negated else test
 
-    def _operand(self) -> Expression:
+    def _parse_operand(self) -> Expression:
         token = self._token
         if token.kind == "symbol":
-            return self._signed_or_enclosed()
+            return self._parse_prefixed()
         if token.kind in ("end", "other"):
             raise self._unexpected("a value")
-        self._take()
+        self._advance()
         if token.kind == "variable":
             return Variable(token.text, token.at)
         if token.kind == "double":
             return Constant(float(token.text))
         if token.kind == "integer":
-            return Constant(self._in_range(int(token.text), token))
+            return Constant(self._check_bigint(int(token.text), token))
         if token.text.lower() in _LITERALS:
             return Constant(_LITERALS[token.text.lower()])
-        return self._called(token)
+        return self._parse_call(token)
 
-    def _in_range(self, number: int, token: _Token) -> int:
+    def _check_bigint(self, number: int, token: _Token) -> int:
         before = self._tokens[self._next - 2] if self._next > 1 else token
         if number > HIGHEST + (before.text == "-"):
             raise Wrong(token.at, f"{token.text} does not fit into a bigint")
         return number
 
-    def _signed_or_enclosed(self) -> Expression:
-        if self._takes("("):
-            found = self._expression(0)
+    def _parse_prefixed(self) -> Expression:
+        if self._accept("("):
+            inner = self._parse_expression(0)
             self._expect(")")
-            return found
-        if self._takes("+"):
-            return self._expression(_SIGN)
-        if self._takes("-"):
-            value = self._expression(_SIGN)
+            return inner
+        if self._accept("+"):
+            return self._parse_expression(_SIGN)
+        if self._accept("-"):
+            value = self._parse_expression(_SIGN)
             if value == Constant(HIGHEST + 1):
                 return Constant(-HIGHEST - 1)
             return Call("-", (Constant(0), value))
-        if self._takes("~"):
-            return Call("#", (Constant(-1), self._expression(_BITS + 1)))
-        if self._takes("not"):
-            return Call("not", (self._expression(_NOT),))
-        if self._takes("case"):
-            return self._cases()
+        if self._accept("~"):
+            return Call("#", (Constant(-1), self._parse_expression(_BITS + 1)))
+        if self._accept("not"):
+            return Call("not", (self._parse_expression(_NOT),))
+        if self._accept("case"):
+            return self._parse_case()
         raise self._unexpected("a value")
 
-    def _cases(self) -> Expression:
-        found: list[Expression] = []
+    def _parse_case(self) -> Expression:
+        arguments: list[Expression] = []
         self._expect("when")
         while True:
-            found.append(self._expression(0))
+            arguments.append(self._parse_expression(0))
             self._expect("then")
-            found.append(self._expression(0))
-            if not self._takes("when"):
+            arguments.append(self._parse_expression(0))
+            if not self._accept("when"):
                 break
-        found.append(self._expression(0) if self._takes("else") else Constant(None))
+        arguments.append(self._parse_expression(0) if self._accept("else") else Constant(None))
         self._expect("end")
-        return Call("case", tuple(found))
+        return Call("case", tuple(arguments))
 
-    def _called(self, name: _Token) -> Expression:
+    def _parse_call(self, name: _Token) -> Expression:
         function = name.text.lower()
         if function == "debug":
             raise Wrong(name.at, "function debug is not supported: it would print a line for every request")
-        if function not in _ARGUMENTS:
-            near = difflib.get_close_matches(function, _ARGUMENTS, n=1)
+        if function not in _ARITY:
+            similar = difflib.get_close_matches(function, _ARITY, n=1)
             is_variable = self._token.text != "("
-            hint = f"did you mean {near[0]}?" if near else f"there are: {', '.join(sorted(_ARGUMENTS))}"
+            hint = f"did you mean {similar[0]}?" if similar else f"there are: {', '.join(sorted(_ARITY))}"
             raise Wrong(
                 name.at,
                 f"{name.text!r} is not a value; a variable is written with a colon, :{name.text}"
-                if is_variable and not near
+                if is_variable and not similar
                 else f"function {name.text!r} does not exist; {hint}",
             )
         self._expect("(")
         arguments: list[Expression] = []
-        while not self._takes(")"):
+        while not self._accept(")"):
             if arguments:
                 self._expect(",")
-            arguments.append(self._expression(0))
-        least, most = _ARGUMENTS[function]
-        if not least <= len(arguments) <= most:
-            takes = str(least) if least == most else f"{least} to {most}"
-            raise Wrong(name.at, f"{name.text} takes {takes} arguments, not {len(arguments)}")
+            arguments.append(self._parse_expression(0))
+        minimum, maximum = _ARITY[function]
+        if not minimum <= len(arguments) <= maximum:
+            expected = str(minimum) if minimum == maximum else f"{minimum} to {maximum}"
+            raise Wrong(name.at, f"{name.text} takes {expected} arguments, not {len(arguments)}")
         if len(arguments) < _SEEDED.get(function, 0):
             arguments.append(Variable(DEFAULT_SEED, name.at))
-        return Call(_OTHER_NAMES.get(function, function), tuple(arguments))
+        return Call(_ALIASES.get(function, function), tuple(arguments))

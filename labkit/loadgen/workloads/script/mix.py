@@ -1,4 +1,4 @@
-"""What a parameter names as a load of one's own: a script, or several with weights, as pgbench takes them."""
+"""Loads the files that parameters name: a weighted mix of pgbench scripts (`a.sql@3,b.sql@1`), or a setup file."""
 
 from __future__ import annotations
 
@@ -12,25 +12,23 @@ from pathlib import Path
 from labkit._internal import paths
 from labkit._internal.documents import read_text
 from labkit.errors import BadInput
-from labkit.loadgen.workloads.script import examples
-from labkit.loadgen.workloads.script.builtins import BUILTINS
+from labkit.loadgen.workloads.script.builtins import BUILTINS, EXAMPLE_SCRIPTS, EXAMPLE_SETUPS
 from labkit.loadgen.workloads.script.commands import Script
-from labkit.loadgen.workloads.script.reading import read
-from labkit.loadgen.workloads.script.setup import read_statements
+from labkit.loadgen.workloads.script.reading import read, read_statements
 from labkit.loadgen.workloads.script.values import Value
 from labkit.results.checkers.expectations import NAME
 
 MOST_SCRIPTS = 128
-SCRIPT_MIB, _SETUP_MIB = 16, 128
+SCRIPT_MIB, _MAX_SETUP_MIB = 16, 128
 WEIGHTS = "weights.txt"
-"""In a folder that is a workload: its scripts as pgbench's arguments, `-f a.sql@3`, one in each line."""
-_NO_TEXT = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
-"""Control characters, and what stands for bytes of a path that are not UTF-8."""
+"""The file that lists the scripts of a workload folder as pgbench arguments, one `-f a.sql@3` per line."""
+_UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
+"""Control characters, and the surrogates that represent non-UTF-8 bytes in a path."""
 
 
 @dataclass(frozen=True)
 class Mix:
-    """Scripts that were read. `name` is what reports call them, `texts` are what they say, by name."""
+    """Parsed scripts with their weights. `name` is the label in reports; `texts` holds (name, source text) pairs."""
 
     name: str
     scripts: tuple[Script, ...]
@@ -39,39 +37,41 @@ class Mix:
 
     @property
     def is_built_in(self) -> bool:
-        """Whether all of them are built in, so that pgbench's tables are all they need."""
+        """Whether all scripts are pgbench's built-in ones, which need only pgbench's tables."""
         return all(script.name in BUILTINS for script in self.scripts)
 
 
 def read_mix(named: str, defined: Collection[str] = (), known: Collection[str] = ()) -> Mix:
-    """The scripts of `mine.sql`, `select-only` or `a.sql@3,b.sql@1`: paths, or names of built-in ones; or of a folder.
+    """Load the scripts in `named`: a folder, or paths and built-in names such as `select-only` or `a.sql@3,b.sql@1`.
 
-    `defined`: variables that have a value before. `known`: other words that could have been meant. Raises BadInput with
-    every problem of every script.
+    `defined` lists the predefined variables. `known` lists the workloads that are not scripts, for error messages.
+    Raises BadInput with every problem of every script.
     """
     problems: list[str] = []
     scripts, weights, texts = list[Script](), list[int](), list[tuple[str, str]]()
-    folder = _folder(named, known)
-    for part in _listed(folder) if folder else filter(None, (part.strip() for part in named.split(","))):
-        if _NO_TEXT.search(part):
-            problems.append(_unprintable(part))
+    folder = _find_workload_folder(named, known)
+    for part in _read_weights_file(folder) if folder else filter(None, (part.strip() for part in named.split(","))):
+        if _UNPRINTABLE.search(part):
+            problems.append(_unprintable_message(part))
             continue
         source, _, weight = part.rpartition("@")
         if not weight.isdecimal() or not source:
-            source, weight = part, "1"  # a path may have an @ too
+            source, weight = part, "1"  # the @ is part of the path
         if not int(weight):
             problems.append(f"{part!r}: a weight is a whole number from 1, as in {source}@3")
             continue
         try:
-            name, text = _text(source, known)
+            name, text = _load_script(source, known)
             scripts.append(read(text, name, defined))
             weights.append(int(weight))
             texts.append((name, text))
         except BadInput as error:
             problems += error.problems
     names = [script.name for script in scripts]
-    twice = sorted({name for name in names if names.count(name) > 1})
-    problems += [f"{name} is named twice; give it a weight instead, or another name if there are two" for name in twice]
+    duplicates = sorted({name for name in names if names.count(name) > 1})
+    problems += [
+        f"{name} is named twice; give it a weight instead, or another name if there are two" for name in duplicates
+    ]
     if len(scripts) > MOST_SCRIPTS:
         problems.append(f"there are {len(scripts)} scripts; {MOST_SCRIPTS} is the maximum, as in pgbench")
     if problems:
@@ -80,83 +80,83 @@ def read_mix(named: str, defined: Collection[str] = (), known: Collection[str] =
     return Mix(folder.name if folder else label, tuple(scripts), tuple(weights), tuple(texts))
 
 
-def _folder(named: str, known: Collection[str]) -> Path | None:
-    """The folder of that name, if it lists scripts."""
-    if named in (*BUILTINS, *known) or _NO_TEXT.search(named):
+def _find_workload_folder(named: str, known: Collection[str]) -> Path | None:
+    """Return the folder that `named` refers to if it contains weights.txt, otherwise None."""
+    if named in (*BUILTINS, *known) or _UNPRINTABLE.search(named):
         return None
     folder = Path(os.path.abspath(paths.from_here(Path(os.path.expanduser(named.strip())))))  # noqa: PTH100, PTH111
     return folder if os.access(folder / WEIGHTS, os.F_OK) else None
 
 
-def _listed(folder: Path) -> list[str]:
-    """The scripts of a folder, each with its weight. Raises BadInput."""
+def _read_weights_file(folder: Path) -> list[str]:
+    """Return the `path@weight` entries of a folder's weights.txt. Raises BadInput."""
     if _is_pipe(folder / WEIGHTS):
-        raise BadInput(_no_file(folder / WEIGHTS))
+        raise BadInput(_pipe_message(folder / WEIGHTS))
     lines = (line.strip() for line in read_text(folder / WEIGHTS).splitlines())
-    found = [str(folder / line.removeprefix("-f").strip()) for line in lines if line and not line.startswith("#")]
-    if not found:
-        raise BadInput(f"{folder / WEIGHTS} names no script; a line is such as `-f a.sql@3`")
-    return found
+    entries = [str(folder / line.removeprefix("-f").strip()) for line in lines if line and not line.startswith("#")]
+    if not entries:
+        raise BadInput(f"{folder / WEIGHTS} lists no script; each line should look like `-f a.sql@3`")
+    return entries
 
 
 def read_setup(setup: str) -> Script:
-    """The statements of a file that makes tables. Raises BadInput."""
-    if _NO_TEXT.search(setup):
-        raise BadInput(_unprintable(setup))
-    if setup in examples.SETUPS:
-        return read_statements(examples.SETUPS[setup], setup)
+    """Load and parse a setup file, the SQL that creates a workload's tables. Raises BadInput."""
+    if _UNPRINTABLE.search(setup):
+        raise BadInput(_unprintable_message(setup))
+    if setup in EXAMPLE_SETUPS:
+        return read_statements(EXAMPLE_SETUPS[setup], setup)
     path = paths.from_here(Path(setup).expanduser())
-    if _is_pipe(path):  # it is read when parameters are checked, and again when there are servers
-        raise BadInput(_no_file(path))
-    return read_statements(read_text(path, _SETUP_MIB), path.name)
+    if _is_pipe(path):  # the file is read twice: to check the parameters, and again once the servers are up
+        raise BadInput(_pipe_message(path))
+    return read_statements(read_text(path, _MAX_SETUP_MIB), path.name)
 
 
-def _text(source: str, known: Collection[str]) -> tuple[str, str]:
-    """Name and text of a script."""
+def _load_script(source: str, known: Collection[str]) -> tuple[str, str]:
+    """Return the name and text of a built-in script, an example or a file."""
     if source in BUILTINS:
         return source, BUILTINS[source]
-    if source in examples.SCRIPTS:
-        return source, examples.SCRIPTS[source]
+    if source in EXAMPLE_SCRIPTS:
+        return source, EXAMPLE_SCRIPTS[source]
     if source in known:
         raise BadInput(
-            f"{source} is no script, so it cannot be part of a mix; run it beside the scripts with "
+            f"{source} is not a script, so it cannot be part of a mix; run it alongside the scripts with "
             "`labkit.background_load`"
         )
     path = paths.from_here(Path(source).expanduser())
-    if _is_pipe(Path(os.path.realpath(path))):  # one with a name waits for a writer; a shell's <(…) has one
-        raise BadInput(_no_file(path))
+    if _is_pipe(Path(os.path.realpath(path))):  # a named pipe blocks until it is written; <(…) has a writer
+        raise BadInput(_pipe_message(path))
     if path.suffix or os.access(path, os.F_OK):
         return path.name, read_text(path, SCRIPT_MIB)
-    words = [*known, *BUILTINS]
-    near = difflib.get_close_matches(source, [*words, *examples.SCRIPTS], n=1)
-    hint = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(words)}, and paths of scripts"
-    raise BadInput(f"{source!r} is no workload; {hint}")
+    choices = [*known, *BUILTINS]
+    similar = difflib.get_close_matches(source, [*choices, *EXAMPLE_SCRIPTS], n=1)
+    hint = f"did you mean {similar[0]!r}?" if similar else f"there are: {', '.join(choices)}, and paths of scripts"
+    raise BadInput(f"{source!r} is not a workload; {hint}")
 
 
-def _unprintable(name: str) -> str:
+def _unprintable_message(name: str) -> str:
     return f"{name!r} holds a control character, or a byte that is not UTF-8; rename the file"
 
 
 def _is_pipe(path: Path) -> bool:
-    return os.access(path, os.F_OK) and path.is_fifo()  # which alone raises where a folder may not be entered
+    return os.access(path, os.F_OK) and path.is_fifo()  # is_fifo() alone raises in an inaccessible directory
 
 
-def _no_file(pipe: Path) -> str:
+def _pipe_message(pipe: Path) -> str:
     return f"{pipe} cannot be read: it is a pipe; save its text in a file"
 
 
 def definitions(text: str) -> dict[str, Value]:
-    """The variables of `name=value,…`, as pgbench's -D defines them. Raises BadInput."""
-    found: dict[str, Value] = {}
+    """Parse `name=value,…` into variables, like pgbench's -D option. Raises BadInput."""
+    variables: dict[str, Value] = {}
     problems = []
     for part in filter(None, (part.strip() for part in text.split(","))):
         name, equals, value = part.partition("=")
         if not equals or not re.fullmatch(NAME, name):
             problems.append(f"{part!r} should have the form name=value")
         elif name == "client_id":
-            problems.append("client_id is each connection's own number")
+            problems.append("client_id cannot be defined: it is each connection's own number")
         else:
-            found[name] = int(value) if re.fullmatch(r"0|-?[1-9][0-9]{0,17}", value) else value
+            variables[name] = int(value) if re.fullmatch(r"0|-?[1-9][0-9]{0,17}", value) else value
     if problems:
         raise BadInput(problems)
-    return found
+    return variables

@@ -1,6 +1,6 @@
-"""pgbench's random functions: the same distributions, from Python's generator; and its pseudorandom permutation.
+"""pgbench's random functions, with the same distributions but Python's generator, and its `permute` function.
 
-postgres' documentation of pgbench defines them; tests check them against a real pgbench's numbers.
+PostgreSQL's pgbench documentation defines them; tests compare them with the output of a real pgbench.
 """
 
 from __future__ import annotations
@@ -11,39 +11,39 @@ from random import Random
 
 from labkit.loadgen.workloads.script.values import ScriptError, Value, double, in_range, integer
 
-_ALL_ONES = 2**64 - 1
-_EXACT = 2**44  # a range in which a double between 0 and 1 picks every number as often as any, to one part in 500
-_ROUNDS = 6  # of the permutation
+_UINT64_MASK = 2**64 - 1
+_MAX_FLOAT_RANGE = 2**44  # below this size, scaling a random double is uniform to one part in 500
+_PERMUTE_ROUNDS = 6
 
 
 def random_functions(rng: Random) -> dict[str, Callable[..., Value]]:
-    """The functions by name; all draw from one generator."""
+    """Return pgbench's random functions by name, all using `rng`."""
     uniform = rng.random
 
     def random(low: Value, high: Value) -> Value:
         return between(rng, low, high)(None)
 
     def random_exponential(low: Value, high: Value, parameter: Value) -> Value:
-        first, numbers = _range(low, high)
+        first, size = _start_and_size(low, high)
         if (rate := double(parameter)) <= 0:
             raise ScriptError(f"the parameter of random_exponential must be greater than zero, it is {rate:g}")
         cut = math.exp(-rate)
-        return first + int(numbers * -math.log(cut + (1 - cut) * (1 - uniform())) / rate)
+        return first + int(size * -math.log(cut + (1 - cut) * (1 - uniform())) / rate)
 
     def random_gaussian(low: Value, high: Value, parameter: Value) -> Value:
-        first, numbers = _range(low, high)
-        if (widest := double(parameter)) < 2:
-            raise ScriptError(f"the parameter of random_gaussian must be at least 2, it is {widest:g}")
+        first, size = _start_and_size(low, high)
+        if (cutoff := double(parameter)) < 2:
+            raise ScriptError(f"the parameter of random_gaussian must be at least 2, it is {cutoff:g}")
         deviation = rng.gauss(0, 1)
-        while not -widest <= deviation < widest:
+        while not -cutoff <= deviation < cutoff:
             deviation = rng.gauss(0, 1)
-        return first + int(numbers * (deviation + widest) / (2 * widest))
+        return first + int(size * (deviation + cutoff) / (2 * cutoff))
 
     def random_zipfian(low: Value, high: Value, parameter: Value) -> Value:
-        first, numbers = _range(low, high)
+        first, size = _start_and_size(low, high)
         if not 1.001 <= (skew := double(parameter)) <= 1000:
             raise ScriptError(f"the parameter of random_zipfian must be between 1.001 and 1000, it is {skew:g}")
-        return first + _zipfian(uniform, numbers, skew) - 1
+        return first + _sample_zipfian(uniform, size, skew) - 1
 
     return {
         "random": random,
@@ -54,24 +54,24 @@ def random_functions(rng: Random) -> dict[str, Callable[..., Value]]:
 
 
 def between(rng: Random, low: Value, high: Value) -> Callable[[object], int]:
-    """`random(low, high)` for limits that are known: the function that nearly every run of a script calls."""
-    uniform, (first, numbers) = rng.random, _range(low, high)
-    if numbers < _EXACT:
-        return lambda _: first + int(uniform() * numbers)
-    return lambda _: first + rng.randrange(numbers)
+    """Return a fast sampler for `random(low, high)` with fixed bounds, which nearly every script run calls."""
+    uniform, (first, size) = rng.random, _start_and_size(low, high)
+    if size < _MAX_FLOAT_RANGE:
+        return lambda _: first + int(uniform() * size)
+    return lambda _: first + rng.randrange(size)
 
 
-def _range(low: Value, high: Value) -> tuple[int, int]:
-    """The first number, and how many there are."""
+def _start_and_size(low: Value, high: Value) -> tuple[int, int]:
+    """Return the first integer and the size of the inclusive range. Raises ScriptError if it is empty or too large."""
     first, last = (low, high) if type(low) is int and type(high) is int else (integer(low), integer(high))
     if first > last:
         raise ScriptError(f"there is no number from {first} to {last}")
     return first, in_range(last - first + 1, f"the range from {first} to {last}")
 
 
-def _zipfian(uniform: Callable[[], float], numbers: int, skew: float) -> int:
-    """From 1 to `numbers`: rejection, as in Luc Devroye, "Non-Uniform Random Variate Generation", 1986, p. 550."""
-    if numbers == 1:
+def _sample_zipfian(uniform: Callable[[], float], size: int, skew: float) -> int:
+    """Sample 1 to `size` by rejection, as in Luc Devroye, "Non-Uniform Random Variate Generation", 1986, p. 550."""
+    if size == 1:
         return 1
     above, b = skew - 1, 2.0 ** (skew - 1)
     while True:
@@ -79,61 +79,61 @@ def _zipfian(uniform: Callable[[], float], numbers: int, skew: float) -> int:
         try:
             x = int(u ** (-1 / above))
         except OverflowError:
-            continue  # beyond all numbers
+            continue  # far out of range, so reject it
         t = (1 + 1 / x) ** above
-        if x <= numbers and v * x * (t - 1) / (b - 1) <= t / b:
+        if x <= size and v * x * (t - 1) / (b - 1) <= t / b:
             return x
 
 
 def permute(value: Value, size: Value, seed: Value) -> Value:
-    """Where a number from 0 to size - 1 is in the pseudorandom permutation that belongs to the seed."""
-    place, numbers, start = integer(value), integer(size), integer(seed)
-    if numbers <= 0:
-        raise ScriptError(f"the size given to permute must be greater than zero, it is {numbers}")
-    if numbers == 1:
+    """Return the image of `value` under the pseudorandom permutation of 0 to size - 1 that `seed` selects."""
+    position, length, start = integer(value), integer(size), integer(seed)
+    if length <= 0:
+        raise ScriptError(f"the size given to permute must be greater than zero, it is {length}")
+    if length == 1:
         return 0
-    place, words = (place & _ALL_ONES) % numbers, _xoroshiro(start)
-    width = numbers.bit_length() - 1
+    position, words = (position & _UINT64_MASK) % length, _xoroshiro(start)
+    width = length.bit_length() - 1
     mask = (1 << width) - 1
 
-    def scattered(number: int) -> int:
-        """One bijection of the numbers up to the mask; it takes two random words, used or not."""
+    def scatter(number: int) -> int:
+        """Apply a random bijection of 0 to `mask`. Always consume two random words, even for a larger number."""
         factor, other = next(words) & mask | 1, next(words) & mask
         if number > mask:
             return number
         number = (number * factor ^ other) & mask
         return number << 1 & mask | number >> width - 1
 
-    for _ in range(_ROUNDS):
-        place = scattered(place)
-        place = numbers - 1 - scattered(numbers - 1 - place)
-        place = (place + _below(words, numbers)) % numbers
-    return place
+    for _ in range(_PERMUTE_ROUNDS):
+        position = scatter(position)
+        position = length - 1 - scatter(length - 1 - position)
+        position = (position + _random_below(words, length)) % length
+    return position
 
 
-def _below(words: Iterator[int], numbers: int) -> int:
-    """A random number below another, by rejection."""
-    unused = 64 - (numbers - 1).bit_length()
-    while (found := next(words) >> unused) >= numbers:
+def _random_below(words: Iterator[int], size: int) -> int:
+    """Return a random integer from 0 to size - 1, by rejection sampling."""
+    unused = 64 - (size - 1).bit_length()
+    while (candidate := next(words) >> unused) >= size:
         pass
-    return found
+    return candidate
 
 
 def _xoroshiro(seed: int) -> Iterator[int]:
-    """The generator xoroshiro128** (David Blackman, Sebastiano Vigna), seeded by splitmix64 as postgres does it."""
+    """Yield the output of xoroshiro128** (David Blackman, Sebastiano Vigna), seeded by splitmix64 as in PostgreSQL."""
 
-    def rotated(word: int, bits: int) -> int:
-        return (word << bits | word >> 64 - bits) & _ALL_ONES
+    def rotate_left(word: int, bits: int) -> int:
+        return (word << bits | word >> 64 - bits) & _UINT64_MASK
 
     state = []
-    for turn in (1, 2):
-        mixed = seed + turn * 0x9E3779B97F4A7C15 & _ALL_ONES
-        mixed = (mixed ^ mixed >> 30) * 0xBF58476D1CE4E5B9 & _ALL_ONES
-        mixed = (mixed ^ mixed >> 27) * 0x94D049BB133111EB & _ALL_ONES
+    for step in (1, 2):
+        mixed = seed + step * 0x9E3779B97F4A7C15 & _UINT64_MASK
+        mixed = (mixed ^ mixed >> 30) * 0xBF58476D1CE4E5B9 & _UINT64_MASK
+        mixed = (mixed ^ mixed >> 27) * 0x94D049BB133111EB & _UINT64_MASK
         state.append(mixed ^ mixed >> 31)
     first, second = state
     while True:
-        yield rotated(first * 5 & _ALL_ONES, 7) * 9 & _ALL_ONES
+        yield rotate_left(first * 5 & _UINT64_MASK, 7) * 9 & _UINT64_MASK
         second ^= first
-        first = rotated(first, 24) ^ second ^ second << 16 & _ALL_ONES
-        second = rotated(second, 37)
+        first = rotate_left(first, 24) ^ second ^ second << 16 & _UINT64_MASK
+        second = rotate_left(second, 37)

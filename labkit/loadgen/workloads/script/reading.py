@@ -1,8 +1,8 @@
-"""Reads a script in pgbench's language, and says everything that is wrong with it at once.
+"""Parsers for pgbench scripts and for setup files. Both report all errors in a file at once.
 
-Beside pgbench's own commands there are some comments: `-- expect rows=1` and `-- expect column NAME is not null` after
-a statement, `-- values NAME from SELECT …`, and `-- writes`. To pgbench they are comments, so a script stays one for
-both.
+In addition to pgbench's commands, a script may contain directives: `-- expect rows=1` and `-- expect column NAME is not
+null` after a statement, `-- values NAME from SELECT …`, and `-- writes`. pgbench treats them as comments, so the same
+script runs in both tools.
 """
 
 from __future__ import annotations
@@ -35,67 +35,82 @@ AUTOMATIC: Final = ("client_id", "scale", "random_seed", DEFAULT_SEED)
 _WORD: Final = re.compile(r"[^\s\\]+(?:\\(?!\r?\n)[^\s\\]*)*")
 _COMMAND: Final = re.compile(r"\\([A-Za-z]+|.)", re.DOTALL)
 _UNITS: Final = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
-_REFUSED: Final = {
-    "shell": "a shell's time would be measured with the server's",
-    "setshell": "a shell's time would be measured with the server's; take the value from \\set or `-- values`",
+_UNSUPPORTED_COMMANDS: Final = {
+    "shell": "the shell's run time would be measured as server latency",
+    "setshell": "the shell's run time would be measured as server latency; take the value from \\set or `-- values`",
     ";": "each statement is sent by itself; end it with a semicolon alone",
 }
 _EXPECTS: Final = re.compile(r"(?-i:expect\s+(?:rows?|columns?)\b)|expect\w*\W+rows?\s*[=<>!]+\s*\d+$", re.IGNORECASE)
-"""What is meant as an expectation, and is not prose such as `Expected rows: 3`."""
+"""Matches a comment that is meant as an `-- expect` directive, but not prose such as `Expected rows: 3`."""
 _QUERY: Final = re.compile(r"(?:select|with)\b", re.IGNORECASE)
 _VALUES: Final = re.compile(
     rf"--\s*values\s+(?P<names>{NAME}(?:\s*,\s*{NAME})*)\s+from\s+(?P<query>\S.*?)\s*;?\s*$", re.IGNORECASE
 )
+_IGNORED_PSQL_COMMANDS: Final = re.compile(r"\\(?:restrict|unrestrict|echo|timing|set\s+ON_ERROR_STOP)\b")
+_FROM_STDIN: Final = re.compile(r"\bfrom\s+stdin\b", re.IGNORECASE)
+_END_OF_ROWS: Final = re.compile(r"^\\\.$|\Z", re.MULTILINE)
 
 
 def read(text: str, name: str, defined: Collection[str] = ()) -> Script:
-    """The script of that text. `defined`: variables that have a value before it runs.
+    """Parse a pgbench script. `defined` lists the variables that are set before it runs.
 
     Raises BadInput with every problem, each with file, line and column.
     """
-    reader = _Reader(text, [*AUTOMATIC, *defined])
+    reader = _ScriptParser(text, [*AUTOMATIC, *defined])
     return Script(name, reader.read(name), frozenset(reader.used), reader.is_marked, text)
+
+
+def read_statements(text: str, name: str) -> Script:
+    """Parse a setup file: plain SQL as psql accepts it and pg_dump writes it, without pgbench's commands.
+
+    Raises BadInput with every problem, each with file, line and column.
+    """
+    return Script(name, _SetupParser(text, ()).read(name))
 
 
 @dataclasses.dataclass
 class _OpenIf:
-    """An \\if that has not ended: the jump over the part that is being read, and those from each part to the end."""
+    """An \\if block whose \\endif has not been parsed yet.
+
+    `skip_jump` is the index of the step that jumps over the current branch, and `end_jumps` are the steps that jump
+    from the earlier branches to \\endif.
+    """
 
     at: int
-    over: int | None
-    to_end: list[int] = dataclasses.field(default_factory=list)
+    skip_jump: int | None
+    end_jumps: list[int] = dataclasses.field(default_factory=list)
 
 
-class _Reader(SqlReader):
+class _ScriptParser(SqlReader):
     def __init__(self, text: str, known: Collection[str]) -> None:
         super().__init__(text, known)
-        self._prefixes: list[str] = []  # of variables that \gset makes
+        self._prefixes: list[str] = []  # of the variable names that \gset and \aset create
         self._branches: list[_OpenIf] = []
         self._pipeline: int | None = None
         self.used: set[str] = set()
         self.is_marked = False
 
-    def _left_open(self) -> list[tuple[int, str]]:
+    def _unclosed_blocks(self) -> list[tuple[int, str]]:
         pipeline = [] if self._pipeline is None else [(self._pipeline, "\\startpipeline without \\endpipeline")]
         return [(branch.at, "\\if without \\endif") for branch in self._branches] + pipeline
 
     # -- comments ---------------------------------------------------------------------------------------------
 
-    def _look_at(self, token: re.Match[str], draft: Draft) -> None:
+    def _inspect_token(self, token: re.Match[str], draft: Draft) -> None:
         if token.lastgroup == "parameter":
             raise Wrong(token.start(), f"{token[0]!r} has no meaning in a script; a variable is written as :name")
-        self._comment(token.start(), token[0], within=draft.has_begun)
+        self._parse_comment(token.start(), token[0], within=draft.has_begun)
 
-    def _comment(self, at: int, text: str, *, within: bool) -> None:
-        """A comment may mean something to labkit; `within` a statement it has no place then."""
-        said = text.removeprefix("--").strip()
-        word, _, rest = said.partition(" ")
-        match = expected(said)
-        expects = match or _EXPECTS.match(said)
+    def _parse_comment(self, at: int, text: str, *, within: bool) -> None:
+        """Parse a comment that may be a directive. Raises ParseError if it is malformed or inside a statement."""
+        body = text.removeprefix("--").strip()
+        word, _, rest = body.partition(" ")
+        match = expected(body)
+        expects = match or _EXPECTS.match(body)
         values = _VALUES.fullmatch(text) if word == "values" else None
         names = tuple(name.strip() for name in values["names"].split(",")) if values else ()
         if values and not _QUERY.match(values["query"]) and not any(f":{name}" in self._text for name in names):
-            return  # such as `values come from the catalogue`
+            return  # ordinary prose, such as `values come from the catalogue`
         if within:
             if expects or values:
                 raise Wrong(at, f"-- {word} is inside a statement; end the statement with a semicolon first")
@@ -103,65 +118,65 @@ class _Reader(SqlReader):
         if expects:
             if not match:
                 raise Wrong(at, f"{rest.strip()!r} is not of the form `rows=1`, `rows>0` or `column NAME is not null`")
-            must: ExpectedRows | NotNull
+            expectation: ExpectedRows | NotNull
             if match["column"]:
-                must = NotNull(match["column"].strip('"') if '"' in rest else match["column"].lower())
+                expectation = NotNull(match["column"].strip('"') if '"' in rest else match["column"].lower())
             else:
-                must = ExpectedRows(cast(Comparison, match["comparison"]), int(match["number"]))
+                expectation = ExpectedRows(cast(Comparison, match["comparison"]), int(match["number"]))
             last = self._last_statement(at, "-- expect")
-            self._steps[-1] = dataclasses.replace(last, expects=(*last.expects, must))
+            self._steps[-1] = dataclasses.replace(last, expects=(*last.expects, expectation))
         elif values:
-            self._steps.append(ValuesFrom(names, values["query"], *self._place(at + values.start("query"))))
+            self._steps.append(ValuesFrom(names, values["query"], *self._line_and_column(at + values.start("query"))))
             self._known.update(names)
-        elif said == "writes":
+        elif body == "writes":
             self.is_marked = True
 
     # -- commands ---------------------------------------------------------------------------------------------
 
-    def _command(self, at: int) -> int:
+    def _parse_command(self, at: int) -> int:
         match = _COMMAND.match(self._text, at)
         name, begin = (match[1].lower(), match.end()) if match else ("", at + 1)
         end = self._end_of_line(at)
-        if name in _REFUSED:
-            raise Wrong(at, f"\\{name} is not supported: {_REFUSED[name]}")
+        if name in _UNSUPPORTED_COMMANDS:
+            raise Wrong(at, f"\\{name} is not supported: {_UNSUPPORTED_COMMANDS[name]}")
         if name == "setrandom":
-            self._setrandom(at, self._text[begin:end].split())
+            self._reject_setrandom(at, self._text[begin:end].split())
         if name not in _COMMANDS:
-            near = difflib.get_close_matches(name, _COMMANDS, n=1)
-            hint = f"did you mean \\{near[0]}?" if near else "there are: \\" + ", \\".join(_COMMANDS)
+            similar = difflib.get_close_matches(name, _COMMANDS, n=1)
+            hint = f"did you mean \\{similar[0]}?" if similar else "there are: \\" + ", \\".join(_COMMANDS)
             raise Wrong(at, f"command \\{name} does not exist; {hint}")
         _COMMANDS[name](self, at, begin, end)
         return end + 1
 
-    def _setrandom(self, at: int, words: list[str]) -> None:
-        """Raises Wrong with the same in today's words."""
+    def _reject_setrandom(self, at: int, words: list[str]) -> None:
+        """Raise a ParseError that shows the \\set equivalent of the obsolete \\setrandom."""
         name, *numbers = words if len(words) >= 3 else ("name", "1", "1000")
         self._known.add(name)
         kind = numbers.pop(2).lower() if len(numbers) > 2 else "uniform"
         function = "random" if kind == "uniform" else f"random_{kind}"
         raise Wrong(at, f"\\setrandom was removed in pgbench 9.6; write \\set {name} {function}({', '.join(numbers)})")
 
-    def _words(self, begin: int, end: int, most: int) -> list[re.Match[str]]:
-        """The words of a command. Raises Wrong if there are more than it takes."""
-        found = list(_WORD.finditer(self._text, begin, end))
-        if len(found) > most:
-            raise Wrong(found[most].start(), f"{found[most][0]!r} is one word too many")
-        return found
+    def _split_arguments(self, begin: int, end: int, max_words: int) -> list[re.Match[str]]:
+        """Return a command's arguments. Raises ParseError if there are more than `max_words`."""
+        words = list(_WORD.finditer(self._text, begin, end))
+        if len(words) > max_words:
+            raise Wrong(words[max_words].start(), f"{words[max_words][0]!r} is one word too many")
+        return words
 
-    def _set(self, at: int, begin: int, end: int) -> None:
+    def _parse_set(self, at: int, begin: int, end: int) -> None:
         name = _WORD.search(self._text, begin, end)
         if not name:
             raise Wrong(at, "\\set needs a variable and an expression")
         if not re.fullmatch(NAME, name[0]):
             raise Wrong(name.start(), f"{name[0]!r} cannot be a variable's name")
         try:
-            value = self._expression(name.end(), end)
+            value = self._parse_expression(name.end(), end)
         finally:
-            self._known.add(name[0])  # one error is enough
-        self._steps.append(Set(name[0], value, self._line(at)))
+            self._known.add(name[0])  # even after an error, so that later uses are not reported too
+        self._steps.append(Set(name[0], value, self._line_number(at)))
 
-    def _sleep(self, at: int, begin: int, end: int) -> None:
-        words = self._words(begin, end, 2)
+    def _parse_sleep(self, at: int, begin: int, end: int) -> None:
+        words = self._split_arguments(begin, end, 2)
         if not words:
             raise Wrong(at, "\\sleep needs a time")
         first, number = words[0], re.match(r"\d+(?=[a-z]+$)", words[0][0], re.IGNORECASE)
@@ -172,124 +187,148 @@ class _Reader(SqlReader):
             raise Wrong(unit_at, f"{unit!r} is not a unit of time; there are us, ms and s")
         if not re.fullmatch(rf"\d+|:{NAME}", written := self._text[first.start() : until]):
             raise Wrong(first.start(), f"{written!r} is neither a whole number nor a variable")
-        time = self._expression(first.start(), until)
-        self._steps.append(Sleep(time, _UNITS[unit], self._line(at)))
+        time = self._parse_expression(first.start(), until)
+        self._steps.append(Sleep(time, _UNITS[unit], self._line_number(at)))
 
-    def _if(self, at: int, begin: int, end: int) -> None:
+    def _parse_if(self, at: int, begin: int, end: int) -> None:
         self._branches.append(_OpenIf(at, None))
-        self._jump_unless(at, begin, end)
+        self._add_conditional_jump(at, begin, end)
 
-    def _jump_unless(self, at: int, begin: int, end: int) -> None:
-        self._branches[-1].over = len(self._steps)
-        self._steps.append(Jump(Constant(True), 0, self._line(at)))
-        self._steps[-1] = Jump(self._expression(begin, end), 0, self._line(at))
+    def _add_conditional_jump(self, at: int, begin: int, end: int) -> None:
+        self._branches[-1].skip_jump = len(self._steps)
+        self._steps.append(Jump(Constant(True), 0, self._line_number(at)))
+        self._steps[-1] = Jump(self._parse_expression(begin, end), 0, self._line_number(at))
 
-    def _elif(self, at: int, begin: int, end: int) -> None:
-        self._close_part(at, "\\elif")
-        self._jump_unless(at, begin, end)
+    def _parse_elif(self, at: int, begin: int, end: int) -> None:
+        self._close_branch(at, "\\elif")
+        self._add_conditional_jump(at, begin, end)
 
-    def _else(self, at: int, begin: int, end: int) -> None:
-        self._words(begin, end, 0)
-        self._close_part(at, "\\else")
+    def _parse_else(self, at: int, begin: int, end: int) -> None:
+        self._split_arguments(begin, end, 0)
+        self._close_branch(at, "\\else")
 
-    def _endif(self, at: int, begin: int, end: int) -> None:
-        self._words(begin, end, 0)
+    def _parse_endif(self, at: int, begin: int, end: int) -> None:
+        self._split_arguments(begin, end, 0)
         if not self._branches:
             raise Wrong(at, "\\endif without \\if")
         branch = self._branches.pop()
-        for jump in [*branch.to_end, *([branch.over] if branch.over is not None else [])]:
-            self._lead_here(jump)
+        for jump in [*branch.end_jumps, *([branch.skip_jump] if branch.skip_jump is not None else [])]:
+            self._patch_jump_target(jump)
 
-    def _close_part(self, at: int, command: str) -> None:
+    def _close_branch(self, at: int, command: str) -> None:
         if not self._branches:
             raise Wrong(at, f"{command} without \\if")
         branch = self._branches[-1]
-        if branch.over is None:
+        if branch.skip_jump is None:
             raise Wrong(at, f"{command} after \\else")
-        branch.to_end.append(len(self._steps))
-        self._steps.append(Jump(None, 0, self._line(at)))
-        self._lead_here(branch.over)
-        branch.over = None
+        branch.end_jumps.append(len(self._steps))
+        self._steps.append(Jump(None, 0, self._line_number(at)))
+        self._patch_jump_target(branch.skip_jump)
+        branch.skip_jump = None
 
-    def _lead_here(self, jump: int) -> None:
+    def _patch_jump_target(self, jump: int) -> None:
         step = self._steps[jump]
         assert isinstance(step, Jump)
         self._steps[jump] = dataclasses.replace(step, to=len(self._steps))
 
-    def _gset(self, at: int, begin: int, end: int) -> None:
-        self._keep_answer(at, begin, end, one_row=True)
+    def _parse_gset(self, at: int, begin: int, end: int) -> None:
+        self._store_result(at, begin, end, one_row=True)
 
-    def _aset(self, at: int, begin: int, end: int) -> None:
-        self._keep_answer(at, begin, end, one_row=False)
+    def _parse_aset(self, at: int, begin: int, end: int) -> None:
+        self._store_result(at, begin, end, one_row=False)
 
-    def _keep_answer(self, at: int, begin: int, end: int, *, one_row: bool) -> None:
+    def _store_result(self, at: int, begin: int, end: int, *, one_row: bool) -> None:
         command = "\\gset" if one_row else "\\aset"
-        words = self._words(begin, end, 1)
+        words = self._split_arguments(begin, end, 1)
         last = self._last_statement(at, command)
         if self._pipeline is not None:
-            raise Wrong(at, f"{command} cannot be used in a pipeline, where answers come later")
+            raise Wrong(at, f"{command} cannot be used in a pipeline, where results arrive later")
         if last.into is not None:
-            raise Wrong(at, f"{command}: the answer of this statement is kept already")
+            raise Wrong(at, f"{command}: the result of this statement is already stored in variables")
         prefix = words[0][0] if words else ""
         self._prefixes.append(prefix)
         self._steps[-1] = dataclasses.replace(last, into=prefix, one_row=one_row)
 
-    def _last_statement(self, at: int, what: str) -> Statement:
+    def _last_statement(self, at: int, command: str) -> Statement:
         last = self._steps[-1] if self._steps else None
         if not isinstance(last, Statement):
-            raise Wrong(at, f"{what} must follow an SQL statement")
+            raise Wrong(at, f"{command} must follow an SQL statement")
         return last
 
-    def _pipe(self, at: int, begin: int, end: int) -> None:
-        self._words(begin, end, 0)
+    def _parse_pipeline_command(self, at: int, begin: int, end: int) -> None:
+        self._split_arguments(begin, end, 0)
         name = self._text[at + 1 : begin].lower()
         if (name == "startpipeline") != (self._pipeline is None):
             where = "within a pipeline" if self._pipeline is not None else "outside of a pipeline"
             raise Wrong(at, f"\\{name} {where}")
         self._pipeline = None if name == "endpipeline" else self._pipeline if name == "syncpipeline" else at
-        self._steps.append(Pipeline(_PIPELINE[name], self._line(at)))
+        self._steps.append(Pipeline(_PIPELINE_COMMANDS[name], self._line_number(at)))
 
     # -- variables --------------------------------------------------------------------------------------------
 
-    def _expression(self, begin: int, end: int) -> Expression:
-        found = parse(self._text, begin, end)
-        self._use_all(found)
-        return found
+    def _parse_expression(self, begin: int, end: int) -> Expression:
+        expression = parse(self._text, begin, end)
+        self._use_variables_in(expression)
+        return expression
 
-    def _use_all(self, of: Expression) -> None:
-        if isinstance(of, Variable):
-            self._use(of.name, of.at)
-        elif isinstance(of, Call):
-            for argument in of.arguments:
-                self._use_all(argument)
+    def _use_variables_in(self, expression: Expression) -> None:
+        if isinstance(expression, Variable):
+            self._use_variable(expression.name, expression.at)
+        elif isinstance(expression, Call):
+            for argument in expression.arguments:
+                self._use_variables_in(argument)
 
     def _may_be_set(self, name: str) -> bool:
-        """Only a server knows the names of the columns that \\gset takes."""
+        """Accept any name with a \\gset or \\aset prefix, because only the server knows the column names."""
         return name in self._known or name.startswith(tuple(self._prefixes))
 
-    def _use(self, name: str, at: int) -> None:
-        """Note a variable, and whether anything before this place can have set it."""
+    def _use_variable(self, name: str, at: int) -> None:
+        """Record the use of a variable, and report a problem if no earlier step can have set it."""
         self.used.add(name)
         if self._may_be_set(name):
             return
-        near = difflib.get_close_matches(name, self._known, n=1)
-        hint = f"; did you mean :{near[0]}?" if near else ""
+        similar = difflib.get_close_matches(name, self._known, n=1)
+        hint = f"; did you mean :{similar[0]}?" if similar else ""
         self._problems.append((at, f"variable :{name} is not set before this{hint}"))
 
 
-_PIPELINE: Final[dict[str, Literal["start", "sync", "end"]]] = {
+_PIPELINE_COMMANDS: Final[dict[str, Literal["start", "sync", "end"]]] = {
     "startpipeline": "start",
     "syncpipeline": "sync",
     "endpipeline": "end",
 }
-_COMMANDS: Final[dict[str, Callable[[_Reader, int, int, int], None]]] = {
-    "set": _Reader._set,
-    "sleep": _Reader._sleep,
-    "if": _Reader._if,
-    "elif": _Reader._elif,
-    "else": _Reader._else,
-    "endif": _Reader._endif,
-    "gset": _Reader._gset,
-    "aset": _Reader._aset,
-    **dict.fromkeys(_PIPELINE, _Reader._pipe),
+_COMMANDS: Final[dict[str, Callable[[_ScriptParser, int, int, int], None]]] = {
+    "set": _ScriptParser._parse_set,
+    "sleep": _ScriptParser._parse_sleep,
+    "if": _ScriptParser._parse_if,
+    "elif": _ScriptParser._parse_elif,
+    "else": _ScriptParser._parse_else,
+    "endif": _ScriptParser._parse_endif,
+    "gset": _ScriptParser._parse_gset,
+    "aset": _ScriptParser._parse_aset,
+    **dict.fromkeys(_PIPELINE_COMMANDS, _ScriptParser._parse_pipeline_command),
 }
+
+
+class _SetupParser(SqlReader):
+    def _use_variable(self, name: str, at: int) -> None:
+        self._problems.append((at, f":{name} is a variable, and only scripts have variables; write its value"))
+
+    def _parse_command(self, at: int) -> int:
+        end = self._end_of_line(at)
+        if not _IGNORED_PSQL_COMMANDS.match(self._text, at):
+            command = self._text[at:end].split()[0]
+            why = f"{command} is not SQL; remove it, or run the file with psql and leave `setup` out"
+            raise Wrong(at, why + (", or write COPY … FROM stdin with its rows" if command == "\\copy" else ""))
+        return end + 1
+
+    def _finish_statement(self, draft: Draft, at: int) -> int:
+        """Finish a statement. For COPY FROM stdin, also consume the data lines up to `\\.`."""
+        step = draft.statement(self._line_and_column)
+        if step and step.copies and _FROM_STDIN.search(step.sql):
+            begin = self._end_of_line(at) + 1
+            end = _END_OF_ROWS.search(self._text, begin)
+            assert end is not None
+            step, at = dataclasses.replace(step, rows=self._text[begin : end.start()]), end.end()
+        self._steps += [step] if step else []
+        return at

@@ -1,4 +1,7 @@
-"""Runs a file that makes tables. On labkit's servers it replaces what such a file made before."""
+"""Runs a setup file, the SQL that creates a workload's tables.
+
+On labkit's own servers, a setup replaces the objects that an earlier setup created.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from labkit.errors import BadInput, ClusterError, Declined, WaitTimeout
 from labkit.loadgen.workloads.script.commands import Script, Statement
 from labkit.results.checkers.expectations import NAME
 
-_PART: Final = rf'(?:(?:{NAME}|\$)++|"(?:[^"]|"")+")'
+_IDENTIFIER: Final = rf'(?:(?:{NAME}|\$)++|"(?:[^"]|"")+")'
 _CATALOGS: Final = {
     **dict.fromkeys(("table", "view", "sequence", "index"), "pg_class"),
     **dict.fromkeys(("type", "domain"), "pg_type"),
@@ -28,33 +31,35 @@ _CATALOGS: Final = {
     "schema": "pg_namespace",
     "extension": "pg_extension",
 }
-_CREATES: Final = re.compile(
+_CREATE_OBJECT: Final = re.compile(
     rf"""create\s+(?:(?:unlogged|materialized|unique)\s+)?(?P<kind>{"|".join(_CATALOGS)})\s+(?:concurrently\s+)?+
-      (?!if\s+not\s+exists\b|on\b)(?P<name>{_PART}(?:\.{_PART})?)""",
+      (?!if\s+not\s+exists\b|on\b)(?P<name>{_IDENTIFIER}(?:\.{_IDENTIFIER})?)""",
     re.IGNORECASE | re.VERBOSE,
 )
-_KEEPS: Final = re.compile(
-    rf"create\s+(?:(?:unlogged\s+)?table|materialized\s+view)\s+if\s+not\s+exists\s+({_PART}(?:\.{_PART})?)",
+_CREATE_IF_NOT_EXISTS: Final = re.compile(
+    rf"create\s+(?:(?:unlogged\s+)?table|materialized\s+view)\s+if\s+not\s+exists\s+({_IDENTIFIER}(?:\.{_IDENTIFIER})?)",
     re.IGNORECASE,
 )
-_NO_EXTENSION: Final = re.compile(r'extension "([^"]+)" is not available|extension control file ".*?([^/]+)\.control"')
-_TABLES: Final = """
+_MISSING_EXTENSION: Final = re.compile(
+    r'extension "([^"]+)" is not available|extension control file ".*?([^/]+)\.control"'
+)
+_OWNED_TABLES: Final = """
 SELECT oid, oid::regclass::text FROM pg_class
 WHERE relkind IN ('r', 'm', 'p') AND NOT relispartition AND relpersistence <> 't' AND pg_has_role(relowner, 'USAGE')"""
-_OBJECTS: Final = """
+_NAMED_OBJECTS: Final = """
 SELECT tableoid, oid, relname, relnamespace FROM pg_catalog.pg_class
 UNION ALL SELECT tableoid, oid, typname, typnamespace FROM pg_catalog.pg_type
 UNION ALL SELECT tableoid, oid, proname, pronamespace FROM pg_catalog.pg_proc
 UNION ALL SELECT tableoid, oid, nspname, NULL FROM pg_catalog.pg_namespace
 UNION ALL SELECT tableoid, oid, extname, NULL FROM pg_catalog.pg_extension"""
-_MADE_BEFORE: Final = f"""
+_FIND_SETUP_OBJECT: Final = f"""
 SELECT called.type, called.identity
-FROM ({_OBJECTS}) AS objects (classid, objid, name, space) JOIN labkit_setup.made USING (classid, objid)
+FROM ({_NAMED_OBJECTS}) AS objects (classid, objid, name, space) JOIN labkit_setup.made USING (classid, objid)
      LEFT JOIN pg_namespace ON pg_namespace.oid = space,
      parse_ident(%s) AS parts, pg_identify_object(classid, objid, 0) AS called
 WHERE classid = %s::regclass AND objsubid = 0 AND objects.name = parts[cardinality(parts)]::name
   AND (space IS NULL OR nspname = coalesce(parts[cardinality(parts) - 1], current_schema()))"""
-_PARTS: Final = """
+_DROPPABLE: Final = """
 SELECT classid, objid, 0 FROM pg_catalog.pg_depend WHERE objid >= 16384 AND classid <> 'pg_default_acl'::regclass
   AND objid NOT IN (SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = 'pg_toast'::regnamespace)
 GROUP BY classid, objid HAVING NOT bool_or(deptype IN ('i', 'e') AND objsubid = 0 AND refobjid <> objid)
@@ -62,84 +67,93 @@ UNION SELECT tableoid, oid, 0 FROM pg_catalog.pg_namespace
 UNION SELECT tableoid, oid, 0 FROM pg_catalog.pg_extension
 UNION SELECT pg_class.tableoid, oid, attnum FROM pg_catalog.pg_class JOIN pg_catalog.pg_attribute ON attrelid = oid
       WHERE oid >= 16384 AND relkind IN ('r', 'p', 'f', 'c') AND attnum > 0 AND NOT attisdropped"""
-"""All that a DROP can take along, columns too, but not what is internal to another. Lower OIDs are initdb's."""
-_BY_HAND: Final = f"""
+"""Every object or column that DROP CASCADE can remove, except internal dependents. OIDs below 16384 are initdb's."""
+_MANUAL_OBJECTS: Final = f"""
 SELECT classid, objid, objsubid, pg_describe_object(classid, objid, objsubid)
-FROM (({_PARTS}) EXCEPT TABLE labkit_setup.made) AS parts (classid, objid, objsubid) ORDER BY objid, objsubid"""
-_UNFORESEEN: Final = re.compile(r"\bdrop\b|\bset\s+search_path\b", re.IGNORECASE)
-"""After such a statement it cannot be told beforehand what a file replaces."""
-_UNMARKED: Final = """
+FROM (({_DROPPABLE}) EXCEPT TABLE labkit_setup.made) AS parts (classid, objid, objsubid) ORDER BY objid, objsubid"""
+_UNPREDICTABLE: Final = re.compile(r"\bdrop\b|\bset\s+search_path\b", re.IGNORECASE)
+"""Matches statements after which labkit cannot predict which objects the rest of the file replaces."""
+_TABLES_NOT_ALL_VISIBLE: Final = """
 SELECT oid::regclass::text FROM pg_class
 WHERE oid >= 16384 AND relkind IN ('r', 'm') AND relpages > 100 AND relallvisible < relpages / 2"""
-_HELD_BACK: Final = "SELECT slot_name FROM pg_replication_slots WHERE age(xmin) > age(%s::xid)"
-_FEEDBACK_S: Final = 3.0
-_MOST_NAMED: Final = 8
-_Part = tuple[int, int, int]
-_EXISTS: Final = ("42P06", "42P07", "42710", "42723")
-"""SQLSTATEs: a schema, a table, another object, a function is there already."""
+_SLOTS_WITH_OLDER_XMIN: Final = "SELECT slot_name FROM pg_replication_slots WHERE age(xmin) > age(%s::xid)"
+_FEEDBACK_TIMEOUT_S: Final = 3.0
+_MAX_LISTED: Final = 8
+_ObjectId = tuple[int, int, int]
+_ALREADY_EXISTS: Final = ("42P06", "42P07", "42710", "42723")
+"""The SQLSTATEs duplicate_schema, duplicate_table, duplicate_object and duplicate_function."""
 
 
 def make_tables(script: Script, primary: Node, *, owned: bool, embedded: bool = False) -> None:
-    """Run its statements, let the load use what they made, and collect statistics: autovacuum would do so in the middle
-    of the load. `owned`: the servers are labkit's. `embedded`: they run this machine's programs.
+    """Run a setup file on the primary, grant the application user access on labkit's own servers, and run ANALYZE.
 
-    Raises BadInput, ClusterError.
+    Without ANALYZE here, autovacuum would run it in the middle of the load. `owned` is true for labkit's own servers,
+    and `embedded` if they run this machine's PostgreSQL binaries. Raises BadInput, ClusterError.
     """
     with primary.session() as connection:
-        before = set(connection.execute(_TABLES))
-        with _noted(connection) if owned else contextlib.nullcontext():
-            _run(script, primary, dict(before), replaces=owned, embedded=embedded)
+        before = set(connection.execute(_OWNED_TABLES))
+        with _track_created_objects(connection) if owned else contextlib.nullcontext():
+            _execute_statements(script, primary, dict(before), replaces=owned, embedded=embedded)
         if owned:
             sql.grant_rows_everywhere(connection)
             connection.execute("VACUUM ANALYZE")
-        elif made := ", ".join(name for _, name in sorted(set(connection.execute(_TABLES)) - before)):
-            connection.execute(f"ANALYZE {made}".encode())
+        elif created := ", ".join(name for _, name in sorted(set(connection.execute(_OWNED_TABLES)) - before)):
+            connection.execute(f"ANALYZE {created}".encode())
 
 
 def mark_visible(primary: Node) -> None:
-    """Have the pages of large new tables marked as visible to all, as they are on a server that has run for a while.
+    """VACUUM large new tables so that their pages are all-visible, as on a server that has run for a while.
 
-    VACUUM cannot do that until the replicas' hot_standby_feedback has passed the rows, which takes up to a second. A
-    transaction that is open for longer leaves them unmarked. Raises ClusterError.
+    VACUUM can only do so once the xmin from the replicas' hot_standby_feedback has passed the rows, which takes up to a
+    second. A transaction that stays open for longer leaves the pages unmarked. Raises ClusterError.
     """
     with primary.session() as connection, contextlib.suppress(WaitTimeout):
-        if tables := ", ".join(name for (name,) in connection.execute(_UNMARKED)):
+        if tables := ", ".join(name for (name,) in connection.execute(_TABLES_NOT_ALL_VISIBLE)):
             ((newest,),) = connection.execute("SELECT pg_snapshot_xmax(pg_current_snapshot())::xid::text")
-            wait_until(lambda: not connection.execute(_HELD_BACK, [newest]).fetchone(), _FEEDBACK_S, "feedback")
+            wait_until(
+                lambda: not connection.execute(_SLOTS_WITH_OLDER_XMIN, [newest]).fetchone(),
+                _FEEDBACK_TIMEOUT_S,
+                "feedback",
+            )
             connection.execute(f"VACUUM {tables}".encode())
 
 
 @contextlib.contextmanager
-def _noted(connection: sql.Connection) -> Iterator[None]:
-    """Note what is made meanwhile, also by a file that fails half way. What people made by hand is never dropped."""
+def _track_created_objects(connection: sql.Connection) -> Iterator[None]:
+    """Record the objects created inside the block in labkit_setup.made, even if the setup file fails halfway.
+
+    Only recorded objects are ever dropped, so objects that users created manually are safe.
+    """
     connection.execute("CREATE SCHEMA IF NOT EXISTS labkit_setup")
     connection.execute("CREATE TABLE IF NOT EXISTS labkit_setup.made (classid oid, objid oid, objsubid int)")
     connection.execute("GRANT USAGE ON SCHEMA labkit_setup TO PUBLIC")  # a file may SET ROLE
     connection.execute("GRANT SELECT ON labkit_setup.made TO PUBLIC")
-    connection.execute(f"CREATE TEMPORARY TABLE before (classid, objid, objsubid) AS {_PARTS}")
+    connection.execute(f"CREATE TEMPORARY TABLE before (classid, objid, objsubid) AS {_DROPPABLE}")
     try:
         yield
     finally:
-        with contextlib.suppress(psycopg.Error):  # it would hide why the file failed
-            connection.execute(f"INSERT INTO labkit_setup.made ({_PARTS}) EXCEPT TABLE before")
+        with contextlib.suppress(psycopg.Error):  # an error here would mask the setup file's error
+            connection.execute(f"INSERT INTO labkit_setup.made ({_DROPPABLE}) EXCEPT TABLE before")
 
 
-def _run(script: Script, primary: Node, existing: dict[int, str], *, replaces: bool, embedded: bool) -> None:
-    """Each statement by itself, in a session of their own: a dump changes its settings."""
+def _execute_statements(
+    script: Script, primary: Node, existing: dict[int, str], *, replaces: bool, embedded: bool
+) -> None:
+    """Execute the statements one by one in a separate session, because a dump changes session settings."""
     with primary.session(client_encoding="UTF8") as connection:
-        by_hand = _by_hand(connection).keys() if replaces else set()
-        if replaces:  # a refusal half way would leave the first tables empty
-            foreseen = itertools.takewhile(lambda step: not _UNFORESEEN.search(step.sql), script.statements)
+        manual_objects = _find_manual_objects(connection).keys() if replaces else set()
+        if replaces:  # dry run: being declined halfway would leave the first tables empty
+            predictable = itertools.takewhile(lambda step: not _UNPREDICTABLE.search(step.sql), script.statements)
             with contextlib.suppress(psycopg.Error), connection.transaction(force_rollback=True):
-                _make_room(foreseen, connection, by_hand)
+                _drop_replaced_objects(predictable, connection, manual_objects)
         for step in script.statements:
             try:
-                if replaces and _replaced(step, connection):
+                if replaces and _find_replaced_objects(step, connection):
                     with connection.transaction():
-                        dropped = _make_room([step], connection, by_hand)
-                    for what in dropped:
-                        notice(f"setup replaces {what}, which an earlier setup made")
-                if keeps := _KEEPS.match(step.sql, step.first):
+                        dropped = _drop_replaced_objects([step], connection, manual_objects)
+                    for name in dropped:
+                        notice(f"setup replaces {name}, which an earlier setup made")
+                if keeps := _CREATE_IF_NOT_EXISTS.match(step.sql, step.first):
                     ((oid,),) = connection.execute("SELECT to_regclass(%s)::oid", [keeps[1]])
                     if table := existing.pop(oid, ""):
                         notice(
@@ -152,51 +166,60 @@ def _run(script: Script, primary: Node, existing: dict[int, str], *, replaces: b
                     with connection.cursor().copy(step.sql.encode()) as copy:
                         copy.write(step.rows.encode())
             except psycopg.Error as error:
-                said = " ".join(str(error.diag.message_primary or error).split())
+                message = " ".join(str(error.diag.message_primary or error).split())
                 place = f"{script.name}:{step.place(error.diag.statement_position)}"
-                kind = ClusterError if connection.broken else Declined
-                remedies = _helps(step, error)
-                if missing := _NO_EXTENSION.search(said):
-                    said, remedies = _explain_missing(missing[1] or missing[2], embedded=embedded)
-                raise kind(f"setup: {place}: {said}", node=primary.name, remedy=remedies) from error
+                error_class = ClusterError if connection.broken else Declined
+                remedies = _suggest_remedies(step, error)
+                if missing := _MISSING_EXTENSION.search(message):
+                    message, remedies = _explain_missing_extension(missing[1] or missing[2], embedded=embedded)
+                raise error_class(f"setup: {place}: {message}", node=primary.name, remedy=remedies) from error
         if connection.info.transaction_status != psycopg.pq.TransactionStatus.IDLE:
-            raise BadInput(f"setup: {script.name} ends within a transaction, which is undone; end it with COMMIT")
+            raise BadInput(f"setup: {script.name} ends within a transaction, which is rolled back; end it with COMMIT")
 
 
-def _replaced(step: Statement, connection: sql.Connection) -> list[str]:
-    """What the statement creates and an earlier setup made, as DROP names it."""
-    if not (creates := _CREATES.match(step.sql, step.first)):
+def _find_replaced_objects(step: Statement, connection: sql.Connection) -> list[str]:
+    """Return the objects from an earlier setup that `step` creates again, as "kind name" for DROP."""
+    if not (creates := _CREATE_OBJECT.match(step.sql, step.first)):
         return []
-    found = connection.execute(_MADE_BEFORE, [creates["name"], _CATALOGS[creates["kind"].lower()]])
-    return [f"{kind} {name}" for kind, name in found]
+    rows = connection.execute(_FIND_SETUP_OBJECT, [creates["name"], _CATALOGS[creates["kind"].lower()]])
+    return [f"{kind} {name}" for kind, name in rows]
 
 
-def _by_hand(connection: sql.Connection) -> dict[_Part, str]:
-    """The objects that no finished setup has made, each in words."""
-    return {(classid, objid, column): words for classid, objid, column, words in connection.execute(_BY_HAND)}
+def _find_manual_objects(connection: sql.Connection) -> dict[_ObjectId, str]:
+    """Return a description of each object that is not recorded in labkit_setup.made, by its identifier."""
+    return {
+        (classid, objid, column): description
+        for classid, objid, column, description in connection.execute(_MANUAL_OBJECTS)
+    }
 
 
-def _make_room(steps: Iterable[Statement], connection: sql.Connection, by_hand: Set[_Part]) -> list[str]:
-    """Drop what the statements replace, and return it. Raises Declined if any of `by_hand` went with it: the caller's
-    transaction then brings all back."""
-    before, dropped = _by_hand(connection), []
+def _drop_replaced_objects(
+    steps: Iterable[Statement], connection: sql.Connection, manual_objects: Set[_ObjectId]
+) -> list[str]:
+    """Drop the objects that the statements replace, and return their names.
+
+    Raises Declined if CASCADE also dropped one of `manual_objects`; the caller's transaction then rolls back.
+    """
+    before, dropped = _find_manual_objects(connection), []
     for step in steps:
-        for what in _replaced(step, connection):
-            connection.execute(f"DROP {what} CASCADE".encode())
-            dropped.append(what)
-    gone = (before.keys() & by_hand) - _by_hand(connection).keys()
-    # The columns of a table that is named are not.
-    if lost := [words for part, words in before.items() if part in gone and not (part[2] and (*part[:2], 0) in gone)]:
-        more = f" and {len(lost) - _MOST_NAMED} more" if len(lost) > _MOST_NAMED else ""
+        for name in _find_replaced_objects(step, connection):
+            connection.execute(f"DROP {name} CASCADE".encode())
+            dropped.append(name)
+    gone = (before.keys() & manual_objects) - _find_manual_objects(connection).keys()
+    # Do not list the columns of a table that is itself listed.
+    if lost := [
+        description for key, description in before.items() if key in gone and not (key[2] and (*key[:2], 0) in gone)
+    ]:
+        more = f" and {len(lost) - _MAX_LISTED} more" if len(lost) > _MAX_LISTED else ""
         raise Declined(
             f"setup: replacing what an earlier setup made would drop what no setup made: "
-            f"{', '.join(lost[:_MOST_NAMED])}{more}",
-            remedy=[advice("use what is there: give `setup` the value none"), advice("drop these yourself")],
+            f"{', '.join(lost[:_MAX_LISTED])}{more}",
+            remedy=[advice("use the existing tables: set `setup` to none"), advice("drop these yourself")],
         )
     return dropped
 
 
-def _explain_missing(extension: str, *, embedded: bool) -> tuple[str, list[Remedy]]:
+def _explain_missing_extension(extension: str, *, embedded: bool) -> tuple[str, list[Remedy]]:
     """Return the cause and the remedies for an extension that is not installed."""
     is_bundled = embedded and not os.environ.get("LABKIT_PG_BIN")
     cause = f'{"the bundled" if is_bundled else "the installed"} PostgreSQL lacks the extension "{extension}"'
@@ -210,11 +233,11 @@ def _explain_missing(extension: str, *, embedded: bool) -> tuple[str, list[Remed
     return cause, remedies
 
 
-def _helps(step: Statement, error: psycopg.Error) -> list[Remedy]:
-    if error.sqlstate in _EXISTS:
+def _suggest_remedies(step: Statement, error: psycopg.Error) -> list[Remedy]:
+    if error.sqlstate in _ALREADY_EXISTS:
         return [
-            advice("use what is there: give `setup` the value none"),
-            advice("have it made again: begin the file with DROP … IF EXISTS"),
+            advice("use the existing tables: set `setup` to none"),
+            advice("recreate it: begin the file with DROP … IF EXISTS"),
         ]
     if error.sqlstate in ("42704", "42501") and re.search(r"\b(?:OWNER TO|GRANT|REVOKE)\b", step.sql):
         return [advice("leave roles out of the file: pg_dump does so with --no-owner --no-privileges")]

@@ -1,7 +1,7 @@
-"""The values of pgbench's expressions, and what its operators and functions make of them.
+"""The value types, operators and deterministic functions of pgbench expressions.
 
-A value is NULL (None), a boolean, a 64-bit integer, a double, or a text that came from outside: `-D`, \\gset. What they
-become is defined by postgres' src/bin/pgbench/pgbench.c, and tests check this against a real pgbench.
+A value is NULL (None), a boolean, a 64-bit integer, a double, or a string from `-D` or \\gset. The semantics follow
+PostgreSQL's src/bin/pgbench/pgbench.c, and tests compare them with a real pgbench.
 """
 
 from __future__ import annotations
@@ -17,64 +17,64 @@ import numpy as np
 Value = None | bool | int | float | str
 
 LOWEST, HIGHEST = -(2**63), 2**63 - 1
-_ALL_ONES: Final = 2**64 - 1
-_WORDS = {"true": True, "yes": True, "false": False, "no": False}
-_ENDLESS = {"inf": b"Infinity", "-inf": b"-Infinity", "nan": b"NaN"}
-_BYTES = "surrogateescape"
-_WHOLE_WORDS = {"on": True, "off": False, "of": False, "null": None}
+_UINT64_MASK: Final = 2**64 - 1
+_PREFIX_KEYWORDS = {"true": True, "yes": True, "false": False, "no": False}
+_NON_FINITE = {"inf": b"Infinity", "-inf": b"-Infinity", "nan": b"NaN"}
+_KEEP_INVALID_BYTES = "surrogateescape"
+_EXACT_KEYWORDS = {"on": True, "off": False, "of": False, "null": None}
 
 
 class ScriptError(Exception):
-    """An expression has no value, or a command cannot be done: the run of the script ends there."""
+    """A run-time error in an expression or command, which ends the current run of the script."""
 
 
 def from_text(text: str) -> Value:
-    """What a text from outside stands for in an expression. Raises ScriptError."""
+    """Convert a string from `-D` or \\gset to NULL, a boolean or a number. Raises ScriptError."""
     word = text.lower()
-    if word in _WHOLE_WORDS:
-        return _WHOLE_WORDS[word]
-    if word and (whole := next((whole for whole in _WORDS if whole.startswith(word)), None)):
-        return _WORDS[whole]
+    if word in _EXACT_KEYWORDS:
+        return _EXACT_KEYWORDS[word]
+    if word and (full_word := next((full_word for full_word in _PREFIX_KEYWORDS if full_word.startswith(word)), None)):
+        return _PREFIX_KEYWORDS[full_word]
     if re.fullmatch(r"\s*[-+]?[0-9]+", text):
         return in_range(int(text), text)
     try:
-        return float(text.replace("_", "?"))  # Python alone takes 1_000 for a number
+        return float(text.replace("_", "?"))  # unlike pgbench, float() accepts 1_000
     except ValueError:
         raise ScriptError(f"{text!r} is neither a number nor a boolean") from None
 
 
 def as_text(value: Value) -> bytes | None:
-    """A value as a statement's parameter in text format; None is NULL."""
-    if type(value) is int:  # as nearly all are
+    """Encode a value as a statement parameter in text format; None is NULL."""
+    if type(value) is int:  # the common case
         return b"%d" % value
     if value is None:
         return None
     if value is True or value is False:
         return b"true" if value else b"false"
     if isinstance(value, float):
-        return b"%.15g" % value if math.isfinite(value) else _ENDLESS[str(value)]
-    return str(value).encode(errors=_BYTES)
+        return b"%.15g" % value if math.isfinite(value) else _NON_FINITE[str(value)]
+    return str(value).encode(errors=_KEEP_INVALID_BYTES)
 
 
 def decoded(text: bytes) -> str:
-    """A text that a server gave. Where a database has no encoding it may be no UTF-8, and goes back as it came."""
-    return text.decode(errors=_BYTES)
+    """Decode text from a server. Non-UTF-8 bytes from an SQL_ASCII database are preserved for sending back."""
+    return text.decode(errors=_KEEP_INVALID_BYTES)
 
 
 def in_range(number: int, what: str) -> int:
-    """Raises ScriptError if the number does not fit into 64 bits."""
+    """Return `number`. Raises ScriptError if it does not fit into a signed 64-bit integer."""
     if LOWEST <= number <= HIGHEST:
         return number
     raise ScriptError(f"{what} is out of range for a bigint")
 
 
-def _wrapped(number: int) -> int:
-    """The lowest 64 bits, with a sign."""
-    return ((number + 2**63) & _ALL_ONES) - 2**63
+def _wrap_to_int64(number: int) -> int:
+    """Return the lowest 64 bits as a signed integer."""
+    return ((number + 2**63) & _UINT64_MASK) - 2**63
 
 
 def kind(value: Value) -> str:
-    """The name of its type."""
+    """Return the name of the value's type, for error messages."""
     return {type(None): "null", bool: "boolean", int: "integer", float: "double", str: "text"}[type(value)]
 
 
@@ -99,143 +99,143 @@ def double(value: Value) -> float:
 
 
 def truth(value: Value) -> bool:
-    """Whether a condition holds: zero and NULL are false."""
+    """Return whether a value is true as a condition; zero and NULL are false."""
     return bool(value)
 
 
 # -- operators --------------------------------------------------------------------------------------------------------
 
 
-def _arithmetic(symbol: str, of: Callable[[Any, Any], Any]) -> Callable[[Value, Value], Value]:
-    def calculated(a: Value, b: Value) -> Value:
+def _arithmetic_operator(symbol: str, operation: Callable[[Any, Any], Any]) -> Callable[[Value, Value], Value]:
+    def calculate(a: Value, b: Value) -> Value:
         if type(a) is int and type(b) is int:
-            return in_range(of(a, b), f"{a} {symbol} {b}")
+            return in_range(operation(a, b), f"{a} {symbol} {b}")
         if isinstance(a, float) or isinstance(b, float):
-            return float(of(double(a), double(b)))
-        return in_range(of(integer(a), integer(b)), f"{a} {symbol} {b}")
+            return float(operation(double(a), double(b)))
+        return in_range(operation(integer(a), integer(b)), f"{a} {symbol} {b}")
 
-    return calculated
+    return calculate
 
 
-def _compared(of: Callable[[Any, Any], bool]) -> Callable[[Value, Value], Value]:
-    def compared(a: Value, b: Value) -> Value:
+def _comparison_operator(operation: Callable[[Any, Any], bool]) -> Callable[[Value, Value], Value]:
+    def compare(a: Value, b: Value) -> Value:
         if isinstance(a, float) or isinstance(b, float):
-            return of(double(a), double(b))
-        return of(integer(a), integer(b))
+            return operation(double(a), double(b))
+        return operation(integer(a), integer(b))
 
-    return compared
+    return compare
 
 
-def _divided(a: Value, b: Value) -> Value:
+def _divide(a: Value, b: Value) -> Value:
     if isinstance(a, float) or isinstance(b, float):
-        return _as_in_c(operator.truediv, np.divide, double(a), double(b))
-    dividend, divisor = integer(a), _divisor(b)
-    # Towards zero, as C does; Python rounds down.
+        return _call_with_c_semantics(operator.truediv, np.divide, double(a), double(b))
+    dividend, divisor = integer(a), _nonzero_divisor(b)
+    # Truncate towards zero as C does; Python's // rounds down.
     quotient = abs(dividend) // abs(divisor)
     return in_range(quotient if (dividend < 0) == (divisor < 0) else -quotient, f"{a} / {b}")
 
 
 def _remainder(a: Value, b: Value) -> Value:
-    """Has the dividend's sign."""
-    dividend, divisor = integer(a), _divisor(b)
+    """Return `a % b` with the sign of the dividend, as in C."""
+    dividend, divisor = integer(a), _nonzero_divisor(b)
     rest = abs(dividend) % abs(divisor)
     return -rest if dividend < 0 else rest
 
 
-def _divisor(value: Value) -> int:
+def _nonzero_divisor(value: Value) -> int:
     if (divisor := integer(value)) == 0:
         raise ScriptError("division by zero")
     return divisor
 
 
-def _bits(of: Callable[[int, int], int]) -> Callable[[Value, Value], Value]:
-    return lambda a, b: of(integer(a), integer(b))
+def _bitwise_operator(operation: Callable[[int, int], int]) -> Callable[[Value, Value], Value]:
+    return lambda a, b: operation(integer(a), integer(b))
 
 
 def same(a: Value, b: Value) -> Value:
-    """`a IS b`, where b is NULL, true or false."""
+    """Evaluate `a IS b`, where b is NULL, true or false."""
     return type(a) is type(b) and a == b
 
 
 # -- functions --------------------------------------------------------------------------------------------------------
 
 
-def _as_in_c(of: Callable[..., float], in_c: Callable[..., Any], *values: float) -> float:
-    """A function of Python's, and where that refuses, what C has: an infinity, or not a number."""
+def _call_with_c_semantics(function: Callable[..., float], fallback: Callable[..., Any], *values: float) -> float:
+    """Call a math function. Where Python raises an error, return infinity or NaN from `fallback`, as C would."""
     try:
-        return of(*values)
+        return function(*values)
     except (ValueError, ArithmeticError):
         with np.errstate(all="ignore"):
-            return float(in_c(*values))
+            return float(fallback(*values))
 
 
-def _of_doubles(of: Callable[..., float], in_c: Callable[..., Any]) -> Callable[..., Value]:
-    return lambda *values: _as_in_c(of, in_c, *map(double, values))
+def _double_function(function: Callable[..., float], fallback: Callable[..., Any]) -> Callable[..., Value]:
+    return lambda *values: _call_with_c_semantics(function, fallback, *map(double, values))
 
 
 def _absolute(value: Value) -> Value:
     return abs(value) if isinstance(value, float) else in_range(abs(integer(value)), f"abs({value})")
 
 
-def _extreme(of: Callable[..., Any]) -> Callable[..., Value]:
+def _extremum_function(select: Callable[..., Any]) -> Callable[..., Value]:
     def extreme(*values: Value) -> Value:
-        as_one = double if any(isinstance(value, float) for value in values) else integer
-        found: Value = of(map(as_one, values))
-        return found
+        convert = double if any(isinstance(value, float) for value in values) else integer
+        result: Value = select(map(convert, values))
+        return result
 
     return extreme
 
 
 def hash_murmur2(value: Value, seed: Value) -> Value:
-    """MurmurHash64A of the integer's eight bytes (Austin Appleby's MurmurHash2)."""
+    """Return MurmurHash64A of the integer's eight bytes (Austin Appleby's MurmurHash2)."""
     factor, rotation = 0xC6A4A7935BD1E995, 47
-    key = integer(value) * factor & _ALL_ONES
-    key = (key ^ key >> rotation) * factor & _ALL_ONES
-    mixed = ((integer(seed) & _ALL_ONES) ^ 8 * factor & _ALL_ONES ^ key) * factor & _ALL_ONES
-    mixed = (mixed ^ mixed >> rotation) * factor & _ALL_ONES
-    return _wrapped(mixed ^ mixed >> rotation)
+    key = integer(value) * factor & _UINT64_MASK
+    key = (key ^ key >> rotation) * factor & _UINT64_MASK
+    mixed = ((integer(seed) & _UINT64_MASK) ^ 8 * factor & _UINT64_MASK ^ key) * factor & _UINT64_MASK
+    mixed = (mixed ^ mixed >> rotation) * factor & _UINT64_MASK
+    return _wrap_to_int64(mixed ^ mixed >> rotation)
 
 
 def hash_fnv1a(value: Value, seed: Value) -> Value:
-    """FNV-1a of the integer's eight bytes, the lowest first (Fowler, Noll, Vo)."""
-    mixed = 0xCBF29CE484222325 ^ integer(seed) & _ALL_ONES
-    for byte in (integer(value) & _ALL_ONES).to_bytes(8, "little"):
-        mixed = (mixed ^ byte) * 0x100000001B3 & _ALL_ONES
-    return _wrapped(mixed)
+    """Return FNV-1a (Fowler, Noll, Vo) of the integer's eight bytes in little-endian order."""
+    mixed = 0xCBF29CE484222325 ^ integer(seed) & _UINT64_MASK
+    for byte in (integer(value) & _UINT64_MASK).to_bytes(8, "little"):
+        mixed = (mixed ^ byte) * 0x100000001B3 & _UINT64_MASK
+    return _wrap_to_int64(mixed)
 
 
 OPERATORS: Final[dict[str, Callable[..., Value]]] = {
-    "+": _arithmetic("+", operator.add),
-    "-": _arithmetic("-", operator.sub),
-    "*": _arithmetic("*", operator.mul),
-    "/": _divided,
+    "+": _arithmetic_operator("+", operator.add),
+    "-": _arithmetic_operator("-", operator.sub),
+    "*": _arithmetic_operator("*", operator.mul),
+    "/": _divide,
     "%": _remainder,
-    "<": _compared(operator.lt),
-    "<=": _compared(operator.le),
-    "=": _compared(operator.eq),
-    "<>": _compared(operator.ne),
-    "&": _bits(operator.and_),
-    "|": _bits(operator.or_),
-    "#": _bits(operator.xor),
-    "<<": _bits(lambda a, b: _wrapped(a << (b & 63))),
-    ">>": _bits(lambda a, b: a >> (b & 63)),
+    "<": _comparison_operator(operator.lt),
+    "<=": _comparison_operator(operator.le),
+    "=": _comparison_operator(operator.eq),
+    "<>": _comparison_operator(operator.ne),
+    "&": _bitwise_operator(operator.and_),
+    "|": _bitwise_operator(operator.or_),
+    "#": _bitwise_operator(operator.xor),
+    "<<": _bitwise_operator(lambda a, b: _wrap_to_int64(a << (b & 63))),
+    ">>": _bitwise_operator(lambda a, b: a >> (b & 63)),
     "not": lambda a: not boolean(a),
 }
-"""By symbol. They return NULL for NULL."""
+"""The operators by symbol. All are strict: the evaluator returns NULL if an operand is NULL."""
 
 FUNCTIONS: Final[dict[str, Callable[..., Value]]] = {
     "abs": _absolute,
     "double": double,
-    "exp": _of_doubles(math.exp, np.exp),
-    "greatest": _extreme(max),
+    "exp": _double_function(math.exp, np.exp),
+    "greatest": _extremum_function(max),
     "hash_fnv1a": hash_fnv1a,
     "hash_murmur2": hash_murmur2,
     "int": integer,
-    "least": _extreme(min),
-    "ln": _of_doubles(math.log, np.log),
+    "least": _extremum_function(min),
+    "ln": _double_function(math.log, np.log),
     "mod": _remainder,
     "pi": lambda: math.pi,
-    "power": _of_doubles(math.pow, np.power),
-    "sqrt": _of_doubles(math.sqrt, np.sqrt),
+    "power": _double_function(math.pow, np.power),
+    "sqrt": _double_function(math.sqrt, np.sqrt),
 }
-"""Functions that depend only on their arguments; `permute` is in randoms.py. They return NULL for NULL."""
+"""The deterministic functions by name, all strict; `permute` is in random_functions.py."""

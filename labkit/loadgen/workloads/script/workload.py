@@ -1,4 +1,4 @@
-"""Scripts as a workload: which of them a request runs, and what their variables begin with."""
+"""The workload that runs a weighted mix of pgbench scripts."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from labkit.loadgen.workloads.script.values import Value
 
 @dataclass(frozen=True)
 class Scripted:
-    """One request is one run of a script; of several, each is run as often as its weight says.
+    """A workload in which each request is one run of a script, chosen at random by weight.
 
     Attributes:
-        name: what reports call it.
-        variables: what every connection's variables begin with, by name.
-        writing: of each script whether it writes; empty: none does.
-        writer: the target that scripts which write go to, and `readers` those that all others go to. Without a writer
-            every target is asked for every script.
+        name: the label in reports.
+        variables: the initial (name, value) pairs of every connection's variables.
+        writing: whether each script writes; empty if none does.
+        writer: the target for scripts that write. If empty, every script runs on every target.
+        readers: the targets for all other scripts.
         first: statements that every connection runs when it is opened.
     """
 
@@ -45,12 +45,12 @@ class Scripted:
     @property
     def written(self) -> float:
         """The share of requests that write."""
-        each = zip(self.weights, self.writing or [False] * len(self.weights), strict=True)
-        return sum(weight for weight, writes in each if writes) / sum(self.weights)
+        pairs = zip(self.weights, self.writing or [False] * len(self.weights), strict=True)
+        return sum(weight for weight, writes in pairs if writes) / sum(self.weights)
 
     @property
     def named_apart(self) -> str:
-        """The scripts' names where reads and writes are chosen apart: with a weight only among several of a kind."""
+        """A label for loads that choose reads and writes separately; weights appear only among scripts of one kind."""
         kinds = self.writing or (False,) * len(self.scripts)
         return ",".join(
             f"{script.name}@{weight}" if kinds.count(kind) > 1 else script.name
@@ -58,33 +58,35 @@ class Scripted:
         )
 
     def shares(self, target: str) -> np.ndarray[Any, Any]:
-        """How often each script runs on a target, of all that runs there; without a target, in all."""
+        """Return each script's share of the requests to `target`, or of all requests if `target` is empty."""
         shares = np.array(self.weights, dtype=float)
         if self.writer and target:
-            of_reads = 1 / len(self.readers) if target in self.readers else 0.0
-            shares *= np.where(self.writing, float(target == self.writer), of_reads)
+            read_share = 1 / len(self.readers) if target in self.readers else 0.0
+            shares *= np.where(self.writing, float(target == self.writer), read_share)
         shares /= shares.sum()
         return shares
 
     @property
     def unchanged(self) -> dict[str, Value]:
-        """The variables that no script gives another value."""
+        """The variables that no script assigns to."""
         steps = [step for script in self.scripts for step in script.steps]
         changed = {step.name for step in steps if isinstance(step, Set)}
         changed |= {name for step in steps if isinstance(step, ValuesFrom) for name in step.names}
-        kept = tuple(step.into for step in steps if isinstance(step, Statement) and step.into is not None)
-        return {name: value for name, value in self.variables if name not in changed and not name.startswith(kept)}
+        gset_prefixes = tuple(step.into for step in steps if isinstance(step, Statement) and step.into is not None)
+        return {
+            name: value for name, value in self.variables if name not in changed and not name.startswith(gset_prefixes)
+        }
 
     def requests(self, rng: np.random.Generator) -> Iterator[list[Any]]:
-        """Endless numbers of scripts, by their weights."""
+        """Yield `[script index]` forever, sampled by weight."""
         return ([number] for number in self.chosen(rng, ""))
 
     def chosen(self, rng: np.random.Generator, target: str) -> Iterator[int]:
-        """Endless numbers of the scripts that run on a target."""
+        """Yield the index of the next script to run on `target`, forever."""
         shares = self.shares(target)
         while True:
             yield from rng.choice(len(self.scripts), CHUNK, p=shares).tolist()
 
     def checker(self) -> Check:
-        """Each statement is checked when it is answered."""
+        """Return a check that always passes: a script's statements are checked one by one as their results arrive."""
         return lambda _result, _parameters: True
