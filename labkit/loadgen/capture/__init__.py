@@ -1,8 +1,6 @@
-"""Makes a workload of what a server really runs.
+"""`labkit capture`: builds a pgbench workload from pg_stat_statements or from server logs.
 
-server.py and logs.py find statements, and shapes.py counts those that differ only in their constants as one. kinds.py
-tells reads from writes, columns.py what a constant stands for, drawing.py where its values come from. capturing.py
-writes the scripts.
-
-A log passes through wrappers.py (with json_records.py and fragments.py), entries.py and calls.py.
+server_catalogue.py and log_reader.py collect statements, and normalization.py groups those that differ only in their
+constants. classification.py separates reads from writes, sql_analysis.py finds the column behind each constant,
+value_sampling.py chooses values for it, and workload_builder.py writes the scripts.
 """

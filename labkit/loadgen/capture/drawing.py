@@ -1,9 +1,9 @@
-"""The lines of a script that give a statement its values: those of the log, or those that ANALYZE has noted.
+"""Generates the script lines that supply a captured statement with values, sampled from the log or from pg_stats.
 
-pgbench's variables hold only numbers. Where a plan may depend on the value (a bound, a limit, one of a few values), the
-statement is written out for each, in branches of \\if. Where it hardly does (one of many keys, or what is stored), the
-statement has an array, and a variable picks from it. That is a subquery: a prepared scan would otherwise pick anew for
-each row, which takes ten times as long.
+pgbench's variables hold only numbers. If the plan may depend on a value (a bound, a limit, one of a few values), the
+statement is repeated with each value in the branches of an \\if. If it hardly does (one of many keys, or a stored
+value), the statement contains an array literal, which a variable indexes. That lookup is a subquery: a prepared scan
+would otherwise repeat it for every row, which takes ten times as long.
 """
 
 from __future__ import annotations
@@ -35,22 +35,22 @@ from labkit.loadgen.capture.shapes import (
 from labkit.loadgen.workloads.script.reading import AUTOMATIC
 
 MOST_BRANCHES: Final = 20
-"""Every connection prepares each of them."""
-_MOST_VARIABLES: Final = 250  # pgbench -M prepared takes 255
-_LONGEST_LIST: Final = 10
-_BOUNDS: Final = 101  # as ANALYZE usually notes: a range has about a hundredth of the rows
-_WHOLE: Final = r"-?\d{1,18}"
-_DENSE: Final = 0.8
-"""If a column has this share of all whole numbers between its least and its greatest, any of them may be drawn."""
-_HIGHEST: Final = {"smallint": 2**15 - 1, "integer": 2**31 - 1, "bigint": 2**62}
-_BY_CATEGORY: Final = {"N": "1", "S": "'x'", "B": "false", "D": "now()", "A": "'{}'", "T": "'1 s'"}
-_BY_TYPE: Final = {"json": "'{}'", "jsonb": "'{}'", "uuid": "gen_random_uuid()", "bytea": "''"}
-_BY_WORDS: Final = {
+"""The limit on a script's \\if branches, because every connection prepares each of them."""
+_MAX_VARIABLES: Final = 250  # pgbench -M prepared allows 255
+_MAX_LIST_LENGTH: Final = 10
+_HISTOGRAM_BOUNDS: Final = 101  # ANALYZE's default: each bucket has about 1 % of the rows
+_INTEGER: Final = r"-?\d{1,18}"
+_DENSE_SHARE: Final = 0.8
+"""If a column has this share of the integers between its minimum and maximum, sample from that whole range."""
+_MAX_BY_INTEGER_TYPE: Final = {"smallint": 2**15 - 1, "integer": 2**31 - 1, "bigint": 2**62}
+_DEFAULT_BY_CATEGORY: Final = {"N": "1", "S": "'x'", "B": "false", "D": "now()", "A": "'{}'", "T": "'1 s'"}
+_DEFAULT_BY_TYPE: Final = {"json": "'{}'", "jsonb": "'{}'", "uuid": "gen_random_uuid()", "bytea": "''"}
+_GUESS_BY_KEYWORD: Final = {
     r"date_trunc\s*\(": ("'day'", "The unit of date_trunc()"),
     r"at\s+time\s+zone": ("'UTC'", "Its time zone"),
     r"escape": ("''", "Its ESCAPE"),
 }
-"""What stands before a hidden constant; a guess, and of what."""
+"""Guesses for a hidden constant: the pattern that precedes it -> (the guess, its description)."""
 _NO_VALUE: Final = "a constant is hidden, and no column suggests a value; a log has it"
 _NO_STATISTICS: Final = (
     "pg_stats shows no values of a column: it needs ANALYZE, two rows, and GRANT SELECT on the table"
@@ -59,7 +59,7 @@ _NO_STATISTICS: Final = (
 
 @dataclass
 class DrawnStatement:
-    """`lines` are the script. `guesses` say what is not known of production, `remarks` what else a reader needs."""
+    """The lines of a script, with notes for its header: `guesses` about production values, and other `remarks`."""
 
     lines: list[str] = field(default_factory=list)
     guesses: list[str] = field(default_factory=list)
@@ -67,52 +67,56 @@ class DrawnStatement:
 
 
 def opened(counted: CountedStatement) -> tuple[str, list[int]]:
-    """The statement with $1, $2, … where its constants differ or are unknown, and which holes those are."""
+    """Return the SQL with $1, $2, … for the constants that vary or are unknown, and the indexes of those constants."""
     samples = counted.samples or [counted.first]
-    holes = [at for at, one in enumerate(samples[0]) if is_unknown(one) or any(each[at] != one for each in samples)]
-    numbers = {at: f"${number}" for number, at in enumerate(holes, 1)}
+    positions = [
+        at
+        for at, constant in enumerate(samples[0])
+        if is_unknown(constant) or any(sample[at] != constant for sample in samples)
+    ]
+    numbers = {at: f"${number}" for number, at in enumerate(positions, 1)}
     shape = columns.with_casts(counted.shape, numbers)
-    return filled(shape, [numbers.get(at, one) for at, one in enumerate(samples[0])]), holes
+    return filled(shape, [numbers.get(at, constant) for at, constant in enumerate(samples[0])]), positions
 
 
 class ValueDrawer:
-    """Writes one statement. Raises Unusable."""
+    """Builds the script body for one captured statement. Raises UnusableStatement."""
 
-    def __init__(self, counted: CountedStatement, catalogue: Catalogue | None, most_values: int) -> None:
-        self._catalogue, self._most = catalogue, most_values
-        self._drawn, self._names = DrawnStatement(), Counter(AUTOMATIC)
-        self._counted = counted if counted.samples else self._by_words(counted)
-        sql, self._holes = opened(self._counted)
+    def __init__(self, counted: CountedStatement, catalogue: Catalogue | None, max_values: int) -> None:
+        self._catalogue, self._max_values = catalogue, max_values
+        self._body, self._names = DrawnStatement(), Counter(AUTOMATIC)
+        self._counted = counted if counted.samples else self._guess_from_keywords(counted)
+        sql, self._positions = opened(self._counted)
         self._tree = columns.parsed(sql)
         uses = ColumnFinder(catalogue).uses(self._tree) if self._tree else {}
-        self._uses = {at: uses[number] for number, at in enumerate(self._holes, 1) if number in uses}
+        self._uses = {at: uses[number] for number, at in enumerate(self._positions, 1) if number in uses}
         self._choices: list[list[str]] = []
-        self._shape = self._without_conflicts(counted.shape)
+        self._shape = self._add_on_conflict(counted.shape)
 
     def drawn(self) -> DrawnStatement:
         if self._counted.samples:
-            self._from_log(self._counted.samples)
+            self._build_from_log(self._counted.samples)
         else:
-            self._from_statistics(self._counted.first)
-        self._drawn.guesses = [*dict.fromkeys(self._drawn.guesses)]
-        self._drawn.remarks = [*dict.fromkeys(self._drawn.remarks)]
-        return self._drawn
+            self._build_from_statistics(self._counted.first)
+        self._body.guesses = [*dict.fromkeys(self._body.guesses)]
+        self._body.remarks = [*dict.fromkeys(self._body.remarks)]
+        return self._body
 
-    def _statement(self, constants: Sequence[str], changed: Mapping[int, str]) -> str:
-        written = [changed.get(at) or harmless(one) for at, one in enumerate(constants)]
-        return re.sub(r"[ \t]+\n", "\n", filled(self._shape, written)) + ";"
+    def _render_statement(self, constants: Sequence[str], changed: Mapping[int, str]) -> str:
+        literals = [changed.get(at) or harmless(constant) for at, constant in enumerate(constants)]
+        return re.sub(r"[ \t]+\n", "\n", filled(self._shape, literals)) + ";"
 
-    def _variable(self, name: str, expression: str) -> str:
+    def _add_variable(self, name: str, expression: str) -> str:
         name = re.sub(r"^(?=\d|$)", "v", re.sub(r"\W+", "_", name.lower(), flags=re.ASCII).strip("_"))
         while self._names[name]:
             self._names[name] += 1
             name = f"{name}_{self._names[name] - 1}"
         self._names[name] += 1
-        self._drawn.lines.append(f"\\set {name} {expression}")
+        self._body.lines.append(f"\\set {name} {expression}")
         return f":{name}"
 
-    def _without_conflicts(self, shape: str) -> str:
-        """A key that is inserted twice would end pgbench's client."""
+    def _add_on_conflict(self, shape: str) -> str:
+        """Add ON CONFLICT DO NOTHING to an INSERT if needed, because a duplicate key would abort the pgbench client."""
         if not re.match(r"(?i)insert\b", shape) or re.search(r"(?i)\bon\s+conflict\b", shape):
             return shape
         if self._catalogue and self._tree:
@@ -122,237 +126,257 @@ class ValueDrawer:
             names = re.findall(r"[\w$]+", listed[1].lower()) if listed else None
             if not any(names is None or key.lower() in names for key in keys):
                 return shape
-        self._drawn.remarks.append("ON CONFLICT DO NOTHING was added: a key that is there already inserts no row.")
+        self._body.remarks.append("ON CONFLICT DO NOTHING was added: an existing key inserts no row.")
         returning = re.search(r"(?i)\sreturning\b", shape)
         at = returning.start() if returning else len(shape)
         return f"{shape[:at]} ON CONFLICT DO NOTHING{shape[at:]}"
 
     def _new_key(self, use: ParameterUse | None) -> str | None:
-        """For a unique column, a value that it hardly has yet."""
+        """Return SQL for a random value that is unlikely to exist yet if `use` stores a unique key, else None."""
         column = use.column if use and use.use == "stored" else None
         if not column or not column.is_unique or column.refers or not self._catalogue:
             return None
         if re.search(r"(?i)\bon\s+conflict\b", self._counted.shape):
-            return None  # the application expects keys that are there
-        if column.type in _HIGHEST:
-            highest = _HIGHEST[column.type]
-            new = self._variable(f"new_{column.name}", f"random({highest // 2}, {highest})")
+            return None  # an upsert expects existing keys
+        if column.type in _MAX_BY_INTEGER_TYPE:
+            highest = _MAX_BY_INTEGER_TYPE[column.type]
+            new = self._add_variable(f"new_{column.name}", f"random({highest // 2}, {highest})")
         elif column.type == "uuid":
             new = "gen_random_uuid()"
         elif column.category == "S":
             new = f"left(md5(random()::text), {min(column.longest or 32, 32)})"
         else:
             return None
-        self._drawn.guesses.append(f"{column} is part of a unique key, and gets new random values.")
+        self._body.guesses.append(f"{column} is part of a unique key, and gets new random values.")
         return new
 
-    # -- the log's values -------------------------------------------------------------------------------------
+    # -- values from the log ----------------------------------------------------------------------------------
 
-    def _from_log(self, samples: Sequence[tuple[str, ...]]) -> None:
-        """The values of one call stay together: calls that need the same constants share a branch."""
-        fits = len(self._holes) <= _MOST_VARIABLES
-        new = {at: key for at in self._holes if fits and (key := self._new_key(self._uses.get(at)))}
-        holes = [at for at in self._holes if at not in new]
-        types = {at: type_ for at in holes if fits and (type_ := self._type(at, [each[at] for each in samples]))}
+    def _build_from_log(self, samples: Sequence[tuple[str, ...]]) -> None:
+        """Use logged values, keeping those of one call together. Calls with the same inlined values share a branch."""
+        fits = len(self._positions) <= _MAX_VARIABLES
+        new = {at: key for at in self._positions if fits and (key := self._new_key(self._uses.get(at)))}
+        positions = [at for at in self._positions if at not in new]
+        types = {
+            at: type_
+            for at in positions
+            if fits and (type_ := self._array_type(at, [call_values[at] for call_values in samples]))
+        }
         groups: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
         for sample in Random(0).sample(samples, len(samples)):
-            written = tuple(sample[at] for at in holes if at not in types)
-            if written not in groups and len(groups) == MOST_BRANCHES:
+            inlined = tuple(sample[at] for at in positions if at not in types)
+            if inlined not in groups and len(groups) == MOST_BRANCHES:
                 break
-            groups.setdefault(written, []).append(sample)
+            groups.setdefault(inlined, []).append(sample)
         kept = sum(map(len, groups.values()))
-        call = self._variable("call", f"random(1, {kept})") if holes else ""
+        call = self._add_variable("call", f"random(1, {kept})") if positions else ""
         branches, first = [], 1
         for group in groups.values():
-            differ = {at: type_ for at, type_ in types.items() if any(each[at] != group[0][at] for each in group)}
-            picked = {
-                at: _picked([unquoted(each[at]) for each in group], type_, call, self._uses[at], first)
-                for at, type_ in differ.items()
+            varying = {
+                at: type_
+                for at, type_ in types.items()
+                if any(call_values[at] != group[0][at] for call_values in group)
+            }
+            lookups = {
+                at: _array_lookup(
+                    [unquoted(call_values[at]) for call_values in group], type_, call, self._uses[at], first
+                )
+                for at, type_ in varying.items()
             }
             first += len(group)
-            branches.append((f"{call} <= {first - 1}", self._statement(group[0], new | picked)))
-        self._branch(branches)
-        if holes:
-            self._drawn.remarks.append(f"It has the values of {kept:,} of these calls, chosen at random.")
+            branches.append((f"{call} <= {first - 1}", self._render_statement(group[0], new | lookups)))
+        self._add_branches(branches)
+        if positions:
+            self._body.remarks.append(f"It has the values of {kept:,} of these calls, chosen at random.")
 
-    def _branch(self, branches: Sequence[tuple[str, str]]) -> None:
-        """Write the statements, each under its condition."""
+    def _add_branches(self, branches: Sequence[tuple[str, str]]) -> None:
+        """Append (condition, statement) pairs as the branches of an \\if, or a single statement on its own."""
         if len(branches) == 1:
-            self._drawn.lines.append(branches[0][1])
+            self._body.lines.append(branches[0][1])
             return
         for number, (condition, statement) in enumerate(branches):
-            self._drawn.lines += [f"\\{'elif' if number else 'if'} {condition}", statement]
-        self._drawn.lines.append("\\endif")
+            self._body.lines += [f"\\{'elif' if number else 'if'} {condition}", statement]
+        self._body.lines.append("\\endif")
 
-    def _type(self, at: int, constants: Sequence[str]) -> str | None:
-        """That of an array which can stand in the place of these constants."""
-        use, written = self._uses.get(at), [each for each in constants if each != "NULL"]
-        values = [value for each in written if (value := unquoted(each)) is not None]
-        if not use or len(values) < len(written) or not _may_be_picked(use, len(set(values))):
+    def _array_type(self, at: int, constants: Sequence[str]) -> str | None:
+        """Return the element type for an array of these constants, or None if they must be inlined."""
+        use, literals = self._uses.get(at), [constant for constant in constants if constant != "NULL"]
+        values = [value for constant in literals if (value := unquoted(constant)) is not None]
+        if not use or len(values) < len(literals) or not _allows_array_lookup(use, len(set(values))):
             return None
-        if all(re.fullmatch(_WHOLE, each) for each in written):
-            return "integer" if all(abs(int(each)) < 2**31 for each in written) else "bigint"
-        if all(re.fullmatch(f"-?{NUMBER}", each) for each in written):
+        if all(re.fullmatch(_INTEGER, constant) for constant in literals):
+            return "integer" if all(abs(int(constant)) < 2**31 for constant in literals) else "bigint"
+        if all(re.fullmatch(f"-?{NUMBER}", constant) for constant in literals):
             return "numeric"
         if not use.column or use.is_cast or (use.use == "step" and use.column.category != "N"):
             return None
         # A client may send a fraction, or a bigint, where the column is an integer.
-        highest = _HIGHEST.get(use.column.type)
-        if highest and not all(re.fullmatch(_WHOLE, each) and abs(int(each)) <= highest for each in values):
+        highest = _MAX_BY_INTEGER_TYPE.get(use.column.type)
+        if highest and not all(
+            re.fullmatch(_INTEGER, constant) and abs(int(constant)) <= highest for constant in values
+        ):
             return None
         return use.column.type
 
-    # -- the values of the statistics ---------------------------------------------------------------------------
+    # -- values from pg_stats ---------------------------------------------------------------------------------
 
-    def _by_words(self, counted: CountedStatement) -> CountedStatement:
-        """GROUP BY may still show the constant that is hidden in the list of columns, and the two must be the same."""
+    def _guess_from_keywords(self, counted: CountedStatement) -> CountedStatement:
+        """Guess hidden constants from the keyword before them, such as date_trunc or AT TIME ZONE.
+
+        Prefer a visible constant: GROUP BY may still show one that is hidden in the select list, and both must match.
+        """
         tree = columns.parsed(opened(counted)[0])
         if not tree or columns.changes_old_rows(tree):
             return counted
         guessed: dict[str, str] = {}
-        for words, (usual, what) in _BY_WORDS.items():
+        for words, (default, description) in _GUESS_BY_KEYWORD.items():
             pieces = zip(counted.shape.split(HOLE), counted.first, strict=False)
-            found = {one for before, one in pieces if re.search(rf"(?i)\b{words}\s*$", before)}
-            hidden = {*filter(is_unknown, found)}
-            if hidden and len(shown := found - hidden) <= 1:
-                guessed |= dict.fromkeys(hidden, self._guess(min(shown, default=usual), what))
-        return replace(counted, first=tuple(guessed.get(one, one) for one in counted.first))
+            constants = {constant for before, constant in pieces if re.search(rf"(?i)\b{words}\s*$", before)}
+            hidden = {*filter(is_unknown, constants)}
+            if hidden and len(visible := constants - hidden) <= 1:
+                guessed |= dict.fromkeys(hidden, self._record_guess(min(visible, default=default), description))
+        return replace(counted, first=tuple(guessed.get(constant, constant) for constant in counted.first))
 
-    def _from_statistics(self, constants: Sequence[str]) -> None:
-        if self._holes and not self._catalogue:
+    def _build_from_statistics(self, constants: Sequence[str]) -> None:
+        if self._positions and not self._catalogue:
             raise Unusable("the log has no values for its parameters; see log_parameter_max_length, or name a server")
-        if self._holes and not self._tree:
+        if self._positions and not self._tree:
             raise Unusable("labkit cannot parse it, and so finds no values; a log has them")
-        if len(self._holes) > _MOST_VARIABLES:
-            raise Unusable(f"more than {_MOST_VARIABLES} parameters; a log has their values")
-        limiting = {each.use for each in self._uses.values()} - {"stored", "step", "shown"}
+        if len(self._positions) > _MAX_VARIABLES:
+            raise Unusable(f"more than {_MAX_VARIABLES} parameters; a log has their values")
+        limiting = {use.use for use in self._uses.values()} - {"stored", "step", "shown"}
         if limiting in ({"from"}, {"to"}) and self._tree and columns.changes_old_rows(self._tree):
             raise Unusable("it changes all rows beyond a hidden bound, and a guess could hit all; a log has the bound")
-        # A parameter may stand twice, as in `$1 IS NULL OR a = $1`: the place with a column decides.
+        # A parameter may occur twice, as in `$1 IS NULL OR a = $1`. The occurrence with a column decides.
         values: dict[str, str] = {}
         for at in sorted(self._uses, key=lambda at: (self._uses[at].column is None, at)):
             if constants[at] not in values:
-                times = self._length if constants[at].endswith(SQUASHED) else 1
-                values[constants[at]] = ", ".join(self._value(self._uses[at]) for _ in range(times))
-        if any(constants[at] not in values for at in self._holes):
+                times = self._list_length if constants[at].endswith(SQUASHED) else 1
+                values[constants[at]] = ", ".join(self._value_for(self._uses[at]) for _ in range(times))
+        if any(constants[at] not in values for at in self._positions):
             raise Unusable(_NO_VALUE)
-        self._shape = columns.with_casts(self._shape, self._holes)
-        statement = self._statement(constants, {at: values[constants[at]] for at in self._holes})
-        most = max(map(len, self._choices), default=1)
-        choice = self._variable("choice", f"random(1, {most})") if most > 1 else ""
-        parts = statement.split(HOLE)  # every other one is the number of a list of choices
+        self._shape = columns.with_casts(self._shape, self._positions)
+        statement = self._render_statement(constants, {at: values[constants[at]] for at in self._positions})
+        branch_count = max(map(len, self._choices), default=1)
+        choice = self._add_variable("choice", f"random(1, {branch_count})") if branch_count > 1 else ""
+        parts = statement.split(HOLE)  # the odd parts are indexes into self._choices
 
-        def written(number: int) -> str:
-            chosen = [each[number % len(each)] for each in self._choices]
+        def render_branch(number: int) -> str:
+            chosen = [choices[number % len(choices)] for choices in self._choices]
             return "".join(chosen[int(part)] if at % 2 else part for at, part in enumerate(parts))
 
-        self._branch([(f"{choice} = {number + 1}", written(number)) for number in range(most)])
+        self._add_branches([(f"{choice} = {number + 1}", render_branch(number)) for number in range(branch_count)])
 
-    def _one_of(self, values: Sequence[str], column: KnownColumn) -> str:
-        """Stands for a value that each branch has as a constant."""
-        is_plain = column.category == "N" and all(re.fullmatch(NUMBER, each) for each in values)
-        self._choices.append([each if is_plain else harmless(quoted(each)) for each in values])
+    def _add_choices(self, values: Sequence[str], column: KnownColumn) -> str:
+        """Return a marker that each \\if branch later replaces with one of `values` as a literal."""
+        is_plain = column.category == "N" and all(re.fullmatch(NUMBER, value) for value in values)
+        self._choices.append([value if is_plain else harmless(quoted(value)) for value in values])
         return f"{HOLE}{len(self._choices) - 1}{HOLE}"
 
     @property
-    def _rows(self) -> int:
+    def _rows_per_call(self) -> int:
         return math.ceil((self._counted.rows or 0) / self._counted.calls)
 
     @property
-    def _length(self) -> int:
-        length = min(max(self._rows, 2), _LONGEST_LIST)
-        self._drawn.guesses.append(f"The length of its list is not known; it has {length} values here.")
+    def _list_length(self) -> int:
+        length = min(max(self._rows_per_call, 2), _MAX_LIST_LENGTH)
+        self._body.guesses.append(f"The length of its list is not known; it has {length} values here.")
         return length
 
-    def _guess(self, value: str, what: str) -> str:
-        self._drawn.guesses.append(f"{what} is not known; it is {value} here.")
+    def _record_guess(self, value: str, description: str) -> str:
+        self._body.guesses.append(f"{description} is not known; it is {value} here.")
         return value
 
-    def _value(self, use: ParameterUse) -> str:
+    def _value_for(self, use: ParameterUse) -> str:
         column = use.column
         if use.use == "limit":
-            return self._guess(str(max(self._rows, 1) if self._counted.rows is not None else 10), "Its LIMIT")
+            return self._record_guess(
+                str(max(self._rows_per_call, 1) if self._counted.rows is not None else 10), "Its LIMIT"
+            )
         if use.use == "offset":
-            return self._guess("0", "Its OFFSET")
+            return self._record_guess("0", "Its OFFSET")
         if use.use == "shown" and not use.is_cast:
-            return self._guess("'1'", "A constant in its answer")
+            return self._record_guess("'1'", "A constant in its result")
         if use.use == "span":
-            return self._guess("'1 day'", "Its span of time") + ("" if use.is_cast else "::interval")
+            return self._record_guess("'1 day'", "Its time interval") + ("" if use.is_cast else "::interval")
         if use.use == "wild":
-            return self._guess("'%'", "What is joined to its pattern")
+            return self._record_guess("'%'", "The wildcard in its pattern")
         if not column or column.category != {"step": "N", "pattern": "S"}.get(use.use, column.category):
             raise Unusable(_NO_VALUE)
         if use.use == "step":
-            return self._guess("1", f"What is added to {column}, or taken from it,")
+            return self._record_guess("1", f"The amount added to or subtracted from {column}")
         if use.use == "array":
-            return f"ARRAY[{', '.join(self._value(ParameterUse('element', column)) for _ in range(self._length))}]"
-        if use.use == "element":  # in an ARRAY a parameter would be a text, and a lone subquery in IN a join
-            return f"{self._of_column(use, column)}::{column.type}"
-        return self._new_key(use) or self._of_column(use, column)
+            elements = (self._value_for(ParameterUse("element", column)) for _ in range(self._list_length))
+            return f"ARRAY[{', '.join(elements)}]"
+        if use.use == "element":  # uncast, a parameter in ARRAY is text, and a lone subquery in IN a join
+            return f"{self._value_from_pg_stats(use, column)}::{column.type}"
+        return self._new_key(use) or self._value_from_pg_stats(use, column)
 
-    def _of_column(self, use: ParameterUse, column: KnownColumn) -> str:
+    def _value_from_pg_stats(self, use: ParameterUse, column: KnownColumn) -> str:
         assert self._catalogue is not None
         values, distinct = self._catalogue.values(column)
         if not values:
-            usual = _BY_TYPE.get(column.type) or _BY_CATEGORY.get(column.category)
-            if use.use != "stored" or column.refers or not usual:
+            default = _DEFAULT_BY_TYPE.get(column.type) or _DEFAULT_BY_CATEGORY.get(column.category)
+            if use.use != "stored" or column.refers or not default:
                 raise Unusable(_NO_STATISTICS)
-            return self._guess(usual, f"What is stored in {column}")
+            return self._record_guess(default, f"The value stored in {column}")
         if passwords.is_secret(column.name) and column.category not in "BDENT":
-            self._drawn.guesses.append(passwords.ZEROS)
+            self._body.guesses.append(passwords.ZEROS)
             return passwords.zeros(values[0])
-        if column.category == "N" and all(re.fullmatch(f"-?{NUMBER}", each) for each in values):
+        if column.category == "N" and all(re.fullmatch(f"-?{NUMBER}", value) for value in values):
             values = sorted(values, key=float)
         if use.use == "pattern":
             guess = f"Its pattern is not known; here a value of {column}, then %. With % in front it may cost far more."
-            self._drawn.guesses.append(guess)
-            return self._one_of([f"{each}%" for each in _spread(values, min(self._most, MOST_BRANCHES))], column)
+            self._body.guesses.append(guess)
+            return self._add_choices(
+                [f"{value}%" for value in _evenly_spaced(values, min(self._max_values, MOST_BRANCHES))], column
+            )
         if use.use in ("from", "to"):
-            # Both ends of a range are neighbours, so that it is neither empty nor half of the table.
-            self._drawn.guesses.append(f"Its range of {column} is not known; the bounds are values of pg_stats.")
-            values = _spread(values, _BOUNDS)
+            # Use adjacent values as the bounds, so that the range is neither empty nor half of the table.
+            self._body.guesses.append(f"Its range of {column} is not known; the bounds are values of pg_stats.")
+            values = _evenly_spaced(values, _HISTOGRAM_BOUNDS)
             ends = (values[:-1] if use.use == "from" else values[1:]) or values
-            return self._one_of(_spread(ends, min(self._most, MOST_BRANCHES)), column)
-        if column.type in _HIGHEST and len(values) > 1:
+            return self._add_choices(_evenly_spaced(ends, min(self._max_values, MOST_BRANCHES)), column)
+        if column.type in _MAX_BY_INTEGER_TYPE and len(values) > 1:
             span = int(values[-1]) - int(values[0]) + 1
             may_miss = len(values) >= 100 and not (use.use == "stored" and column.refers)
-            if len(values) == span or (may_miss and distinct >= _DENSE * span):
-                return self._variable(column.name, f"random({values[0]}, {values[-1]})")
-        values = _spread(values, self._most)
-        self._drawn.remarks.append(f"{column}: {count(len(values), 'value')} from pg_stats.")
+            if len(values) == span or (may_miss and distinct >= _DENSE_SHARE * span):
+                return self._add_variable(column.name, f"random({values[0]}, {values[-1]})")
+        values = _evenly_spaced(values, self._max_values)
+        self._body.remarks.append(f"{column}: {count(len(values), 'value')} from pg_stats.")
         if use.use in ("equal", "element") and len(values) <= MOST_BRANCHES:
-            self._drawn.guesses.append(f"It looks for common values of {column}; yours may match far fewer rows.")
-        if len(values) == 1 or not _may_be_picked(use, len(values)):
-            # Those of a list begin at different places, or a branch would have one value several times.
-            turn = len(self._choices) % len(values) if use.use == "element" else 0
-            return self._one_of(values[turn:] + values[:turn], column)
-        return _picked(values, column.type, self._variable(f"nth_{column.name}", f"random(1, {len(values)})"))
+            self._body.guesses.append(f"It looks for common values of {column}; yours may match far fewer rows.")
+        if len(values) == 1 or not _allows_array_lookup(use, len(values)):
+            # Rotate the values for each list element, or a branch would repeat the same value.
+            rotation = len(self._choices) % len(values) if use.use == "element" else 0
+            return self._add_choices(values[rotation:] + values[:rotation], column)
+        return _array_lookup(values, column.type, self._add_variable(f"nth_{column.name}", f"random(1, {len(values)})"))
 
 
-def _may_be_picked(use: ParameterUse, distinct: int) -> bool:
-    """Whether the planner can do without the value."""
+def _allows_array_lookup(use: ParameterUse, distinct: int) -> bool:
+    """Return whether the value can come from an array lookup, because the plan hardly depends on it."""
     return use.use in ("stored", "step", "shown") or (use.use in ("equal", "element") and distinct > MOST_BRANCHES)
 
 
-def _spread(values: list[str], most: int) -> list[str]:
-    """So many of them at most, from the first to the last."""
-    if len(values) <= most:
+def _evenly_spaced(values: list[str], limit: int) -> list[str]:
+    """Return at most `limit` evenly spaced values, from the first to the last."""
+    if len(values) <= limit:
         return values
-    return [values[round(at * (len(values) - 1) / max(most - 1, 1))] for at in range(most)]
+    return [values[round(at * (len(values) - 1) / max(limit - 1, 1))] for at in range(limit)]
 
 
-def _picked(
+def _array_lookup(
     values: Sequence[str | None], type_: str, variable: str, use: ParameterUse | None = None, first: int = 1
 ) -> str:
-    """SQL for the value of that number; they are numbered from `first`."""
+    """Return a subquery that indexes an array literal of `values` with `variable`. Indexes start at `first`."""
     bounds = f"[{first}:{first + len(values) - 1}]=" if first > 1 else ""
-    array = harmless(quoted(bounds + "{" + ",".join(map(_element, values)) + "}"))
+    array = harmless(quoted(bounds + "{" + ",".join(map(_quote_array_element, values)) + "}"))
     if type_.endswith("[]"):  # there are no arrays of arrays
         return f"(SELECT ({array}::text[])[{variable}]::{type_})"
     return f"(SELECT ({array}::{type_}[])[{variable}])" + (f"::{type_}" if use and use.use == "element" else "")
 
 
-def _element(value: str | None) -> str:
+def _quote_array_element(value: str | None) -> str:
     if value is None:
         return "NULL"
     if re.fullmatch(r"[\w.@+-]+", value, re.ASCII) and value.upper() != "NULL":

@@ -10,17 +10,16 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from labkit.loadgen.capture.fragments import FIELDS, SEVERITIES, Item, Origin
 from labkit.loadgen.capture.json_records import LONGEST_LINE, Record
-from labkit.loadgen.capture.wrappers import CSVLOG, DAMAGED, FOREIGN, peek, unwrap
+from labkit.loadgen.capture.wrappers import CSVLOG, DAMAGED, FIELDS, FOREIGN, SEVERITIES, Item, Origin, peek, unwrap
 
 _DATABASE, _PID, _SESSION, _SEVERITY, _MESSAGE, _DETAIL = 2, 3, 5, 11, 13, 14  # columns of csvlog
 _SQLSTATE: Final = r"(?:(?![A-Z]{5})[0-9A-Z]{5}: )?"  # with log_error_verbosity = verbose
-_OF_CALL: Final = r"(?:duration:|statement:|execute|[Pp]arameters:)\s"
-_LABEL: Final = re.compile(rf"(?<![A-Z])({SEVERITIES}|{FIELDS}):(  | (?={_SQLSTATE}{_OF_CALL})){_SQLSTATE}")
+_CALL_KEYWORD: Final = r"(?:duration:|statement:|execute|[Pp]arameters:)\s"
+_LABEL: Final = re.compile(rf"(?<![A-Z])({SEVERITIES}|{FIELDS}):(  | (?={_SQLSTATE}{_CALL_KEYWORD})){_SQLSTATE}")
 _COLLAPSED_LABEL: Final = re.compile(rf"(?<![A-Z])({SEVERITIES}|{FIELDS}):( ){_SQLSTATE}")
 """Web consoles collapse the two spaces after the severity."""
-_DATABASES: Final = [
+_DATABASE_PATTERNS: Final = [
     (sign, re.compile(pattern))
     for sign, pattern in (
         ('"', r'\b(?:db|database|dbname|datname) ?= ?"([^"]*)"'),  # Heroku
@@ -30,19 +29,19 @@ _DATABASES: Final = [
         ("@", r"[\w\]]@\[?(?![\d.]+(?![\w-])|local\])([\w$.-]++)(?!@)"),  # %u@%d anywhere, but not %u@%h
     )
 ]
-"""The ways to write %d in log_line_prefix, each with a character that is quicker to look for."""
+"""Patterns for %d in log_line_prefix, each with a character whose absence quickly rules the pattern out."""
 _PLAIN_PID: Final = re.compile(r"\[(\d+)\]")
 _SESSION_ID: Final = re.compile(
     r'\[(\d+)-\d+\]|\b(?:pid|proc|process|p) ?[=:] ?"?(\d+)|\b([0-9a-f]{8}\.[0-9a-f]+)\b|\s\((\d+)\)'
     r"|:\d\d(?:\.\d+)? [A-Z]{2,5} (\d+) "
 )
 """The other usual ways to write %p or %c in log_line_prefix."""
-_OF_SYSLOG: Final = re.compile(r"\[\d+\]: \[\d+-(?!1\])\d+\] ")
-"""A continuation chunk behind a syslog header that was not recognised."""
+_SYSLOG_CONTINUATION: Final = re.compile(r"\[\d+\]: \[\d+-(?!1\])\d+\] ")
+"""Matches a continuation chunk after a syslog header that was not recognised."""
 
 
 class LogEntry(NamedTuple):
-    """A message. In stderr a field such as DETAIL is an entry too. `database` and `session` are empty if unknown."""
+    """One log message. In stderr format, DETAIL and similar fields are separate entries. Unknown values are empty."""
 
     severity: str
     message: str
@@ -56,11 +55,11 @@ def parse_entries(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEn
     """Detect the wrappers and the format of a log, and yield its entries. Count everything else in `skipped`."""
     head, items = peek(unwrap(lines, skipped))
     if any(map(CSVLOG.match, head)):
-        return _of_csv((item for item in items if isinstance(item, str)), skipped)
-    return _of_stderr(items, skipped)
+        return _parse_csvlog((item for item in items if isinstance(item, str)), skipped)
+    return _parse_stderr(items, skipped)
 
 
-def _of_record(record: Record) -> LogEntry:
+def _parse_json_record(record: Record) -> LogEntry:
     """Convert a record of jsonlog, or of CloudNativePG, which uses csvlog's column names."""
 
     def value(*keys: str) -> str:
@@ -71,7 +70,7 @@ def _of_record(record: Record) -> LogEntry:
     return LogEntry(value("error_severity"), message, value("detail"), value("dbname", "database_name"), session)
 
 
-def _of_csv(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:
+def _parse_csvlog(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:
     for first in lines:  # the file may begin within a quoted value
         if CSVLOG.match(first):
             lines = itertools.chain([first], lines)
@@ -94,10 +93,10 @@ def _of_csv(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:
         csv.field_size_limit(limit)
 
 
-def _of_stderr(items: Iterable[Item], skipped: Counter[str]) -> Iterator[LogEntry]:
+def _parse_stderr(items: Iterable[Item], skipped: Counter[str]) -> Iterator[LogEntry]:
     """Join each entry with its continuation lines, which begin with a tab. JSON records may be among the lines."""
     origin, severity, database, session, lines = Origin(""), "", "", "", list[str]()
-    fewest_tabs, has_two_spaces = math.inf, False
+    min_tabs, has_two_spaces = math.inf, False
     for item in itertools.chain(items, [origin]):
         label = None
         if isinstance(item, str):
@@ -108,11 +107,11 @@ def _of_stderr(items: Iterable[Item], skipped: Counter[str]) -> Iterator[LogEntr
                     skipped[FOREIGN] += bool(item.strip())
                 continue
             if label := _LABEL.search(item) or (None if has_two_spaces else _COLLAPSED_LABEL.search(item)):
-                # Behind an unknown wrapper, a continuation line of a value may look like an entry.
+                # Inside an unrecognised wrapper, a continuation line of a value may look like a new entry.
                 before = item[: label.start()]
                 tabs = before.count("\t") + before.count("#011")
-                fewest_tabs = min(fewest_tabs, tabs)
-                label = None if tabs > fewest_tabs or _OF_SYSLOG.search(before) else label
+                min_tabs = min(min_tabs, tabs)
+                label = None if tabs > min_tabs or _SYSLOG_CONTINUATION.search(before) else label
         if lines:
             is_complete = bool(label) if isinstance(item, str) else lines[-1].endswith("\n")
             yield LogEntry(severity, "".join(lines), "", database, session, is_complete)
@@ -120,25 +119,25 @@ def _of_stderr(items: Iterable[Item], skipped: Counter[str]) -> Iterator[LogEntr
         if isinstance(item, Origin):
             origin = item
         elif isinstance(item, dict):
-            yield _of_record(item)
+            yield _parse_json_record(item)
         elif label:
             severity, prefix, lines = label[1], item[: min(label.start(), 1000)], [item[label.end() :]]
-            database = _database(prefix)
-            # A field follows its message at once, unless a collector has made it a record of its own.
+            database = _extract_database(prefix)
+            # A field directly follows its message, unless a collector has stored it as a separate record.
             if severity not in FIELDS or _PLAIN_PID.search(prefix):
-                session = _session(prefix, origin)
+                session = _extract_session(prefix, origin)
             has_two_spaces |= label[2] == "  "
         else:
             skipped[FOREIGN] += 1
 
 
-def _database(prefix: str) -> str:
-    patterns = (pattern for sign, pattern in _DATABASES if sign in prefix)
-    name = next((found[1] for pattern in patterns if (found := pattern.search(prefix))), "")
+def _extract_database(prefix: str) -> str:
+    patterns = (pattern for marker, pattern in _DATABASE_PATTERNS if marker in prefix)
+    name = next((match[1] for pattern in patterns if (match := pattern.search(prefix))), "")
     return "" if name in ("unknown", "[unknown]") else name
 
 
-def _session(prefix: str, origin: Origin) -> str:
-    found = _PLAIN_PID.search(prefix) or (None if origin.pid else _SESSION_ID.search(prefix))
-    pid = found[found.lastindex or 0] if found else origin.pid
+def _extract_session(prefix: str, origin: Origin) -> str:
+    match = _PLAIN_PID.search(prefix) or (None if origin.pid else _SESSION_ID.search(prefix))
+    pid = match[match.lastindex or 0] if match else origin.pid
     return pid and f"{origin.source} {pid}"

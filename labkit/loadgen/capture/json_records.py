@@ -12,8 +12,8 @@ from typing import Any, Final
 Record = dict[str, Any]
 
 LONGEST_LINE: Final = 2**24
-_BUFFERED: Final = 2**16
-_BETWEEN: Final = re.compile(r"[\s,\[\]]*")
+_BUFFER_CHARS: Final = 2**16
+_SEPARATORS: Final = re.compile(r"[\s,\[\]]*")
 _NEXT_RECORD: Final = re.compile(r"[\n,][ \t]*(?=\{)")
 _LINE_NUMBER: Final = re.compile(r"\[\d+\]: \[(\d{1,18})-1\]")
 _DECODER: Final = json.JSONDecoder()
@@ -32,13 +32,13 @@ def parse_document(lines: Iterator[str]) -> Iterator[Record | None]:
     """Yield the records of an array or of a series of indented objects, and None for each damaged record."""
     text, at = "", 0
     while True:
-        at = between.end() if (between := _BETWEEN.match(text, at)) else at
+        at = between.end() if (between := _SEPARATORS.match(text, at)) else at
         try:
             record, at = _DECODER.raw_decode(text, at)
         except (ValueError, RecursionError) as error:
             # No JSON token spans lines, so only an error on the last line can be due to the end of the buffer.
             may_continue = text.find("\n", getattr(error, "pos", at)) < 0 and len(text) - at < LONGEST_LINE
-            if may_continue and (more := _take(lines, max(_BUFFERED, len(text) - at))):
+            if may_continue and (more := _read_at_least(lines, max(_BUFFER_CHARS, len(text) - at))):
                 text, at = text[at:] + more, 0
                 continue
             if at == len(text):
@@ -47,7 +47,7 @@ def parse_document(lines: Iterator[str]) -> Iterator[Record | None]:
         yield record if isinstance(record, dict) else None
 
 
-def _take(lines: Iterator[str], characters: int) -> str:
+def _read_at_least(lines: Iterator[str], characters: int) -> str:
     taken = []
     for line in lines:
         taken.append(line)

@@ -1,4 +1,4 @@
-"""All that a capture asks of a server: the SELECTs of `QUESTIONS`, each by itself, so that a pooler passes them on."""
+"""All queries that a capture sends to a server. Each is a single SELECT, so that it works through a pooler."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from psycopg.conninfo import conninfo_to_dict
 from labkit.errors import BadInput, ClusterError
 from labkit.loadgen.capture.shapes import NO_TEXT, Unusable
 
-_ABOUT: Final = """SELECT current_database(), (SELECT extnamespace::regnamespace FROM pg_catalog.pg_extension
+_DATABASE_INFO: Final = """SELECT current_database(), (SELECT extnamespace::regnamespace FROM pg_catalog.pg_extension
   WHERE extname = 'pg_stat_statements')"""
 _STATEMENTS: Final = """SELECT concat(userid, '/', queryid), query, calls, total_exec_time, rows
 FROM {schema}.pg_stat_statements
 WHERE toplevel AND dbid = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())"""
-_DROPPED: Final = "SELECT dealloc FROM {schema}.pg_stat_statements_info"
-_VOLATILE: Final = """SELECT DISTINCT proname FROM pg_catalog.pg_proc
+_DEALLOC_COUNT: Final = "SELECT dealloc FROM {schema}.pg_stat_statements_info"
+_VOLATILE_FUNCTIONS: Final = """SELECT DISTINCT proname FROM pg_catalog.pg_proc
 WHERE provolatile = 'v' AND prorettype <> 'tsm_handler'::regtype"""
 _RELATION: Final = """SELECT c.oid, nspname, relkind, pg_table_is_visible(c.oid), relpersistence
 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
@@ -35,8 +35,8 @@ _COLUMNS: Final = """SELECT attname, format_type(atttypid, -1), typcategory, att
   EXISTS (SELECT FROM pg_catalog.pg_constraint WHERE conrelid = attrelid AND contype = 'f' AND attnum = ANY (conkey))
 FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_type t ON t.oid = atttypid
 WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
-_VIEW: Final = "SELECT pg_get_viewdef($1::oid) WHERE set_config('lock_timeout', '1s', true) <> ''"
-_VALUES: Final = """WITH RECURSIVE family (oid) AS (
+_VIEW_DEFINITION: Final = "SELECT pg_get_viewdef($1::oid) WHERE set_config('lock_timeout', '1s', true) <> ''"
+_COLUMN_VALUES: Final = """WITH RECURSIVE family (oid) AS (
   SELECT $1::oid UNION SELECT inhrelid FROM pg_catalog.pg_inherits JOIN family ON inhparent = family.oid)
 SELECT inherited, CASE WHEN n_distinct < 0 THEN -n_distinct * reltuples ELSE n_distinct END,
   to_json(most_common_vals::text::text[] || histogram_bounds::text::text[])
@@ -44,22 +44,23 @@ FROM family JOIN pg_catalog.pg_class USING (oid) JOIN pg_catalog.pg_namespace n 
   JOIN pg_catalog.pg_stats ON schemaname = nspname AND tablename = relname AND attname = $2"""
 
 COUNTING: Final[Mapping[str, str]] = {
-    "of each server: the statements and their calls; {schema} is that of the extension": _STATEMENTS,
-    "of each server: whether rare statements were forgotten": _DROPPED,
+    "on each server: the statements and their calls; {schema} is the extension's schema": _STATEMENTS,
+    "on each server: whether rare statements were evicted": _DEALLOC_COUNT,
 }
+"""The queries on pg_stat_statements, by purpose. They are not sent when the statements come from a log."""
 QUESTIONS: Final[Mapping[str, str]] = {
-    "the database, and where pg_stat_statements is": _ABOUT,
-    "the functions that may write": _VOLATILE,
+    "the database, and where pg_stat_statements is": _DATABASE_INFO,
+    "the functions that may write": _VOLATILE_FUNCTIONS,
     "for each table or view that a statement names": _RELATION,
     "its columns": _COLUMNS,
-    "for each view; the timeout ends with the statement": _VIEW,
-    "for each column that needs values: those that ANALYZE has noted": _VALUES,
+    "for each view; the timeout ends with the statement": _VIEW_DEFINITION,
+    "for each column that needs values: its values in pg_stats": _COLUMN_VALUES,
 }
-"""By what they are for. `COUNTING` is not asked where statements come from a log."""
+"""The catalogue queries, by purpose."""
 
-_HIDDEN: Final = "<insufficient privilege>"
-_LOCKED: Final = b"55P03"
-_INSTALL: Final = (
+_HIDDEN_QUERY_TEXT: Final = "<insufficient privilege>"
+_LOCK_NOT_AVAILABLE: Final = b"55P03"
+_INSTALL_HINT: Final = (
     "add pg_stat_statements to shared_preload_libraries, restart, and run CREATE EXTENSION pg_stat_statements in "
     "this database (after an upgrade: ALTER EXTENSION pg_stat_statements UPDATE); or name a log"
 )
@@ -67,7 +68,11 @@ _INSTALL: Final = (
 
 @dataclass(frozen=True)
 class KnownColumn:
-    """`category` is pg_type's: N for numbers, S for texts, A for arrays. `longest`: characters, if it has a limit."""
+    """A column as the catalogue describes it.
+
+    `relation` is the table's OID. `category` is pg_type.typcategory: N for numbers, S for strings, A for arrays.
+    `longest` is the length limit in characters, if any. `refers` is true if the column is part of a foreign key.
+    """
 
     relation: str
     table: str
@@ -84,17 +89,19 @@ class KnownColumn:
 
 @dataclass(frozen=True)
 class KnownRelation:
+    """A table or view as the catalogue describes it."""
+
     schema: str
     is_on_path: bool
     is_unlogged: bool
     columns: Mapping[str, KnownColumn]
     definition: str
-    """The query of a view."""
+    """The query of a view; empty for other relations."""
 
 
 @dataclass(frozen=True)
 class StatementRow:
-    """Of pg_stat_statements; `refused` says why there is no `sql`."""
+    """A row of pg_stat_statements. If `sql` is unusable, `refused` gives the reason."""
 
     sql: str
     refused: str
@@ -104,80 +111,82 @@ class StatementRow:
 
 
 class Catalogue:
-    """One server. Each thing is asked once."""
+    """Reads the catalogue and statistics of one server. Relations and column values are cached."""
 
     def __init__(self, name: str, connection: psycopg.Connection[tuple[object, ...]]) -> None:
         self.name, self._connection = name, connection
-        self.database, self._schema = self._ask(_ABOUT)[0]
+        self.database, self._schema = self._query(_DATABASE_INFO)[0]
         self.encoding = (connection.pgconn.parameter_status(b"server_encoding") or b"").decode()
-        self.relation = functools.cache(self._relation)
-        self.values = functools.cache(self._values)
+        self.relation = functools.cache(self._fetch_relation)
+        self.values = functools.cache(self._fetch_column_values)
 
-    def _ask(self, sql: str, *parameters: str) -> list[tuple[str, ...]]:
-        """NULL is an empty text. Ctrl-C ends it on the server too."""
-        sent = [each.encode(errors="surrogateescape") for each in parameters]
+    def _query(self, sql: str, *parameters: str) -> list[tuple[str, ...]]:
+        """Run a query and return its rows as strings, with "" for NULL. Ctrl-C also cancels it on the server."""
+        encoded = [parameter.encode(errors="surrogateescape") for parameter in parameters]
         try:
-            self._connection.pgconn.send_query_params(sql.encode(), sent)
-            answer = self._connection.wait(generators.execute(self._connection.pgconn))[-1]
+            self._connection.pgconn.send_query_params(sql.encode(), encoded)
+            result = self._connection.wait(generators.execute(self._connection.pgconn))[-1]
         except psycopg.Error as error:
             raise ClusterError(" ".join(str(error).split()), node=self.name) from None
-        if answer.error_field(pq.DiagnosticField.SQLSTATE) == _LOCKED:
+        if result.error_field(pq.DiagnosticField.SQLSTATE) == _LOCK_NOT_AVAILABLE:
             raise Unusable("another session had locked its view")
-        if answer.status != pq.ExecStatus.TUPLES_OK:
-            said = answer.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or answer.error_message
-            raise ClusterError(" ".join(said.decode(errors="replace").split()), node=self.name)
+        if result.status != pq.ExecStatus.TUPLES_OK:
+            message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or result.error_message
+            raise ClusterError(" ".join(message.decode(errors="replace").split()), node=self.name)
         return [
-            tuple((answer.get_value(row, at) or b"").decode(errors="surrogateescape") for at in range(answer.nfields))
-            for row in range(answer.ntuples)
+            tuple((result.get_value(row, at) or b"").decode(errors="surrogateescape") for at in range(result.nfields))
+            for row in range(result.ntuples)
         ]
 
     def statements(self) -> dict[str, StatementRow]:
-        """What clients have sent to this database, by user and statement. Raises BadInput."""
+        """Return this database's top-level rows of pg_stat_statements, by "userid/queryid". Raises BadInput."""
         if not self._schema:
-            raise BadInput(f"{self.name}: the database {self.database} has no pg_stat_statements; {_INSTALL}")
+            raise BadInput(f"{self.name}: the database {self.database} has no pg_stat_statements; {_INSTALL_HINT}")
         try:
-            rows = self._ask(_STATEMENTS.format(schema=self._schema))
+            rows = self._query(_STATEMENTS.format(schema=self._schema))
         except ClusterError as error:
-            helps = f"; {_INSTALL}" if re.search("shared_preload_libraries|toplevel|total_exec", error.reason) else ""
-            raise BadInput(f"{self.name}: {error.reason}{helps}") from None
-        found: dict[str, StatementRow] = {}
-        for key, sql, calls, time_ms, answered in rows:
+            hint = (
+                f"; {_INSTALL_HINT}" if re.search("shared_preload_libraries|toplevel|total_exec", error.reason) else ""
+            )
+            raise BadInput(f"{self.name}: {error.reason}{hint}") from None
+        statements: dict[str, StatementRow] = {}
+        for key, sql, calls, time_ms, row_count in rows:
             refused = ""
-            if sql == _HIDDEN:
-                refused = "of other users, and hidden from this one; GRANT pg_read_all_stats to see them"
+            if sql == _HIDDEN_QUERY_TEXT:
+                refused = "run by other users, and hidden from this one; GRANT pg_read_all_stats to see them"
             elif not sql or NO_TEXT.search(sql):
                 refused = "the server has no text for them, or none in UTF-8"
-            same = found.get(key, StatementRow("", "", 0, 0, 0))  # hidden ones have no queryid
-            sums = same.calls + int(calls), same.time_ms + float(time_ms), same.rows + int(answered)
-            found[key] = StatementRow(sql, refused, *sums)
-        return found
+            previous = statements.get(key, StatementRow("", "", 0, 0, 0))  # hidden rows have no queryid
+            sums = previous.calls + int(calls), previous.time_ms + float(time_ms), previous.rows + int(row_count)
+            statements[key] = StatementRow(sql, refused, *sums)
+        return statements
 
     def dropped(self) -> int:
-        """How often pg_stat_statements was full, and forgot its rarest statements."""
-        return int(self._ask(_DROPPED.format(schema=self._schema))[0][0])
+        """Return how often pg_stat_statements was full and evicted its least-used statements."""
+        return int(self._query(_DEALLOC_COUNT.format(schema=self._schema))[0][0])
 
     @functools.cached_property
     def volatile(self) -> frozenset[str]:
-        return frozenset(name for (name,) in self._ask(_VOLATILE))
+        return frozenset(name for (name,) in self._query(_VOLATILE_FUNCTIONS))
 
-    def _relation(self, schema: str, name: str) -> KnownRelation:
-        """Raises Unusable."""
-        found = self._ask(_RELATION, schema, name)
-        if not found:
-            raise Unusable("names a table that is temporary, or no longer there")
-        oid, in_schema, kind, is_visible, persistence = found[0]
-        if len(found) > 1 and is_visible == "f":
+    def _fetch_relation(self, schema: str, name: str) -> KnownRelation:
+        """Look up a table or view. Raises UnusableStatement if it is missing, ambiguous or locked."""
+        matches = self._query(_RELATION, schema, name)
+        if not matches:
+            raise Unusable("names a table that is temporary, or no longer exists")
+        oid, in_schema, kind, is_visible, persistence = matches[0]
+        if len(matches) > 1 and is_visible == "f":
             raise Unusable("several schemas have its table; capture as a user with the application's search_path")
         columns = {}
-        for column, type_, category, modifier, is_unique, refers in self._ask(_COLUMNS, oid):
+        for column, type_, category, modifier, is_unique, refers in self._query(_COLUMNS, oid):
             longest = int(modifier) - 4 if category == "S" and int(modifier) > 4 else None
             columns[column] = KnownColumn(oid, name, column, type_, category, longest, is_unique == "t", refers == "t")
-        definition = self._ask(_VIEW, oid)[0][0] if kind == "v" else ""
+        definition = self._query(_VIEW_DEFINITION, oid)[0][0] if kind == "v" else ""
         return KnownRelation(in_schema, bool(schema) or is_visible == "t", persistence == "u", columns, definition)
 
-    def _values(self, column: KnownColumn) -> tuple[list[str], float]:
-        """Values that the column has, and about how many different ones there are in all."""
-        rows = self._ask(_VALUES, column.relation, column.name)
+    def _fetch_column_values(self, column: KnownColumn) -> tuple[list[str], float]:
+        """Return the column's values from pg_stats, and its estimated number of distinct values."""
+        rows = self._query(_COLUMN_VALUES, column.relation, column.name)
         # Autovacuum analyses partitions and never their parent, but a user may have rights on the parent alone.
         rows = [row for row in rows if row[0] == "f"] or rows
         values = {value for _, _, listed in rows for value in json.loads(listed or "[]") if not NO_TEXT.search(value)}
@@ -186,20 +195,20 @@ class Catalogue:
 
 @contextlib.contextmanager
 def catalogue_of(name: str, dsn: str) -> Iterator[Catalogue]:
-    """Raises ClusterError."""
-    usual = {"connect_timeout": "10", "application_name": "labkit capture"}
-    keywords = {word: value for word, value in usual.items() if word not in conninfo_to_dict(dsn)}
+    """Connect to a server and yield its catalogue. Raises ClusterError."""
+    defaults = {"connect_timeout": "10", "application_name": "labkit capture"}
+    keywords = {word: value for word, value in defaults.items() if word not in conninfo_to_dict(dsn)}
 
     def connect(encoding: str) -> psycopg.Connection[tuple[object, ...]]:
         try:
-            whole = psycopg.conninfo.make_conninfo(dsn, client_encoding=encoding, **keywords)
-            return psycopg.connect(whole, autocommit=True)
+            conninfo = psycopg.conninfo.make_conninfo(dsn, client_encoding=encoding, **keywords)
+            return psycopg.connect(conninfo, autocommit=True)
         except psycopg.Error as error:
             raise ClusterError(" ".join(str(error).split()), node=name) from None
 
     connection = connect("UTF8")
     if connection.pgconn.parameter_status(b"server_encoding") == b"SQL_ASCII":
-        connection.close()  # it would refuse a whole answer for one byte that is not UTF-8
+        connection.close()  # with UTF8, one invalid byte would fail a whole query
         connection = connect("SQL_ASCII")
     with contextlib.closing(connection):
         yield Catalogue(name, connection)

@@ -1,23 +1,37 @@
-"""Removes what log collectors put around PostgreSQL's log: JSON records, syslog headers and container prefixes."""
+"""Removes the wrappers that log collectors add to PostgreSQL's log: JSON, syslog headers and container prefixes.
+
+Messages that a collector has split into lines and interleaved with other output are reassembled.
+"""
 
 from __future__ import annotations
 
 import itertools
 import json
 import re
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
 from labkit.loadgen.capture import json_records
-from labkit.loadgen.capture.fragments import FIELDS, Fragment, Item, Origin, reassemble
 from labkit.loadgen.capture.json_records import Record
+
+SEVERITIES: Final = "LOG|ERROR|FATAL|PANIC|WARNING|NOTICE|INFO|DEBUG"
+FIELDS: Final = "DETAIL|HINT|QUERY|CONTEXT|LOCATION|STATEMENT"
+_MESSAGE_START: Final = re.compile(rf"(?!\t).{{0,1000}}?(?<![A-Z])(?:{SEVERITIES}): ")
+_LABEL: Final = re.compile(rf"(?<![A-Z])(?:{SEVERITIES}|{FIELDS}): ")
+_FIRST_WORD: Final = re.compile(r"\s?\S*")
+_SYSLOG_LIMIT: Final = 900 - 3
+"""PG_SYSLOG_LIMIT in bytes, less the part of a multibyte character that may not fit."""
+_MAX_PENDING_MESSAGES: Final = 2000
+_GAP: Final = "(a fragment is missing)\n"
+"""Marks a missing chunk. As it is no entry or continuation line, the entry before it counts as incomplete."""
 
 DAMAGED: Final = "damaged"
 FOREIGN: Final = "not in PostgreSQL's log format"
 CSVLOG: Final = re.compile(r'"?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ [^ ,]+,(?:[^,]*,){2}"?\d*"?,')
-_LOOKED_AT: Final = 1000
-_MOST_WRAPPERS: Final = 4
+_PEEK_ITEMS: Final = 1000
+_MAX_WRAPPERS: Final = 4
 _JSON_LINE: Final = re.compile(r'\{\s*"')
 _JSON_DOCUMENT: Final = re.compile(r'(?:[`#/$].*\n)*\s*(?:\[\s*\{|\{\s*\n| \{)\s*"')
 """An array or indented objects, possibly after a comment, a code fence or a shell prompt."""
@@ -35,7 +49,7 @@ _SYSLOG: Final = re.compile(
 _ESCAPE: Final = re.compile(
     rf"#012(?=#011|\t|$|[^#]{{0,1000}}?(?:{FIELDS}):  )|#015(?=#012|$)|(?<!['\"])#011",
 )
-"""rsyslog's escapes of control characters. It does not escape `#`, so a value such as '#012345' must stay."""
+"""rsyslog's escapes of control characters. rsyslog does not escape `#`, so a value such as '#012345' must not match."""
 _TIME: Final = r"\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[-+][\d:]+)"
 _CONTAINER: Final = re.compile(
     rf"""{_TIME}\ (?P<stream>stdout|stderr)\ (?P<tag>[PF])(?:\ |$)
@@ -46,10 +60,37 @@ _CONTAINER: Final = re.compile(
 """The prefixes of Kubernetes' CRI files, `docker compose logs`, `kubectl logs --prefix` and `--timestamps`."""
 
 
+class Origin(NamedTuple):
+    """Marks the start of a message, with the host or container that wrote it and the process id, if known."""
+
+    source: str
+    pid: str = ""
+
+
+class Fragment(NamedTuple):
+    """A line without its wrapper. `sequence` and `chunk` are syslog's `[5-2]`; a lone `[2]` is in `chunk`."""
+
+    origin: Origin
+    text: str
+    sequence: str = ""
+    chunk: int = 0
+
+
+Item = str | Origin | Record
+"""A line of text, the start of a message, or a record of jsonlog or CloudNativePG."""
+
+
+@dataclass
+class _Message:
+    origin: Origin
+    is_chunked: bool
+    texts: dict[int, str] = field(default_factory=dict)
+
+
 def peek(items: Iterator[Item]) -> tuple[list[str], Iterator[Item]]:
-    """Return the first lines of text, and all items. A log may begin with the output of initdb."""
+    """Return the first text lines and an iterator over all items. Look far ahead: initdb's output may come first."""
     head, characters = list[Item](), 0
-    for item in itertools.islice(items, _LOOKED_AT):
+    for item in itertools.islice(items, _PEEK_ITEMS):
         head.append(item)
         if (characters := characters + len(item)) > json_records.LONGEST_LINE:
             break
@@ -57,7 +98,7 @@ def peek(items: Iterator[Item]) -> tuple[list[str], Iterator[Item]]:
 
 
 def without_markup(line: str) -> str:
-    """Remove a terminal's colours and a web page's no-break spaces from an entry that has them before any quote."""
+    """Remove ANSI colour codes and no-break spaces from a log entry, if any occur before its first quote."""
     if ("\xa0" not in line and "\x1b" not in line) or "LOG:" not in line or line.startswith("\t"):
         return line
     unquoted = re.split("['\"$]", line, maxsplit=1)[0]
@@ -67,7 +108,7 @@ def without_markup(line: str) -> str:
 
 def unwrap(items: Iterator[Item], skipped: Counter[str]) -> Iterator[Item]:
     """Remove each wrapper, the outermost first. Count the records that hold no log text in `skipped`."""
-    for _ in range(_MOST_WRAPPERS):
+    for _ in range(_MAX_WRAPPERS):
         head, items = peek(items)
         if (fragments := _unwrap_once(head, items, skipped)) is None:
             break
@@ -78,20 +119,20 @@ def unwrap(items: Iterator[Item], skipped: Counter[str]) -> Iterator[Item]:
 def _unwrap_once(head: list[str], items: Iterator[Item], skipped: Counter[str]) -> Iterator[Fragment | Record] | None:
     if _JSON_DOCUMENT.match("".join(line[:100] for line in head)):
         records = json_records.parse_document(item for item in items if isinstance(item, str))
-        return _of_json(records, head, skipped)
+        return _unwrap_json(records, head, skipped)
     for line in head:
         if CSVLOG.match(line):
             break
         if _JSON_LINE.match(line):
-            return _of_json(_json_lines(items), head, skipped)
+            return _unwrap_json(_parse_json_lines(items), head, skipped)
         if _SYSLOG.match(line):
-            return _of_syslog(items)
+            return _unwrap_syslog(items)
         if _CONTAINER.match(line):
-            return _join_partial_lines(_of_containers(items))
+            return _join_partial_lines(_unwrap_containers(items))
     return None
 
 
-def _json_lines(items: Iterable[Item]) -> Iterator[Record | None]:
+def _parse_json_lines(items: Iterable[Item]) -> Iterator[Record | None]:
     """Parse each line. Text between the records, such as the server's output before its logger ran, is kept."""
     source = ""
     for item in items:
@@ -105,15 +146,17 @@ def _json_lines(items: Iterable[Item]) -> Iterator[Record | None]:
             yield {"log": item, "stream": source}
 
 
-def _of_json(records: Iterable[Record | None], head: list[str], skipped: Counter[str]) -> Iterator[Fragment | Record]:
+def _unwrap_json(
+    records: Iterable[Record | None], head: list[str], skipped: Counter[str]
+) -> Iterator[Fragment | Record]:
     if any('"textPayload"' in line or '"jsonPayload"' in line for line in head):
         records = json_records.oldest_first(records)
     # Docker ends each complete line with a newline. Collectors that forward its records may strip all of them.
     keeps_newlines = any('\\n"' in line for line in head)
-    return _join_partial_lines(_payloads(records, skipped, keeps_newlines=keeps_newlines))
+    return _join_partial_lines(_extract_payloads(records, skipped, keeps_newlines=keeps_newlines))
 
 
-def _payloads(
+def _extract_payloads(
     records: Iterable[Record | None], skipped: Counter[str], *, keeps_newlines: bool
 ) -> Iterator[Fragment | Record]:
     for record in records:
@@ -150,7 +193,7 @@ def _join_partial_lines(fragments: Iterable[Fragment | Record]) -> Iterator[Frag
     yield from (Fragment(origin, "".join(texts)) for origin, texts in partial.items())
 
 
-def _of_containers(items: Iterable[Item]) -> Iterator[Fragment | Record]:
+def _unwrap_containers(items: Iterable[Item]) -> Iterator[Fragment | Record]:
     origin = Origin("")
     for item in items:
         if isinstance(item, dict):
@@ -164,7 +207,7 @@ def _of_containers(items: Iterable[Item]) -> Iterator[Fragment | Record]:
             yield Fragment(origin, item)
 
 
-def _of_syslog(items: Iterable[Item]) -> Iterator[Fragment | Record]:
+def _unwrap_syslog(items: Iterable[Item]) -> Iterator[Fragment | Record]:
     last = Fragment(Origin(""), "")
     for item in items:
         if isinstance(item, dict):
@@ -177,3 +220,58 @@ def _of_syslog(items: Iterable[Item]) -> Iterator[Fragment | Record]:
             yield (last := Fragment(origin, text, header["sequence"] or "", int(header["chunk"] or 0)))
         else:  # a line without a header continues the previous line
             yield last._replace(text=re.sub(r"^ +\t", "\t", item), chunk=0)
+
+
+def reassemble(fragments: Iterable[Fragment | Record]) -> Iterator[Item]:
+    """Yield the origin and the lines of each message, in the order in which the messages began."""
+    waiting: OrderedDict[int, _Message] = OrderedDict()
+    keys: dict[int, tuple[Origin, str]] = {}
+    latest: dict[tuple[Origin, str], _Message] = {}
+    for number, fragment in enumerate(fragments):
+        if isinstance(fragment, dict):
+            yield fragment
+            continue
+        origin, text, sequence, chunk = fragment
+        key, is_numbered = (origin, sequence), bool(sequence and chunk)
+        message = latest.get(key)
+        if message is None or (chunk in message.texts if is_numbered else _MESSAGE_START.match(text)):
+            message = latest[key] = waiting[number] = _Message(origin, is_chunked=bool(chunk))
+            keys[number] = key
+        message.texts[chunk if is_numbered else len(message.texts) + 1] = text
+        if not chunk and not text.startswith(("\t", "\n")) and not _LABEL.search(text):
+            del latest[key]  # the output of other programs must not pile up in one message
+        if len(waiting) > _MAX_PENDING_MESSAGES:
+            oldest, message = waiting.popitem(last=False)
+            if latest.get(key := keys.pop(oldest)) is message:
+                del latest[key]
+            yield from _join_chunks(message)
+    for message in waiting.values():
+        yield from _join_chunks(message)
+
+
+def _join_chunks(message: _Message) -> Iterator[Item]:
+    yield message.origin
+    parts: list[str] = []
+    for expected, (chunk, text) in enumerate(sorted(message.texts.items()), 1):
+        if chunk != expected:
+            parts.append(_GAP)
+            break
+        if message.is_chunked and parts and not text.startswith("\t") and not _is_field(text, message.texts[1]):
+            if _was_split(message.texts[chunk - 1], text):
+                parts[-1] = parts[-1].removesuffix("\n")
+            elif text.startswith((" ", "\n")):  # the collector expanded or trimmed the tab
+                text = f"\t{text}"
+        parts.append(text)
+    yield from re.findall(r".*\n|.+", "".join(parts))
+
+
+def _is_field(text: str, first: str) -> bool:
+    """Return whether a chunk is a line such as DETAIL: it repeats log_line_prefix, in which only numbers change."""
+    prefixes = [re.sub(r"\d+", "", line[: label.start()]) for line in (text, first) if (label := _LABEL.search(line))]
+    return len(prefixes) == 2 and prefixes[0] == prefixes[1]
+
+
+def _was_split(previous: str, text: str) -> bool:
+    """Return whether write_syslog() ended the previous chunk because the next word exceeded its limit."""
+    word = match[0] if (match := _FIRST_WORD.match(text)) else ""
+    return len((previous + word).encode(errors="replace")) > _SYSLOG_LIMIT
