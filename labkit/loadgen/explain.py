@@ -1,6 +1,7 @@
-"""EXPLAIN (ANALYZE, BUFFERS) of a statement on a primary and on a replica, in turns, where nothing can be written.
+"""Compares a statement on a primary and a replica with EXPLAIN (ANALYZE, BUFFERS), in read-only transactions.
 
-Every setting ends with its transaction, so a connection pool passes nothing on to its other clients.
+A turn is one execution on each server. Each execution is followed by the control query, which only uses CPU and so
+shows the speed of the machine. All settings use SET LOCAL, so none leaks to other clients of a connection pooler.
 """
 
 from __future__ import annotations
@@ -25,43 +26,48 @@ from labkit.results.schema.events import Explained
 from labkit.results.schema.explained import CONTROL_ROWS, FEWEST_TURNS, Executions
 
 TURNS = 60
-_CONTROL = f"SELECT (SELECT count(*) FROM generate_series(1, {CONTROL_ROWS} + 0 * n)) FROM generate_series(1, {{}}) n"
-# With little work_mem it would time a temporary file.
-_FOR_CONTROL = "SET LOCAL work_mem = '4MB'; SET LOCAL jit = off"
-_LONGEST_CONTROL_MS = 200.0
-_CROWD_TURNS, _CROWD_MS = 6, 250.0
-"""A turn outlasts the 100 ms in which a container's share of the CPU is counted."""
-# Without TIMING: a look at the clock for each row would cost more than what is to be found.
-_AS_DATA, _AS_TEXT = "ANALYZE, BUFFERS, TIMING OFF, VERBOSE, FORMAT JSON", "ANALYZE, BUFFERS, TIMING OFF, COSTS OFF"
-_ALL_VISIBLE = """
+_CONTROL_QUERY = (
+    f"SELECT (SELECT count(*) FROM generate_series(1, {CONTROL_ROWS} + 0 * n)) FROM generate_series(1, {{}}) n"
+)
+# With a small work_mem, the control query would spill to a temporary file and measure I/O.
+_CONTROL_SETTINGS = "SET LOCAL work_mem = '4MB'; SET LOCAL jit = off"
+_MAX_CONTROL_MS = 200.0
+_CONCURRENT_TURNS, _CONCURRENT_TURN_MS = 6, 250.0
+"""Each turn must last longer than the 100 ms period of a container's CPU quota."""
+# TIMING is off: reading the clock for every row would cost more than the differences to be measured.
+_JSON_OPTIONS, _TEXT_OPTIONS = (
+    "ANALYZE, BUFFERS, TIMING OFF, VERBOSE, FORMAT JSON",
+    "ANALYZE, BUFFERS, TIMING OFF, COSTS OFF",
+)
+_ALL_VISIBLE_SHARE = """
 SELECT coalesce(max(least(relallvisible::float8 / nullif(relpages, 0), 1)) FILTER (WHERE relpages > 0), 0)
 FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = $1 AND relname = $2"""
 _LOCKED_BY_REPLAY = """
 SELECT count(*) > 0 FROM pg_locks JOIN pg_database d ON d.oid = database
 WHERE datname = current_database() AND locktype = 'relation' AND mode = 'AccessExclusiveLock' AND granted"""
-"""On a replica no session can have such a lock."""
-_PAGES = "SELECT blks_hit, blks_read FROM pg_stat_database WHERE datname = current_database()"
-_LOOKS = "SET LOCAL client_connection_check_interval = 500"
-_OF_THE_SERVER = (b"08", b"57P")
-"""SQLSTATEs that say nothing of the statement: the connection, a shutdown."""
-_CONFLICT, _LOCKED = b"40001", b"55P03"
-_FEWEST_TRIES = 3
-_LATE_S = 2.0
+"""On a replica, only WAL replay can hold an AccessExclusiveLock."""
+_BUFFER_COUNTS = "SELECT blks_hit, blks_read FROM pg_stat_database WHERE datname = current_database()"
+_SET_CONNECTION_CHECK = "SET LOCAL client_connection_check_interval = 500"
+_SERVER_FAILURES = (b"08", b"57P")
+"""SQLSTATE prefixes that are not the statement's fault: connection exceptions and shutdowns."""
+_SERIALIZATION_FAILURE, _LOCK_NOT_AVAILABLE = b"40001", b"55P03"
+_MIN_ATTEMPTS = 3
+_TIMEOUT_GRACE_S = 2.0
 _PlanNode = dict[str, Any]
-"""As EXPLAIN's JSON has it."""
+"""A node of EXPLAIN's JSON output."""
 
 
 class ReplayConflict(ClusterError):
-    """A replica ended a statement, or kept it waiting, to replay what the primary did."""
+    """A recovery conflict: a replica cancelled or blocked a statement in order to replay WAL."""
 
 
 class StatementLocked(BadInput):
-    """A statement gave up waiting for a lock."""
+    """A statement hit lock_timeout."""
 
 
 @dataclasses.dataclass(frozen=True)
 class SentStatement:
-    """SQL as it is sent, with the values of $1, $2, … and the OIDs of their types."""
+    """An SQL statement with the values and type OIDs of its parameters $1, $2, …."""
 
     text: str
     values: Sequence[bytes | None] = ()
@@ -78,111 +84,114 @@ def in_turns(
     per_s: float = math.inf,
     overtime_s: float = 0.0,
 ) -> Explained:
-    """Up to `TURNS` executions on each, as the application's user, in the order A B, B A, …; fewer after `seconds`.
+    """Run EXPLAIN ANALYZE up to `MAX_TURNS` times on each server as the application user, in the order A B, B A, ….
 
-    It goes on for `overtime_s` more while there are too few turns for a range.
-    Each is a read-only transaction that is rolled back; the turns make `per_s` of them a second at most. Raises
-    BadInput if a server refuses the statement or does not finish it within `timeout_s`, ReplayConflict if the replica
-    finishes no turn for that reason, ClusterError.
+    Stop after `seconds`, or up to `overtime_s` later while there are too few turns for a confidence interval. Each
+    execution is a read-only transaction that is rolled back, and at most `per_s` run per second. Raises BadInput if a
+    server rejects the statement or exceeds `timeout_s`, ReplayConflict if recovery conflicts prevent every turn on the
+    replica, and ClusterError.
     """
-    until = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     with (
-        _explaining(primary, timeout_s) as on_primary,
-        _explaining(replica, timeout_s, is_replica=True) as on_replica,
+        _open_session(primary, timeout_s) as on_primary,
+        _open_session(replica, timeout_s, is_replica=True) as on_replica,
     ):
-        # The replica is first: it refuses every write, and a read-only transaction lets EXPLAIN create a table.
-        both, has_begun, due = [on_replica, on_primary], False, 0.0
+        # Start on the replica, which rejects all writes: a read-only transaction still lets EXPLAIN create a table.
+        sessions, is_warm, due = [on_replica, on_primary], False, 0.0
         while on_replica.turns < TURNS:
-            end = until + overtime_s * (0 < on_replica.turns < FEWEST_TURNS)
+            end = deadline + overtime_s * (0 < on_replica.turns < FEWEST_TURNS)
             is_late = max(due, time.monotonic()) > end
             if is_late and on_replica.turns:
                 break
             time.sleep(max(0.0, min(due, end) - time.monotonic()))
-            due = time.monotonic() + len(both) / per_s
+            due = time.monotonic() + len(sessions) / per_s
             try:
-                if not has_begun:
-                    for server in both:
-                        server.begin(statement)
-                    has_begun = True
+                if not is_warm:
+                    for session in sessions:
+                        session.warm_up(statement)
+                    is_warm = True
                     continue
-                repeats = min(server.repeats for server in both)
-                order = both[:: -1 if on_replica.turns % 2 else 1]
-                taken = [server.turn(statement, repeats) for server in order]
+                repeats = min(session.repeats for session in sessions)
+                order = sessions[:: -1 if on_replica.turns % 2 else 1]
+                measurements = [session.measure_turn(statement, repeats) for session in order]
             except ReplayConflict as error:
-                on_primary.explain(statement, "COSTS OFF")  # runs nothing; raises if the lock is in its way too
+                on_primary.explain(statement, "COSTS OFF")  # only plans; raises if the primary is locked too
                 on_replica.cancelled += 1
-                if is_late and on_replica.cancelled >= _FEWEST_TRIES:
-                    said = f"replay conflicts ended the statement {on_replica.cancelled} times: {error.reason}"
-                    raise ReplayConflict(said, node=replica.name) from error
+                if is_late and on_replica.cancelled >= _MIN_ATTEMPTS:
+                    reason = f"replay conflicts ended the statement {on_replica.cancelled} times: {error.reason}"
+                    raise ReplayConflict(reason, node=replica.name) from error
                 continue
-            for server, turn in zip(order, taken, strict=True):  # only whole turns: times are compared in pairs
-                server.keep(*turn)
-        return Explained(statement=name, primary=on_primary.executions(), replica=on_replica.executions())
+            for session, turn in zip(order, measurements, strict=True):  # complete turns only, as times are paired
+                session.record_turn(*turn)
+        return Explained(statement=name, primary=on_primary.summarize(), replica=on_replica.summarize())
 
 
 def crowded(nodes: Sequence[Node], sessions: int, seconds: float, timeout_s: float) -> list[tuple[float, ...]]:
-    """For each node and turn: the mean time of the control, a fixed query that needs only CPU, in so many sessions.
+    """Run the CPU-only control query in `sessions` concurrent sessions; return its mean time per node and turn.
 
-    They run at once: one session alone is as quick on two cores as on sixteen. Raises as `in_turns` does.
+    Concurrency reveals the number of cores: a single session is as fast on two cores as on sixteen. Raises the same
+    errors as `compare_executions`.
     """
-    until = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     with ThreadPoolExecutor(sessions) as threads, contextlib.ExitStack() as stack:
-        crowds = [[stack.enter_context(_explaining(node, timeout_s)) for _ in range(sessions)] for node in nodes]
+        groups = [[stack.enter_context(_open_session(node, timeout_s)) for _ in range(sessions)] for node in nodes]
 
-        def mean_ms(crowd: list[_Explaining], repeats: int) -> float:
-            return statistics.fmean(threads.map(lambda each: each.control_ms(repeats), crowd))
+        def mean_ms(group: list[_ExplainSession], repeats: int) -> float:
+            return statistics.fmean(threads.map(lambda session: session.time_control_query(repeats), group))
 
         repeats, times = 1, [list[float]() for _ in nodes]
-        for share in (0.2, 1.0):  # the first is too short for the sessions to meet
-            repeats = math.ceil(share * _CROWD_MS / max(mean_ms(crowd, repeats) for crowd in crowds))
-        for turn in range(_CROWD_TURNS):
-            for crowd, took_ms in list(zip(crowds, times, strict=True))[:: -1 if turn % 2 else 1]:
-                took_ms.append(mean_ms(crowd, repeats))
-            if time.monotonic() > until:
+        for share in (0.2, 1.0):  # calibrate twice: the first run is too short for the sessions to overlap
+            repeats = math.ceil(share * _CONCURRENT_TURN_MS / max(mean_ms(group, repeats) for group in groups))
+        for turn in range(_CONCURRENT_TURNS):
+            for group, took_ms in list(zip(groups, times, strict=True))[:: -1 if turn % 2 else 1]:
+                took_ms.append(mean_ms(group, repeats))
+            if time.monotonic() > deadline:
                 break
         return [tuple(took_ms) for took_ms in times]
 
 
 def pages_so_far(node: Node) -> tuple[int, int]:
-    """How many pages its database has found in shared_buffers, and how many it has read. Raises ClusterError."""
+    """Return the database's cumulative blks_hit and blks_read from pg_stat_database. Raises ClusterError."""
     with node.session(user="app") as connection:
-        ((hit, read),) = connection.execute(_PAGES)
+        ((hit, read),) = connection.execute(_BUFFER_COUNTS)
     return hit, read
 
 
 def plan_text(node: Node, statement: SentStatement, timeout_s: float) -> str:
-    """One execution, as psql would show it. Raises as `in_turns` does."""
-    with _explaining(node, timeout_s) as server:
-        server.explain(statement, _AS_TEXT)  # a new session reads the catalogue, and would show that
-        return server.explain(statement, _AS_TEXT)
+    """Return the EXPLAIN ANALYZE output as psql would show it. Raises the same errors as `compare_executions`."""
+    with _open_session(node, timeout_s) as session:
+        session.explain(statement, _TEXT_OPTIONS)  # warm up: a new session also reads the catalogue
+        return session.explain(statement, _TEXT_OPTIONS)
 
 
 @contextlib.contextmanager
-def _explaining(node: Node, timeout_s: float, *, is_replica: bool = False) -> Iterator[_Explaining]:
+def _open_session(node: Node, timeout_s: float, *, is_replica: bool = False) -> Iterator[_ExplainSession]:
     try:
-        with contextlib.closing(_Explaining(node, timeout_s, is_replica)) as server:
-            yield server
+        with contextlib.closing(_ExplainSession(node, timeout_s, is_replica)) as session:
+            yield session
     except psycopg.Error as error:
         raise ClusterError(str(error).strip()) from error
 
 
-class _Explaining:
+class _ExplainSession:
+    """A connection that runs EXPLAIN on one server and collects the timings."""
+
     def __init__(self, node: Node, timeout_s: float, is_replica: bool) -> None:
-        self._server, self._node, self._timeout_s, self._is_replica = node, node.name, timeout_s, is_replica
+        self._node, self._node_name, self._timeout_s, self._is_replica = node, node.name, timeout_s, is_replica
         self._turns: list[_PlanNode] = []
         self._control_ms: list[float] = []
         self._first_read, self._round_trip_ms, self.cancelled = 0, math.inf, 0
-        self._least_ms = self._least_control_ms = math.inf
+        self._min_ms = self._min_control_ms = math.inf
         self._connection = node.connect("app")
         has_encoding = self._connection.pgconn.parameter_status(b"server_encoding") != b"SQL_ASCII"
-        self._opening = [
+        self._begin_statements = [
             "BEGIN READ ONLY",
             f"SET LOCAL statement_timeout = {round(1000 * timeout_s)}",
-            "SET LOCAL lock_timeout = 1000",  # later statements of others queue behind one that waits for a lock
+            "SET LOCAL lock_timeout = 1000",  # other sessions queue behind a statement that waits for a lock
             *(["SET LOCAL client_encoding = 'UTF8'"] if has_encoding else []),
         ]
-        with contextlib.suppress(BadInput), self._transaction(_LOOKS):  # some systems cannot
-            self._opening.append(_LOOKS)
+        with contextlib.suppress(BadInput), self._transaction(_SET_CONNECTION_CHECK):  # unsupported on some platforms
+            self._begin_statements.append(_SET_CONNECTION_CHECK)
 
     def close(self) -> None:
         self._connection.close()
@@ -193,40 +202,42 @@ class _Explaining:
 
     @property
     def repeats(self) -> int:
-        """With how many repeats the control query takes about as long as the statement.
+        """The number of repeats with which the control query takes about as long as the statement.
 
-        A shorter one would slip between other programs, and hide that they take the CPU from the statement.
+        A shorter query could finish between other processes' time slices, and so hide CPU contention.
         """
-        return max(1, round(min(self._least_ms, _LONGEST_CONTROL_MS) / self._least_control_ms))
+        return max(1, round(min(self._min_ms, _MAX_CONTROL_MS) / self._min_control_ms))
 
-    def begin(self, statement: SentStatement) -> None:
-        """One execution that does not count."""
-        first = self._data(statement)
-        self._first_read, self._least_ms = first["Plan"]["Shared Read Blocks"], first["Execution Time"]
-        self._least_control_ms = self.control_ms(1)
+    def warm_up(self, statement: SentStatement) -> None:
+        """Run the statement and the control query once, without recording a turn."""
+        first = self._explain_json(statement)
+        self._first_read, self._min_ms = first["Plan"]["Shared Read Blocks"], first["Execution Time"]
+        self._min_control_ms = self.time_control_query(1)
 
-    def turn(self, statement: SentStatement, repeats: int) -> tuple[_PlanNode, float]:
-        return self._data(statement), self.control_ms(repeats)
+    def measure_turn(self, statement: SentStatement, repeats: int) -> tuple[_PlanNode, float]:
+        return self._explain_json(statement), self.time_control_query(repeats)
 
-    def keep(self, execution: _PlanNode, control_ms: float) -> None:
-        self._least_ms = min(self._least_ms, execution["Execution Time"])
-        self._least_control_ms = min(self._least_control_ms, control_ms)
+    def record_turn(self, execution: _PlanNode, control_ms: float) -> None:
+        self._min_ms = min(self._min_ms, execution["Execution Time"])
+        self._min_control_ms = min(self._min_control_ms, control_ms)
         self._turns.append(execution)
         self._control_ms.append(control_ms)
 
-    def control_ms(self, repeats: int) -> float:
-        took_ms: float = self._data(SentStatement(_CONTROL.format(repeats)), _FOR_CONTROL)["Execution Time"]
+    def time_control_query(self, repeats: int) -> float:
+        took_ms: float = self._explain_json(SentStatement(_CONTROL_QUERY.format(repeats)), _CONTROL_SETTINGS)[
+            "Execution Time"
+        ]
         return round(took_ms / repeats, 4)
 
-    def executions(self) -> Executions:
+    def summarize(self) -> Executions:
         def pages(*kinds: str) -> int:
             return statistics.median_low(int(sum(t["Plan"][f"{kind} Blocks"] for kind in kinds)) for t in self._turns)
 
-        plans = [_plan(turn) for turn in self._turns]
+        plans = [_format_plan(turn) for turn in self._turns]
         plan = statistics.mode(plans)  # a parallel worker may be missing once
-        nodes = _nodes(self._turns[plans.index(plan)]["Plan"])
+        nodes = _walk_plan(self._turns[plans.index(plan)]["Plan"])
         return Executions(
-            node=self._node,
+            node=self._node_name,
             plan=plan,
             took_ms=tuple(turn["Execution Time"] for turn in self._turns),
             control_ms=tuple(self._control_ms),
@@ -234,7 +245,9 @@ class _Explaining:
             read=pages("Shared Read"),
             temporary=pages("Temp Read", "Temp Written"),
             first_read=self._first_read,
-            all_visible_rows=sum(self._all_visible(node) for _, node in nodes if node["Node Type"] == "Seq Scan"),
+            all_visible_rows=sum(
+                self._count_all_visible_rows(node) for _, node in nodes if node["Node Type"] == "Seq Scan"
+            ),
             cancelled=self.cancelled,
             round_trip_ms=round(self._round_trip_ms, 3),
         )
@@ -242,93 +255,99 @@ class _Explaining:
     def explain(self, statement: SentStatement, options: str, *settings: str) -> str:
         try:
             with self._transaction(*settings):
-                return self._ask(dataclasses.replace(statement, text=f"EXPLAIN ({options}) {statement.text}"))
+                return self._execute(dataclasses.replace(statement, text=f"EXPLAIN ({options}) {statement.text}"))
         except StatementLocked as error:
             with self._transaction():
-                if self._is_replica and self._ask(SentStatement(_LOCKED_BY_REPLAY)) == "t":
-                    raise ReplayConflict("it waits for a lock, while replay holds one", node=self._node) from error
+                if self._is_replica and self._execute(SentStatement(_LOCKED_BY_REPLAY)) == "t":
+                    raise ReplayConflict("it waits for a lock, while replay holds one", node=self._node_name) from error
             raise
 
     @contextlib.contextmanager
     def _transaction(self, *settings: str) -> Iterator[None]:
-        """One that only reads. After a refusal or a conflict the next one can begin."""
+        """Run the block in a read-only transaction. The session stays usable after an SQL error or a conflict."""
         try:
             self._connection.pgconn.send_query(
-                "; ".join([*self._opening, *settings, "SELECT pg_is_in_recovery()"]).encode()
+                "; ".join([*self._begin_statements, *settings, "SELECT pg_is_in_recovery()"]).encode()
             )
-            if self._answer() != "t" and self._is_replica:  # promoted, or a pool has chosen another server
-                raise ClusterError("it is no longer a replica", node=self._node)
+            if self._wait_for_result() != "t" and self._is_replica:  # promoted, or a pooler chose another server
+                raise ClusterError("it is no longer a replica", node=self._node_name)
             yield
             began = time.perf_counter()
-            self._ask(SentStatement("ROLLBACK"))
+            self._execute(SentStatement("ROLLBACK"))
             self._round_trip_ms = min(self._round_trip_ms, 1e3 * (time.perf_counter() - began))
         except (BadInput, ReplayConflict):
             if self._connection.closed:  # some conflicts end the session
                 self._connection.close()
-                self._connection = self._server.connect("app")
+                self._connection = self._node.connect("app")
             else:
-                self._ask(SentStatement("ROLLBACK"))
+                self._execute(SentStatement("ROLLBACK"))
             raise
 
-    def _data(self, statement: SentStatement, *settings: str) -> _PlanNode:
-        found = json.loads(self.explain(statement, _AS_DATA, *settings))
-        if len(found) != 1 or not isinstance(found[0], dict) or "Plan" not in found[0]:
-            raise BadInput(f"{self._node} has no single plan for the statement")
-        return found[0]
+    def _explain_json(self, statement: SentStatement, *settings: str) -> _PlanNode:
+        plans = json.loads(self.explain(statement, _JSON_OPTIONS, *settings))
+        if len(plans) != 1 or not isinstance(plans[0], dict) or "Plan" not in plans[0]:
+            raise BadInput(f"{self._node_name} has no single plan for the statement")
+        return plans[0]
 
-    def _all_visible(self, scan: _PlanNode) -> int:
+    def _count_all_visible_rows(self, scan: _PlanNode) -> int:
         names = [scan[key].encode() for key in ("Schema", "Relation Name")]
         with self._transaction():
-            share = float(self._ask(SentStatement(_ALL_VISIBLE, names)))
+            share = float(self._execute(SentStatement(_ALL_VISIBLE_SHARE, names)))
         rows: float = (scan["Actual Rows"] + scan.get("Rows Removed by Filter", 0)) * scan["Actual Loops"]
         return round(share * rows)
 
-    def _ask(self, statement: SentStatement) -> str:
-        """With parameters a server takes only one statement."""
+    def _execute(self, statement: SentStatement) -> str:
+        """Execute with the extended query protocol, which rejects a text that contains several statements."""
         text = statement.text.encode(errors="surrogateescape")
         self._connection.pgconn.send_query_params(text, statement.values, statement.types)
-        return self._answer()
+        return self._wait_for_result()
 
-    def _answer(self) -> str:
-        """The first column of the last answer to what was sent, a line for each row."""
-        pgconn, answers = self._connection.pgconn, list[pq.abc.PGresult]()
-        while pgconn.flush():  # a long statement leaves in pieces
+    def _wait_for_result(self) -> str:
+        """Wait for the pending query, and return the first column of its last result, one line per row."""
+        pgconn, results = self._connection.pgconn, list[pq.abc.PGresult]()
+        while pgconn.flush():  # a long statement is sent in several writes
             sql.answered(self._connection, 0.01)
         try:
-            while sql.answered(self._connection, self._timeout_s + _LATE_S):
-                if (answer := pgconn.get_result()) is None:
-                    return [self._read(each) for each in answers][-1]
-                answers.append(answer)
+            while sql.answered(self._connection, self._timeout_s + _TIMEOUT_GRACE_S):
+                if (result := pgconn.get_result()) is None:
+                    return [self._decode_result(received) for received in results][-1]
+                results.append(result)
         except psycopg.OperationalError:
-            for answer in answers:  # the server may have said why it ends the session
-                self._read(answer)
+            for result in results:  # the server may have sent the reason for closing the session
+                self._decode_result(result)
             raise
-        raise ClusterError(f"no answer to EXPLAIN within {self._timeout_s + _LATE_S:g} s", node=self._node)
+        raise ClusterError(
+            f"no response to EXPLAIN within {self._timeout_s + _TIMEOUT_GRACE_S:g} s", node=self._node_name
+        )
 
-    def _read(self, answer: pq.abc.PGresult) -> str:
-        if answer.status in (pq.ExecStatus.TUPLES_OK, pq.ExecStatus.COMMAND_OK):
-            return b"\n".join(answer.get_value(row, 0) or b"" for row in range(answer.ntuples)).decode(errors="replace")
-        state = answer.error_field(pq.DiagnosticField.SQLSTATE)
-        said = (answer.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or answer.error_message).decode(errors="replace")
-        if state == _CONFLICT and self._is_replica:  # where nothing is written or serializable, it has no other cause
-            raise ReplayConflict(said, node=self._node)
-        if not state or state.startswith(_OF_THE_SERVER):
-            raise ClusterError(said.strip(), node=self._node)
-        raise (StatementLocked if state == _LOCKED else BadInput)(f"{self._node} refuses the statement: {said}")
+    def _decode_result(self, result: pq.abc.PGresult) -> str:
+        if result.status in (pq.ExecStatus.TUPLES_OK, pq.ExecStatus.COMMAND_OK):
+            return b"\n".join(result.get_value(row, 0) or b"" for row in range(result.ntuples)).decode(errors="replace")
+        state = result.error_field(pq.DiagnosticField.SQLSTATE)
+        message = (result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or result.error_message).decode(
+            errors="replace"
+        )
+        if state == _SERIALIZATION_FAILURE and self._is_replica:  # on a replica, 40001 is always a recovery conflict
+            raise ReplayConflict(message, node=self._node_name)
+        if not state or state.startswith(_SERVER_FAILURES):
+            raise ClusterError(message.strip(), node=self._node_name)
+        raise (StatementLocked if state == _LOCK_NOT_AVAILABLE else BadInput)(
+            f"{self._node_name} refuses the statement: {message}"
+        )
 
 
-def _plan(execution: _PlanNode) -> tuple[str, ...]:
-    lines = ("  " * depth + _named(node) for depth, node in _nodes(execution["Plan"]))
+def _format_plan(execution: _PlanNode) -> tuple[str, ...]:
+    lines = ("  " * depth + _format_plan_node(node) for depth, node in _walk_plan(execution["Plan"]))
     return (*lines, *(["JIT compilation"] if "JIT" in execution else []))
 
 
-def _nodes(node: _PlanNode, depth: int = 0) -> Iterator[tuple[int, _PlanNode]]:
+def _walk_plan(node: _PlanNode, depth: int = 0) -> Iterator[tuple[int, _PlanNode]]:
     yield depth, node
     for child in node.get("Plans", ()):
-        yield from _nodes(child, depth + 1)
+        yield from _walk_plan(child, depth + 1)
 
 
-def _named(node: _PlanNode) -> str:
+def _format_plan_node(node: _PlanNode) -> str:
     words = ["Parallel"] * node.get("Parallel Aware", False)
     words += [node["Strategy"]] if node.get("Strategy", "Plain") != "Plain" else []
     words.append(node["Node Type"])

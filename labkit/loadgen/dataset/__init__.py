@@ -1,4 +1,7 @@
-"""The users table: rows that follow from (users, locale, seed) alone, and the way they get into a cluster."""
+"""The test datasets: the users table, whose rows depend only on (users, locale, seed), and pgbench's tables.
+
+rows.py generates the users without a server, and seeding.py loads them into a cluster.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -8,7 +11,9 @@ from labkit.loadgen.dataset.rows import DatasetSpec, Names, copy_text, ids, name
 
 if TYPE_CHECKING:
     from labkit.loadgen.dataset.seeding import find, read_once, remove, seed
-else:  # on first use: those who only read runs import the locales from here, and may have no psycopg
-    __getattr__, _, _ = lazy_loader.attach(__name__, submod_attrs={"seeding": ["find", "read_once", "remove", "seed"]})
+else:  # imported lazily: code that only reads runs needs this package's locales, and may not have psycopg
+    __getattr__, _, _ = lazy_loader.attach(
+        __name__, submod_attrs={"seeding": ["find", "remove", "seed", "warm_caches"]}
+    )
 
 __all__ = ["DatasetSpec", "Names", "copy_text", "find", "ids", "names", "read_once", "remove", "seed"]

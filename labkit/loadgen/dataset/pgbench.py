@@ -1,4 +1,4 @@
-"""pgbench's four tables, as `pgbench -i` makes them; the server makes the rows."""
+"""Creates pgbench's four tables as `pgbench -i` does, with the rows generated on the server."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from labkit.clusters.marks import mark
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, Declined
 
-_ROWS = {
+_TABLES = {
     "pgbench_branches": ("bid int NOT NULL, bbalance int, filler char(88)", 1, "SELECT i, 0 FROM"),
     "pgbench_tellers": (
         "tid int NOT NULL, bid int, tbalance int, filler char(84)",
@@ -23,38 +23,38 @@ _ROWS = {
     ),
     "pgbench_history": ("tid int, bid int, aid int, delta int, mtime timestamp, filler char(22)", 0, ""),
 }
-"""For each table: its columns, its rows per unit of scale, and what a row is made of."""
+"""For each table: its column definitions, its rows per unit of scale, and the SELECT that generates them."""
 
 
 def scale(node: Node) -> int | None:
-    """What the tables were made with: how many branches there are; None without tables. Raises BadInput."""
+    """Return the scale factor (the rows in pgbench_branches), or None if that table is missing. Raises BadInput."""
     with node.connect("app") as connection:
         try:
             row = connection.execute("SELECT count(*) FROM pgbench_branches").fetchone()
         except errors.UndefinedTable:
             return None
         except errors.InsufficientPrivilege as error:
-            helps = advice("give the scale with `define`: scale=10")
-            reason = f":scale is how many branches there are: {error.diag.message_primary}"
-            raise BadInput(reason, remedy=helps) from error
+            remedy = advice("give the scale with `define`: scale=10")
+            reason = f":scale is read from pgbench_branches: {error.diag.message_primary}"
+            raise BadInput(reason, remedy=remedy) from error
     return row[0] if row else None
 
 
 def make(node: Node, wanted: int) -> None:
-    """Make the tables on the primary, unless they are there with that scale. Raises ClusterError, psycopg.Error."""
-    if (found := scale(node)) is not None:
-        if found != wanted:
-            there = f"its tables of pgbench have scale {found}, not {wanted}"
-            raise Declined(there, node=node.name, remedy=advice("ask for that scale, or drop them"))
+    """Create the tables on the primary, unless they exist with that scale. Raises ClusterError, psycopg.Error."""
+    if (existing := scale(node)) is not None:
+        if existing != wanted:
+            reason = f"its pgbench tables have scale {existing}, not {wanted}"
+            raise Declined(reason, node=node.name, remedy=advice("ask for that scale, or drop them"))
         return
     with node.session() as connection:
         with connection.transaction():
-            for table, (columns, rows, made_of) in _ROWS.items():
+            for table, (columns, rows, select) in _TABLES.items():
                 connection.execute(f"CREATE TABLE {table} ({columns})")
                 mark(connection, table, f"pgbench's, scale {wanted}")
                 if rows:
-                    connection.execute(f"INSERT INTO {table} {made_of} generate_series(1, {rows * wanted}) AS i")
+                    connection.execute(f"INSERT INTO {table} {select} generate_series(1, {rows * wanted}) AS i")
                     key = columns.split()[0]
                     connection.execute(f"ALTER TABLE {table} ADD PRIMARY KEY ({key})")
-        for table in _ROWS:
+        for table in _TABLES:
             connection.execute(f"VACUUM ANALYZE {table}")

@@ -1,4 +1,4 @@
-"""The way the rows get into a cluster: COPY, indexes, statistics, checkpoint, replicas caught up."""
+"""Loads the users table into a cluster: COPY, indexes, VACUUM ANALYZE, a checkpoint, and a wait for the replicas."""
 
 from __future__ import annotations
 
@@ -31,39 +31,39 @@ if TYPE_CHECKING:
 
 CATCHUP_DEADLINE_S = 600.0
 _LOCK_TIMEOUT = "30s"
-# Table and indexes of one user in the widest locale (ru_RU: 430 bytes), and as much WAL until it is recycled.
+# Table and index bytes per user in the widest locale (ru_RU: 430). WAL needs as much again until recycled.
 _BYTES_PER_USER = 450
 _RETAINED_WAL_BYTES = 4 * GIB
 
-_RECORD = "CREATE TABLE IF NOT EXISTS labkit_dataset (spec text NOT NULL, seeded_at timestamptz NOT NULL)"
+_CREATE_SPEC_TABLE = "CREATE TABLE IF NOT EXISTS labkit_dataset (spec text NOT NULL, seeded_at timestamptz NOT NULL)"
 _TABLES = ("users", "labkit_dataset")
-_TABLE = """
+_CREATE_USERS = """
 CREATE TABLE users (
     id uuid NOT NULL, first_name text NOT NULL, second_name text NOT NULL, birthdate date NOT NULL,
     biography text NOT NULL, city text NOT NULL, password_hash text NOT NULL
 )"""
-# Built after the rows are in: sorting once is far cheaper than a million descents.
+# Indexes are built after COPY: one sort is far cheaper than a million B-tree insertions.
 _PRIMARY_KEY = "ALTER TABLE users ADD PRIMARY KEY (id)"
 # text_pattern_ops serves LIKE 'prefix%' whatever the database's collation is.
 _NAMES_INDEX = "CREATE INDEX users_names ON users (second_name text_pattern_ops, first_name text_pattern_ops)"
 
 
 @runtime_checkable
-class _OnThisMachine(Protocol):
+class _HasLocalDataDirectory(Protocol):
     data_directory: Path
 
 
 def seed(cluster: Cluster, spec: DatasetSpec, progress: Callable[[str, float, str], Progress] = Progress) -> Seeding:
-    """Make the users table hold exactly the rows of `spec`, on every node, ready to be measured.
+    """Load exactly the rows of `spec` into the users table, and wait until every node is ready to be measured.
 
-    The table is replaced in one transaction; the spec is recorded last, so seeding that was cut off at any
-    point is done again by the next call. The same spec again changes nothing. Raises ClusterError if the disk
-    is too small or a server refuses.
+    The table is replaced in one transaction. The spec is recorded last, so the next call repeats a seeding that was
+    interrupted at any point. Seeding the same spec again changes nothing. Raises ClusterError if the disk is too small
+    or a server reports an error.
     """
     primary = cluster.primary()
     with primary.connect() as connection:
         try:
-            return _seeded(cluster, connection, spec, progress)
+            return _seed_primary(cluster, connection, spec, progress)
         except psycopg.errors.LockNotAvailable as error:
             raise ClusterError(
                 f"the users table is in use, so it could not be replaced within {_LOCK_TIMEOUT}",
@@ -72,50 +72,54 @@ def seed(cluster: Cluster, spec: DatasetSpec, progress: Callable[[str, float, st
             ) from error
         except psycopg.Error as error:
             raise ClusterError(
-                f"seeding {count(spec.users, 'user')} was cut off: {' '.join(str(error).split()).rstrip('.')}",
+                f"seeding {count(spec.users, 'user')} was interrupted: {' '.join(str(error).split()).rstrip('.')}",
                 node=primary.name,
                 remedy=advice("remove the cause and seed again, which starts from the beginning"),
             ) from error
 
 
 def find(node: Node) -> Seeding | None:
-    """Return the complete users table that a node has; None if it has none, or one that other versions made."""
+    """Describe the fully seeded users table on `node`; return None if there is none, or other versions generated it."""
     with node.session() as connection:
-        if found := re.match(r"users (\d+), locale (\w+), seed (\d+),", fingerprint := _recorded(connection) or ""):
-            spec = DatasetSpec(int(found[1]), found[2], int(found[3]))
+        if match := re.match(
+            r"users (\d+), locale (\w+), seed (\d+),", fingerprint := _recorded_fingerprint(connection) or ""
+        ):
+            spec = DatasetSpec(int(match[1]), match[2], int(match[3]))
             if spec.fingerprint == fingerprint:
-                return Seeding(spec=schema.RecordedDataset(**asdict(spec)), already_there=True, **_sizes(connection))
+                return Seeding(
+                    spec=schema.RecordedDataset(**asdict(spec)), already_there=True, **_relation_sizes(connection)
+                )
     return None
 
 
-def _seeded(
+def _seed_primary(
     cluster: Cluster,
     connection: psycopg.Connection[Any],
     spec: DatasetSpec,
     progress: Callable[[str, float, str], Progress],
 ) -> Seeding:
-    noted = schema.RecordedDataset(**asdict(spec))
-    # Waiting for a synchronous standby would not make the rows safer: the replicas are waited for at the end.
+    recorded_spec = schema.RecordedDataset(**asdict(spec))
+    # There is no need to wait for synchronous standbys: seeding waits for all replicas at the end.
     connection.execute("SET synchronous_commit = local")
     connection.execute(SQL("SET lock_timeout = {}").format(_LOCK_TIMEOUT))
     connection.execute("SELECT pg_advisory_lock(hashtext('labkit_dataset'))")
     check_replaceable(connection, "users")
-    if _recorded(connection) == spec.fingerprint:
-        if not _level(cluster, connection):
+    if _recorded_fingerprint(connection) == spec.fingerprint:
+        if not _replicas_caught_up(cluster, connection):
             cluster.wait_for_catchup(CATCHUP_DEADLINE_S)
-        return Seeding(spec=noted, already_there=True, **_sizes(connection))
+        return Seeding(spec=recorded_spec, already_there=True, **_relation_sizes(connection))
     check_space(cluster, spec)
-    clock = _Clock()
+    stopwatch = _Stopwatch()
     in_use.check_free(connection, "users", spec.fingerprint)
     with connection.transaction():
-        connection.execute(_RECORD)
+        connection.execute(_CREATE_SPEC_TABLE)
         connection.execute("DELETE FROM labkit_dataset")
         connection.execute("DROP TABLE IF EXISTS users")
-        connection.execute(_TABLE)
+        connection.execute(_CREATE_USERS)
         for table in _TABLES:
             mark(connection, table, spec.fingerprint)
-        _copy(connection, spec, progress)
-        copy_s = clock.lap()
+        _copy_rows(connection, spec, progress)
+        copy_s = stopwatch.lap()
         with progress("indexing the users", 2, "indexes") as bar:
             connection.execute("SET LOCAL maintenance_work_mem = '256MB'")
             connection.execute(f"SET LOCAL max_parallel_maintenance_workers = {min(4, os.cpu_count() or 1)}")
@@ -123,41 +127,41 @@ def _seeded(
             bar.update(1)
             connection.execute(_NAMES_INDEX)
             bar.update(2)
-    index_s = clock.lap()
+    index_s = stopwatch.lap()
     with progress("settling the dataset", 3, "steps") as bar:
-        # Autovacuum would otherwise come for the new rows within a minute: in the middle of a measurement. It goes by
-        # counters, which have to arrive before VACUUM sets them back, not a second after.
+        # Vacuum now, or autovacuum would do so within a minute, during a measurement. Its trigger is the
+        # table's statistics counters, so flush them before VACUUM resets them, not a second later.
         if connection.info.server_version >= 150000:
             connection.execute("SELECT pg_stat_force_next_flush()")
         connection.execute("VACUUM (ANALYZE) users")
-        analyze_s = clock.lap()
+        analyze_s = stopwatch.lap()
         connection.execute(
             "INSERT INTO labkit_dataset (spec, seeded_at) VALUES (%s, clock_timestamp())", [spec.fingerprint]
         )
         bar.update(1)
         connection.execute("CHECKPOINT")
-        checkpoint_s = clock.lap()
+        checkpoint_s = stopwatch.lap()
         bar.update(2)
         cluster.wait_for_catchup(CATCHUP_DEADLINE_S)
         bar.update(3)
     return Seeding(
-        spec=noted,
+        spec=recorded_spec,
         already_there=False,
-        **_sizes(connection),
+        **_relation_sizes(connection),
         copy_s=copy_s,
         index_s=index_s,
         analyze_s=analyze_s,
         checkpoint_s=checkpoint_s,
-        catchup_s=clock.lap(),
+        catchup_s=stopwatch.lap(),
     )
 
 
 def read_once(nodes: Iterable[Node], *, is_own: bool = False) -> None:
-    """Read the users table and its indexes whole on each node, so that no load is the first to fetch them from storage.
+    """Scan the users table and its indexes on each node, so that no load has to fetch them from storage first.
 
-    Otherwise the first round would compare caches: an arm's nodes are cold in it, and warm where another arm was there
-    before. On labkit's own servers (`is_own`) it also fills shared_buffers, and finishes the restartpoint that seeding
-    began on a replica, whose writes would otherwise fall into the load. Raises ClusterError.
+    Otherwise the first round would compare cold caches with those that an earlier arm has warmed. On labkit's own
+    servers (`is_own`) this also fills shared_buffers, and completes the restartpoint that seeding started on a replica,
+    whose writes would otherwise overlap the load. Raises ClusterError.
     """
     for node in nodes:
         with node.session() as connection:
@@ -177,33 +181,35 @@ def read_once(nodes: Iterable[Node], *, is_own: bool = False) -> None:
 
 
 def remove(cluster: Cluster) -> dict[str, bool]:
-    """Drop the tables that `seed` and the workload insert have made, and only those.
+    """Drop the tables that `seed` and the workload `insert` created, and no others.
 
-    Each existing table -> whether labkit had made it, so that it is gone now. Raises ClusterError if a table is in
-    use, or a server refuses.
+    Return, for each of these tables that existed, whether labkit had created it and therefore dropped it. Raises
+    ClusterError if a table is in use or a server reports an error.
     """
     primary = cluster.primary()
-    found: dict[str, bool] = {}
+    dropped: dict[str, bool] = {}
     with primary.connect() as connection:
         try:
-            connection.execute("SET synchronous_commit = local")  # a replica that is missing would hold it for ever
+            connection.execute("SET synchronous_commit = local")  # a missing standby would block the commit
             connection.execute(SQL("SET lock_timeout = {}").format(_LOCK_TIMEOUT))
             connection.execute("SELECT pg_advisory_lock(hashtext('labkit_dataset'))")
             in_use.check_free(connection, "users")
             with connection.transaction():
                 for table in (*_TABLES, Inserts.table):
-                    made = is_marked(connection, table)
-                    if made is not None:
-                        found[table] = made
-                    if made:
+                    is_labkits = is_marked(connection, table)
+                    if is_labkits is not None:
+                        dropped[table] = is_labkits
+                    if is_labkits:
                         connection.execute(SQL("DROP TABLE {}").format(Identifier(table)))
         except psycopg.Error as error:
             reason = f"the dataset could not be removed: {' '.join(str(error).split()).rstrip('.')}"
-            raise ClusterError(reason, node=primary.name, remedy=advice("end what uses it, then try again")) from error
-    return found
+            raise ClusterError(
+                reason, node=primary.name, remedy=advice("stop the sessions that use it, then try again")
+            ) from error
+    return dropped
 
 
-def _copy(
+def _copy_rows(
     connection: psycopg.Connection[Any], spec: DatasetSpec, progress: Callable[[str, float, str], Progress]
 ) -> None:
     # FREEZE (allowed in the transaction that created the table) marks the rows visible to all as they are written:
@@ -215,54 +221,54 @@ def _copy(
             bar.update(min(number * BLOCK_ROWS, spec.users))
 
 
-def _recorded(connection: psycopg.Connection[Any]) -> str | None:
-    """The fingerprint of the complete dataset that is there, if one is."""
+def _recorded_fingerprint(connection: psycopg.Connection[Any]) -> str | None:
+    """Return the fingerprint of the fully seeded dataset, or None if there is none."""
     if not all(is_marked(connection, table) for table in _TABLES):
         return None
     row = connection.execute("SELECT spec FROM labkit_dataset").fetchone()
     return row[0] if row else None
 
 
-def _level(cluster: Cluster, connection: psycopg.Connection[Any]) -> bool:
-    """Whether the primary sees every other node level with it: one query, where waiting takes many connections."""
+def _replicas_caught_up(cluster: Cluster, connection: psycopg.Connection[Any]) -> bool:
+    """Return whether the primary reports zero replay lag for all replicas. This is cheaper than polling each node."""
     lags = [row["replay_lag_bytes"] for row in sql.replication(connection)]
     return lags == [0] * (len(cluster.nodes) - 1)
 
 
-def _sizes(connection: psycopg.Connection[Any]) -> dict[str, int]:
+def _relation_sizes(connection: psycopg.Connection[Any]) -> dict[str, int]:
     row = connection.execute("SELECT pg_table_size('users'), pg_indexes_size('users')").fetchone()
     assert row is not None
     return {"table_bytes": row[0], "index_bytes": row[1]}
 
 
 def check_space(cluster: Cluster, spec: DatasetSpec) -> None:
-    """Raise ClusterError if the file systems under the nodes' data directories are too small for the rows.
+    """Raise ClusterError if the file systems of the nodes' data directories have too little free space for the rows.
 
-    Nodes whose data directory is not on this machine's file systems are not checked: the server itself will say.
+    Nodes whose data directory is not on this machine are not checked; the server reports a full disk itself.
     """
     wal_bytes = min(spec.users * _BYTES_PER_USER, _RETAINED_WAL_BYTES)
-    nodes_on: dict[int, list[tuple[str, Path]]] = {}
+    nodes_by_device: dict[int, list[tuple[str, Path]]] = {}
     for node in cluster.nodes:
-        if isinstance(node.control, _OnThisMachine):
+        if isinstance(node.control, _HasLocalDataDirectory):
             directory = node.control.data_directory
-            nodes_on.setdefault(directory.stat().st_dev, []).append((node.name, directory))
-    for placed in nodes_on.values():
-        need_bytes = len(placed) * (spec.users * _BYTES_PER_USER + wal_bytes)
-        free_bytes = shutil.disk_usage(placed[0][1]).free
+            nodes_by_device.setdefault(directory.stat().st_dev, []).append((node.name, directory))
+    for nodes in nodes_by_device.values():
+        need_bytes = len(nodes) * (spec.users * _BYTES_PER_USER + wal_bytes)
+        free_bytes = shutil.disk_usage(nodes[0][1]).free
         if need_bytes > free_bytes:
             raise Declined(
-                f"{count(spec.users, 'user')} on {', '.join(name for name, _ in placed)} need about "
-                f"{gib(need_bytes)}, and the file system of {placed[0][1]} has "
+                f"{count(spec.users, 'user')} on {', '.join(name for name, _ in nodes)} need about "
+                f"{gib(need_bytes)}, and the file system of {nodes[0][1]} has "
                 f"{gib(free_bytes)} free",
-                remedy=[advice("free some"), advice("seed fewer users"), setting("LABKIT_DATA", "a larger disk")],
+                remedy=[advice("free some space"), advice("seed fewer users"), setting("LABKIT_DATA", "a larger disk")],
             )
 
 
-class _Clock:
+class _Stopwatch:
     def __init__(self) -> None:
         self._last = time.monotonic()
 
     def lap(self) -> float:
-        """Seconds since the last lap."""
+        """Return the seconds since the previous lap."""
         last, self._last = self._last, time.monotonic()
         return self._last - last
