@@ -1,4 +1,4 @@
-"""The measured blocks of a run of any experiment, in the same columns."""
+"""The measured blocks and the faults of a run on a common time axis, with the same columns for every experiment."""
 
 from __future__ import annotations
 
@@ -14,32 +14,40 @@ from labkit.results.schema.events import Operation, Stall
 from labkit.results.store import Run
 
 _COLUMNS = ["block", "workload", "arm", "round", "phase", "from_ns", "to_ns", "fault_ns"]
-_ASKED = ["vus", "offered_per_s"]
+_LOAD_COLUMNS = ["vus", "offered_per_s"]
 FIGURES = ["requests_per_s", "p50_ms", "p99_ms", "rto_ms"]
 
 
 def blocks(run: Run) -> pd.DataFrame:
-    """One row per block that has figures and is timed, in the order they ran; the index is its number.
+    """Return one row per measured block, in the order they ran, indexed by block number.
 
-    workload, arm: str, as the experiment's headline has them. round: int; of trials, which one of its arm. phase: str.
-    from_ns, to_ns: the time without the warm-up. begins_s: where that begins when the blocks of an arm are joined.
-    fault_ns: NaN without a fault. `FIGURES`: float, NaN where run.json does not hold them, as for a read load.
-    vus: float, the users of a read load: of a sweep the step's, else the mean of the arm. offered_per_s: float.
+    - workload, arm (str): as in the experiment's headline. phase (str).
+    - round (int): for trials, the number of the trial within its arm.
+    - from_ns, to_ns: the measured part, without the warm-up. fault_ns: NaN without a fault.
+    - begins_s: the start of the measured part when the arm's blocks are joined end to end.
+    - `METRIC_COLUMNS` (float): NaN if run.json does not store them, as for a read load.
+    - vus (float): the users of a read load; in a sweep those of the step, otherwise the mean of the arm.
+    - offered_per_s (float): the offered request rate.
     """
-    rows = [row | {"block": block.block} for block in run.blocks if block.has_figures and (row := _row(run, block))]
-    found = pd.DataFrame(rows, columns=[*_COLUMNS, *_ASKED, *FIGURES]).set_index("block")
-    found = found.astype(dict.fromkeys(["fault_ns", *_ASKED, *FIGURES], float))
+    rows = [
+        row | {"block": block.block} for block in run.blocks if block.has_figures and (row := _block_row(run, block))
+    ]
+    frame = pd.DataFrame(rows, columns=[*_COLUMNS, *_LOAD_COLUMNS, *FIGURES]).set_index("block")
+    frame = frame.astype(dict.fromkeys(["fault_ns", *_LOAD_COLUMNS, *FIGURES], float))
     if not is_sweep(run):
-        found["vus"] = found.groupby(["workload", "arm"])["vus"].transform("mean")
+        frame["vus"] = frame.groupby(["workload", "arm"])["vus"].transform("mean")
     if rows and isinstance(run.blocks[0], ManagedBlock):
         arms = {row.block: f"{row.arm} {row.fault} {row.mode}/{row.level}" for row in each(managed.trials(run))}
-        found["arm"] = found.index.map(arms)
-    seconds = (found["to_ns"] - found["from_ns"]).astype(float) / 1e9
-    of_arm = seconds.groupby([found["workload"], found["arm"]])
-    return found.assign(
-        round=found["round"].astype(float).where(found["round"].notna(), of_arm.cumcount().astype(float)).astype(int),
-        phase=found["phase"].astype(object).where(found["phase"].notna(), ""),
-        begins_s=of_arm.cumsum() - seconds,
+        frame["arm"] = frame.index.map(arms)
+    seconds = (frame["to_ns"] - frame["from_ns"]).astype(float) / 1e9
+    seconds_by_arm = seconds.groupby([frame["workload"], frame["arm"]])
+    return frame.assign(
+        round=frame["round"]
+        .astype(float)
+        .where(frame["round"].notna(), seconds_by_arm.cumcount().astype(float))
+        .astype(int),
+        phase=frame["phase"].astype(object).where(frame["phase"].notna(), ""),
+        begins_s=seconds_by_arm.cumsum() - seconds,
     )
 
 
@@ -65,12 +73,12 @@ def faults(run: Run) -> pd.DataFrame:
 
 
 def is_sweep(run: Run) -> bool:
-    """Whether each arm is measured in steps of users, whose figures must not be pooled."""
+    """Return whether each arm is measured at several numbers of users, whose results must not be pooled."""
     return run.experiment == "concurrency-sweep"
 
 
-def _row(run: Run, block: Block) -> dict[str, Any]:
-    """Empty for a block in which nothing is timed."""
+def _block_row(run: Run, block: Block) -> dict[str, Any]:
+    """Return the columns of one block, or an empty dict if the block has no measured time."""
     if block.measured_ns is None:
         return {}
     row: dict[str, Any] = dict(zip(("from_ns", "to_ns"), block.measured_ns, strict=True))

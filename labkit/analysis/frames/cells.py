@@ -1,4 +1,4 @@
-"""Trials that lose a primary, summed up by what was tried: a cell is all trials with the same settings."""
+"""Failover trials as DataFrames: one row per trial, or per cell. A cell is all trials with the same settings."""
 
 from __future__ import annotations
 
@@ -14,21 +14,55 @@ from labkit._internal.replication import Replication
 from labkit._internal.units import count
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics.intervals import share_at_most
+from labkit.errors import RunUnreadable
+from labkit.results.schema import TrialBlock
+from labkit.results.store import Run
 
-_MOST_NAMED = 3
+_MAX_REASONS_SHOWN = 3
+
+
+def trials(run: Run) -> pd.DataFrame:
+    """Return one row per trial of a durability-matrix run.
+
+    - block, mode, level, fault, seed, verdict, rto_ms, rate_per_s, commit_p50_ms, commit_p99_ms: as in run.json.
+    - kept, lost, recovered, gone, wrong: the number of rows in each class of the audit.
+    - lost_late: lost rows that were acknowledged after the fault's first signal; None if not recorded.
+    - signalled_ms: the time from the first signal to the last; None if not recorded.
+    - other_lost: the rows that would have been lost if the other replica had been promoted.
+    - took_s: the duration of the trial, from creating its cluster to its verdict; NaN if not recorded.
+
+    Raises RunUnreadable if the run has no finished trial.
+    """
+    if not run.blocks:
+        raise RunUnreadable(f"{run.id} has no finished trial: it was interrupted before anything was measured")
+    rows = [
+        {name: getattr(trial, name) for name in ("block", "mode", "level", "fault", "seed", "verdict")}
+        | {name: getattr(trial.counts, name) for name in ("kept", "lost", "recovered", "gone")}
+        | {"lost_late": trial.lost_late, "signalled_ms": trial.signalled_ms}
+        | {"other_lost": trial.other_lost, "wrong": trial.counts.wrong}
+        | {name: getattr(trial, name) for name in ("rto_ms", "rate_per_s", "commit_p50_ms", "commit_p99_ms")}
+        | {"took_s": np.nan if trial.took_s is None else trial.took_s}
+        for trial in run.blocks_of(TrialBlock)
+    ]
+    return pd.DataFrame(rows)
 
 
 def by_cell(trials: pd.DataFrame, key: list[str], more: Callable[[pd.DataFrame], dict[str, Any]]) -> pd.DataFrame:
-    """One row for each `key`, in the order of the trials: `losses`, and what `more` says of the trials of a cell."""
+    """Group trials by `key`, keeping their order; each row has `loss_statistics` and the columns from `more`."""
     groups = trials.groupby(key, sort=False)
     return pd.DataFrame([dict(zip(key, names, strict=True)) | losses(group) | more(group) for names, group in groups])
 
 
 def losses(trials: pd.DataFrame) -> dict[str, Any]:
-    """Numbers of trials: trials; judged, with a verdict; losing, of these that lost acknowledged rows; unknown, without
-    a verdict. bound: the 95 % upper bound of the rate of losing trials; exact, near 3/n where none lost. In rows:
-    lost_p50, lost_min and lost_max, of the losing trials; acknowledged, of the judged. Medians: rate_per_s,
-    commit_p99_ms."""
+    """Summarize the data loss of some trials.
+
+    - trials, judged, unknown: the number of all trials, of those with a verdict, and of those without.
+    - losing: the number of judged trials that lost acknowledged rows.
+    - bound: the exact 95 % upper bound on the fraction of losing trials; about 3/n if none lost rows.
+    - lost_p50, lost_min, lost_max: rows lost per losing trial.
+    - acknowledged: rows acknowledged in all judged trials.
+    - rate_per_s, commit_p99_ms: medians over all trials.
+    """
     judged = trials[trials["verdict"] != "unknown"]
     lost = judged.loc[judged["lost"] > 0, "lost"]
     return {
@@ -47,26 +81,26 @@ def losses(trials: pd.DataFrame) -> dict[str, Any]:
 
 
 def as_headline(cells: pd.DataFrame, arm: pd.Series[str]) -> pd.DataFrame:
-    """With the columns that every experiment's headline has: workload, arm, requests_per_s, p99_ms."""
-    found = cells.drop(columns="arm", errors="ignore")
-    found.insert(0, "workload", APPEND_ROWS)
-    found.insert(1, "arm", arm)
-    return found.assign(requests_per_s=found["rate_per_s"], p99_ms=found["commit_p99_ms"])
+    """Add the columns that every experiment's headline has: workload, arm, requests_per_s and p99_ms."""
+    frame = cells.drop(columns="arm", errors="ignore")
+    frame.insert(0, "workload", APPEND_ROWS)
+    frame.insert(1, "arm", arm)
+    return frame.assign(requests_per_s=frame["rate_per_s"], p99_ms=frame["commit_p99_ms"])
 
 
 def waiting(rows: pd.DataFrame) -> npt.NDArray[np.bool_]:
-    """For each trial or cell, whether its commits waited for a replica."""
+    """Return for each trial or cell whether its commits waited for a replica."""
     return np.array([Replication.parse(row.mode, row.level).promises > 0 for row in each(rows)], dtype=bool)
 
 
 def problems(trials: pd.DataFrame) -> list[str]:
-    """What makes them worthless: rows that were never written, or trials without a verdict, and why if they say."""
-    found = []
+    """List the problems that invalidate these trials: unexpected rows, and missing verdicts with their reasons."""
+    messages = []
     if wrong := int(trials["wrong"].sum()):
-        found.append(f"{count(wrong, 'row is', 'rows are')} there that should not be")
+        messages.append(f"{count(wrong, 'row is', 'rows are')} present but should not be")
     if len(unjudged := trials[trials["verdict"] == "unknown"]):
         distinct = list(dict.fromkeys(unjudged.get("reason", ())))
-        more = [f"{len(distinct) - _MOST_NAMED} more"] * (len(distinct) > _MOST_NAMED)
-        why = f": {'; '.join([*distinct[:_MOST_NAMED], *more])}" if distinct else ""
-        found.append(f"{count(len(unjudged), 'trial has', 'trials have')} no verdict{why}")
-    return found
+        more = [f"{len(distinct) - _MAX_REASONS_SHOWN} more"] * (len(distinct) > _MAX_REASONS_SHOWN)
+        why = f": {'; '.join([*distinct[:_MAX_REASONS_SHOWN], *more])}" if distinct else ""
+        messages.append(f"{count(len(unjudged), 'trial has', 'trials have')} no verdict{why}")
+    return messages

@@ -1,4 +1,4 @@
-"""Who used the CPU of the machine that drove a run, and whether other programs disturbed it."""
+"""CPU usage on the machine that ran labkit, and warnings about other programs that disturbed the measurement."""
 
 from __future__ import annotations
 
@@ -16,138 +16,144 @@ from labkit.results.schema import IMPORTED, Block, HostCpu, LoadBlock
 from labkit.results.store import Run
 
 STEADY = 0.8
-"""A round in which a processor had less than this share of its highest speed may change a conclusion."""
-_PARTS = ("cores", "generator", "lab", "kernel", "others", "idle", "stolen")
+"""A round in which the CPU ran below this fraction of its highest speed may change a conclusion."""
+_CPU_FIELDS = ("cores", "generator", "lab", "kernel", "others", "idle", "stolen")
 
 
 def host_cpu(run: Run) -> pd.DataFrame:
-    """One row per block that is accounted for, in the order they ran, short rounds included.
+    """Return one row per block with known CPU usage, in the order they ran, including short intervention rounds.
 
-    block: int. cell: str, which part of the plan it belongs to. Of loads also round: int; workload, arm, intervention:
-    str; counts: bool, whether it is part of the run's figures. In cores, adding up to `cores`: float, a column for each
-    server on the machine by its name, generator, lab (the process that drove, and its children), kernel (its own
-    threads), others, idle, stolen (by the hypervisor), and service where one was between generator and servers. NaN
-    where it is not known; what is not known of lab, kernel and stolen is among the others. disturbed: bool or None,
-    others and stolen were more than 10 %.
+    - block (int). cell (str): the part of the experiment's plan that the block belongs to.
+    - For load blocks also round (int); workload, arm, intervention (str); counts (bool): whether the block is included
+      in the run's results.
+    - CPU in cores (float), adding up to `cores`: one column per server on this machine, generator, lab (the labkit
+      process and its children), kernel (kernel threads), others, idle, stolen (by the hypervisor), and service if an
+      HTTP service was used. Unknown values are NaN; unknown lab, kernel and stolen CPU is included in others.
+    - disturbed (bool or None): whether others and stolen together exceeded 10 %.
     """
-    known = accounts(run)
+    usage_by_block = accounts(run)
     rows = []
     for block in run.blocks:
-        if (account := known[block.block]) is not None:
+        if (usage := usage_by_block[block.block]) is not None:
             names = {"block": block.block, "cell": block.cell}
             if isinstance(block, LoadBlock):
                 names |= {"workload": block.workload, "arm": block.arm, "round": block.round}
                 names |= {"intervention": block.intervention or "", "counts": block.counts}
-            rows.append(names | in_cores(account) | {"disturbed": account.disturbed})
+            rows.append(names | in_cores(usage) | {"disturbed": usage.disturbed})
     return pd.DataFrame(rows)
 
 
-def in_cores(account: HostCpu) -> dict[str, float]:
-    """The parts of an account, servers by name; NaN for what is not known."""
-    parts = {name: getattr(account, name) for name in _PARTS}
-    if account.service is not None:
-        parts[checker.SERVICE] = account.service
-    return dict(account.servers or {}) | {name: np.nan if value is None else value for name, value in parts.items()}
+def in_cores(usage: HostCpu) -> dict[str, float]:
+    """Return the cores used by each consumer, with servers listed by name; NaN where unknown."""
+    parts = {name: getattr(usage, name) for name in _CPU_FIELDS}
+    if usage.service is not None:
+        parts[checker.SERVICE] = usage.service
+    return dict(usage.servers or {}) | {name: np.nan if value is None else value for name, value in parts.items()}
 
 
 def accounts(run: Run) -> dict[int, HostCpu | None]:
-    """Block -> its account: what the run notes, of a load else what its samples say; None if they do not.
+    """Map each block number to its CPU usage, or to None if that is unknown.
 
-    Samples that were not taken right before a server was killed do not say what it had used.
+    The usage is taken from run.json or, for a load block that lacks it, derived from the samples. Samples miss the CPU
+    of a killed server unless one was taken right before the kill.
     """
-    return _accounts(run, run.blocks)
+    return _usage_of_blocks(run, run.blocks)
 
 
-def _accounts(run: Run, blocks: Sequence[Block]) -> dict[int, HostCpu | None]:
-    found = {block.block: block.host_cpu for block in blocks}
+def _usage_of_blocks(run: Run, blocks: Sequence[Block]) -> dict[int, HostCpu | None]:
+    usage_by_block = {block.block: block.host_cpu for block in blocks}
     loads = [block for block in blocks if isinstance(block, LoadBlock) and block.host_cpu is None]
-    if loads and (derived := _derived(run)):
-        found |= {block.block: derived.of(*block.measured_ns) for block in loads}
-    return found
+    if loads and (derived := _counters_from_samples(run)):
+        usage_by_block |= {block.block: derived.of(*block.measured_ns) for block in loads}
+    return usage_by_block
 
 
 def account_of(run: Run, blocks: Iterable[LoadBlock]) -> HostCpu | None:
-    """Some blocks' accounts as one, weighted by their length; None if any of them has none."""
+    """Return the duration-weighted CPU usage of some blocks; None if it is unknown for any of them."""
     lengths = [(block.block, block.measured_s) for block in blocks]
     numbers = {number for number, _ in lengths}
-    known = _accounts(run, [block for block in run.blocks if block.block in numbers])
-    mine = [(known[number], seconds) for number, seconds in lengths]
-    whole = [(account, seconds) for account, seconds in mine if account is not None]
-    return pooled(whole) if whole and len(whole) == len(mine) else None
+    usage_by_block = _usage_of_blocks(run, [block for block in run.blocks if block.block in numbers])
+    usages = [(usage_by_block[number], seconds) for number, seconds in lengths]
+    known = [(usage, seconds) for usage, seconds in usages if usage is not None]
+    return pooled(known) if known and len(known) == len(usages) else None
 
 
 def disturbances(run: Run) -> list[str]:
-    """A sentence saying that other programs took CPU from the measurement; empty if none did, or if that is unknown."""
-    if (found := shared(run)) is None:
+    """Return a one-sentence warning if other programs took CPU from the run; empty if they did not, or if unknown."""
+    if (summary := shared(run)) is None:
         return []
-    blocks, every, mean = found
-    whom = "other programs" if mean.lab is not None else "other programs, the lab among them,"
-    used = [(whom, "used", mean.others or 0.0), ("the hypervisor", "took", mean.stolen or 0.0)]
+    blocks, total, mean = summary
+    others = "other programs" if mean.lab is not None else "other programs, labkit among them,"
+    used = [(others, "used", mean.others or 0.0), ("the hypervisor", "took", mean.stolen or 0.0)]
     shown = [part for part in used if part[2] >= 0.01] or used[:1]
-    first, *more = [f"{who} {verb} {cores(much)}" for who, verb, much in shown]
+    first, *more = [f"{who} {verb} {cores(amount)}" for who, verb, amount in shown]
     return [
-        f"Disturbed: in {blocks} of {count(every, 'block')} {first} of {count(mean.cores, 'core')}"
-        f"{''.join(f' and {other}' for other in more)}: these are figures of a machine that was shared."
+        f"Disturbed: in {blocks} of {count(total, 'block')} {first} of {count(mean.cores, 'core')}"
+        f"{''.join(f' and {other}' for other in more)}: these results come from a shared machine."
     ]
 
 
 def shared(run: Run) -> tuple[int, int, HostCpu] | None:
-    """In how many of how many blocks other programs took CPU, and the account of these; None if in none."""
-    numbers, every = disturbed_blocks(run), _measured(run)
-    disturbed = [(account, block.measured_s) for block, account in every if account and block.block in numbers]
-    return (len(disturbed), len(every), pooled(disturbed)) if disturbed else None
+    """Return (disturbed blocks, all measured blocks, CPU usage of the disturbed ones); None if none is disturbed."""
+    numbers, blocks = disturbed_blocks(run), _measured_blocks_with_usage(run)
+    disturbed = [(usage, block.measured_s) for block, usage in blocks if usage and block.block in numbers]
+    return (len(disturbed), len(blocks), pooled(disturbed)) if disturbed else None
 
 
 def disturbed_blocks(run: Run) -> frozenset[int]:
-    """The numbers of the blocks in which other programs took CPU: their times and rates prove nothing."""
-    judged = checker.disturbed([(block, account) for block, account in _measured(run) if account is not None])
-    return frozenset(number for number, yes in judged.items() if yes)
+    """Return the numbers of the blocks in which other programs took CPU, making latency and throughput unreliable."""
+    verdicts = checker.disturbed(
+        [(block, usage) for block, usage in _measured_blocks_with_usage(run) if usage is not None]
+    )
+    return frozenset(number for number, is_disturbed in verdicts.items() if is_disturbed)
 
 
 def unaccounted(run: Run) -> list[str]:
-    """A sentence saying that other programs' CPU is unknown for the run or some blocks; empty if all is known.
+    """Return a one-sentence warning if other programs' CPU usage is unknown for some blocks; otherwise empty.
 
-    For a run that is under way it is not known yet. An imported run has no machine to speak of.
+    There is no warning for a run in progress, whose usage is not known yet, or for an imported run, which has no host.
     """
-    every = _measured(run)
-    unknown = [block for block, account in every if account is None or account.disturbed is None]
+    blocks = _measured_blocks_with_usage(run)
+    unknown = [block for block, usage in blocks if usage is None or usage.disturbed is None]
     if not unknown or run.state == "running" or run.experiment == IMPORTED:
         return []
-    where = "" if len(unknown) == len(every) else f" in {len(unknown)} of {count(len(every), 'block')}"
-    why = " (the process that drove it was killed)" if run.state == "cut off" else ""
-    return [f"This run carries no account of other programs' CPU{where}{why}: whether they disturbed it is unknown."]
+    where = "" if len(unknown) == len(blocks) else f" in {len(unknown)} of {count(len(blocks), 'block')}"
+    why = " (its labkit process was killed)" if run.state == "cut off" else ""
+    return [f"This run has no record of other programs' CPU{where}{why}: whether they disturbed it is unknown."]
 
 
 def uneven_speed(run: Run) -> list[str]:
-    """A sentence saying that a processor was slower in some rounds than in others of the same kind; empty if none was,
-    or if that is not known."""
+    """Return a one-sentence warning if the CPU speed varied between rounds of the same kind; otherwise empty.
+
+    The list is also empty if the speed is unknown.
+    """
     if (speed := slowest(run)) >= STEADY:
         return []
     return [
-        f"The machine was not equally fast all the time: the same piece of work took {number(1 / speed)} times as "
-        "much CPU in one round as in another of the same kind, as where cores are shared with other virtual machines. "
-        "Intervals include it, single figures do not."
+        f"The machine's speed varied: the same fixed task took {number(1 / speed)} times as "
+        "much CPU in one round as in another of the same kind, as happens when virtual machines share cores. "
+        "Confidence intervals include this noise; single values do not."
     ]
 
 
 def slowest(run: Run) -> float:
-    """A processor's speed in its slowest round, as a share of that in the fastest of the same kind; 1 if unknown."""
+    """Return the lowest CPU speed of any round, relative to the fastest round of the same kind; 1 if unknown."""
     speeds: dict[str, list[float]] = {}
-    for block, account in _measured(run):
-        if account is not None and account.speed is not None:
-            speeds.setdefault(block.cell, []).append(account.speed)
-    return min((min(each) / max(each) for each in speeds.values()), default=1.0)
+    for block, usage in _measured_blocks_with_usage(run):
+        if usage is not None and usage.speed is not None:
+            speeds.setdefault(block.cell, []).append(usage.speed)
+    return min((min(cell_speeds) / max(cell_speeds) for cell_speeds in speeds.values()), default=1.0)
 
 
-def _measured(run: Run) -> list[tuple[Block, HostCpu | None]]:
-    """The blocks in which something was measured that counts, and their accounts."""
-    known = accounts(run)
-    return [(block, known[block.block]) for block in run.blocks if block.has_figures and block.measured_ns]
+def _measured_blocks_with_usage(run: Run) -> list[tuple[Block, HostCpu | None]]:
+    """Return the blocks that count towards the run's results, each with its CPU usage."""
+    usage_by_block = accounts(run)
+    return [(block, usage_by_block[block.block]) for block in run.blocks if block.has_figures and block.measured_ns]
 
 
 @read_once
-def _derived(run: Run) -> CpuCounters | None:
-    """The account of a run that noted none, or not for all of its blocks."""
+def _counters_from_samples(run: Run) -> CpuCounters | None:
+    """Build CPU counters from the samples, for a run whose run.json lacks the CPU usage of some or all blocks."""
     host = run.record.host
     if host is None or not run.has("samples"):
         return None
@@ -159,7 +165,7 @@ def _derived(run: Run) -> CpuCounters | None:
         for (node, metric), rows in chosen.groupby(["node", "metric"], sort=False)
     }
     if (HOST, BUSY) not in series:
-        # Older runs sampled how busy the host was since the sample before, in percent of all cores.
+        # Older runs have no counters, only the host's CPU usage since the previous sample, in percent of all cores.
         percent = samples[(samples["node"] == HOST) & (samples["metric"] == "cpu_percent")]
         times = percent["t_ns"].to_numpy()
         seconds = np.diff(times, prepend=times[:1]) / 1e9

@@ -1,4 +1,4 @@
-"""Read the comparisons that were measured in short, interleaved turns."""
+"""Throughput comparisons that were measured by switching between the arms in short, interleaved turns."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ _COLUMNS |= dict.fromkeys(["turn_s", "measured_s", "requests_per_s"], "float64")
 
 
 def interleaved(run: Run) -> pd.DataFrame:
-    """Return one row per workload, arm and batch of interleaved turns; empty if the arms took no turns.
+    """Return one row per workload, arm and batch of interleaved turns; empty if the run has none.
 
-    workload, arm: str. node_cpus: float, the CPU quota of each node; NaN on shared cores. batch: int, counted from 0;
-    the arms' batches of one number cover the same time. turn_s, measured_s: float. requests_per_s: float; switching
-    between arms lowers it, so use it for ratios only.
+    - workload, arm (str).
+    - node_cpus (float): the CPU quota of each node; NaN on shared cores.
+    - batch (int): counted from 0. Batches with the same number cover the same period on all arms.
+    - turn_s, measured_s (float): the duration of one turn, and the measured time of the batch.
+    - requests_per_s (float): switching between arms lowers it, so use it only for ratios.
     """
     rows = [
         (result.workload, result.node_cpus, arm, batch, result.turn_s, seconds, rate)
@@ -29,7 +31,7 @@ def interleaved(run: Run) -> pd.DataFrame:
 
 
 def paired_rates(run: Run, workload: str, arm: str, against: str) -> tuple[list[float], list[float]] | None:
-    """Return the batches' requests/s of `against` and of `arm`; None unless both took turns without failing."""
+    """Return the requests/s per batch of `against` and of `arm`; None if either has no turns or its turns failed."""
     for result in run.record.interleaved:
         if result.workload == workload and {arm, against} <= result.arms.keys():
             baseline, candidate = result.arms[against], result.arms[arm]
@@ -38,7 +40,7 @@ def paired_rates(run: Run, workload: str, arm: str, against: str) -> tuple[list[
 
 
 def problems(run: Run) -> list[str]:
-    """List the arms whose turns had a wrong response, or more than 1 % of errors."""
+    """List the arms whose turns had a wrong response or an error rate above 1 %, one sentence each."""
     return [
         f"{result.workload}, {arm}: {turns.errors:,} of {turns.errors + sum(turns.responses):,} requests failed in the "
         "interleaved turns" + "".join(f"; on {' '.join(text.split())}" for text in list(turns.problems.values())[:1])

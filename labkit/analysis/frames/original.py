@@ -1,4 +1,4 @@
-"""The figures that the lab compares itself with."""
+"""The results of the original report (data/reference/original_report.csv), which labkit's runs are compared with."""
 
 from __future__ import annotations
 
@@ -13,26 +13,33 @@ from labkit.analysis.frames.searches import hit_ratio
 from labkit.errors import RunUnreadable
 from labkit.results.store import Run
 
-_LATENCY = {"mean": "mean_ms", "p50": "p50_ms", "p90": "p90_ms", "p95": "p95_ms", "p99": "p99_ms", "max": "max_ms"}
+_LATENCY_COLUMNS = {
+    "mean": "mean_ms",
+    "p50": "p50_ms",
+    "p90": "p90_ms",
+    "p95": "p95_ms",
+    "p99": "p99_ms",
+    "max": "max_ms",
+}
 
-_UNKNOWN = ("service_p50_ms", "service_p99_ms", "dropped", "offered_per_s")
+_MISSING_COLUMNS = ("service_p50_ms", "service_p99_ms", "dropped", "offered_per_s")
 
 
 def reference(run: Run | None = None) -> pd.DataFrame:
-    """The original report's read tests in the shape of `headline`: one row per workload and arm.
+    """Return the original report's read tests with the columns of `headline`, one row per workload and arm.
 
-    No rows for a run on attached servers: what it says is about one machine that all servers share.
-    Its searches found nobody, so they are not shown beside searches with hits.
+    The frame is empty for a run on attached servers, because in the original report all servers shared one machine. The
+    report's searches matched no rows, so they are omitted for a run whose searches have hits.
 
-    Its latency is k6's `http_req_duration`: an HTTP backend between the user and the database. k6's default
-    summary holds no p99, so p99_ms is NaN. Each arm was run once, so there is no interval either.
-    Raises RunUnreadable if data/reference/original_report.csv is missing.
+    Latency is k6's `http_req_duration`, which includes an HTTP backend between user and database. p99_ms is NaN,
+    because k6's default summary lacks it. Each arm ran only once, so there is no confidence interval. Raises
+    RunUnreadable if data/reference/original_report.csv is missing.
     """
     if run is not None and run.record.provider == "attach":
         return reference().iloc[:0]
     if run is not None and hit_ratio(run):
-        every = reference()
-        return every[every["workload"] != SEARCH_USERS]
+        results = reference()
+        return results[results["workload"] != SEARCH_USERS]
     file = paths.reference() / "original_report.csv"
     try:
         content = file.read_bytes()
@@ -49,7 +56,8 @@ def _parse_read_tests(content: bytes) -> pd.DataFrame:
     for (workload, arm), group in read_tests.groupby(["workload", "arm"], sort=False):
         values = group.set_index(["metric", "stat"])["value"]
         latency = {
-            name: float(values.get(("http_req_duration", stat), float("nan"))) for stat, name in _LATENCY.items()
+            name: float(values.get(("http_req_duration", stat), float("nan")))
+            for stat, name in _LATENCY_COLUMNS.items()
         }
         rows.append(
             {
@@ -60,7 +68,7 @@ def _parse_read_tests(content: bytes) -> pd.DataFrame:
                 "requests_per_s": float(values["http_reqs", "rate"]),
                 **latency,
                 "errors": int(values["checks", "failed"]),
-                **dict.fromkeys(_UNKNOWN, float("nan")),
+                **dict.fromkeys(_MISSING_COLUMNS, float("nan")),
             }
         )
     return pd.DataFrame(rows)

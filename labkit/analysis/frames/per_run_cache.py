@@ -1,4 +1,4 @@
-"""What is asked for again and again while one run is drawn."""
+"""Decorators that cache results per Run object, because a report requests the same frames many times."""
 
 from __future__ import annotations
 
@@ -15,26 +15,29 @@ T = TypeVar("T")
 
 
 def read_once(read: Callable[[Run], T]) -> Callable[[Run], T]:
-    """Keep what is read of a finished run as long as its Run object lives; every caller gets the same object."""
-    known: WeakKeyDictionary[Run, T] = WeakKeyDictionary()
+    """Cache a function's result for as long as the Run object lives, unless the run is unfinished.
+
+    All callers get the same object.
+    """
+    cache: WeakKeyDictionary[Run, T] = WeakKeyDictionary()
 
     @functools.wraps(read)
-    def kept(run: Run) -> T:
+    def cached(run: Run) -> T:
         if run.status == "started":
             return read(run)
-        if run not in known:
-            known[run] = read(run)
-        return known[run]
+        if run not in cache:
+            cache[run] = read(run)
+        return cache[run]
 
-    return kept
+    return cached
 
 
 def once_a_run(frame_of: Callable[[Run], pd.DataFrame]) -> Callable[[Run], pd.DataFrame]:
-    """Keep the frame of a finished run as long as its Run object lives; every caller gets a copy of its own."""
-    known = read_once(frame_of)
+    """Cache a DataFrame for as long as the Run object lives, unless the run is unfinished. Each call returns a copy."""
+    cached = read_once(frame_of)
 
     @functools.wraps(frame_of)
     def copied(run: Run) -> pd.DataFrame:
-        return known(run).copy()
+        return cached(run).copy()
 
     return copied

@@ -1,4 +1,4 @@
-"""What each failure of a `routing` run meant for the requests on each route."""
+"""The trials of a `routing` run as a DataFrame: the effect of each fault on the requests of each route."""
 
 from __future__ import annotations
 
@@ -9,29 +9,32 @@ from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.results.schema import RouteBlock
 from labkit.results.store import Run
 
-_LONG_ENOUGH_NS = 1_500_000_000
-"""A node that was back for less than this hardly had time to get its share."""
+_MIN_OBSERVATION_NS = 1_500_000_000
+"""A node must be back for this long before one can judge whether it gets its share of the load again."""
 
 
 @once_a_run
 def trials(run: Run) -> pd.DataFrame:
-    """One row per trial and route, in the order they ran.
+    """Return one row per trial and route, in the order they ran.
 
-    trouble: str, with `-writes` appended where writes are meant. route: str. trial, block: int. disturbed: bool, other
-    programs left no CPU. requests, errors, hanging: int. bad_s, longest_s: float. misled: float, NaN where every answer
-    was welcome. even_s: float, inf if the load was not even again by the end, NaN if no node was back long enough to
-    tell. See `labkit.results.schema.Through`.
+    - trouble (str): the fault, with the suffix `-writes` if the requests were writes.
+    - route (str); trial, block (int).
+    - disturbed (bool): other programs left no CPU.
+    - requests, errors, hanging (int); bad_s, longest_s (float): see `labkit.results.schema.Through`.
+    - misled (float): the fraction of requests that reached the wrong node; NaN if no node was wrong.
+    - even_s (float): the time until the load was balanced again; inf if it never was, NaN if no node was back for long
+      enough to judge.
     """
     rows = []
     for block in run.blocks_of(RouteBlock):
         if block.trouble is None or block.through is None:
             continue
-        found = block.through.model_dump()
+        impact = block.through.model_dump()
         watched_ns = 0 if block.back_ns is None else block.to_ns - block.back_ns
-        found |= {"misled": np.nan if found["misled"] is None else found["misled"]}
-        even_s = np.inf if found["even_s"] is None else found["even_s"]
-        found |= {"even_s": even_s if watched_ns > _LONG_ENOUGH_NS else np.nan}
+        impact |= {"misled": np.nan if impact["misled"] is None else impact["misled"]}
+        even_s = np.inf if impact["even_s"] is None else impact["even_s"]
+        impact |= {"even_s": even_s if watched_ns > _MIN_OBSERVATION_NS else np.nan}
         names = {"trouble": block.kind, "route": block.arm, "trial": block.round, "block": block.block}
-        rows.append(names | {"disturbed": bool(block.disturbed)} | found)
+        rows.append(names | {"disturbed": bool(block.disturbed)} | impact)
     columns = ["trouble", "route", "trial", "block", "disturbed", "requests", "errors", "hanging", "bad_s"]
     return pd.DataFrame(rows, columns=[*columns, "longest_s", "misled", "even_s"])

@@ -1,4 +1,4 @@
-"""Walking over a frame, and over blocks that belong together."""
+"""Helpers to iterate over and filter DataFrame rows, and to group items by a key."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ K = TypeVar("K")
 
 
 def each(frame: pd.DataFrame) -> Iterator[Any]:
-    """Rows as objects with the columns as attributes. pandas types their values as anything at all."""
+    """Iterate over the rows of a frame as named tuples, typed as Any. Faster than `DataFrame.itertuples`."""
     # `itertuples` compiles a class and builds a Series per column on every call: 5 ms for a frame of 50 columns.
     return map(_row_type(tuple(frame.columns.tolist()))._make, frame.to_numpy(object).tolist())
 
@@ -26,16 +26,16 @@ def _row_type(columns: tuple[str, ...]) -> Any:
 
 
 def matching(frame: pd.DataFrame, **values: str | float) -> pd.DataFrame:
-    """The rows whose columns have these values."""
+    """Return the rows whose columns have the given values."""
     selected = np.ones(len(frame), np.bool_)
     for column, value in values.items():
         selected &= (frame[column] == value).to_numpy()
     return frame[selected]
 
 
-def grouped(things: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
-    """Each key with its things, in the order in which they come."""
-    found: dict[K, list[T]] = {}
-    for thing in things:
-        found.setdefault(key(thing), []).append(thing)
-    return found
+def grouped(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
+    """Group items by key, preserving the order of both keys and items."""
+    groups: dict[K, list[T]] = {}
+    for item in items:
+        groups.setdefault(key(item), []).append(item)
+    return groups

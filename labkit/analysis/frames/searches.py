@@ -1,4 +1,7 @@
-"""What the searches of a run find. One that finds nobody reads an index and no row, so its figures say so."""
+"""Labels and notes that state the hit ratio of a run's searches.
+
+A search without a hit reads only the index and no table row, so its results must be marked as such.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +13,12 @@ from labkit.results.store import Run
 
 
 def hit_ratio(run: Run) -> float:
-    """The share of searches for names that exist; experiments without that parameter search for none."""
+    """Return the fraction of searches for names that exist; 0 for experiments without the `hit_ratio` parameter."""
     return float(run.parameters.get("hit_ratio") or 0)
 
 
 def label(run: Run, workload: str) -> str:
-    """The name of a workload; of searches with what they find."""
+    """Return the name of a workload, with the hit ratio appended if it is a search."""
     if not workload.startswith(SEARCH_USERS):
         return workload
     hits = hit_ratio(run)
@@ -23,15 +26,15 @@ def label(run: Run, workload: str) -> str:
 
 
 def labelled(run: Run, frame: pd.DataFrame) -> pd.DataFrame:
-    """A frame to draw: its workloads have their `label`."""
+    """Return a copy of a frame for plotting, with each workload name replaced by its `workload_label`."""
     return frame.assign(workload=[label(run, name) for name in frame["workload"]])
 
 
 def found(run: Run) -> list[str]:
-    """What the searches found, as a sentence; empty if the run has none."""
+    """Return a sentence about the hit ratio of the run's searches; an empty list if it has no searches."""
     if not any(isinstance(block, LoadBlock) and block.workload.startswith(SEARCH_USERS) for block in run.blocks):
         return []
     if hits := hit_ratio(run):
-        return [f"{100 * hits:g} % of the {SEARCH_USERS} requests find somebody; in the original report none did."]
-    helps = "; `hit_ratio=1` measures those" if "hit_ratio" in run.parameters else ""
-    return [f"The searches find nobody, as in the original report. Searches with hits cost more{helps}."]
+        return [f"{100 * hits:g} % of the {SEARCH_USERS} requests find a user; in the original report none did."]
+    hint = "; `hit_ratio=1` measures those" if "hit_ratio" in run.parameters else ""
+    return [f"The searches match no rows, as in the original report. Searches with hits cost more{hint}."]

@@ -1,86 +1,121 @@
-"""Order statistics of more values than are held in memory, exact: two passes over them, and a few counters.
+"""Percentiles of latencies that are not all in memory: exact two-pass selection, and pooling of summaries.
 
-The first pass counts the values in classes, the second one the values within the few classes that hold a wanted place:
-J. I. Munro, M. S. Paterson, "Selection and Sorting with Limited Storage", Theoretical Computer Science 12 (1980). A
-class is the upper 18 of a value's 32 bits, which for numbers from 0 on sort as the values themselves do.
+The first pass counts the values per bucket. The second counts individual values, but only in the few buckets that hold
+a wanted rank: J. I. Munro, M. S. Paterson, "Selection and Sorting with Limited Storage", Theoretical Computer Science
+12 (1980). A value's bucket is the upper 18 bits of its float32 form, which preserve the order of non-negative numbers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
 
+from labkit.results.schema import Reported
+
 Floats = npt.NDArray[np.float32]
 
-_LOWER = 14
-_MASK = (1 << _LOWER) - 1
-_FIRST = int(np.float32(2.0**-21).view(np.uint32)) >> _LOWER
-"""Class 0 holds 0 alone: the smallest latency, 1 ns, is 1e-6 ms and more than 2 ** -21."""
-CLASSES = (int(np.float32(2.0**31).view(np.uint32)) >> _LOWER) - _FIRST
+_LOW_BITS = 14
+_LOW_MASK = (1 << _LOW_BITS) - 1
+_BUCKET_OFFSET = int(np.float32(2.0**-21).view(np.uint32)) >> _LOW_BITS
+"""The offset of bucket numbers. Bucket 0 holds only 0, as the smallest latency (1 ns = 1e-6 ms) exceeds 2 ** -21."""
+CLASSES = (int(np.float32(2.0**31).view(np.uint32)) >> _LOW_BITS) - _BUCKET_OFFSET
+
+_MAX_PERCENT_GAP = 1.0  # the widest gap between the listed percentiles of a summary that can be pooled
 
 
 @dataclass(frozen=True)
 class Counts:
-    """How many values lie in each class that has any. A class is at most 0.2 % wide."""
+    """A sparse histogram: the number of values in each non-empty bucket. A bucket is at most 0.2 % wide."""
 
     classes: npt.NDArray[np.uint16]
     counts: npt.NDArray[np.uint32]
 
     @classmethod
     def of(cls, values: Floats) -> Counts:
-        """Values from 0 up to 2 ** 31, of latencies in ms 24 days."""
-        return cls._sparse(np.bincount(_classes(values), minlength=CLASSES))
+        """Count values from 0 to 2 ** 31, which as a latency in ms is 24 days."""
+        return cls._from_dense(np.bincount(_bucket_numbers(values), minlength=CLASSES))
 
     @classmethod
-    def together(cls, several: Iterable[Counts]) -> Counts:
-        """The counts of all their values."""
-        return cls._sparse(np.sum([each.dense() for each in several], axis=0))
+    def together(cls, histograms: Iterable[Counts]) -> Counts:
+        """Add up several histograms."""
+        return cls._from_dense(np.sum([histogram.dense() for histogram in histograms], axis=0))
 
     @classmethod
-    def _sparse(cls, dense: npt.NDArray[np.int64]) -> Counts:
+    def _from_dense(cls, dense: npt.NDArray[np.int64]) -> Counts:
         classes = np.flatnonzero(dense)
         return cls(classes.astype(np.uint16), dense[classes].astype(np.uint32))
 
     def dense(self) -> npt.NDArray[np.int64]:
-        found = np.zeros(CLASSES, np.int64)
-        found[self.classes] = self.counts
-        return found
+        counts = np.zeros(CLASSES, np.int64)
+        counts[self.classes] = self.counts
+        return counts
 
 
-def _classes(values: Floats) -> npt.NDArray[np.intp]:
-    upper = (values.view(np.uint32) >> _LOWER).astype(np.intp)
-    return np.maximum(upper - _FIRST, 0)
+def _bucket_numbers(values: Floats) -> npt.NDArray[np.intp]:
+    upper = (values.view(np.uint32) >> _LOW_BITS).astype(np.intp)
+    return np.maximum(upper - _BUCKET_OFFSET, 0)
 
 
 class Selection:
-    """The values in certain places of the ascending order, counted from 0: `counts` says how many lie in each class.
+    """A selector for the values at given ranks (from 0, ascending), which needs the histogram of the first pass.
 
-    `take` all of them once, in any order and any pieces; then `values` are known.
+    Pass every value to `add` once, in any order and in chunks of any size. Then call `values`.
     """
 
-    def __init__(self, counts: Counts, places: npt.NDArray[np.int64]) -> None:
+    def __init__(self, counts: Counts, ranks: npt.NDArray[np.int64]) -> None:
         dense = counts.dense()
-        upto = np.cumsum(dense)
-        self._class = np.searchsorted(upto, places, side="right")
-        self._within = places - (upto[self._class] - dense[self._class])  # the place among those of its class
-        chosen, self._row = np.unique(self._class, return_inverse=True)
-        self._rows = np.full(CLASSES, -1, np.intp)
-        self._rows[chosen] = np.arange(len(chosen))
-        self._lower = np.zeros((len(chosen), _MASK + 1), np.uint32)
+        cumulative = np.cumsum(dense)
+        self._buckets = np.searchsorted(cumulative, ranks, side="right")
+        self._bucket_ranks = ranks - (cumulative[self._buckets] - dense[self._buckets])  # the rank within its bucket
+        chosen, self._row_of_rank = np.unique(self._buckets, return_inverse=True)
+        self._row_of_bucket = np.full(CLASSES, -1, np.intp)
+        self._row_of_bucket[chosen] = np.arange(len(chosen))
+        self._low_bit_counts = np.zeros((len(chosen), _LOW_MASK + 1), np.uint32)
 
     def take(self, values: Floats) -> None:
-        row = self._rows[_classes(values)]
+        row = self._row_of_bucket[_bucket_numbers(values)]
         inside = row >= 0
-        low = values.view(np.uint32)[inside] & _MASK
-        np.add.at(self._lower.reshape(-1), row[inside] * (_MASK + 1) + low, 1)
+        low = values.view(np.uint32)[inside] & _LOW_MASK
+        np.add.at(self._low_bit_counts.reshape(-1), row[inside] * (_LOW_MASK + 1) + low, 1)
 
     def values(self) -> Floats:
-        """In the order in which their places were given."""
-        found = np.zeros(len(self._class), np.uint32)
-        for i, (row, place) in enumerate(zip(self._row, self._within, strict=True)):
-            low = int(np.searchsorted(np.cumsum(self._lower[row]), place, side="right"))
-            found[i] = 0 if self._class[i] == 0 else (int(self._class[i]) + _FIRST) << _LOWER | low
-        return found.view(np.float32)
+        """Return the selected values, in the order of the ranks given."""
+        bits = np.zeros(len(self._buckets), np.uint32)
+        for i, (row, rank) in enumerate(zip(self._row_of_rank, self._bucket_ranks, strict=True)):
+            low = int(np.searchsorted(np.cumsum(self._low_bit_counts[row]), rank, side="right"))
+            bits[i] = 0 if self._buckets[i] == 0 else (int(self._buckets[i]) + _BUCKET_OFFSET) << _LOW_BITS | low
+        return bits.view(np.float32)
+
+
+def percentiles(reports: Sequence[Reported], percents: Sequence[float]) -> list[float]:
+    """Return pooled latency percentiles in ms from load generator summaries; NaN where they cannot be derived.
+
+    A single summary provides the percentiles that it lists. Several summaries can be pooled only if each lists at least
+    one percentile per percent. Each is then interpolated linearly to a cumulative distribution, and the weighted mean
+    of these distributions is inverted.
+    """
+    summaries = [summary for summary in reports if summary.percentiles_ms]
+    if not summaries:
+        return [np.nan] * len(percents)
+    if not all(_is_dense(summary) for summary in summaries):
+        listed = summaries[0].percentiles_ms if len(summaries) == 1 else {}
+        return [listed.get(f"{percent:g}", np.nan) for percent in percents]
+    curves = [_percentile_curve(summary) for summary in summaries]
+    times = np.unique(np.concatenate([latency for _, latency in curves]))
+    shares = [np.interp(times, latency, share) for share, latency in curves]
+    pooled = np.average(shares, axis=0, weights=[summary.right for summary in summaries])
+    return [float(value) for value in np.interp(percents, pooled, times)]
+
+
+def _percentile_curve(report: Reported) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
+    """Return the listed percents and their latencies, both ascending."""
+    both = np.array(sorted((float(percent), latency) for percent, latency in report.percentiles_ms.items()))
+    return both[:, 0], both[:, 1]
+
+
+def _is_dense(report: Reported) -> bool:
+    percents, _ = _percentile_curve(report)
+    return percents[0] == 0 and percents[-1] == 100 and bool(np.diff(percents).max() <= _MAX_PERCENT_GAP)

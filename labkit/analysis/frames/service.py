@@ -1,4 +1,4 @@
-"""What is known of a load on a service: where the time of its requests went, its pools, and the CPU of each process."""
+"""DataFrames of a load that runs through the HTTP service: latency breakdown, connection pools and CPU per request."""
 
 from __future__ import annotations
 
@@ -15,67 +15,69 @@ from labkit.results.store import Run
 
 Part = Literal["wait", "way_in", "handler", "pool", "query", "way_out"]
 PARTS: tuple[Part, ...] = get_args(Part)
-"""The parts of a latency, in the order in which they happen: see the table `timings` in data/README.md."""
-_NS, _MS = ([f"{part}_{unit}" for part in PARTS] for unit in ("ns", "ms"))
-_NAMES = ("workload", "arm", "phase", "block", "round")
+"""The parts of a request's latency, in chronological order; see the table `timings` in data/README.md."""
+_NS_COLUMNS, _MS_COLUMNS = ([f"{part}_{unit}" for part in PARTS] for unit in ("ns", "ms"))
+_KEY_COLUMNS = ("workload", "arm", "phase", "block", "round")
 
 
 @once_a_run
 def latency_parts(run: Run) -> pd.DataFrame:
-    """One row per block on a service: the mean latency of its requests, and of each part of it, in ms.
+    """Return the mean latency and its breakdown, in ms, for each block that ran through the service.
 
-    workload, arm, phase: str. block, round: int. requests: int, and latency_ms: float, the mean of all of them, in the
-    measured part. wait_ms … way_out_ms: float, means of the requests of which the service says where their time went;
-    timed: int, how many these are. added_up: float, the parts together as a share of latency_ms: near 1, as the timed
-    requests are a sample. A block without such requests has no row.
+    - workload, arm, phase (str); block, round (int).
+    - requests (int), latency_ms (float): the number and mean latency of all requests in the measured part.
+    - timed (int): the number of requests for which the service reported timings. A block without any has no row.
+    - wait_ms … way_out_ms (float): the mean of each part, over the timed requests.
+    - added_up (float): the sum of the parts divided by latency_ms; only close to 1, as the timed requests are a sample.
     """
     rows = []
     for block in measured(run):
-        if block.facts.pools and run.has("timings", block.facts.block) and (found := _means(run, block)):
-            whole = block.latency_ms / block.requests
-            together = sum(found[name] for name in _MS)
-            found |= {"requests": block.requests, "latency_ms": whole, "added_up": together / whole}
-            rows.append(block.named(*_NAMES) | found)
-    return pd.DataFrame(rows, columns=[*_NAMES, "requests", "latency_ms", *_MS, "timed", "added_up"])
+        if block.facts.pools and run.has("timings", block.facts.block) and (means := _mean_latency_parts(run, block)):
+            mean_ms = block.latency_ms / block.requests
+            sum_of_parts = sum(means[name] for name in _MS_COLUMNS)
+            means |= {"requests": block.requests, "latency_ms": mean_ms, "added_up": sum_of_parts / mean_ms}
+            rows.append(block.named(*_KEY_COLUMNS) | means)
+    return pd.DataFrame(rows, columns=[*_KEY_COLUMNS, "requests", "latency_ms", *_MS_COLUMNS, "timed", "added_up"])
 
 
-def _means(run: Run, block: MeasuredBlock) -> dict[str, Any]:
-    """Of the timed requests that were due in the measured part; empty if there is none."""
+def _mean_latency_parts(run: Run, block: MeasuredBlock) -> dict[str, Any]:
+    """Return the mean of each latency part over the timed requests due in the measured part; empty without any."""
     sums, timed = np.zeros(len(PARTS)), 0
-    for batch in run.batches("timings", ["start_ns", "latency_ns", *_NS], block.facts.block):
+    for batch in run.batches("timings", ["start_ns", "latency_ns", *_NS_COLUMNS], block.facts.block):
         inside = batch[block.facts.asked_for(batch["start_ns"], batch["latency_ns"])]
-        sums += inside[_NS].sum().to_numpy(dtype=np.float64)
+        sums += inside[_NS_COLUMNS].sum().to_numpy(dtype=np.float64)
         timed += len(inside)
-    return dict(zip(_MS, (sums / timed / 1e6).tolist(), strict=True), timed=timed) if timed else {}
+    return dict(zip(_MS_COLUMNS, (sums / timed / 1e6).tolist(), strict=True), timed=timed) if timed else {}
 
 
 @once_a_run
 def cpu_per_request(run: Run) -> pd.DataFrame:
-    """One row per block: microseconds of CPU per request that the processes of a load used on this machine.
+    """Return the CPU time per request on this machine, in microseconds, for each block.
 
-    workload, arm, phase: str. block, round: int. servers_us, service_us, generator_us: float; NaN where it is not
-    known, and service_us where there was no service. idle_service_cores: float, what services used that waited for
-    their turn while the nodes were asked directly; NaN in other blocks.
+    - workload, arm, phase (str); block, round (int).
+    - servers_us, service_us, generator_us (float): NaN if unknown. service_us is also NaN without a service.
+    - idle_service_cores (float): CPU used by idle services while the load went directly to the nodes; NaN in other
+      blocks.
     """
-    known = accounts(run)
+    usage_by_block = accounts(run)
     rows = []
     for block in measured(run):
-        facts, account = block.facts, known[block.facts.block]
-        if account is None or not block.answers:
+        facts, usage = block.facts, usage_by_block[block.facts.block]
+        if usage is None or not block.answers:
             continue
-        each_us = 1e6 * block.measured_s / block.answers
-        service = np.nan if account.service is None else account.service
+        us_per_core = 1e6 * block.measured_s / block.answers
+        service = np.nan if usage.service is None else usage.service
         row = {
-            "servers_us": sum(account.servers.values()) * each_us if account.servers else np.nan,
-            "service_us": service * each_us if facts.pools else np.nan,
-            "generator_us": account.generator * each_us,
+            "servers_us": sum(usage.servers.values()) * us_per_core if usage.servers else np.nan,
+            "service_us": service * us_per_core if facts.pools else np.nan,
+            "generator_us": usage.generator * us_per_core,
             "idle_service_cores": np.nan if facts.pools else service,
         }
-        rows.append(block.named(*_NAMES) | row)
-    return pd.DataFrame(rows, columns=[*_NAMES, "servers_us", "service_us", "generator_us", "idle_service_cores"])
+        rows.append(block.named(*_KEY_COLUMNS) | row)
+    return pd.DataFrame(rows, columns=[*_KEY_COLUMNS, "servers_us", "service_us", "generator_us", "idle_service_cores"])
 
 
-_POOL_RATES = {
+_POOL_COLUMNS = {
     "queries_per_s": "queries_per_s",
     "query_s_per_s": "busy",
     "pool_acquire_s_per_s": "queued",
@@ -86,32 +88,35 @@ _POOL_RATES = {
 
 
 def pools(run: Run) -> pd.DataFrame:
-    """One row per workload, arm and node behind a service: its pool, over all rounds, as the service counted it.
+    """Return the service's own pool statistics for each workload, arm and node; empty if no pool was sampled.
 
-    workload, arm, node: str. size: float, connections that were open. queries_per_s: float. query_ms, acquire_ms:
-    float, the mean time of a query and of waiting for a connection. busy, queued: float, throughput × these times:
-    by Little's law the mean number of queries under way, and of requests that wait for a connection. in_use, waiting:
-    float, the same numbers as they were seen, once a second. Empty if no pool was sampled.
+    - workload, arm, node (str). All rounds are pooled.
+    - size (float): open connections. queries_per_s (float).
+    - query_ms, acquire_ms (float): the mean duration of a query, and of the wait for a connection.
+    - busy, queued (float): throughput × each of these durations. By Little's law, they are the mean number of queries
+      in flight and of requests waiting for a connection.
+    - in_use, waiting (float): the same two quantities, as sampled once a second.
     """
     usage = resources(run)
-    usage = usage[usage["metric"].isin(list(_POOL_RATES))]
+    usage = usage[usage["metric"].isin(list(_POOL_COLUMNS))]
     if usage.empty:
-        return pd.DataFrame(columns=["workload", "arm", "node", *_POOL_RATES.values(), "query_ms", "acquire_ms"])
+        return pd.DataFrame(columns=["workload", "arm", "node", *_POOL_COLUMNS.values(), "query_ms", "acquire_ms"])
     means = usage.groupby(["workload", "arm", "node", "metric"], sort=False)["value"].mean().unstack("metric")
-    found = means.reindex(columns=list(_POOL_RATES)).rename(columns=_POOL_RATES).reset_index().rename_axis(columns=None)
-    return found.assign(
-        query_ms=1e3 * found["busy"] / found["queries_per_s"], acquire_ms=1e3 * found["queued"] / found["queries_per_s"]
+    frame = (
+        means.reindex(columns=list(_POOL_COLUMNS)).rename(columns=_POOL_COLUMNS).reset_index().rename_axis(columns=None)
+    )
+    return frame.assign(
+        query_ms=1e3 * frame["busy"] / frame["queries_per_s"], acquire_ms=1e3 * frame["queued"] / frame["queries_per_s"]
     )
 
 
 def acquire_times(usage: pd.DataFrame) -> pd.DataFrame:
-    """The mean time that requests waited for a connection of each pool, over time: rows for a frame like `resources`,
-    to which they belong. metric: acquire_ms."""
+    """Return each pool's mean wait for a connection over time, as `resources` rows with the metric acquire_ms."""
     keys = ["workload", "arm", "round", "second", "node"]
-    counted = {
+    rates = {
         metric: usage[usage["metric"] == metric].set_index(keys)["value"]
         for metric in ("pool_acquire_s_per_s", "pool_acquires_per_s")
     }
-    waited, acquired = counted.values()
+    waited, acquired = rates.values()
     mean_ms = (1e3 * waited / acquired[acquired > 0]).dropna()
     return mean_ms.rename("value").reset_index().assign(metric="acquire_ms")[list(usage.columns)]

@@ -1,4 +1,4 @@
-"""One row per block, for experiments whose blocks differ in how much was asked of the servers."""
+"""Per-block statistics, for experiments that vary the load from block to block."""
 
 from __future__ import annotations
 
@@ -17,10 +17,13 @@ from labkit.results.store import Run
 
 @once_a_run
 def blocks(run: Run) -> pd.DataFrame:
-    """One row per block: the figures of `headline` for that block alone, in the order the blocks ran.
+    """Return the columns of `headline` for each block, in the order the blocks ran, with these additional columns.
 
-    Adds block, round: int. workload, arm: str. vus: float, users, NaN for an open load. nodes: int, that served.
-    generator_cpu_percent: float, of one core. Of a search phase: str, holds: bool, reasons: str.
+    - block, round (int); workload, arm (str).
+    - vus (float): the number of users; NaN for an open workload.
+    - nodes (int): the number of nodes that served the load.
+    - generator_cpu_percent (float): relative to one core.
+    - phase (str), holds (bool), reasons (str): the step of a max-throughput search, whether it passed, and why not.
     """
     rows = []
     for block in measured(run):
@@ -38,12 +41,12 @@ def blocks(run: Run) -> pd.DataFrame:
 
 
 def generator_busy(run: Run) -> list[str]:
-    """What was asked where a load generator used more than 90 % of its core, as words; empty if it never did."""
-    found = [
+    """List the loads, such as `replicas at 64 users`, at which a load generator used more than 90 % of its core."""
+    loads = [
         f"{row.arm} at {count(round(row.vus), 'user')}"
         if not np.isnan(row.vus)
         else f"{row.arm} at {row.offered_per_s:,.0f}/s"
         for row in each(blocks(run))
         if row.generator_cpu_percent > GENERATOR_LIMIT
     ]
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(loads))
