@@ -1,4 +1,7 @@
-"""Statistics: intervals, comparisons of paired rounds, and the law of scalability."""
+"""Statistical methods: confidence intervals, comparisons of arms and runs, bottleneck analysis and curve fitting.
+
+Methods that several experiments can use belong here. docs/statistics.md describes them and their measured coverage.
+"""
 
 import lazy_loader
 

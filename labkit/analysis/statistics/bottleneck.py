@@ -1,24 +1,26 @@
-"""What limited a run: named after short rounds in which one thing was changed, not after how busy something was.
+"""Bottleneck analysis by intervention: change one setting, measure again, and see whether throughput rises.
 
-After the measured rounds come short ones. In each, one thing is changed or nothing, in alternating order. What raises
-throughput, its interval above zero, was the limit. The verdict is that nothing raises it where every interval ends
-below a gain of 10 %: then the CPU of the machine was the limit, if it was used up. An interval that reaches further
-shows neither, and then the limit is unknown, as it is where CPU was left. A load that was answered in full is its own
-limit, and on a machine that was shared with other programs nothing can be concluded.
+Utilisation alone never decides. The measured rounds are followed by short rounds, each of which changes one setting or
+nothing, in alternating order. The verdict is:
 
-An arm that differs in nothing but more connections is also such a test, measured in the run's own rounds. Its interval
-is the one that the comparison of arms shows, so that both say the same of it. Where it has exactly twice as many, it
-replaces the short rounds with twice the connections: for the same change the longer rounds count, whatever they show.
+- If a change raises throughput (its confidence interval is above zero), that resource was the limit.
+- If every interval ends below a gain of 10 % and the machine's CPU was saturated, that CPU was the limit.
+- If an interval includes both zero and 10 %, or if no change helps although CPU was left, the limit is unknown.
+- If the whole offered load was served, that load was the limit.
+- If other programs took CPU from the machine, nothing can be concluded.
 
-10 %, because that is how much the rest of the verdict leaves open as well: a machine with a tenth of its CPU left
-counts as used up, and that tenth could answer a ninth more.
+An arm that differs from another only by having more connections is also an intervention, measured in the regular
+rounds. It uses the same interval as the comparison of arms, so that both agree. If it has exactly twice as many
+connections, it replaces the short rounds with doubled connections, whatever they show, because its rounds are longer.
 
-The intervals of all changes hold at once, see `intervals.ratios_to_first`. With three changes in four rounds, none of
-which helps, a limit is named wrongly in 2 of 100 cases (7 if each change had an interval of 95 % by itself). That
-nothing helps is said of a change that truly gives 20 % in fewer than 1 of 1,000, and in 3 of 1,000 at most with three
-rounds and uneven noise. What that costs: a change that gives 20 % is found in 99 of 100 where short rounds scatter by
-3 %, in 88 by 6 % and in 41 by 10 %; that nothing gives 10 % is reported in 81, 13 and 3.
-`tests/unit/test_bottleneck_odds.py` measures it.
+The 10 % matches the tolerance for saturation: a machine with a tenth of its CPU idle counts as saturated, and that
+tenth could serve a ninth more requests.
+
+The intervals of all changes are simultaneous; see `intervals.ratios_to_baseline`. With three useless changes in four
+rounds, a limit is wrongly named in 2 % of runs (7 % with separate 95 % intervals). A true gain of 20 % is reported as
+useless in fewer than 1 of 1,000 runs, and in at most 3 of 1,000 with three rounds and uneven noise. The price is lower
+power. With a standard deviation of 3, 6 and 10 % between short rounds, a gain of 20 % is detected in 99, 88 and 41 % of
+runs, and the absence of a 10 % gain is confirmed in 81, 13 and 3 %. `tests/unit/test_bottleneck_odds.py` measures this.
 """
 
 from __future__ import annotations
@@ -46,14 +48,14 @@ from labkit.results.store import Run
 
 UNKNOWN = "unknown"
 GAIN_THAT_MATTERS = SHARE_THAT_MATTERS
-"""A share of throughput: a change that may have gained this much is not reported as useless."""
-_TRIED: Mapping[Intervention, tuple[str, str]] = {
+"""A change is not reported as useless if it may have raised throughput by this fraction."""
+_INTERVENTIONS: Mapping[Intervention, tuple[str, str]] = {
     "connections doubled": ("pool", "twice the connections"),
     "users halved": ("users", "half the users"),
-    "one load generator more": ("client", "one load generator more"),
+    "one load generator more": ("client", "one more load generator"),
     "CPU limit doubled": ("servers", "twice the CPU limit"),
 }
-"""What was the limit if a change raised throughput, and the change in words."""
+"""Intervention -> the limit that it reveals if it raises throughput, and its description."""
 WORDS = {
     "offered": "the load that was offered",
     "pool": "the number of connections",
@@ -63,36 +65,38 @@ WORDS = {
     "host": "the CPU of the machine",
     UNKNOWN: "unknown",
 }
-_ORDER = list(get_args(Intervention))
+_INTERVENTION_ORDER = list(get_args(Intervention))
 _COLUMNS = ["workload", "arm", "intervention", "before_per_s", "after_per_s", "relative", "low", "high", "n"]
 _ARM_COLUMNS = ["workload", "arm", "other", "before", "after", *_COLUMNS[3:]]
 
 
 @once_a_run
 def interventions(run: Run) -> pd.DataFrame:
-    """One row per workload, arm and thing that was changed in its short rounds; empty if nothing was.
+    """Return one row per workload, arm and change tried in the short rounds; empty if nothing was changed.
 
-    workload, arm, intervention: str. before_per_s, after_per_s: float, right answers a second with nothing and with
-    that one thing changed. relative, low, high: float, shares, the change with its interval: those of a workload and
-    arm hold at once in 95 % of the cases, see `intervals.ratios_to_first`; NaN for fewer than three rounds, or where a
-    block answered nothing. n: int, rounds that have both.
+    - workload, arm, intervention (str).
+    - before_per_s, after_per_s (float): successful responses per second without and with the change.
+    - relative, low, high (float): the relative change and its confidence interval, as fractions. The intervals of a
+      workload and arm have 95 % simultaneous coverage; see `intervals.ratios_to_baseline`. NaN with fewer than three
+      rounds, or if a block had no successful response.
+    - n (int): the number of rounds that measured both.
     """
     rows = []
-    for (workload, arm), blocks in grouped(short_rounds(run), lambda block: _cell(block.facts)).items():
+    for (workload, arm), blocks in grouped(short_rounds(run), lambda block: _workload_and_arm(block.facts)).items():
         by_change: dict[str, dict[int, MeasuredBlock]] = {}
         for block in blocks:
             by_change.setdefault(str(block.facts.intervention), {})[block.facts.round] = block
-        names = sorted(by_change, key=_ORDER.index)
+        names = sorted(by_change, key=_INTERVENTION_ORDER.index)
         if names[0] != "nothing" or len(names) < 2:
             continue
         numbers = sorted(set().union(*by_change.values()))
-        rates = [[_per_s(by_change[name].get(number)) for name in names] for number in numbers]
+        rates = [[_throughput(by_change[name].get(number)) for name in names] for number in numbers]
         for change, *limits in zip(names[1:], *intervals.ratios_to_first(rates), strict=True):
             unchanged, changed = by_change["nothing"], by_change[change]
             relative, low, high = (float(limit) - 1 for limit in limits)
             rows.append(
                 {"workload": workload, "arm": arm, "intervention": change}
-                | {"before_per_s": _per_s(*unchanged.values()), "after_per_s": _per_s(*changed.values())}
+                | {"before_per_s": _throughput(*unchanged.values()), "after_per_s": _throughput(*changed.values())}
                 | {"relative": relative, "low": low, "high": high, "n": len(unchanged.keys() & changed.keys())}
             )
     return pd.DataFrame(rows, columns=_COLUMNS)
@@ -100,24 +104,27 @@ def interventions(run: Run) -> pd.DataFrame:
 
 @once_a_run
 def more_connections(run: Run) -> pd.DataFrame:
-    """One row per workload and pair of arms of which one has more connections, and nothing else differs.
+    """Return one row per workload and pair of arms that differ only in their number of connections.
 
-    workload, arm, other: str, `other` has more. before, after: int, connections of both. The rest as in
-    `interventions`, of the measured rounds: n: int, pairs of them, and the interval of `compare.arms`. None for a
-    sweep, whose rounds have a block for each number of users.
+    - workload, arm, other (str): `other` is the arm with more connections.
+    - before, after (int): the connections of `arm` and of `other`.
+    - The remaining columns are as in `interventions`, but come from the measured rounds: n is the number of paired
+      rounds, and the interval is that of `compare.arms`.
+
+    The frame is empty for a sweep, whose rounds have one block per number of users.
     """
     blocks = counted(run)
-    in_rounds = len({(block.workload, block.arm, block.round) for block in blocks}) == len(blocks)
-    pools = {_cell(block): sum(block.connections.values()) for block in blocks}
-    alone = {
+    one_block_per_round = len({(block.workload, block.arm, block.round) for block in blocks}) == len(blocks)
+    pools = {_workload_and_arm(block): sum(block.connections.values()) for block in blocks}
+    pairs = {
         (pair.against, pair.arm)
         for pair in compare.comparisons(run)
-        if in_rounds and [what.thing for what in pair.differs] == [CONNECTIONS]
+        if one_block_per_round and [difference.thing for difference in pair.differs] == [CONNECTIONS]
     }
     rows = []
-    for row in each(compare.arms(run, ["requests_per_s"])) if alone else ():
+    for row in each(compare.arms(run, ["requests_per_s"])) if pairs else ():
         before, after = (pools.get((row.workload, arm), 0) for arm in (row.against, row.arm))
-        if (row.against, row.arm) in alone and before < after:
+        if (row.against, row.arm) in pairs and before < after:
             rows.append(
                 {"workload": row.workload, "arm": row.against, "other": row.arm, "before": before, "after": after}
                 | {"before_per_s": row.baseline, "after_per_s": row.other, "relative": row.relative}
@@ -126,56 +133,58 @@ def more_connections(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=_ARM_COLUMNS)
 
 
-def _per_s(*blocks: MeasuredBlock | None) -> float:
-    """Right answers a second; NaN for a block that is missing."""
+def _throughput(*blocks: MeasuredBlock | None) -> float:
+    """Return the successful responses per second of some blocks; NaN if all of them are None."""
     known = [block for block in blocks if block is not None]
     return sum(block.answers for block in known) / sum(block.measured_s for block in known) if known else np.nan
 
 
 @once_a_run
 def bottleneck(run: Run) -> pd.DataFrame:
-    """One row per workload and arm: what limited its throughput, and how that is known.
+    """Return what limited the throughput of each workload and arm, with the evidence.
 
-    workload, arm: str. limit: str, one of `WORDS`. reason: str, what was seen. The other columns say how busy
-    everything was, see `busy_percent`, which alone does not show what the limit was.
+    Columns (str): workload, arm, reason, and limit, which is offered, pool, users, client, servers, host or unknown.
+    The other columns give the utilisation of CPUs and connections, which by itself does not identify the limit.
     """
     tried, in_arms = interventions(run), more_connections(run)
-    tried_in, measured_in = grouped(short(run), _cell), grouped(counted(run), _cell)
+    tried_in, measured_in = grouped(short(run), _workload_and_arm), grouped(counted(run), _workload_and_arm)
     rows = []
     for (workload, arm), blocks in measured_in.items():
-        mine = tried_in.get((workload, arm), [])
-        wider = list(each(matching(in_arms.dropna(subset=["low"]), workload=workload, arm=arm)))
-        shown = {
-            "while it was measured": _alike(blocks, mine),
-            "while more connections were measured": [b for row in wider for b in measured_in[workload, row.other]],
-            "in the short rounds afterwards": mine,
+        short_blocks = tried_in.get((workload, arm), [])
+        larger_pools = list(each(matching(in_arms.dropna(subset=["low"]), workload=workload, arm=arm)))
+        evidence = {
+            "while it was measured": _blocks_with_same_load(blocks, short_blocks),
+            "while more connections were measured": [
+                b for row in larger_pools for b in measured_in[workload, row.other]
+            ],
+            "in the short rounds afterwards": short_blocks,
         }
-        changes = _changes(list(each(matching(tried, workload=workload, arm=arm))), wider)
-        limit, reason = _limit(run, shown, bool(mine), changes)
+        changes = _collect_changes(list(each(matching(tried, workload=workload, arm=arm))), larger_pools)
+        limit, reason = _find_limit(run, evidence, bool(short_blocks), changes)
         rows.append({"workload": workload, "arm": arm, "limit": limit, "reason": reason})
-    found = pd.DataFrame(rows, columns=["workload", "arm", "limit", "reason"])
-    return found.merge(busy_percent(run), how="left", on=["workload", "arm"])
+    limits = pd.DataFrame(rows, columns=["workload", "arm", "limit", "reason"])
+    return limits.merge(busy_percent(run), how="left", on=["workload", "arm"])
 
 
-def _cell(block: LoadBlock) -> tuple[str, str]:
+def _workload_and_arm(block: LoadBlock) -> tuple[str, str]:
     return block.workload, block.arm
 
 
-def _alike(measured: Sequence[LoadBlock], short: Sequence[LoadBlock]) -> list[LoadBlock]:
-    """The measured blocks that were asked the same as the short rounds without a change; all if there is none."""
+def _blocks_with_same_load(measured: Sequence[LoadBlock], short: Sequence[LoadBlock]) -> list[LoadBlock]:
+    """Return the measured blocks with the same load as the unchanged short rounds, or all of them if none matches."""
     unchanged = [block for block in short if block.intervention == "nothing"]
-    same = [block for block in measured if any(_asked(block, other) for other in unchanged)]
+    same = [block for block in measured if any(_has_same_load(block, other) for other in unchanged)]
     return same or list(measured)
 
 
-def _asked(one: LoadBlock, other: LoadBlock) -> bool:
-    asked = np.array([(block.vus or 0.0, block.offered_per_s or 0.0) for block in (one, other)])
-    return bool(np.isclose(asked[0], asked[1], rtol=0.01).all())
+def _has_same_load(one: LoadBlock, other: LoadBlock) -> bool:
+    loads = np.array([(block.vus or 0.0, block.offered_per_s or 0.0) for block in (one, other)])
+    return bool(np.isclose(loads[0], loads[1], rtol=0.01).all())
 
 
 @dataclass(frozen=True)
 class _Change:
-    """One thing that was changed: in words, what it did to throughput (shares), in how many rounds, of which kind."""
+    """One intervention and its effect on throughput, as fractions, measured in `n` short or regular rounds."""
 
     limit: str
     words: str
@@ -196,78 +205,90 @@ class _Change:
 
     @property
     def raised(self) -> str:
-        """In words, of a change that raised throughput."""
+        """The description of a change that raised throughput, with its confidence interval."""
         limits = f"95 % interval {interval(self.low, self.high)}, {self.rounds}"
         return f"{self.words} ({percent(self.relative)}, {limits})"
 
 
-def _changes(short: Sequence[Any], wider: Sequence[Any]) -> list[_Change]:
-    """Those of the short rounds and those of arms with more connections; twice as many are reported once."""
-    found = [_Change("pool", _instead(row), row.relative, row.low, row.high, row.n, "measured") for row in wider]
-    measured = any(row.after == 2 * row.before for row in wider)
-    return found + [
-        _Change(*_TRIED[row.intervention], row.relative, row.low, row.high, row.n)
+def _collect_changes(short: Sequence[Any], larger_pools: Sequence[Any]) -> list[_Change]:
+    """Collect the changes from short rounds and from arms with more connections. A doubling is listed only once."""
+    changes = [
+        _Change("pool", _describe_connections(row), row.relative, row.low, row.high, row.n, "measured")
+        for row in larger_pools
+    ]
+    has_doubled_arm = any(row.after == 2 * row.before for row in larger_pools)
+    return changes + [
+        _Change(*_INTERVENTIONS[row.intervention], row.relative, row.low, row.high, row.n)
         for row in short
-        if not (measured and row.intervention == "connections doubled")
+        if not (has_doubled_arm and row.intervention == "connections doubled")
     ]
 
 
-def _instead(row: Any) -> str:
+def _describe_connections(row: Any) -> str:
     return f"{count(row.after, 'connection')} instead of {number(row.before)}"
 
 
-def _limit(
-    run: Run, shown: Mapping[str, Sequence[LoadBlock]], tried: bool, changes: Sequence[_Change]
+def _find_limit(
+    run: Run, evidence: Mapping[str, Sequence[LoadBlock]], tried: bool, changes: Sequence[_Change]
 ) -> tuple[str, str]:
-    """`shown`: the blocks that the verdict rests on, and when they were, those that it is about first."""
-    measured = next(iter(shown.values()))
+    """Return the limit and the reason for it.
+
+    `evidence` maps a phrase such as `while it was measured` to the blocks of that period. Its first entry holds the
+    blocks whose limit is sought.
+    """
+    measured = next(iter(evidence.values()))
     if down := outages.summary(run, [node for block in measured for node in block.nodes]):
         return UNKNOWN, down
     if offered.failing(measured):
         return UNKNOWN, "too many requests failed"
     if reason := offered.limit(measured):
         return "offered", reason
-    account = account_of(run, measured)
-    for when, blocks in shown.items():
-        shared = account_of(run, blocks)
-        if shared is not None and shared.disturbed:
-            return UNKNOWN, f"other programs used {cores(shared.taken)} of {count(shared.cores, 'core')} {when}"
-    if raised := sorted((each for each in changes if shows(each.low, each.high) == "gain"), key=lambda each: -each.low):
-        busy = "" if account is None else f", with {_busy(account)} busy"
-        return raised[0].limit, f"{all_of(each.raised for each in raised)} raised throughput{busy}"
+    usage = account_of(run, measured)
+    for when, blocks in evidence.items():
+        period_usage = account_of(run, blocks)
+        if period_usage is not None and period_usage.disturbed:
+            return (
+                UNKNOWN,
+                f"other programs used {cores(period_usage.taken)} of {count(period_usage.cores, 'core')} {when}",
+            )
+    if raised := sorted(
+        (change for change in changes if shows(change.low, change.high) == "gain"), key=lambda change: -change.low
+    ):
+        busy = "" if usage is None else f", with {_describe_cpu_usage(usage)} busy"
+        return raised[0].limit, f"{all_of(change.raised for change in raised)} raised throughput{busy}"
     if not tried:
-        return UNKNOWN, _not_tried(run, "nothing but connections" if changes else "nothing")
+        return UNKNOWN, _explain_not_tried(run, "nothing but connections" if changes else "nothing")
     if not changes:
         return UNKNOWN, "nothing could be changed, or there is nothing to compare the change with"
-    if unsure := [each for each in changes if np.isnan(each.low)]:
-        few = [each for each in unsure if each.n < intervals.FEWEST]
-        none = "in some short round nothing was answered, or every one gave the same"
-        why = "too few short rounds for an interval" if few else none
-        return UNKNOWN, f"{why} ({', '.join(map(str, few or unsure))})"
+    if without_interval := [change for change in changes if np.isnan(change.low)]:
+        few = [change for change in without_interval if change.n < intervals.FEWEST]
+        no_variance = "a short round had no successful response, or all gave the same result"
+        why = "too few short rounds for an interval" if few else no_variance
+        return UNKNOWN, f"{why} ({', '.join(map(str, few or without_interval))})"
     gain = f"{100 * GAIN_THAT_MATTERS:.0f} %"
-    open_question = any(shows(each.low, each.high) == "nothing" for each in changes)
-    said = (
-        f"nothing that was tried could be shown to raise throughput, nor that it gains less than {gain}"
-        if open_question
+    is_inconclusive = any(shows(change.low, change.high) == "nothing" for change in changes)
+    details = (
+        f"nothing that was tried raised throughput significantly, but a gain of {gain} cannot be ruled out"
+        if is_inconclusive
         else f"nothing that was tried gains {gain}"
     )
-    said += f": {', '.join(map(str, changes))}; 95 % intervals"
-    if short := [each for each in changes if each.kind == "short"]:
-        said += f", {min(short, key=lambda each: each.n).rounds}"
-    if account is None:
-        return UNKNOWN, f"who used this machine's CPU is not known, and {said}"
-    if not account.used_up:
-        elsewhere = "" if account.servers else ", the servers' CPU was not measured"
-        return UNKNOWN, f"only {_busy(account)} were busy{elsewhere}; {said}"
-    return UNKNOWN if open_question else "host", f"{_busy(account)} were busy, and {said}"
+    details += f": {', '.join(map(str, changes))}; 95 % intervals"
+    if short := [change for change in changes if change.kind == "short"]:
+        details += f", {min(short, key=lambda change: change.n).rounds}"
+    if usage is None:
+        return UNKNOWN, f"this machine's CPU usage is unknown, and {details}"
+    if not usage.used_up:
+        elsewhere = "" if usage.servers else ", the servers' CPU was not measured"
+        return UNKNOWN, f"only {_describe_cpu_usage(usage)} were busy{elsewhere}; {details}"
+    return UNKNOWN if is_inconclusive else "host", f"{_describe_cpu_usage(usage)} were busy, and {details}"
 
 
 def shows(low: float, high: float) -> Literal["gain", "no gain", "nothing"]:
-    """What the interval of a change shows: that it raised throughput; that it gained less than matters; neither."""
+    """Classify a change's confidence interval as a significant gain, no relevant gain, or inconclusive ("nothing")."""
     return "gain" if low > 0 else "no gain" if high < GAIN_THAT_MATTERS else "nothing"
 
 
-def _not_tried(run: Run, what: str) -> str:
+def _explain_not_tried(run: Run, what: str) -> str:
     if "interventions_s" not in run.parameters:
         return f"{what} was changed to find out"
     if not run.parameter("interventions_s", float):
@@ -277,16 +298,16 @@ def _not_tried(run: Run, what: str) -> str:
     return f"{what} was changed here to find out; raise `interventions_s`"
 
 
-def _busy(account: HostCpu) -> str:
-    """How much of the machine was used, and by whom."""
+def _describe_cpu_usage(usage: HostCpu) -> str:
+    """Describe the machine's CPU usage, in total and by consumer."""
     parts = {
-        "servers": sum((account.servers or {}).values()) if account.servers else None,
-        "HTTP service": account.service,
-        "load generator": account.generator,
-        "lab": account.lab,
-        "kernel threads": account.kernel,
-        "other programs": account.others,
-        "stolen": account.stolen,
+        "servers": sum((usage.servers or {}).values()) if usage.servers else None,
+        "HTTP service": usage.service,
+        "load generator": usage.generator,
+        "lab": usage.lab,
+        "kernel threads": usage.kernel,
+        "other programs": usage.others,
+        "stolen": usage.stolen,
     }
-    said = ", ".join(f"{name} {cores(value)}" for name, value in parts.items() if value and value >= 0.005)
-    return f"{cores(account.cores - account.idle)} of {count(account.cores, 'core')} ({said})"
+    consumers = ", ".join(f"{name} {cores(value)}" for name, value in parts.items() if value and value >= 0.005)
+    return f"{cores(usage.cores - usage.idle)} of {count(usage.cores, 'core')} ({consumers})"

@@ -1,11 +1,11 @@
-"""95 % intervals of few values: a share of trials, a count of coincidences, a mean, ratios of figures.
+"""95 % confidence intervals for small samples: proportions, means, medians and ratios, and an early stopping rule.
 
-What was measured in rounds is judged by Student's t over one figure of each round: Student, "The probable error of a
-mean", Biometrika 6 (1908). Ratios are taken as logarithms, so that twice and half are equally far from no difference,
-and their middle is a geometric mean. Fewer than `FEWEST` values give no interval, and so no conclusion;
-nor do values that are all alike, as copies of one value are: what does not scatter does not show how sure it is.
-docs/statistics.md shows how often these intervals contain the true value. All functions take one row of values, or an
-array of rows along the last axis.
+Measurements in rounds use Student's t with one value per round: Student, "The probable error of a mean", Biometrika 6
+(1908). Ratios are analysed as logarithms, so doubling and halving are equally far from no change, and their average is
+a geometric mean. There is no interval, and so no conclusion, for fewer than `MIN_ROUNDS` values, or for identical
+values, whose zero variance says nothing about the uncertainty. docs/statistics.md shows the measured coverage.
+
+Functions that accept arrays take one sample, or several samples along the last axis.
 """
 
 from __future__ import annotations
@@ -15,28 +15,31 @@ from collections.abc import Sequence
 
 import numpy as np
 import numpy.typing as npt
-import scipy  # its parts are loaded when they are first used
+import scipy  # submodules load lazily
 
 CONFIDENCE = 0.95
 FEWEST = 3
-"""The fewest rounds or runs: with fewer, t is so wide, and assumes so much about the noise, that it says nothing."""
+"""The minimum number of rounds or runs. With fewer, the t interval is too wide and relies too much on normal noise."""
 
-_UPPER = (1 + CONFIDENCE) / 2
-_UPPER_OF_MEAN = 0.98
-"""For one mean: Student's 96 %, as few values may miss a skewed tail. Then 93 to 96 of 100 intervals hold."""
-_NOTHING = 1e-9
-"""On the scale of logarithms: an interval narrower than this comes only from rounding."""
+_QUANTILE = (1 + CONFIDENCE) / 2
+_QUANTILE_FOR_MEAN = 0.98
+"""A mean uses the 96 % t interval, because a small sample may miss a skewed tail. Coverage is then 93 to 96 %."""
+_MIN_HALF_WIDTH = 1e-9
+"""On the log scale, an interval narrower than this is only rounding error."""
 
 Vector = npt.NDArray[np.float64]
 Limits = tuple[Vector, Vector, Vector]
-"""Middle, low, high: one of each for every row of values; numbers where there was one row."""
+"""(estimate, low, high), each with one value per sample; scalars for a single sample."""
+
+FEWEST_TO_END = 6
+WIDER = 1.1  # see `can_stop_early`
 
 
 def share_at_most(found: int, trials: int) -> float:
-    """The upper bound of a share of trials, one-sided and exact; 1 if nothing was tried.
+    """Return the exact one-sided (Clopper–Pearson) upper bound of the proportion found / trials; 1 without trials.
 
-    C. J. Clopper, E. S. Pearson, "The use of confidence or fiducial limits illustrated in the case of the binomial",
-    Biometrika 26 (1934). For found = 0 it is 1 − 0.05^(1/n) at 95 %, near 3/n (the rule of three).
+    For found = 0 it is 1 − 0.05^(1/n) at 95 %, about 3/n (the rule of three). See C. J. Clopper, E. S. Pearson, "The
+    use of confidence or fiducial limits illustrated in the case of the binomial", Biometrika 26 (1934).
     """
     if found >= trials:
         return 1.0
@@ -44,106 +47,112 @@ def share_at_most(found: int, trials: int) -> float:
 
 
 def share(found: float, trials: float) -> tuple[float, float]:
-    """The limits of a share of trials, two-sided and exact, as `share_at_most` has them; 0 and 1 if nothing was tried.
+    """Return the exact two-sided (Clopper–Pearson) interval of the proportion found / trials; (0, 1) without trials.
 
-    They take the trials to be independent of each other.
+    It assumes that the trials are independent.
     """
-    low = float(scipy.special.betaincinv(found, trials - found + 1, 1 - _UPPER)) if found else 0.0
-    high = float(scipy.special.betaincinv(found + 1, trials - found, _UPPER)) if found < trials else 1.0
+    low = float(scipy.special.betaincinv(found, trials - found + 1, 1 - _QUANTILE)) if found else 0.0
+    high = float(scipy.special.betaincinv(found + 1, trials - found, _QUANTILE)) if found < trials else 1.0
     return low, high
 
 
 def share_of_rounds(found: Sequence[int], trials: Sequence[int]) -> tuple[float, float]:
-    """The limits of a share of all trials together, where those of one round are more alike than those of several.
+    """Return the confidence interval of a pooled proportion when trials within a round are correlated.
 
-    The scatter of the rounds' shares shows how many independent trials they are worth, never more than there were, and
-    those have the limits of `share`: E. L. Korn, B. I. Graubard, "Confidence intervals for proportions with small
-    expected number of positive counts estimated from survey data", Survey Methodology 24 (1998). Where none or all were
-    found nothing scatters, and the limits are those of `share`; NaN for fewer than `FEWEST` rounds with trials.
+    The variance between rounds gives an effective sample size, capped at the actual number of trials, which is passed
+    to `proportion_interval`: E. L. Korn, B. I. Graubard, "Confidence intervals for proportions with small expected
+    number of positive counts estimated from survey data", Survey Methodology 24 (1998). A proportion of 0 or 1 has no
+    variance and gets the plain interval. Otherwise the limits are NaN if fewer than `MIN_ROUNDS` rounds have trials.
     """
     counts, sizes = np.asarray(found, dtype=np.float64), np.asarray(trials, dtype=np.float64)
-    rounds, every = int((sizes > 0).sum()), float(sizes.sum())
-    if not 0 < counts.sum() < every:
-        return share(float(counts.sum()), every)
+    rounds, total = int((sizes > 0).sum()), float(sizes.sum())
+    if not 0 < counts.sum() < total:
+        return share(float(counts.sum()), total)
     if rounds < FEWEST:
         return np.nan, np.nan
-    middle = counts.sum() / every
-    squared_error = rounds / (rounds - 1) * ((counts - middle * sizes) ** 2).sum() / every**2
-    surer = float(scipy.special.stdtrit(every - 1, _UPPER) / scipy.special.stdtrit(rounds - 1, _UPPER)) ** 2
-    worth = min(every, surer * middle * (1 - middle) / squared_error) if squared_error else every
-    return share(middle * worth, worth)
+    proportion = counts.sum() / total
+    squared_error = rounds / (rounds - 1) * ((counts - proportion * sizes) ** 2).sum() / total**2
+    t_correction = (
+        float(scipy.special.stdtrit(total - 1, _QUANTILE) / scipy.special.stdtrit(rounds - 1, _QUANTILE)) ** 2
+    )
+    effective_size = (
+        min(total, t_correction * proportion * (1 - proportion) / squared_error) if squared_error else total
+    )
+    return share(proportion * effective_size, effective_size)
 
 
 def trials_for(share: float) -> int:
-    """How many trials without a find show that it happens in less than this share of them, by the limits of `share`."""
-    return math.ceil(math.log(1 - _UPPER) / math.log1p(-share))
+    """Return how many trials without an event it takes for `proportion_interval` to end below `share`."""
+    return math.ceil(math.log(1 - _QUANTILE) / math.log1p(-share))
 
 
 def most_by_chance(trials: int, share: float = 1 - CONFIDENCE, surprise: float = 0.01) -> int:
-    """The count that a binomial (`trials` tries, each with the chance `share`) exceeds with a chance of `surprise`
-    at most."""
-    upto = scipy.special.bdtr(np.arange(trials + 1), trials, share)  # the chance of so many at most
-    return int(np.searchsorted(upto, 1 - surprise))
+    """Return the count that a Binomial(`trials`, `share`) variable exceeds with probability at most `surprise`."""
+    cdf = scipy.special.bdtr(np.arange(trials + 1), trials, share)
+    return int(np.searchsorted(cdf, 1 - surprise))
 
 
 def mean(values: npt.ArrayLike) -> Limits:
-    """Means of figures along the last axis with their intervals; limits are NaN for fewer than `FEWEST` values, or
-    values that are all alike.
+    """Return means along the last axis with their confidence intervals.
 
-    Student's t for the logarithm of the mean, mean · exp(± t · standard error / mean), as rates and times cannot fall
-    below zero and their noise is mostly skewed: W. Q. Meeker, L. A. Escobar, "Statistical Methods for Reliability
-    Data" (1998), chapter 7, on intervals of positive quantities. t is that of 96 %: where some rounds are much slower
-    than the others, that of 95 % holds in 92 of 100 with few of them, see docs/statistics.md. NaN limits also where the
-    mean is not above zero.
+    The interval is mean · exp(± t · standard error / mean), that is Student's t for the logarithm of the mean, because
+    rates and times are positive and their noise is usually skewed: W. Q. Meeker, L. A. Escobar, "Statistical Methods
+    for Reliability Data" (1998), chapter 7. It uses the 96 % quantile, because the 95 % one has only 92 % coverage when
+    some of a few rounds are much slower than the others; see docs/statistics.md.
+
+    The limits are NaN for fewer than `MIN_ROUNDS` values, for identical values, or if the mean is not positive.
     """
     sample = np.asarray(values, dtype=np.float64)
-    middle = _mean(sample)
+    middle = _mean_or_nan(sample)
     positive = np.where(middle > 0, middle, np.nan)
-    factor = np.exp(_scattered(_half(sample, _UPPER_OF_MEAN) / positive))
+    factor = np.exp(_nan_if_zero(_half_width(sample, _QUANTILE_FOR_MEAN) / positive))
     return middle, positive / factor, positive * factor
 
 
 def median(values: npt.ArrayLike) -> Limits:
-    """Medians along the last axis with their intervals, which take no shape of the noise for granted; limits are NaN
-    where values are too few (fewer than six).
+    """Return medians along the last axis with distribution-free confidence intervals.
 
-    The limits are values themselves, whose ranks follow from the binomial distribution: W. J. Conover, "Practical
-    Nonparametric Statistics" (1999), section 3.2.
+    The limits are order statistics whose ranks follow from the binomial distribution: W. J. Conover, "Practical
+    Nonparametric Statistics" (1999), section 3.2. They are NaN for fewer than six values.
     """
     sample = np.sort(np.asarray(values, dtype=np.float64), axis=-1)
     n = sample.shape[-1]
-    outside = int((scipy.special.bdtr(np.arange(n), n, 0.5) <= 1 - _UPPER).sum())
+    outside = int((scipy.special.bdtr(np.arange(n), n, 0.5) <= 1 - _QUANTILE).sum())
     if not outside:
-        nothing = np.full(sample.shape[:-1], np.nan)
-        return np.median(sample, axis=-1) if n else nothing, nothing, nothing
+        nans = np.full(sample.shape[:-1], np.nan)
+        return np.median(sample, axis=-1) if n else nans, nans, nans
     return np.median(sample, axis=-1), sample[..., outside - 1], sample[..., n - outside]
 
 
 def ratio_of_pairs(before: npt.ArrayLike, after: npt.ArrayLike) -> Limits:
-    """after ÷ before along the last axis, values at the same place measured in the same round.
+    """Return the geometric mean of after ÷ before along the last axis, with its confidence interval.
 
-    Geometric means with their intervals: Student's t over the logarithms of the ratios, so that what both sides of a
-    round have in common cancels. NaN where a value is not above zero; limits also for fewer than `FEWEST` pairs, or
-    ratios that are all alike.
+    Values at the same index come from the same round. The interval is Student's t on the log ratios, so noise that
+    affects the whole round cancels. The result is NaN if a value is not positive. The limits are also NaN for fewer
+    than `MIN_ROUNDS` pairs, or for identical ratios.
     """
-    return geometric_mean(np.exp(_logarithm(after) - _logarithm(before)))
+    return geometric_mean(np.exp(_log_or_nan(after) - _log_or_nan(before)))
 
 
 def ratios_to_first(values: npt.ArrayLike, *, at_once: bool = True) -> Limits:
-    """Every other condition ÷ the first, measured once in each round: (…, rounds, conditions); NaN: not measured.
+    """Return the geometric mean ratio of each condition to the first one, with confidence intervals.
 
-    Geometric means with intervals, (…, conditions − 1) of each, which hold all at once in 95 % of the cases; without
-    `at_once` each by itself, which is enough for a claim that needs all of them to hold. A logarithm is taken to be its
-    round's level, its condition's, and noise of one size in all conditions (randomised blocks: R. A. Fisher, "The
-    Design of Experiments", 1935), fitted by least squares. All blocks together give the size of the noise, so that few
-    rounds give (rounds − 1) · (conditions − 1) degrees of freedom for Student's t, whose 5 % the ratios share: O. J.
-    Dunn, "Multiple comparisons among means", Journal of the American Statistical Association 56 (1961). NaN where a
-    value is not above zero; limits also for a condition that fewer than `FEWEST` rounds measured beside the first, or
-    where nothing scatters. What was not measured must be the same along the leading axes.
+    `values` has the shape (…, rounds, conditions), with NaN for missing values, which must be at the same positions
+    along the leading axes. The results have the shape (…, conditions − 1). The intervals have 95 % simultaneous
+    coverage. With `at_once=False` each has 95 % by itself, which is enough for a claim that requires all of them.
+
+    The model is log(value) = round effect + condition effect + noise of equal variance, fitted by least squares
+    (randomised blocks: R. A. Fisher, "The Design of Experiments", 1935). The variance is pooled over all blocks, so
+    even a few rounds give (rounds − 1) · (conditions − 1) degrees of freedom for Student's t. The 5 % error rate is
+    split among the ratios: O. J. Dunn, "Multiple comparisons among means", Journal of the American Statistical
+    Association 56 (1961).
+
+    The result is NaN if a value is not positive, or if a condition shares fewer than `MIN_ROUNDS` rounds with the
+    first. The limits are also NaN if the variance is zero.
     """
     table = np.asarray(values, dtype=np.float64)
     measured = np.asarray(~np.isnan(table).all(axis=tuple(range(table.ndim - 2))))
-    logarithms, (rounds, conditions) = _logarithm(table)[..., measured], np.nonzero(measured)
+    logarithms, (rounds, conditions) = _log_or_nan(table)[..., measured], np.nonzero(measured)
     by_round, by_condition = (
         rounds[:, None] == np.arange(len(measured)),
         conditions[:, None] == np.arange(measured.shape[1]),
@@ -156,30 +165,31 @@ def ratios_to_first(values: npt.ArrayLike, *, at_once: bool = True) -> Limits:
     enough = (measured[:, 1:] & measured[:, :1]).sum(axis=0) >= FEWEST
     middle = np.where(enough, levels[..., len(measured) :], np.nan)
     error = np.sqrt((noise**2).sum(axis=-1, keepdims=True) / max(freedom, 1) * (solved**2).sum(axis=1)[len(measured) :])
-    upper = 1 - (1 - _UPPER) / (len(enough) if at_once else 1)
-    half = _scattered(scipy.special.stdtrit(max(freedom, 1), upper) * error)
+    upper = 1 - (1 - _QUANTILE) / (len(enough) if at_once else 1)
+    half = _nan_if_zero(scipy.special.stdtrit(max(freedom, 1), upper) * error)
     return np.exp(middle), np.exp(middle - half), np.exp(middle + half)
 
 
 def geometric_mean(values: npt.ArrayLike) -> Limits:
-    """Geometric means along the last axis with their intervals: Student's t over the logarithms.
+    """Return geometric means along the last axis, with Student's t intervals on the log scale.
 
-    NaN where a value is not above zero; limits also for fewer than `FEWEST` values, or values that are all alike.
+    The result is NaN if a value is not positive. The limits are also NaN for fewer than `MIN_ROUNDS` values, or for
+    identical values.
     """
-    logarithms = _logarithm(values)
-    middle, half = _mean(logarithms), _scattered(_half(logarithms))
+    logarithms = _log_or_nan(values)
+    middle, half = _mean_or_nan(logarithms), _nan_if_zero(_half_width(logarithms))
     return np.exp(middle), np.exp(middle - half), np.exp(middle + half)
 
 
 def ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Limits:
-    """after ÷ before along the last axis, the two sides measured apart, each of any number of values.
+    """Return the ratio after ÷ before of the geometric means of two independent samples, with Welch's interval.
 
-    The ratio of geometric means with its interval, by the t test that lets the sides differ in their scatter: B. L.
-    Welch, "The generalization of 'Student's' problem when several different population variances are involved",
-    Biometrika 34 (1947). NaN where a value is not above zero; limits also for fewer than `FEWEST` values of a side, or
-    where the values of neither side scatter.
+    The samples lie along the last axis and may differ in size and variance: B. L. Welch, "The generalization of
+    'Student's' problem when several different population variances are involved", Biometrika 34 (1947). The result is
+    NaN if a value is not positive. The limits are also NaN if a sample has fewer than `MIN_ROUNDS` values, or if both
+    have zero variance.
     """
-    a, b = _logarithm(before), _logarithm(after)
+    a, b = _log_or_nan(before), _log_or_nan(after)
     middle = np.asarray(b.mean(axis=-1) - a.mean(axis=-1))
     if min(a.shape[-1], b.shape[-1]) < FEWEST:
         return np.exp(middle), np.full_like(middle, np.nan), np.full_like(middle, np.nan)
@@ -187,12 +197,12 @@ def ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Limits:
     parts = sum(error**2 / (side.shape[-1] - 1) for error, side in zip(squared, (a, b), strict=True))
     error = squared[0] + squared[1]
     freedom = np.divide(error**2, parts, out=np.ones_like(error), where=error > 0)
-    half = _scattered(scipy.special.stdtrit(freedom, _UPPER) * np.sqrt(error))
+    half = _nan_if_zero(scipy.special.stdtrit(freedom, _QUANTILE) * np.sqrt(error))
     return np.exp(middle), np.exp(middle - half), np.exp(middle + half)
 
 
 def widened(limits: Limits, factor: float) -> Limits:
-    """An interval so many times as wide, on the scale of logarithms: for rounds that are not independent."""
+    """Widen a confidence interval by `factor` on the log scale, to allow for rounds that are not independent."""
     middle, low, high = limits
     if factor == 1:
         return limits
@@ -200,33 +210,52 @@ def widened(limits: Limits, factor: float) -> Limits:
 
 
 def wider_for(intervals: int, values: int) -> float:
-    """How many times as wide Student's interval over so many values is if it shares its 5 % with others (Dunn)."""
-    alone, shared = scipy.special.stdtrit(values - 1, [_UPPER, 1 - (1 - _UPPER) / intervals])
+    """Return how much wider a t interval over `values` values gets with a Bonferroni correction for `intervals`."""
+    alone, shared = scipy.special.stdtrit(values - 1, [_QUANTILE, 1 - (1 - _QUANTILE) / intervals])
     return float(shared / alone)
 
 
-def _logarithm(values: npt.ArrayLike) -> Vector:
+def change(before: npt.ArrayLike, after: npt.ArrayLike) -> Limits:
+    """Return `paired_ratio`, widened for rounds that end by the rule of `can_stop_early`."""
+    return widened(ratio_of_pairs(before, after), WIDER)
+
+
+def is_known(before: npt.ArrayLike, after: npt.ArrayLike, within: float) -> npt.NDArray[np.bool_]:
+    """Return whether paired rounds may stop: the half-width of their confidence interval is at most `within`.
+
+    The rule uses only the interval's width, never its position, so it does not wait for a gain. But it stops sooner
+    when rounds happen to agree, which makes the t interval too narrow. Therefore it requires `MIN_ROUNDS_TO_STOP`
+    rounds, and the intervals of such a run are widened by `EARLY_STOP_WIDENING`. `python -m benchmarks.stopping`
+    measures their coverage.
+    """
+    _, low, high = change(before, after)
+    # Check both percentage points (as the summary shows) and the log ratio, or a loss would stop sooner than no change.
+    half = np.maximum(high - low, np.log(high / low)) / 2
+    return np.asarray((half <= within) & (np.shape(before)[-1] >= FEWEST_TO_END))
+
+
+def _log_or_nan(values: npt.ArrayLike) -> Vector:
     known = np.asarray(values, dtype=np.float64)
     return np.log(np.where(known > 0, known, np.nan))
 
 
-def _mean(sample: Vector) -> Vector:
+def _mean_or_nan(sample: Vector) -> Vector:
     return np.asarray(sample.mean(axis=-1)) if sample.shape[-1] else np.full(sample.shape[:-1], np.nan)
 
 
 def _squared_error(sample: Vector) -> Vector:
-    """The squared standard error of means along the last axis."""
+    """Return the squared standard error of the mean along the last axis."""
     return np.asarray(sample.var(axis=-1, ddof=1) / sample.shape[-1])
 
 
-def _half(sample: Vector, upper: float = _UPPER) -> Vector:
-    """Half of the width of Student's interval of means along the last axis; NaN for fewer than `FEWEST` values."""
+def _half_width(sample: Vector, upper: float = _QUANTILE) -> Vector:
+    """Return the half-width of the t interval of the mean along the last axis; NaN below `MIN_ROUNDS` values."""
     n = sample.shape[-1]
     if n < FEWEST:
         return np.full(sample.shape[:-1], np.nan)
     return np.asarray(scipy.special.stdtrit(n - 1, upper) * np.sqrt(_squared_error(sample)))
 
 
-def _scattered(half: Vector) -> Vector:
-    """Half of an interval's width on the scale of logarithms; NaN where it is nothing: an estimate is never exact."""
-    return np.where(half > _NOTHING, half, np.nan)
+def _nan_if_zero(half: Vector) -> Vector:
+    """Replace log-scale half-widths that are effectively zero with NaN, because an estimate is never exact."""
+    return np.where(half > _MIN_HALF_WIDTH, half, np.nan)

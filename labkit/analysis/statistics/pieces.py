@@ -1,8 +1,8 @@
-"""What it costs to take pieces of one recording for rounds.
+"""The autocorrelation correction for batch means, where segments of one continuous recording serve as rounds.
 
-A slow minute is mostly followed by another, so pieces scatter less than separate rounds would, and Student's interval
-over them is too narrow (batch means: A. M. Law, "Simulation Modeling and Analysis", chapter 9). The recording is cut
-finer still, into slices, to see how long it remembers. `python -m benchmarks.pieces` shows how often the ranges hold.
+A slow minute tends to follow a slow minute, so segments vary less than independent rounds would, and a t interval over
+them is too narrow (A. M. Law, "Simulation Modeling and Analysis", chapter 9). To estimate the autocorrelation, each
+segment is cut further into slices. `python -m benchmarks.pieces` measures the resulting coverage.
 """
 
 from __future__ import annotations
@@ -12,40 +12,48 @@ import numpy.typing as npt
 
 PIECES = 6
 SLICES = 4
-"""The slices of each piece."""
-_MOST = 0.97  # at 1 a recording never forgets, and no range would be wide enough
-_CAUTION = 0.5  # standard errors that are added to a correlation: few slices often show less than there is
+_MAX_CORRELATION = 0.97  # at a correlation of 1, no interval would be wide enough
+_SAFETY_MARGIN = 0.5  # standard errors added to the correlation, because a few slices often underestimate it
 
 
 def widening(slices: npt.ArrayLike, pieces: int) -> float:
-    """By how many times the range over `pieces` is to be widened, from one figure of each slice; at least 1.
+    """Return the factor (at least 1) by which to widen an interval over `pieces` segments, given a value per slice.
 
-    It is the true standard error over the one that the pieces show, if correlation falls by the same factor from each
-    slice to the next. Slices without a figure are passed over.
+    The factor is the true standard error divided by the one estimated from the segments, assuming that the slices
+    follow an AR(1) process. Slices without a finite value are skipped.
     """
     values = np.asarray(slices, dtype=np.float64)
     values = values[np.isfinite(values)]
     n = len(values)
     if n < pieces or np.ptp(values) <= 1e-9 * np.abs(values).max():
         return 1.0
-    places = np.arange(n)
-    between = _correlation(values) ** np.abs(places[:, None] - places)
-    member = (places * pieces // n == np.arange(pieces)[:, None]).astype(np.float64)
+    indexes = np.arange(n)
+    correlations = _estimate_correlation(values) ** np.abs(indexes[:, None] - indexes)
+    member = (indexes * pieces // n == np.arange(pieces)[:, None]).astype(np.float64)
     means = member / member.sum(axis=1, keepdims=True)
-    covariance = means @ between @ means.T
-    of_mean = covariance.mean()
-    shown = (np.trace(covariance) - pieces * of_mean) / (pieces - 1) / pieces
-    return max(1.0, float(np.sqrt(of_mean / shown)))
+    covariance = means @ correlations @ means.T
+    true_variance = covariance.mean()
+    estimated_variance = (np.trace(covariance) - pieces * true_variance) / (pieces - 1) / pieces
+    return max(1.0, float(np.sqrt(true_variance / estimated_variance)))
 
 
-def _correlation(values: npt.NDArray[np.float64]) -> float:
-    """Of neighbouring slices, on the high side. Chance in single slices hides some of it, so pairs are asked too."""
+def _estimate_correlation(values: npt.NDArray[np.float64]) -> float:
+    """Return a conservative estimate of the lag-1 autocorrelation of the slices.
+
+    Noise in single slices hides part of the correlation, so it is also estimated from the means of pairs of slices.
+    """
     pairs = values[: len(values) // 2 * 2].reshape(-1, 2).mean(axis=1)
-    return min(_MOST, max(_of_neighbours(values), _of_neighbours(pairs) ** 0.5 if len(pairs) >= PIECES else 0.0))
+    return min(
+        _MAX_CORRELATION,
+        max(_lag1_autocorrelation(values), _lag1_autocorrelation(pairs) ** 0.5 if len(pairs) >= PIECES else 0.0),
+    )
 
 
-def _of_neighbours(values: npt.NDArray[np.float64]) -> float:
-    """Without the bias of short series: M. G. Kendall, Biometrika 41 (1954)."""
-    n, off = len(values), values - values.mean()
-    seen = float(off[1:] @ off[:-1] / (off @ off)) if off.any() else 0.0
-    return max(0.0, seen + (1 + 4 * seen) / n + _CAUTION * float(np.sqrt((1 - seen**2) / n)))
+def _lag1_autocorrelation(values: npt.NDArray[np.float64]) -> float:
+    """Return the lag-1 autocorrelation plus a safety margin, corrected for the bias of short series.
+
+    See M. G. Kendall, Biometrika 41 (1954).
+    """
+    n, deviations = len(values), values - values.mean()
+    observed = float(deviations[1:] @ deviations[:-1] / (deviations @ deviations)) if deviations.any() else 0.0
+    return max(0.0, observed + (1 + 4 * observed) / n + _SAFETY_MARGIN * float(np.sqrt((1 - observed**2) / n)))

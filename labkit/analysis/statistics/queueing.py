@@ -1,13 +1,15 @@
-"""What a pool of connections gives: throughput and waits of users, a service and its connections, by queueing theory.
+"""Queueing models that predict the throughput and wait times of a connection pool.
 
-A station is described by its rates: how many requests per second it completes with one, two … requests in it. The last
-rate holds for any more. Two stations between which a number of requests go round behave, to everything else, like a
-single one with the throughput of the two as its rates: K. M. Chandy, U. Herzog, L. Woo, "Parametric analysis of queuing
-networks", IBM Journal of Research and Development 19 (1975). So every network here is made of pairs, and a pair is
-solved by convolution: J. P. Buzen, "Computational algorithms for closed queueing networks with exponential servers",
-Communications of the ACM 16 (1973). It gives what exact mean value analysis gives (M. Reiser, S. S. Lavenberg, Journal
-of the ACM 27, 1980), whose form for stations like these is known to lose all its digits. Here all terms are positive
-and held as logarithms, so nothing cancels and nothing overflows, with a thousand users or with one.
+A station is described by its rates: the requests per second that it completes with 1, 2, … requests present. The last
+rate also applies to any larger number. Two stations with requests circulating between them are equivalent to one
+station whose rates are the pair's throughput: K. M. Chandy, U. Herzog, L. Woo, "Parametric analysis of queuing
+networks", IBM Journal of Research and Development 19 (1975). So every network here is built from pairs, and each pair
+is solved by convolution: J. P. Buzen, "Computational algorithms for closed queueing networks with exponential servers",
+Communications of the ACM 16 (1973).
+
+The results equal those of exact mean value analysis (M. Reiser, S. S. Lavenberg, Journal of the ACM 27, 1980), which is
+numerically unstable for load-dependent stations. Here all terms are positive and stored as logarithms, so there is no
+cancellation or overflow, even with a thousand users.
 """
 
 from __future__ import annotations
@@ -17,66 +19,67 @@ from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
-import scipy  # its parts are loaded when they are first used
+import scipy  # submodules load lazily
 
 from labkit.analysis.statistics.curves import Fitted, fitted
 from labkit.analysis.statistics.intervals import Vector
 
-FEWEST = 4  # numbers of connections that the three parameters of a pool can be fitted to
+FEWEST = 4  # distinct connection counts needed to fit the three parameters of PoolModel
 
 
 @dataclass(frozen=True)
 class Flow:
-    """The steady state of a load."""
+    """The steady-state throughput and mean times of a load."""
 
     per_s: float
-    latency_s: float  # mean, from when a request is asked for
-    wait_s: float  # of it, the mean wait for a connection
+    latency_s: float  # mean latency, from the time a request is due
+    wait_s: float  # the part of latency_s spent waiting for a connection
 
 
 def servers(service_s: float, count: int, most: int) -> Vector:
-    """The rates of `count` servers that take `service_s` each, with 1 … `most` requests there."""
+    """Return the rates of `count` parallel servers with service time `service_s`, for 1 … `most` requests present."""
     return np.minimum(np.arange(1, most + 1), count) / service_s
 
 
 def pair(one: Vector, other: Vector) -> Vector:
-    """The rates of two stations that each request visits in turn, as a single station. Both have as many rates."""
-    return _together(one, other, np.arange(1, len(one) + 1))
+    """Return the rates of the single station that is equivalent to two in series. The inputs have equal length."""
+    return _pair_throughput(one, other, np.arange(1, len(one) + 1))
 
 
-def _together(one: Vector, other: Vector, requests: npt.NDArray[np.int64]) -> Vector:
-    """Throughput with each of these numbers of requests that go round between two stations."""
+def _pair_throughput(one: Vector, other: Vector, requests: npt.NDArray[np.int64]) -> Vector:
+    """Return the throughput for each given number of requests that circulate between two stations."""
     in_one, in_other = (np.concatenate([[0.0], -np.cumsum(np.log(rates))]) for rates in (one, other))
-    there, total = np.arange(len(one) + 1), np.stack([requests - 1, requests])[..., None]
-    terms = np.where(there <= total, in_one + in_other[np.maximum(total - there, 0)], -np.inf)
+    present, total = np.arange(len(one) + 1), np.stack([requests - 1, requests])[..., None]
+    terms = np.where(present <= total, in_one + in_other[np.maximum(total - present, 0)], -np.inf)
     largest = terms.max(axis=-1)
-    fewer, all_of_them = largest + np.log(np.exp(terms - largest[..., None]).sum(axis=-1))
-    return np.asarray(np.exp(fewer - all_of_them))
+    log_g_previous, log_g = largest + np.log(np.exp(terms - largest[..., None]).sum(axis=-1))
+    return np.asarray(np.exp(log_g_previous - log_g))
 
 
 def closed(users: int, think_s: float, rates: Vector) -> Flow:
-    """A number of users, who each think after an answer and then ask again, at a pool with a rate for each connection.
+    """Solve a closed model, in which `users` alternate between thinking and a request to the pool.
 
-    Exact if what happens in the pool is exponential (`pair` is); near it else, see tests/unit/test_queueing.py.
+    `rates` has one entry per connection. The result is exact for exponential service times (as `combine_stations`
+    assumes), and a close approximation otherwise; see tests/unit/test_queueing.py.
     """
-    there = np.arange(users + 1)
-    rate = np.concatenate([[0.0], rates[np.minimum(there[1:], len(rates)) - 1]])
+    in_pool = np.arange(users + 1)
+    rate = np.concatenate([[0.0], rates[np.minimum(in_pool[1:], len(rates)) - 1]])
     if think_s:
-        # Of n in the pool, users − n think: the pool fills at (users − n) / think_s, and empties at its rate.
-        filling = np.log(users - there[:-1]) - np.log(think_s)
-        chances = scipy.special.softmax(np.concatenate([[0.0], np.cumsum(filling - np.log(rate[1:]))]))
+        # With n requests in the pool, users − n are thinking, so requests arrive at (users − n) / think_s.
+        filling = np.log(users - in_pool[:-1]) - np.log(think_s)
+        probabilities = scipy.special.softmax(np.concatenate([[0.0], np.cumsum(filling - np.log(rate[1:]))]))
     else:
-        chances = (there == users).astype(np.float64)
-    per_s = float(chances @ rate)
-    waiting = float(chances @ np.maximum(there - len(rates), 0))
-    return Flow(per_s, float(chances @ there) / per_s, waiting / per_s)
+        probabilities = (in_pool == users).astype(np.float64)
+    per_s = float(probabilities @ rate)
+    waiting = float(probabilities @ np.maximum(in_pool - len(rates), 0))
+    return Flow(per_s, float(probabilities @ in_pool) / per_s, waiting / per_s)
 
 
 def opened(arrivals_per_s: float, rates: Vector) -> Flow | None:
-    """Requests that arrive at random, whatever becomes of those before, at a pool with a rate for each connection.
+    """Solve an open model with Poisson arrivals at the pool; return None if the pool is overloaded.
 
-    With the rates of `servers` it is M/M/c: A. K. Erlang, "Solution of some problems in the theory of probabilities of
-    significance in automatic telephone exchanges" (1917). None if the pool cannot keep up, so that waits only grow.
+    `rates` has one entry per connection. With `multi_server_rates` this is M/M/c: A. K. Erlang, "Solution of some
+    problems in the theory of probabilities of significance in automatic telephone exchanges" (1917).
     """
     load = arrivals_per_s / float(rates[-1])
     if load >= 1:
@@ -84,61 +87,62 @@ def opened(arrivals_per_s: float, rates: Vector) -> Flow | None:
     steps = np.concatenate([[0.0], np.cumsum(np.log(arrivals_per_s / rates))])
     # With all connections in use, each further request is `load` times as likely as the one before.
     steps[-1] -= np.log1p(-load)
-    chances = scipy.special.softmax(steps)
-    waiting = float(chances[-1]) * load / (1 - load)
-    there = float(chances @ np.arange(len(steps))) + waiting
-    return Flow(arrivals_per_s, there / arrivals_per_s, waiting / arrivals_per_s)
+    probabilities = scipy.special.softmax(steps)
+    waiting = float(probabilities[-1]) * load / (1 - load)
+    in_pool = float(probabilities @ np.arange(len(steps))) + waiting
+    return Flow(arrivals_per_s, in_pool / arrivals_per_s, waiting / arrivals_per_s)
 
 
 def least_added_s(before_per_s: float, after_per_s: float) -> float:
-    """What must be added to each request's work, at least, to slow a closed system down so far; users do not matter.
+    """Return a lower bound on the extra service time per request that explains a drop in closed-loop throughput.
 
-    1/X grows by at most what is added to a request's work at a station, and by as much only if that is busy all the
-    time and one server. For U the station's utilisation and Q(N) the requests there with N users, ∂(1/X)/∂D = (Q(N) −
-    Q(N−1)) / U, and by the arrival theorem Q(N) = U (1 + Q(N−1)), so it is 1 − Q(N−1) (1 − U) / U. With c servers, or
-    idle time, more must be added. The theorem: S. S. Lavenberg, M. Reiser, Journal of Applied Probability 17 (1980).
+    The bound does not depend on the number of users. 1/X grows by at most the service demand D added at a station, with
+    equality only for a single server that is always busy. With utilisation U, and Q(N) requests at the station for N
+    users, ∂(1/X)/∂D = (Q(N) − Q(N−1)) / U. By the arrival theorem Q(N) = U (1 + Q(N−1)), so this equals 1 − Q(N−1) (1 −
+    U) / U. With several servers or idle time, more must be added. For the theorem, see S. S. Lavenberg, M. Reiser,
+    Journal of Applied Probability 17 (1980).
     """
     return 1 / after_per_s - 1 / before_per_s
 
 
 @dataclass(frozen=True)
 class PoolModel(Fitted):
-    """Why throughput depends on the number of connections as it does, fitted to a sweep of them.
+    """A model of throughput as a function of the number of connections, fitted to a sweep of pool sizes.
 
-    A connection in use is either where requests queue for one busy resource, the service's event loop or the last free
-    core, or somewhere else: on its way, or in a server that has time.
+    A connection in use is either queueing for the one saturated resource (the service's event loop, or the last free
+    core), or in a delay without a queue (the network, or a server with spare capacity).
     """
 
     busy_s: float
-    """A request's time at the busy resource."""
+    """A request's service time at the saturated resource."""
     elsewhere_s: float
-    """The rest of the time for which it holds its connection, if it is the only one in use."""
+    """The remaining time for which a request holds its connection, if no other connection is in use."""
     crowding: float
-    """The share by which `busy_s` grows with each further connection that queues there."""
+    """The fraction by which `busy_s` grows with each additional connection that queues for the resource."""
 
     def rates(self, connections: int) -> Vector:
-        """Requests per second with 1 … `connections` in use."""
-        return _pool(np.arange(1, connections + 1), self.busy_s, self.elsewhere_s, self.crowding)
+        """Return the requests per second with 1 … `connections` connections in use."""
+        return _pool_throughput(np.arange(1, connections + 1), self.busy_s, self.elsewhere_s, self.crowding)
 
 
 def fit(connections: Sequence[int], per_s: Sequence[float]) -> PoolModel:
-    """The parameters of a pool whose connections were all in use, see `curves.fitted`.
+    """Fit a PoolModel to throughput that was measured with all connections in use; see `curve_fitting.fit_curve`.
 
-    Raises ValueError for fewer than `FEWEST` numbers of connections.
+    Raises ValueError for fewer than `MIN_POOL_SIZES` distinct connection counts.
     """
     levels = np.unique(connections)
 
     def law(at: Vector, *parameters: float) -> Vector:
-        return _pool(levels, *parameters)[np.searchsorted(levels, at)]
+        return _pool_throughput(levels, *parameters)[np.searchsorted(levels, at)]
 
     quickest_s = 1 / max(per_s)
     start = {"busy_s": (quickest_s, quickest_s), "elsewhere_s": (quickest_s, quickest_s), "crowding": (1e-3, 1e-2)}
-    (busy_s, elsewhere_s, crowding), how = fitted(law, start, connections, per_s)
-    return PoolModel(busy_s, elsewhere_s, crowding, **vars(how))
+    (busy_s, elsewhere_s, crowding), quality = fitted(law, start, connections, per_s)
+    return PoolModel(busy_s, elsewhere_s, crowding, **vars(quality))
 
 
-def _pool(in_use: npt.NDArray[np.int64], busy_s: float, elsewhere_s: float, crowding: float) -> Vector:
-    """Requests per second with each of these numbers of connections in use."""
-    most = int(in_use.max())
-    crowded = servers(busy_s, 1, most) / (1 + crowding * np.arange(most))
-    return _together(crowded, servers(max(elsewhere_s, 1e-12), most, most), in_use)
+def _pool_throughput(in_use: npt.NDArray[np.int64], busy_s: float, elsewhere_s: float, crowding: float) -> Vector:
+    """Return the model's requests per second for each given number of connections in use."""
+    max_in_use = int(in_use.max())
+    crowded = servers(busy_s, 1, max_in_use) / (1 + crowding * np.arange(max_in_use))
+    return _pair_throughput(crowded, servers(max(elsewhere_s, 1e-12), max_in_use, max_in_use), in_use)

@@ -1,7 +1,8 @@
-"""The Universal Scalability Law: throughput against concurrency, fitted with intervals, and whether it fits at all.
+"""The Universal Scalability Law (USL): a fit of throughput against concurrency, with confidence intervals.
 
-X(N) = λN / (1 + σ(N−1) + κN(N−1)): λ is the throughput of one, σ the share of the work that has to queue (contention),
-κ the cost of agreeing with each other (coherency). N. J. Gunther, "Guerrilla Capacity Planning" (2007), chapter 4.
+X(N) = λN / (1 + σ(N−1) + κN(N−1)), where λ is the throughput of one user, σ the serial fraction of the work
+(contention), and κ the cost of coordination (coherency). N. J. Gunther, "Guerrilla Capacity Planning" (2007), chapter
+4.
 """
 
 from __future__ import annotations
@@ -17,29 +18,29 @@ from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.curves import Fitted, fitted
 from labkit.analysis.statistics.intervals import Vector
 
-FEWEST = 4  # numbers of users that three parameters can be fitted to
+FEWEST = 4  # distinct user counts needed to fit three parameters
 PARAMETERS = ("lam", "sigma", "kappa")
 
 
 @dataclass(frozen=True)
 class Fit(Fitted):
-    """λ, σ, κ, and how well they describe what was measured."""
+    """The fitted USL parameters λ, σ and κ, with the goodness of fit."""
 
     lam: float
     sigma: float
     kappa: float
     fell: bool
-    """Whether the rounds themselves show that the most users got less than some fewer."""
+    """Whether measured throughput at the highest user count was significantly below that at some lower count."""
 
     def throughput(self, users: npt.ArrayLike) -> Vector:
         return law(np.asarray(users, dtype=np.float64), self.lam, self.sigma, self.kappa)
 
     @property
     def knee(self) -> float:
-        """The number of users beyond which throughput falls: √((1−σ)/κ); infinite if none is shown.
+        """The number of users beyond which throughput falls, √((1−σ)/κ); infinite if the data show no such point.
 
-        None is shown where the law does not fit, κ may be 0 as its interval says, or throughput was not seen to fall: a
-        curve that only becomes flat bends the fitted law downwards too.
+        It is infinite if the model does not fit, if the confidence interval of κ includes 0, or if measured throughput
+        did not fall. The last check is needed because a mere plateau also bends the fitted curve downwards.
         """
         if not self.fits or self.intervals["kappa"][0] <= 0 or not self.fell:
             return math.inf
@@ -47,34 +48,34 @@ class Fit(Fitted):
 
     @property
     def half(self) -> float:
-        """The number of users N at which a user gets half of what a lone one gets: 1 + σ(N−1) + κN(N−1) = 2."""
+        """The number of users N at which per-user throughput is halved: 1 + σ(N−1) + κN(N−1) = 2."""
         b = self.sigma - self.kappa
-        root = b + math.sqrt(b * b + 4 * self.kappa * (1 + self.sigma))  # the form that does not cancel for a small κ
+        root = b + math.sqrt(b * b + 4 * self.kappa * (1 + self.sigma))  # this form avoids cancellation for a small κ
         return 2 * (1 + self.sigma) / root if root > 0 else math.inf
 
 
 def law(users: Vector, lam: float, sigma: float, kappa: float) -> Vector:
-    """X(N) for each N."""
+    """Return the USL throughput X(N) for each number of users N."""
     return np.asarray(lam * users / (1 + sigma * (users - 1) + kappa * users * (users - 1)))
 
 
 def fit(users: Sequence[float], throughput: Sequence[float]) -> Fit:
-    """The law through points (N, X), see `curves.fitted`; those of one N in the order of their rounds.
+    """Fit the USL to points (N, X); see `curve_fitting.fit_curve`. Points with the same N must be in round order.
 
-    Raises ValueError for fewer than `FEWEST` numbers of users.
+    Raises ValueError for fewer than `MIN_USER_LEVELS` distinct user counts.
     """
-    alone = [x / n for n, x in zip(users, throughput, strict=True) if n == min(users) and x > 0]
-    lam = float(np.median(alone)) if alone else 1.0
+    per_user = [x / n for n, x in zip(users, throughput, strict=True) if n == min(users) and x > 0]
+    lam = float(np.median(per_user)) if per_user else 1.0
     start = {"lam": (lam, lam), "sigma": (0.05, 1.0), "kappa": (1e-5, 1e-4)}
-    (lam, sigma, kappa), how = fitted(law, start, users, throughput)
-    return Fit(lam, sigma, kappa, fell(users, throughput), **vars(how))
+    (lam, sigma, kappa), quality = fitted(law, start, users, throughput)
+    return Fit(lam, sigma, kappa, fell(users, throughput), **vars(quality))
 
 
 def fell(users: Sequence[float], throughput: Sequence[float]) -> bool:
-    """Whether the most users got less than some fewer, as the interval of their ratio says; points as `fit` has them.
+    """Return whether throughput at the highest user count is significantly below that at some lower count.
 
-    All numbers of users are compared with the largest, and not with the one that happened to be best: in noise there is
-    always a best one, and the others are worse.
+    The arguments are as for `fit_usl`. Every user count is compared with the highest, not with the one that happened to
+    perform best, because noise alone always produces a best one.
     """
     by_users = {n: [x for at, x in zip(users, throughput, strict=True) if at == n] for n in sorted(set(users))[::-1]}
     table = np.full((max(map(len, by_users.values())), len(by_users)), np.nan)
@@ -86,9 +87,10 @@ def fell(users: Sequence[float], throughput: Sequence[float]) -> bool:
 
 @dataclass(frozen=True)
 class Nodes:
-    """Peak throughput against the number of nodes that serve: X(n) = λn / (1 + σ(n−1)), from two measured numbers.
+    """Peak throughput by number of serving nodes, X(n) = λn / (1 + σ(n−1)), extrapolated from two node counts.
 
-    Vectors have one value for each number of nodes, geometric means of the rounds; low and high are 95 % intervals.
+    Each vector has one value per node count. `throughput` is the geometric mean of the rounds, and `low` and `high` are
+    its 95 % confidence interval.
     """
 
     nodes: Vector
@@ -100,12 +102,13 @@ class Nodes:
 
 
 def more_nodes(few: int, few_rates: Sequence[float], many: int, many_rates: Sequence[float], up_to: int) -> Nodes | str:
-    """Extrapolate from the peak rates of `few` and of `many` nodes, one value per round, in the same order.
+    """Extrapolate from the peak throughput of `few` and of `many` nodes, given one value per round in the same order.
 
-    Every round gives a curve; the result is their geometric mean with Student's t over their logarithms. Two points
-    leave no κ to be found, so what agreeing costs is left out and the result is an upper limit. The reason, as text,
-    where the rates follow no such curve: σ is a share, so it may not be below 0 or above 1 for sure, and every round
-    needs a value for `up_to`. Raises ValueError unless 0 < few < many.
+    Each round gives one curve. The result is their geometric mean, with a t interval on the log scale. Two points
+    cannot determine κ, so coherency cost is ignored and the result is an upper bound.
+
+    Return an explanation as a string if no such curve fits: σ must not be significantly below 0 or above 1, and every
+    round's curve must be positive up to `up_to` nodes. Raises ValueError unless 0 < few < many.
     """
     if not 0 < few < many:
         raise ValueError(f"two different numbers of nodes are needed, not {few} and {many}")
@@ -113,7 +116,7 @@ def more_nodes(few: int, few_rates: Sequence[float], many: int, many_rates: Sequ
         return f"fewer than {intervals.FEWEST} rounds give no interval"
     _, lowest, highest = intervals.ratio_of_pairs(few_rates, many_rates)
     if np.isnan(lowest):
-        return "in some round nothing was answered, or every round gave the same: there is no interval"
+        return "a round had no successful response, or all rounds gave the same result: there is no interval"
     at = np.arange(1, up_to + 1, dtype=np.float64)[:, None]
     # From X(few) and X(many): λ n/X = 1 + σ(n−1) is a line in n.
     u, v = few / np.asarray(few_rates, dtype=np.float64), many / np.asarray(many_rates, dtype=np.float64)
