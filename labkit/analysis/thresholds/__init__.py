@@ -1,5 +1,6 @@
-"""Thresholds such as `p99 < 50 ms`, and whether a run holds them: docs/thresholds.md.
+"""Pass/fail thresholds such as `p99 < 50 ms`; see docs/thresholds.md.
 
-`written` reads them, `subjects` finds what they are about, `ranges` says how sure a figure is, `judging` decides, and
-`results` is what is shown of that.
+`parser` parses them, `subjects` finds the workloads, arms or trials that they apply to, and `measurements` and
+`estimates` compute each metric with its confidence interval. `evaluation` decides the verdicts, and `results` formats
+them.
 """

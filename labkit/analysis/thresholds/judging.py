@@ -1,4 +1,4 @@
-"""Held, broken, or cannot tell: the range decides."""
+"""Evaluation of thresholds. The confidence interval decides the verdict: `held`, `broken` or `cannot tell`."""
 
 from __future__ import annotations
 
@@ -26,196 +26,210 @@ from labkit.results.store import Run
 T = TypeVar("T")
 Side = Sequence[Run]
 Figure = tuple[str, Ranged, str]
-"""What it is of, the figure, and a remark."""
+"""(title of the subject, estimate, remark)."""
 
 
-def decision(threshold: Threshold, found: Ranged) -> Decision:
-    """Held if all of the range is within the limit, broken if none of it is."""
-    inside = threshold.allows(found.low), threshold.allows(found.high)
+def decision(threshold: Threshold, estimate: Ranged) -> Decision:
+    """Return `held` if the whole confidence interval meets the threshold, `broken` if none does, else `cannot tell`."""
+    inside = threshold.allows(estimate.low), threshold.allows(estimate.high)
     if all(inside):
         return "held"
-    return "cannot tell" if any(inside) or found.low < threshold.limit < found.high else "broken"
+    return "cannot tell" if any(inside) or estimate.low < threshold.limit < estimate.high else "broken"
 
 
 def judged(thresholds: Sequence[Threshold], runs: Side, against: Side = (), *, strict: bool = False) -> Decisions:
-    """Changes are those from the runs `against`, or without them between the arms of one run. Limits are for `runs`.
+    """Evaluate thresholds on `runs`.
 
-    Raises BadInput for thresholds that would judge nothing, RunUnreadable for a run that has measured nothing.
+    A threshold on a change compares `runs` with the baseline runs `against` or, without those, the arms of a single
+    run. Raises BadInput for a threshold that applies to nothing, and RunUnreadable for a run that measured nothing.
     """
-    every = [*against, *runs]
-    for run in every:
-        if nothing := evidence.nothing_finished(run):
-            raise nothing
+    all_runs = [*against, *runs]
+    for run in all_runs:
+        if error := evidence.nothing_finished(run):
+            raise error
     if problems := misfits(thresholds, runs, against):
         raise BadInput(problems, subject="thresholds")
-    excused = {run: _excused(thresholds, run) for run in every}
+    excused = {run: _waived_problems(thresholds, run) for run in all_runs}
     invalid: list[str] = []
     allowed: list[str] = []
-    for run in every:
+    for run in all_runs:
         for why in run.answer.problems:
-            (allowed if why in excused[run] else invalid).append(f"{run.id}: {why}" if len(every) > 1 else why)
-    figures = _of_trials if subjects.has_trials(runs[0].experiment) else _of_loads
+            (allowed if why in excused[run] else invalid).append(f"{run.id}: {why}" if len(all_runs) > 1 else why)
+    measure = _measure_trials if subjects.has_trials(runs[0].experiment) else _measure_loads
     rows = [
-        _decided(threshold, figure, runs, against, is_valid=not invalid)
+        _build_result(threshold, measurement, runs, against, is_valid=not invalid)
         for threshold in thresholds
-        for figure in figures(threshold, runs, against)
+        for measurement in measure(threshold, runs, against)
     ]
     notes = []
     if allowed:
         notes.append(f"Your threshold on errors replaces labkit's limit of {100 * ERROR_LIMIT:g} %.")
         notes.append("Latencies are those of the requests that succeeded.")
-    notes += _unseen(rows, runs)
+    notes += _rare_event_notes(rows, runs)
     if not subjects.has_trials(runs[0].experiment):
-        notes += _doubts(thresholds, runs, against)
+        notes += _warnings(thresholds, runs, against)
     name = compare.label_of(runs) or ",".join(run.id for run in runs)
     return Decisions(runs[0].experiment, name, tuple(rows), tuple(invalid), tuple(notes), strict, tuple(allowed))
 
 
 def misfits(thresholds: Sequence[Threshold], runs: Side, against: Side = ()) -> list[str]:
-    """A sentence for each threshold that would judge nothing of these runs."""
+    """Return an error message for each threshold that applies to nothing in these runs."""
     experiment = runs[0].experiment
     if not subjects.has_trials(experiment) and not subjects.has_loads(experiment):
         return subjects.misfits(thresholds, experiment, None, None)
-    mine, theirs = _subjects(runs), _subjects(against)
+    candidates, baselines = _subjects_of(runs), _subjects_of(against)
     if against:
-        return subjects.misfits(thresholds, experiment, mine, list(_matched(mine, theirs)), subjects.ON_ONE_SIDE)
-    return subjects.misfits(thresholds, experiment, mine, list(_arms(runs, mine)))
+        return subjects.misfits(
+            thresholds, experiment, candidates, list(_match_subjects(candidates, baselines)), subjects.ON_ONE_SIDE
+        )
+    return subjects.misfits(thresholds, experiment, candidates, list(_match_arms(runs, candidates)))
 
 
-def _subjects(side: Side) -> list[Subject]:
-    found = (measures.trials(run) if subjects.has_trials(run.experiment) else measures.loads(run) for run in side)
-    return list(dict.fromkeys(subject for of_run in found for subject in of_run))
+def _subjects_of(side: Side) -> list[Subject]:
+    by_run = (measures.trials(run) if subjects.has_trials(run.experiment) else measures.loads(run) for run in side)
+    return list(dict.fromkeys(subject for of_run in by_run for subject in of_run))
 
 
-def _together(of_run: Callable[[Run], Mapping[Subject, T]], side: Side) -> dict[Subject, list[T]]:
-    found: dict[Subject, list[T]] = {}
+def _collect_by_subject(of_run: Callable[[Run], Mapping[Subject, T]], side: Side) -> dict[Subject, list[T]]:
+    by_subject: dict[Subject, list[T]] = {}
     for run in side:
         for subject, blocks in of_run(run).items():
-            found.setdefault(subject, []).append(blocks)
-    return found
+            by_subject.setdefault(subject, []).append(blocks)
+    return by_subject
 
 
-def _matched(mine: Sequence[Subject], theirs: Sequence[Subject]) -> dict[Subject, Subject]:
-    """With what each is compared. Where each side has one, they are compared whatever they are called."""
-    if len(mine) == len(theirs) == 1:
-        return {mine[0]: theirs[0]}
-    return {subject: subject for subject in mine if subject in theirs}
+def _match_subjects(candidates: Sequence[Subject], baselines: Sequence[Subject]) -> dict[Subject, Subject]:
+    """Map each candidate subject to its baseline. If each side has only one, they are paired even if names differ."""
+    if len(candidates) == len(baselines) == 1:
+        return {candidates[0]: baselines[0]}
+    return {subject: subject for subject in candidates if subject in baselines}
 
 
-def _arms(runs: Side, mine: Sequence[Subject]) -> dict[Subject, Subject]:
-    """The same within one run."""
+def _match_arms(runs: Side, candidates: Sequence[Subject]) -> dict[Subject, Subject]:
+    """Map each subject of a single run to the same load on its baseline arm."""
     if len(runs) > 1 or subjects.has_trials(runs[0].experiment):
         return {}
     against = {pair.arm: pair.against for pair in reversed(compare.comparisons(runs[0]))}
-    pairs = ((each, each.on(against[each.names[1]])) for each in mine if each.names[1] in against)
-    return {subject: other for subject, other in pairs if other in mine}
+    pairs = (
+        (candidate, candidate.on(against[candidate.names[1]]))
+        for candidate in candidates
+        if candidate.names[1] in against
+    )
+    return {subject: other for subject, other in pairs if other in candidates}
 
 
-def _of_loads(threshold: Threshold, runs: Side, against: Side) -> Iterator[Figure]:
-    mine, theirs = _together(measures.loads, runs), _together(measures.loads, against)
-    others = _matched(list(mine), list(theirs)) if against else _arms(runs, list(mine))
-    for subject in (each for each in mine if each.is_meant(threshold)):
-        title, blocks = subject.title(list(mine)), mine[subject]
+def _measure_loads(threshold: Threshold, runs: Side, against: Side) -> Iterator[Figure]:
+    candidates, baselines = _collect_by_subject(measures.loads, runs), _collect_by_subject(measures.loads, against)
+    baseline_of = _match_subjects(list(candidates), list(baselines)) if against else _match_arms(runs, list(candidates))
+    for subject in (candidate for candidate in candidates if candidate.is_meant(threshold)):
+        title, blocks = subject.title(list(candidates)), candidates[subject]
         if threshold.of != "change":
-            found = measures.of_load(threshold, _units(blocks))
-            if threshold.metric != "errors" and found.is_too_wide and decision(threshold, found) != "held":
-                found = found._replace(high=math.inf, why="the rounds differ too much for an upper limit")
-            yield title, _as_far_as_proven(threshold, found, blocks), ""
-        elif against and subject in others:
-            found = measures.between_runs(threshold, theirs[others[subject]], blocks)
-            yield title, _as_far_as_proven(threshold, found, [*theirs[others[subject]], *blocks]), ""
+            estimate = measures.of_load(threshold, _observation_units(blocks))
+            if threshold.metric != "errors" and estimate.is_too_wide and decision(threshold, estimate) != "held":
+                estimate = estimate._replace(high=math.inf, why="the rounds differ too much for an upper limit")
+            yield title, _widen_if_unproven(threshold, estimate, blocks), ""
+        elif against and subject in baseline_of:
+            estimate = measures.between_runs(threshold, baselines[baseline_of[subject]], blocks)
+            yield title, _widen_if_unproven(threshold, estimate, [*baselines[baseline_of[subject]], *blocks]), ""
         elif against:
-            yield title, Ranged(math.nan, -1.0, math.inf, "the other side has not measured it"), ""
-        elif subject in others:
-            found = measures.between_arms(threshold, mine[others[subject]][0], blocks[0], runs[0])
-            found = _as_far_as_proven(threshold, found, [*mine[others[subject]], *blocks])
-            yield title, found, f"against {arm_words(others[subject].names[1])}"
+            yield title, Ranged(math.nan, -1.0, math.inf, "the baseline did not measure it"), ""
+        elif subject in baseline_of:
+            estimate = measures.between_arms(threshold, candidates[baseline_of[subject]][0], blocks[0], runs[0])
+            estimate = _widen_if_unproven(threshold, estimate, [*candidates[baseline_of[subject]], *blocks])
+            yield title, estimate, f"against {arm_words(baseline_of[subject].names[1])}"
 
 
-def _as_far_as_proven(threshold: Threshold, found: Ranged, of_runs: Sequence[Blocks]) -> Ranged:
-    """Open the interval of a figure that an imported log leaves in doubt. Logged errors still break a limit."""
-    figure = threshold.metric if threshold.metric in ("errors", "requests/s") else "latency"
-    why = next(filter(None, (block.facts.why_undecided(figure) for run in of_runs for block in run)), "")
+def _widen_if_unproven(threshold: Threshold, estimate: Ranged, of_runs: Sequence[Blocks]) -> Ranged:
+    """Make the interval unbounded if an imported log cannot prove the metric. Logged errors still break a limit."""
+    metric = threshold.metric if threshold.metric in ("errors", "requests/s") else "latency"
+    why = next(filter(None, (block.facts.why_undecided(metric) for run in of_runs for block in run)), "")
     if not why:
-        return found
-    if figure == "errors":
-        return found._replace(high=math.inf if threshold.is_counted else 1.0, why=why)
-    return found._replace(low=-1.0 if threshold.of == "change" else 0.0, high=math.inf, why=why)
+        return estimate
+    if metric == "errors":
+        return estimate._replace(high=math.inf if threshold.is_counted else 1.0, why=why)
+    return estimate._replace(low=-1.0 if threshold.of == "change" else 0.0, high=math.inf, why=why)
 
 
-def _units(of_runs: Sequence[Blocks]) -> Sequence[Blocks]:
-    """Runs where there are enough of them, else their rounds."""
-    return of_runs if len(of_runs) >= FEWEST else [each for run in of_runs for each in measures.rounds(run).values()]
+def _observation_units(of_runs: Sequence[Blocks]) -> Sequence[Blocks]:
+    """Return the units of observation: whole runs if there are enough of them, otherwise their rounds."""
+    return (
+        of_runs if len(of_runs) >= FEWEST else [blocks for run in of_runs for blocks in measures.rounds(run).values()]
+    )
 
 
-def _of_trials(threshold: Threshold, runs: Side, against: Side) -> Iterator[Figure]:
-    mine, theirs = _together(measures.trials, runs), _together(measures.trials, against)
-    others = _matched(list(mine), list(theirs))
-    for subject in (each for each in mine if each.is_meant(threshold)):
-        title, some = subject.title(list(mine)), [trial for run in mine[subject] for trial in run]
+def _measure_trials(threshold: Threshold, runs: Side, against: Side) -> Iterator[Figure]:
+    candidates, baselines = _collect_by_subject(measures.trials, runs), _collect_by_subject(measures.trials, against)
+    baseline_of = _match_subjects(list(candidates), list(baselines))
+    for subject in (candidate for candidate in candidates if candidate.is_meant(threshold)):
+        title, trials = subject.title(list(candidates)), [trial for run in candidates[subject] for trial in run]
         if threshold.of != "change":
-            found = measures.of_trials(threshold, some)
-            is_worst = threshold.is_counted and threshold.metric != "losing" and len(some) > 1
-            yield title, found, "the worst of " * is_worst + count(len(some), "trial")
-        elif subject in others:
-            before = measures.outages([trial for run in theirs[others[subject]] for trial in run])
-            yield title, ranges.change_apart(before, measures.outages(some), "trials"), ""
+            estimate = measures.of_trials(threshold, trials)
+            is_worst = threshold.is_counted and threshold.metric != "losing" and len(trials) > 1
+            yield title, estimate, "the worst of " * is_worst + count(len(trials), "trial")
+        elif subject in baseline_of:
+            before = measures.outages([trial for run in baselines[baseline_of[subject]] for trial in run])
+            yield title, ranges.change_apart(before, measures.outages(trials), "trials"), ""
         else:
-            yield title, Ranged(math.nan, -1.0, math.inf, "the other side has not tried it"), ""
+            yield title, Ranged(math.nan, -1.0, math.inf, "the baseline has no such trials"), ""
 
 
-def _decided(threshold: Threshold, figure: Figure, runs: Side, against: Side, *, is_valid: bool) -> Decided:
-    title, found, remark = figure
-    said = decision(threshold, found)
-    why = found.why if said == "cannot tell" else ""
-    if said == "held" and not is_valid and threshold.metric not in ("lost", "losing"):
-        said, why = "cannot tell", "the run is not valid"
-    elif said != "cannot tell" and threshold.of == "change" and against:
-        # Other programs only slow a side down: they cannot explain that it is the faster one.
-        is_worse = (found.value < threshold.limit) == (threshold.metric == "requests/s")
+def _build_result(threshold: Threshold, measurement: Figure, runs: Side, against: Side, *, is_valid: bool) -> Decided:
+    title, estimate, remark = measurement
+    verdict = decision(threshold, estimate)
+    why = estimate.why if verdict == "cannot tell" else ""
+    if verdict == "held" and not is_valid and threshold.metric not in ("lost", "losing"):
+        verdict, why = "cannot tell", "the run is not valid"
+    elif verdict != "cannot tell" and threshold.of == "change" and against:
+        # Other programs can only slow a run down, so they matter only if they disturbed the slower side.
+        is_worse = (estimate.value < threshold.limit) == (threshold.metric == "requests/s")
         if any(map(frames.disturbed_blocks, runs if is_worse else against)):
-            said, why = "cannot tell", "other programs slowed one side down, and may be the cause"
-    return Decided(threshold, title, said, found.value, found.low, found.high, why or remark)
+            verdict, why = "cannot tell", "other programs slowed one side down, and may be the cause"
+    return Decided(threshold, title, verdict, estimate.value, estimate.low, estimate.high, why or remark)
 
 
-def _excused(thresholds: Sequence[Threshold], run: Run) -> set[str]:
-    """Why the run is not valid for labkit, where its user has allowed that many errors."""
-    limits = [each for each in thresholds if each.metric == "errors" and each.comparison.startswith("<")]
+def _waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]:
+    """Return the run's error-rate problems that are waived because the user's thresholds allow that many errors."""
+    limits = [limit for limit in thresholds if limit.metric == "errors" and limit.comparison.startswith("<")]
     if not limits or not subjects.has_loads(run.experiment):
         return set()
-    refused = set()
+    not_waived = set()
     for subject, blocks in measures.loads(run).items():
-        mine = [each for each in limits if subject.is_meant(each)]
-        if not mine or not all(each.allows(measures.of_load(each, [blocks]).value) for each in mine):
-            refused.add(subject.names[:2])
-    return {why for load, why in too_many_errors(run).items() if load not in refused}
+        applicable = [limit for limit in limits if subject.is_meant(limit)]
+        if not applicable or not all(limit.allows(measures.of_load(limit, [blocks]).value) for limit in applicable):
+            not_waived.add(subject.names[:2])
+    return {why for load, why in too_many_errors(run).items() if load not in not_waived}
 
 
-def _unseen(rows: Sequence[Decided], runs: Side) -> list[str]:
-    """No range knows of what has not happened yet. Says how often that could still be, where it matters."""
+def _rare_event_notes(rows: Sequence[Decided], runs: Side) -> list[str]:
+    """Return a note on how often an event that these rounds or trials never saw could still occur, if relevant."""
     held = [row.threshold for row in rows if row.verdict == "held" and row.threshold.of != "change"]
     if subjects.has_trials(runs[0].experiment):
-        tried = min(sum(map(len, each)) for each in _together(measures.trials, runs).values())
-        said = "What held in {n} may still break in up to {share} of failovers."
-        n, matters = count(tried, "trial"), any(each.is_counted for each in held)
+        tried = min(sum(map(len, item)) for item in _collect_by_subject(measures.trials, runs).values())
+        template = "What held in {n} may still break in up to {share} of failovers."
+        n, is_relevant = count(tried, "trial"), any(item.is_counted for item in held)
     else:
-        loads = _together(measures.loads, runs).values()
-        tried = min(sum(len(measures.rounds(blocks)) for blocks in each) for each in loads)
-        said = "{n} can miss stalls or bursts of errors that strike up to {share} of rounds."
-        n, matters = count(tried, "round"), any(each.metric in ("errors", "max") or each.percent >= 90 for each in held)
-    return [said.format(n=n, share=digits.percent(intervals.share_at_most(0, tried), math.ceil))] * matters
+        loads = _collect_by_subject(measures.loads, runs).values()
+        tried = min(sum(len(measures.rounds(blocks)) for blocks in item) for item in loads)
+        template = "{n} can miss stalls or bursts of errors that strike up to {share} of rounds."
+        n, is_relevant = (
+            count(tried, "round"),
+            any(item.metric in ("errors", "max") or item.percent >= 90 for item in held),
+        )
+    return [template.format(n=n, share=digits.percent(intervals.share_at_most(0, tried), math.ceil))] * is_relevant
 
 
-def _doubts(thresholds: Sequence[Threshold], runs: Side, against: Side) -> list[str]:
-    found = []
+def _warnings(thresholds: Sequence[Threshold], runs: Side, against: Side) -> list[str]:
+    notes = []
     if against and (mixed := compare.mixed(against, runs)):
-        found.append(f"Runs of one side differ in {', '.join(mixed)}: they do not repeat one measurement.")
-    mine, theirs = _subjects(runs), _subjects(against)
-    if left_out := [each.title(theirs) for each in theirs if each not in _matched(mine, theirs).values()]:
-        found.append(f"Not judged, as only the first side has measured it: {'; '.join(left_out)}.")
-    if against and min(len(runs), len(against)) < FEWEST and any(each.of == "change" for each in thresholds):
+        notes.append(f"Runs of one side differ in {', '.join(mixed)}: they do not repeat one measurement.")
+    candidates, baselines = _subjects_of(runs), _subjects_of(against)
+    if left_out := [
+        item.title(baselines) for item in baselines if item not in _match_subjects(candidates, baselines).values()
+    ]:
+        notes.append(f"Not judged, as only the baseline measured it: {'; '.join(left_out)}.")
+    if against and min(len(runs), len(against)) < FEWEST and any(item.of == "change" for item in thresholds):
         assumed = f"{100 * ranges.BETWEEN_RUNS:g} % at least"
-        found.append(f"With fewer than {FEWEST} runs a side, the noise between runs is assumed: {assumed}.")
-    if any(map(frames.disturbed_blocks, runs)) and any(each.metric != "errors" for each in thresholds):
-        found.append("Other programs took CPU meanwhile: times and rates may be better without them.")
-    return found
+        notes.append(f"With fewer than {FEWEST} runs per side, the noise between runs is assumed: {assumed}.")
+    if any(map(frames.disturbed_blocks, runs)) and any(item.metric != "errors" for item in thresholds):
+        notes.append("Other programs took CPU meanwhile: times and rates may be better without them.")
+    return notes

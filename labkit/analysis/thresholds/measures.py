@@ -1,4 +1,4 @@
-"""The figure that a threshold names, of the blocks of some runs."""
+"""The value and confidence interval of a threshold's metric, computed from the blocks or trials of runs."""
 
 from __future__ import annotations
 
@@ -25,19 +25,23 @@ Blocks = Sequence[MeasuredBlock]
 
 @read_once
 def loads(run: Run) -> dict[Subject, list[MeasuredBlock]]:
-    """The blocks of each workload and arm, of a sweep of each step. A load test's only block is cut into pieces."""
-    if run.experiment == LOAD_TEST and len(every := recorded.measured(run)) == 1:
-        return {Subject.of_load(every[0].facts.workload, every[0].facts.arm): recorded.in_pieces(run, every[0])}
+    """Group blocks by workload, arm and, in a sweep, user count. A load test's single block is split into segments."""
+    if run.experiment == LOAD_TEST and len(all_blocks := recorded.measured(run)) == 1:
+        return {
+            Subject.of_load(all_blocks[0].facts.workload, all_blocks[0].facts.arm): recorded.in_pieces(
+                run, all_blocks[0]
+            )
+        }
     in_steps = any_blocks.is_sweep(run)
     return {
-        Subject.of_load(workload, arm, vus): mine
+        Subject.of_load(workload, arm, vus): step_blocks
         for workload, arm, blocks in recorded.groups(run)
-        for vus, mine in grouped(blocks, lambda block: block.facts.vus if in_steps else None).items()
+        for vus, step_blocks in grouped(blocks, lambda block: block.facts.vus if in_steps else None).items()
     }
 
 
 def trials(run: Run) -> dict[Subject, list[AuditedBlock]]:
-    """The trials of each kind."""
+    """Group the run's trials by manager and preset (if any), mode, level and fault."""
 
     def subject(trial: AuditedBlock) -> Subject:
         manager = (trial.manager, trial.preset) if isinstance(trial, ManagedBlock) else ()
@@ -51,72 +55,80 @@ def rounds(blocks: Blocks) -> dict[int, list[MeasuredBlock]]:
 
 
 def figure(threshold: Threshold, blocks: Blocks) -> float:
-    """Rate or latency of the blocks pooled; NaN for the latency of no right answer."""
+    """Return the threshold's throughput or latency over the pooled blocks; latency is NaN if no request succeeded."""
     if threshold.metric == "requests/s":
         return sum(block.answers for block in blocks) / sum(block.measured_s for block in blocks)
     if threshold.metric == "percentile":
         return _percentiles(blocks, [threshold.percent])[0]
-    if not (right := sum(block.right for block in blocks)):
+    if not (successes := sum(block.right for block in blocks)):
         return math.nan
     if threshold.metric == "max":
         return max(block.slowest_ms for block in blocks if block.right)
-    return sum(block.right_latency_ms for block in blocks) / right
+    return sum(block.right_latency_ms for block in blocks) / successes
 
 
 def of_load(threshold: Threshold, units: Sequence[Blocks]) -> Ranged:
-    """`units` are what counts as one value: rounds, or runs."""
+    """Estimate the threshold's metric. Each of `units` holds the blocks of one observation: a round or a run."""
     facts = [block.facts for unit in units for block in unit]
-    if threshold.metric == "errors" and not all(each.knows_errors for each in facts):
-        return Ranged(math.nan, 0.0, math.inf if threshold.is_counted else 1.0, "nobody recorded which requests failed")
-    found = _of_units(threshold, units)
-    if threshold.is_counted and any(each.stands_for > 1 for each in facts):
-        return found._replace(high=math.inf, why="the log holds only a sample of the requests")
-    # A run that was cut into pieces has several blocks, and is as good a unit as any other run.
-    found = _widened(found, max((unit[0].facts.widening for unit in units if len(unit) == 1), default=1.0))
+    if threshold.metric == "errors" and not all(block_facts.knows_errors for block_facts in facts):
+        return Ranged(math.nan, 0.0, math.inf if threshold.is_counted else 1.0, "failed requests were not recorded")
+    estimate = _estimate_from_units(threshold, units)
+    if threshold.is_counted and any(block_facts.stands_for > 1 for block_facts in facts):
+        return estimate._replace(high=math.inf, why="the log holds only a sample of the requests")
+    # Widen only if the units are single segments. A whole run is independent of others, even if it was segmented.
+    estimate = _widen_for_segments(
+        estimate, max((unit[0].facts.widening for unit in units if len(unit) == 1), default=1.0)
+    )
     return (
-        found._replace(high=min(found.high, 1.0))
+        estimate._replace(high=min(estimate.high, 1.0))
         if threshold.metric == "errors" and not threshold.is_counted
-        else found
+        else estimate
     )
 
 
-def _widened(found: Ranged, factor: float, zero: float = 0.0) -> Ranged:
-    """For rounds that are pieces of one recording. `zero` is the least that the figure can be."""
-    if factor == 1 or not found.value > zero:
-        return found
-    value = found.value - zero
-    low, high = (zero + value * ((limit - zero) / value) ** factor for limit in (found.low, found.high))
-    return found._replace(low=low, high=high)
+def _widen_for_segments(estimate: Ranged, factor: float, zero: float = 0.0) -> Ranged:
+    """Widen the interval for rounds that are segments of one recording. `zero` is the metric's lower bound."""
+    if factor == 1 or not estimate.value > zero:
+        return estimate
+    value = estimate.value - zero
+    low, high = (zero + value * ((limit - zero) / value) ** factor for limit in (estimate.low, estimate.high))
+    return estimate._replace(low=low, high=high)
 
 
-def _of_units(threshold: Threshold, units: Sequence[Blocks]) -> Ranged:
-    every = [block for unit in units for block in unit]
+def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Ranged:
+    all_blocks = [block for unit in units for block in unit]
     if threshold.metric == "errors":
         failed = [sum(block.requests - block.right for block in unit) for unit in units]
         if threshold.is_counted:
             return ranges.exact(sum(failed))
-        found = ranges.share(failed, [sum(block.requests for block in unit) for unit in units])
-        if not found.value and threshold.limit < 1:
-            return found._replace(why=f"it takes {intervals.trials_for(threshold.limit):,} requests without an error")
-        return found
+        estimate = ranges.share(failed, [sum(block.requests for block in unit) for unit in units])
+        if not estimate.value and threshold.limit < 1:
+            return estimate._replace(
+                why=f"it takes {intervals.trials_for(threshold.limit):,} requests without an error"
+            )
+        return estimate
     if threshold.metric == "requests/s":
-        answers = [sum(block.answers for block in unit) for unit in units]
-        return ranges.rate(answers, [sum(block.measured_s for block in unit) for unit in units])
-    if math.isnan(value := figure(threshold, every)):
-        why = "it was not recorded" if any(block.right for block in every) else "no request was answered"
+        responses = [sum(block.answers for block in unit) for unit in units]
+        return ranges.rate(responses, [sum(block.measured_s for block in unit) for unit in units])
+    if math.isnan(value := figure(threshold, all_blocks)):
+        why = "it was not recorded" if any(block.right for block in all_blocks) else "no request succeeded"
         return Ranged(value, 0.0, math.inf, why)
     if threshold.is_counted:
         return ranges.exact(value)
-    each = [figure(threshold, unit) for unit in units]
+    unit_values = [figure(threshold, unit) for unit in units]
     if threshold.metric == "mean":
-        return ranges.mean(value, each)
+        return ranges.mean(value, unit_values)
 
     def slower(ms: float) -> list[int]:
         return [sum(int((rows.right("latency") > ms).sum()) for b in unit for rows in b.rows()) for unit in units]
 
-    counts, has_rows = [sum(block.right for block in unit) for unit in units], not recorded.reports(every)
+    counts, has_rows = [sum(block.right for block in unit) for unit in units], not recorded.reports(all_blocks)
     return ranges.percentile(
-        threshold.percent, each, counts, lambda wanted: _percentiles(every, wanted), slower if has_rows else None
+        threshold.percent,
+        unit_values,
+        counts,
+        lambda wanted: _percentiles(all_blocks, wanted),
+        slower if has_rows else None,
     )
 
 
@@ -125,43 +137,45 @@ def _percentiles(blocks: Blocks, percents: Sequence[float]) -> list[float]:
 
 
 def between_arms(threshold: Threshold, before: Blocks, after: Blocks, run: Run | None = None) -> Ranged:
-    """The change in the rounds that both have; of throughput, that of the run's interleaved turns if it has them."""
+    """Estimate the change between two arms from their common rounds. Throughput uses interleaved turns, if any."""
     if run is not None and threshold.metric == "requests/s":
         baseline, candidate = before[0].facts, after[0].facts
         if rates := interleaved_turns.paired_rates(run, candidate.workload, candidate.arm, baseline.arm):
             return ranges.change_in_pairs(*rates)
     sides = rounds(before), rounds(after)
     both = [number for number in sides[0] if number in sides[1]]
-    found = ranges.change_in_pairs(*([figure(threshold, side[number]) for number in both] for side in sides))
-    return _widened(found, max(block.facts.widening for block in (*before, *after)), zero=-1.0)
+    estimate = ranges.change_in_pairs(*([figure(threshold, side[number]) for number in both] for side in sides))
+    return _widen_for_segments(estimate, max(block.facts.widening for block in (*before, *after)), zero=-1.0)
 
 
 def between_runs(threshold: Threshold, before: Sequence[Blocks], after: Sequence[Blocks]) -> Ranged:
-    """The change, of the blocks of each run."""
+    """Estimate the change between two groups of runs. Each element holds the blocks of one run."""
     if min(len(before), len(after)) >= FEWEST:
         a, b = ([figure(threshold, run) for run in side] for side in (before, after))
         return ranges.change_apart(a, b, "runs")
-    return ranges.change_of_few_runs(*([_as_if_apart(threshold, run) for run in side] for side in (before, after)))
+    return ranges.change_of_few_runs(*([_round_values(threshold, run) for run in side] for side in (before, after)))
 
 
-def _as_if_apart(threshold: Threshold, run: Blocks) -> list[float]:
-    """The figure of each round. Pieces of one recording are moved as far apart as independent rounds would lie."""
-    found, factor = [figure(threshold, each) for each in rounds(run).values()], run[0].facts.widening
-    if factor == 1 or not all(each > 0 for each in found):
-        return found
-    middle = float(intervals.geometric_mean(found)[0])
-    return [middle * (each / middle) ** factor for each in found]
+def _round_values(threshold: Threshold, run: Blocks) -> list[float]:
+    """Return the metric of each round. Segments of one recording are spread out to vary like independent rounds."""
+    values, factor = [figure(threshold, item) for item in rounds(run).values()], run[0].facts.widening
+    if factor == 1 or not all(item > 0 for item in values):
+        return values
+    middle = float(intervals.geometric_mean(values)[0])
+    return [middle * (item / middle) ** factor for item in values]
 
 
-def outages(some: Sequence[AuditedBlock]) -> list[float]:
-    """In ms. Endless where no row was acknowledged again, NaN where none ever was."""
-    never = (math.nan if trial.last_before_ns is None else math.inf for trial in some)
-    return [unknown if trial.rto_ms is None else trial.rto_ms for trial, unknown in zip(some, never, strict=True)]
+def outages(audited: Sequence[AuditedBlock]) -> list[float]:
+    """Return each trial's outage in ms: inf if no row was acknowledged after the fault, NaN if none ever was."""
+    never = (math.nan if trial.last_before_ns is None else math.inf for trial in audited)
+    return [unknown if trial.rto_ms is None else trial.rto_ms for trial, unknown in zip(audited, never, strict=True)]
 
 
-def of_trials(threshold: Threshold, some: Sequence[AuditedBlock]) -> Ranged:
-    """A trial whose figure is unknown may have any."""
-    values = outages(some) if threshold.metric in ("outage", "mean outage") else [_lost(trial) for trial in some]
+def of_trials(threshold: Threshold, audited: Sequence[AuditedBlock]) -> Ranged:
+    """Estimate the threshold's metric over trials. The interval allows any value for a trial with an unknown result."""
+    values = (
+        outages(audited) if threshold.metric in ("outage", "mean outage") else [_lost_rows(trial) for trial in audited]
+    )
     known = [value for value in values if not math.isnan(value)]
     unknown = len(values) - len(known)
     why = f"it is unknown in {unknown} of {count(len(values), 'trial')}" if unknown else ""
@@ -180,6 +194,6 @@ def of_trials(threshold: Threshold, some: Sequence[AuditedBlock]) -> Ranged:
     return Ranged(value, 0.0, math.inf, why) if unknown else ranges.mean(value, known, "trials")
 
 
-def _lost(trial: AuditedBlock) -> float:
+def _lost_rows(trial: AuditedBlock) -> float:
     lost = trial.counts.lost if trial.counts else 0
     return math.nan if not lost and (trial.verdict == "unknown" or trial.counts is None) else lost

@@ -1,4 +1,4 @@
-"""What was decided of thresholds: for Python, for a terminal, as JSON and as a JUnit file."""
+"""The results of evaluating thresholds, with output as a DataFrame, terminal text, JSON and JUnit XML."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from labkit.analysis.thresholds.written import Threshold
 from labkit.results.schema.answer import Answer, Doubt
 
 Decision = Literal["broken", "cannot tell", "held"]
-_ORDER: tuple[Decision, ...] = ("broken", "cannot tell", "held")
-_NOT_XML = re.compile("[\ufffe\uffff]")
+_VERDICT_ORDER: tuple[Decision, ...] = ("broken", "cannot tell", "held")
+_INVALID_IN_XML = re.compile("[\ufffe\uffff]")
 
 
 @dataclass(frozen=True)
 class Decided:
-    """One threshold on one workload and arm, or kind of trial. The figure is in the unit of the threshold's limit."""
+    """The verdict of one threshold on one workload and arm, or one kind of trial. Values are in the limit's unit."""
 
     threshold: Threshold
     subject: str
@@ -38,17 +38,17 @@ class Decided:
 
     @property
     def measured(self) -> str:
-        """`3.1 ms (2.5 … 4.2 ms)`. Limits are rounded outwards."""
+        """The value and its confidence interval as text, `3.1 ms (2.5 … 4.2 ms)`. Limits are rounded outwards."""
         if math.isnan(self.value):
             return UNKNOWN
         if self.value == math.inf:
             return "it did not end"
-        value, unit = self._shown(self.value, round)
+        value, unit = self._format(self.value, round)
         if self.threshold.is_counted or self.high == math.inf or (self.low, self.high) == (0, 1):
             return value + unit
-        return f"{value}{unit} ({self._shown(self.low, math.floor)[0]} … {self._shown(self.high, math.ceil)[0]})"
+        return f"{value}{unit} ({self._format(self.low, math.floor)[0]} … {self._format(self.high, math.ceil)[0]})"
 
-    def _shown(self, number: float, rounding: digits.Rounding) -> tuple[str, str]:
+    def _format(self, number: float, rounding: digits.Rounding) -> tuple[str, str]:
         of, metric = self.threshold.of, self.threshold.metric
         if of != "value":
             plain = 0.0 if abs(number) < 1e-7 else 100 * number
@@ -67,48 +67,53 @@ class Decided:
 
 @dataclass(frozen=True, repr=False)
 class Decisions:
-    """All thresholds of a run. It is true if they `passed`, and prints as the command line does."""
+    """The verdicts of all thresholds on a run. It is truthy if they `passed`, and prints as on the command line."""
 
     experiment: str
     name: str
     rows: tuple[Decided, ...]
-    problems: tuple[str, ...]  # why a run is not valid, but for errors that a threshold allows
+    problems: tuple[str, ...]  # why a run is not valid, excluding `allowed`
     notes: tuple[str, ...]
     strict: bool
-    allowed: tuple[str, ...] = ()  # what makes a run not valid without these thresholds
+    allowed: tuple[str, ...] = ()  # error-rate problems that a threshold on errors waives
 
     def applied_to(self, answer: Answer) -> Answer:
-        """The answer to show beside the verdicts: errors that a threshold allows are a doubt, and no more."""
+        """Return the run's summary with the error-rate problems that a threshold allows downgraded to warnings."""
         allowed = [Doubt(phrase=f"Allowed by your threshold: {why}", tag="errors") for why in self.allowed]
         problems = tuple(why for why in answer.problems if why not in self.allowed)
         return answer.changed(problems=problems, doubts=(*allowed, *answer.doubts))
 
     @property
     def passed(self) -> bool:
-        """Whether the runs are valid, and no threshold is broken; if `strict`, whether all held."""
-        return not self.problems and not any(map(self._fails, self.rows))
+        """Whether the runs are valid and no threshold is broken. With `strict`, every threshold must have held."""
+        return not self.problems and not any(map(self._is_failure, self.rows))
 
     def __bool__(self) -> bool:
         return self.passed
 
-    def _fails(self, row: Decided) -> bool:
+    def _is_failure(self, row: Decided) -> bool:
         return row.verdict == "broken" or (self.strict and row.verdict != "held")
 
     @property
     def heading(self) -> str:
-        """`Failed: 1 broken, 3 held.` Where nothing is broken and something is open, it does not say `Passed`."""
+        """A headline such as `Failed: 1 broken, 3 held.` An inconclusive verdict prevents `Passed`."""
         counts = Counter(row.verdict for row in self.rows)
-        said = "Failed" if not self.passed else "Not decided" if counts["cannot tell"] else "Passed"
-        parts = ["not valid"] * bool(self.problems) + [f"{counts[word]} {word}" for word in _ORDER if counts[word]]
-        return f"{said}: {', '.join(parts)}."
+        outcome = "Failed" if not self.passed else "Not decided" if counts["cannot tell"] else "Passed"
+        parts = ["not valid"] * bool(self.problems) + [
+            f"{counts[word]} {word}" for word in _VERDICT_ORDER if counts[word]
+        ]
+        return f"{outcome}: {', '.join(parts)}."
 
     @property
     def worst_first(self) -> list[Decided]:
-        return sorted(self.rows, key=lambda row: _ORDER.index(row.verdict))
+        return sorted(self.rows, key=lambda row: _VERDICT_ORDER.index(row.verdict))
 
     def table(self) -> pd.DataFrame:
-        """threshold, subject, verdict, remark: str. value, low, high, limit: float, in ms, requests a second, rows,
-        or as a share from 0 to 1."""
+        """Return one row per verdict.
+
+        Columns: threshold, subject, verdict, remark (str); value, low, high, limit (float), in ms, requests per second,
+        rows, or as a fraction from 0 to 1.
+        """
         return pd.DataFrame(
             {"threshold": row.threshold.text, "subject": row.subject, "verdict": row.verdict}
             | {"value": row.value, "low": row.low, "high": row.high, "limit": row.threshold.limit, "remark": row.remark}
@@ -116,7 +121,7 @@ class Decisions:
         )
 
     def as_json(self) -> dict[str, object]:
-        """What is unknown or endless is None."""
+        """Return the results as JSON-ready data, with None for unknown or infinite values."""
         rows = [
             {name: digits.known(value) if isinstance(value, float) else value for name, value in row.items()}
             for row in self.table().to_dict("records")
@@ -136,28 +141,32 @@ class Decisions:
         return printable("\n".join(lines))
 
     def junit(self, path: str | Path) -> Path:
-        """Write a test case for each row, and one for validity. `cannot tell` is skipped, unless it is `strict`."""
+        """Write a JUnit test case per verdict, and one for validity. `cannot tell` is skipped, or fails if `strict`."""
         invalid = "; ".join(self.problems)
         cases = [("the measurement is valid", "failure" if invalid else "", invalid)]
         for row in self.rows:
-            kind = "failure" if self._fails(row) else "" if row.verdict == "held" else "skipped"
+            kind = "failure" if self._is_failure(row) else "" if row.verdict == "held" else "skipped"
             cases.append((f"{row.threshold.text} [{row.subject}]", kind, str(row)))
         kinds = Counter(kind for _, kind, _ in cases)
         counts = {"tests": str(len(cases)), "failures": str(kinds["failure"]), "errors": "0"}
         root = ElementTree.Element("testsuites", counts)
-        about = {"name": _plain(f"labkit {self.name}"), "skipped": str(kinds["skipped"])}
-        suite = ElementTree.SubElement(root, "testsuite", about | counts)
-        for name, kind, said in cases:
-            case = ElementTree.SubElement(suite, "testcase", classname=f"labkit.{self.experiment}", name=_plain(name))
-            if said:
-                element = ElementTree.SubElement(case, kind or "system-out", {"message": _plain(said)} if kind else {})
-                element.text = _plain("\n".join([said, *self.notes]))
+        attributes = {"name": _xml_safe(f"labkit {self.name}"), "skipped": str(kinds["skipped"])}
+        suite = ElementTree.SubElement(root, "testsuite", attributes | counts)
+        for name, kind, message in cases:
+            case = ElementTree.SubElement(
+                suite, "testcase", classname=f"labkit.{self.experiment}", name=_xml_safe(name)
+            )
+            if message:
+                element = ElementTree.SubElement(
+                    case, kind or "system-out", {"message": _xml_safe(message)} if kind else {}
+                )
+                element.text = _xml_safe("\n".join([message, *self.notes]))
         ElementTree.indent(root)
         (file := Path(path)).parent.mkdir(parents=True, exist_ok=True)
         files.replace(file, ElementTree.tostring(root, "utf-8", xml_declaration=True) + b"\n", durable=False)
         return file
 
 
-def _plain(text: str) -> str:
-    """Without what XML cannot hold."""
-    return _NOT_XML.sub("\ufffd", printable(text))
+def _xml_safe(text: str) -> str:
+    """Replace characters that XML does not allow."""
+    return _INVALID_IN_XML.sub("\ufffd", printable(text))

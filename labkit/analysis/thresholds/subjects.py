@@ -1,4 +1,4 @@
-"""What a threshold is about: a workload on an arm, or the trials of one kind. And which thresholds fit which runs."""
+"""The subjects that thresholds apply to (a workload on an arm, or one kind of trial), and checks that they match."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from labkit.analysis.thresholds.written import OF_TRIALS, Threshold, about
 from labkit.analysis.words import arm_words
 from labkit.results.schema import BLOCKS, AuditedBlock, Block, LoadBlock, RouteBlock
 
-_MOST_NAMED = 12
-_IN_ONE_RUN = "that is compared with nothing in this run; for a change between runs use `labkit compare`"
+_MAX_NAMES_SHOWN = 12
+_NO_BASELINE_MESSAGE = "it has no baseline in this run; for a change between runs use `labkit compare`"
 ON_ONE_SIDE = "only one side has measured that, so there is no change to judge"
 
 
 @dataclass(frozen=True)
 class Subject:
-    """Its names, as a run records them. Of a load they are workload and arm, and in a sweep the users."""
+    """A load or a kind of trial, identified by its recorded names: for a load, workload, arm and (in a sweep) users."""
 
     names: tuple[str, ...]
 
@@ -27,16 +27,16 @@ class Subject:
         return cls((workload, arm, *([] if vus is None else [count(round(vus), "user").replace(",", "")])))
 
     def on(self, arm: str) -> Subject:
-        """The same load on another arm."""
+        """Return the subject for the same load on another arm."""
         return Subject((self.names[0], arm, *self.names[2:]))
 
     def is_meant(self, threshold: Threshold) -> bool:
-        """Whether it has all the names that a threshold gives: as they are recorded, or as tables show them."""
-        called = [*self.names, *map(arm_words, self.names), *["primary"] * (PRIMARY_ONLY in self.names)]
-        return {part.strip() for name in called for part in name.casefold().split(",")} >= set(threshold.names)
+        """Return whether this subject has all the threshold's names, either as recorded or as shown in tables."""
+        aliases = [*self.names, *map(arm_words, self.names), *["primary"] * (PRIMARY_ONLY in self.names)]
+        return {part.strip() for name in aliases for part in name.casefold().split(",")} >= set(threshold.names)
 
     def title(self, among: Sequence[Subject]) -> str:
-        """The names that tell it from the others; all, where it is alone."""
+        """Join the names that distinguish this subject from the others, or all its names if it is the only one."""
         own = [name for name in self.names if not all(name in other.names for other in among)]
         return ", ".join(map(arm_words, own or self.names))
 
@@ -46,7 +46,7 @@ def has_trials(experiment: str) -> bool:
 
 
 def has_loads(experiment: str) -> bool:
-    """Whether its rounds repeat one load. Those of a search are at different rates, and routing has faults in them."""
+    """Return whether the experiment's rounds repeat one load. max-throughput varies the rate; routing has faults."""
     kind = BLOCKS.get(experiment, Block)
     return issubclass(kind, LoadBlock) and not issubclass(kind, RouteBlock) and experiment != "max-throughput"
 
@@ -56,27 +56,37 @@ def misfits(
     experiment: str,
     subjects: Sequence[Subject] | None,
     compared: Sequence[Subject] | None,
-    uncompared: str = _IN_ONE_RUN,
+    uncompared: str = _NO_BASELINE_MESSAGE,
 ) -> list[str]:
-    """A sentence for each threshold that would judge nothing. `compared` are the subjects that have a change; None
-    stands for what is not known yet."""
+    """Return an error message for each threshold that applies to nothing.
 
-    def lacks_change(each: Threshold) -> bool:
-        return each.of == "change" and compared is not None and not any(other.is_meant(each) for other in compared)
+    `compared` lists the subjects that have a baseline. Pass None for `subjects` or `compared` if they are not known
+    yet.
+    """
 
-    found = ((each, _misfit(each, experiment, subjects) or uncompared * lacks_change(each)) for each in thresholds)
-    return [about(each.text, problem) for each, problem in found if problem]
+    def lacks_change(threshold: Threshold) -> bool:
+        return (
+            threshold.of == "change"
+            and compared is not None
+            and not any(other.is_meant(threshold) for other in compared)
+        )
+
+    problems = (
+        (threshold, _explain_mismatch(threshold, experiment, subjects) or uncompared * lacks_change(threshold))
+        for threshold in thresholds
+    )
+    return [about(threshold.text, problem) for threshold, problem in problems if problem]
 
 
-def _misfit(threshold: Threshold, experiment: str, subjects: Sequence[Subject] | None) -> str:
+def _explain_mismatch(threshold: Threshold, experiment: str, subjects: Sequence[Subject] | None) -> str:
     if not has_trials(experiment) and not has_loads(experiment):
-        those = ", ".join(name for name in BLOCKS if has_trials(name) or has_loads(name))
-        return f"{experiment} takes no thresholds; these do: {those}"
+        supported = ", ".join(name for name in BLOCKS if has_trials(name) or has_loads(name))
+        return f"{experiment} takes no thresholds; these do: {supported}"
     if (threshold.metric in OF_TRIALS) != has_trials(experiment):
-        has = ", ".join(OF_TRIALS) if has_trials(experiment) else "requests/s, mean, percentiles, max and errors"
-        return f"{experiment} has no such figure; it has {has}"
-    if subjects is not None and not any(each.is_meant(threshold) for each in subjects):
-        names = [*dict.fromkeys(arm_words(name) for each in subjects for name in each.names)]
-        there = ", ".join(names[:_MOST_NAMED]) + " and more" * (len(names) > _MOST_NAMED)
-        return f"nothing that is measured is called {' and '.join(threshold.names)}; there are: {there}"
+        metrics = ", ".join(OF_TRIALS) if has_trials(experiment) else "requests/s, mean, percentiles, max and errors"
+        return f"{experiment} has no such metric; it has {metrics}"
+    if subjects is not None and not any(subject.is_meant(threshold) for subject in subjects):
+        names = [*dict.fromkeys(arm_words(name) for subject in subjects for name in subject.names)]
+        available = ", ".join(names[:_MAX_NAMES_SHOWN]) + " and more" * (len(names) > _MAX_NAMES_SHOWN)
+        return f"no measurement is named {' and '.join(threshold.names)}; there are: {available}"
     return ""

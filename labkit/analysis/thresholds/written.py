@@ -1,4 +1,4 @@
-"""Thresholds as people write them: `[NAMES:] FIGURE COMPARISON NUMBER [UNIT]`. Pure, and without pandas."""
+"""The parser for thresholds of the form `[NAMES:] METRIC COMPARISON NUMBER [UNIT]`. It does not import pandas."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _METRICS: Mapping[str, Metric] = {
     **dict.fromkeys(("outage", "rto", "rto_ms"), "outage"),
     "mean outage": "mean outage",
 }
-_KNOWN = "requests/s, mean, p50, p99 or another percentile, max, errors; lost, losing, outage, mean outage"
+_METRIC_NAMES_HINT = "requests/s, mean, p50, p99 or another percentile, max, errors; lost, losing, outage, mean outage"
 _COMPARISONS: Mapping[str, Callable[[float, float], bool]] = {
     "<": operator.lt,
     "<=": operator.le,
@@ -33,22 +33,22 @@ _COMPARISONS: Mapping[str, Callable[[float, float], bool]] = {
     ">=": operator.ge,
     "=": operator.eq,
 }
-_MS = {"us": 0.001, "μs": 0.001, "ms": 1.0, "s": 1000.0, "min": 60_000.0}
-_AS_TYPED = str.maketrans({"−": "-", "–": "-", "≤": "<=", "≥": ">="})
-_FORM = re.compile(r"([^<>=]+)(<=|>=|==?|<|>) ?([+-]?) ?([0-9.][0-9.,_]*(?:e[+-]?[0-9]+)?) ?(\D*)")
+_MS_PER_UNIT = {"us": 0.001, "μs": 0.001, "ms": 1.0, "s": 1000.0, "min": 60_000.0}
+_TO_ASCII = str.maketrans({"−": "-", "–": "-", "≤": "<=", "≥": ">="})
+_THRESHOLD_PATTERN = re.compile(r"([^<>=]+)(<=|>=|==?|<|>) ?([+-]?) ?([0-9.][0-9.,_]*(?:e[+-]?[0-9]+)?) ?(\D*)")
 _PERCENTILE = re.compile(r"p(?:([0-9]+(?:\.[0-9]+)?)|\(([0-9]+(?:\.[0-9]+)?)\))(?:_ms)?")
 _THOUSANDS = re.compile(r"[1-9][0-9]{0,2}(,[0-9]{3})+(\.[0-9]+)?")
-_LONGEST = 300
+_MAX_LENGTH = 300
 
 
 @dataclass(frozen=True)
 class Threshold:
-    """What a figure must be. `limit` is in ms, requests a second, rows or requests, or a share from 0 to 1."""
+    """A parsed threshold. `limit` is in ms, requests per second, rows or requests, or is a fraction from 0 to 1."""
 
     text: str
-    names: tuple[str, ...]  # of what it is about, in lower case; none: of everything
+    names: tuple[str, ...]  # lower-case names that select the subjects; empty selects all
     metric: Metric
-    percent: float  # of a percentile
+    percent: float  # which percentile, if the metric is one
     comparison: str
     limit: float
     of: Literal["value", "share", "change"]
@@ -58,62 +58,67 @@ class Threshold:
 
     @property
     def is_counted(self) -> bool:
-        """Whether it is about what happened in this run, which is exact, and not about a figure with a range."""
+        """Whether the metric is an exact count or maximum in this run, and so has no confidence interval."""
         return self.of == "value" and self.metric in ("max", "errors", "lost", "losing", "outage")
 
 
 def read(texts: Iterable[object]) -> tuple[list[Threshold], list[str]]:
-    """The thresholds that can be read, each once, and a sentence for each of the others."""
-    found, problems = {}, []
+    """Parse thresholds. Return the valid ones without duplicates, and an error message for each invalid one."""
+    thresholds, problems = {}, []
     for text in texts:
         try:
-            threshold = _one(text)
-            found[threshold.text] = threshold
+            threshold = _parse_threshold(text)
+            thresholds[threshold.text] = threshold
         except BadInput as error:
             problems.append(about(text, error.reason))
-    return list(found.values()), problems
+    return list(thresholds.values()), problems
 
 
 def about(text: object, problem: str) -> str:
-    """A problem, with the threshold that has it."""
+    """Prefix an error message with the threshold that it refers to."""
     return f"expect {text!r:.80}: {problem}"
 
 
-def _one(given: object) -> Threshold:
-    text = " ".join(given.split()) if isinstance(given, str) and len(given) <= _LONGEST else ""
-    names, _, rest = text.casefold().translate(_AS_TYPED).rpartition(":")
-    if not (form := _FORM.fullmatch(rest)):
-        raise BadInput("write a figure, < or >, and a limit, all in quotes: 'p99 < 50 ms'")
-    figure, comparison, sign, digits, unit = (part.strip() for part in form.groups())
-    metric, percent = _metric(figure)
-    number, chosen = _number(digits), tuple(filter(None, map(str.strip, names.split(","))))
+def _parse_threshold(given: object) -> Threshold:
+    text = " ".join(given.split()) if isinstance(given, str) and len(given) <= _MAX_LENGTH else ""
+    names, _, rest = text.casefold().translate(_TO_ASCII).rpartition(":")
+    if not (match := _THRESHOLD_PATTERN.fullmatch(rest)):
+        raise BadInput("write a metric, < or >, and a limit, all in quotes: 'p99 < 50 ms'")
+    metric_name, comparison, sign, digits, unit = (part.strip() for part in match.groups())
+    metric, percent = _parse_metric(metric_name)
+    number, subject_names = _parse_number(digits), tuple(filter(None, map(str.strip, names.split(","))))
     if sign:
         if unit != "%":
             raise BadInput("a limit with a sign is a change, in percent: +20 % or -5 %")
         if metric in ("max", "errors", "lost", "losing", "outage"):
             other = "use mean outage" if metric == "outage" else "give a limit without a sign"
-            raise BadInput(f"a change of {figure} has no range, and is not judged; {other}")
+            raise BadInput(f"a change of {metric_name} has no confidence interval, so it cannot be judged; {other}")
         if sign == "-" and number >= 100:
             raise BadInput("nothing falls by 100 % or more")
-        found = Threshold(text, chosen, metric, percent, comparison, float(sign + "1") * number / 100, "change")
+        threshold = Threshold(
+            text, subject_names, metric, percent, comparison, float(sign + "1") * number / 100, "change"
+        )
     else:
-        limit, of = _limit(metric, number, unit, in_ms=figure.endswith("_ms"))
-        found = Threshold(text, chosen, metric, percent, comparison, limit, of)
-    return _possible(found)
+        limit, of = _parse_limit(metric, number, unit, in_ms=metric_name.endswith("_ms"))
+        threshold = Threshold(text, subject_names, metric, percent, comparison, limit, of)
+    return _check_comparison(threshold)
 
 
-def _metric(figure: str) -> tuple[Metric, float]:
-    if figure in _METRICS:
-        return _METRICS[figure], 0.0
-    if found := _PERCENTILE.fullmatch("p50" if figure in ("med", "median") else figure):
-        if not 0 < (percent := float(found[1] or found[2])) < 100:
+def _parse_metric(name: str) -> tuple[Metric, float]:
+    if name in _METRICS:
+        return _METRICS[name], 0.0
+    if match := _PERCENTILE.fullmatch("p50" if name in ("med", "median") else name):
+        if not 0 < (percent := float(match[1] or match[2])) < 100:
             raise BadInput("a percentile lies between p0 and p100: p99.9 is one, and max is the slowest request")
         return "percentile", percent
-    near = difflib.get_close_matches(figure, _METRICS, n=1, cutoff=0.75)
-    raise BadInput(f"there is no figure {figure!r}; " + (f"did you mean {near[0]}?" if near else f"there are {_KNOWN}"))
+    suggestions = difflib.get_close_matches(name, _METRICS, n=1, cutoff=0.75)
+    raise BadInput(
+        f"there is no metric {name!r}; "
+        + (f"did you mean {suggestions[0]}?" if suggestions else f"there are {_METRIC_NAMES_HINT}")
+    )
 
 
-def _number(digits: str) -> float:
+def _parse_number(digits: str) -> float:
     try:
         number = float(digits.replace(",", "") if _THOUSANDS.fullmatch(digits) else digits)
     except ValueError:
@@ -123,7 +128,7 @@ def _number(digits: str) -> float:
     return number
 
 
-def _limit(metric: Metric, number: float, unit: str, *, in_ms: bool) -> tuple[float, Literal["value", "share"]]:
+def _parse_limit(metric: Metric, number: float, unit: str, *, in_ms: bool) -> tuple[float, Literal["value", "share"]]:
     if unit == "%":
         if metric == "lost":
             raise BadInput("lost counts rows; the share of trials that lose any is `losing`")
@@ -131,7 +136,7 @@ def _limit(metric: Metric, number: float, unit: str, *, in_ms: bool) -> tuple[fl
             raise BadInput(f"a change needs its sign: +{number:g} % or -{number:g} %")
         if number > 100:
             raise BadInput("a share is 100 % at most")
-        return number / 100, "share" if number else "value"  # none at all is a count
+        return number / 100, "share" if number else "value"  # 0 % is treated as an exact count of 0
     if metric in ("errors", "lost", "losing"):
         if unit not in ("", {"errors": "requests", "lost": "rows", "losing": "trials"}[metric]) or number % 1:
             raise BadInput("give a whole number" + (", or a share in %" * (metric != "lost")))
@@ -140,21 +145,22 @@ def _limit(metric: Metric, number: float, unit: str, *, in_ms: bool) -> tuple[fl
         if unit not in ("", "/s", "k"):
             raise BadInput(f"requests/s takes a plain number, not {unit!r}")
         return number * (1000 if unit == "k" else 1), "value"
-    # k6 has latencies in ms without saying so. Outages are thought of in seconds as often.
+    # As in k6, a latency without a unit is in ms. An outage needs a unit, because seconds are just as common.
     if not unit and (in_ms or metric not in OF_TRIALS):
         return number, "value"
-    if unit not in _MS:
+    if unit not in _MS_PER_UNIT:
         raise BadInput("give the time in us, ms, s or min")
-    return number * _MS[unit], "value"
+    return number * _MS_PER_UNIT[unit], "value"
 
 
-def _possible(found: Threshold) -> Threshold:
-    if found.comparison.startswith("="):
-        if not found.is_counted or found.metric in ("max", "outage"):
+def _check_comparison(threshold: Threshold) -> Threshold:
+    """Reject comparisons that make no sense for the metric, and normalize `==` to `=`."""
+    if threshold.comparison.startswith("="):
+        if not threshold.is_counted or threshold.metric in ("max", "outage"):
             raise BadInput("only counts can be equal; use < or >")
-        return Threshold(**vars(found) | {"comparison": "="})
-    if found.comparison == "<" and found.of != "change" and not found.limit:
-        raise BadInput("nothing is below 0" + "; for none at all write = 0" * found.is_counted)
-    if found.comparison.startswith(">") and found.metric in ("lost", "outage") and found.of == "value":
-        raise BadInput(f"{found.metric} is that of the worst trial, and takes an upper limit")
-    return found
+        return Threshold(**vars(threshold) | {"comparison": "="})
+    if threshold.comparison == "<" and threshold.of != "change" and not threshold.limit:
+        raise BadInput("nothing is below 0" + "; for none at all write = 0" * threshold.is_counted)
+    if threshold.comparison.startswith(">") and threshold.metric in ("lost", "outage") and threshold.of == "value":
+        raise BadInput(f"{threshold.metric} refers to the worst trial, so it needs an upper limit")
+    return threshold
