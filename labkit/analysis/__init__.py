@@ -1,4 +1,8 @@
-"""The reading side: a run directory becomes frames, figures, verdicts and pages, with no server at all."""
+"""Analysis of recorded runs: DataFrames, statistics, thresholds, plots and reports.
+
+Everything here reads a run directory and needs no PostgreSQL server. Code that generates load or changes a cluster
+belongs elsewhere.
+"""
 
 import lazy_loader
 

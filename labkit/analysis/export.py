@@ -1,40 +1,64 @@
-"""A run in the formats of other tools: HdrHistogram's log, the summary of k6, tables of blocks and of trials."""
+"""Export of a run for other tools: an HdrHistogram log, a k6 summary, and CSV tables of blocks or trials."""
 
 from __future__ import annotations
 
+import base64
 import csv
 import datetime as dt
 import io
 import json
 import re
+import struct
+import zlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TextIO
 
 import numpy as np
+import numpy.typing as npt
 import pandas as pd
 
 from labkit._internal import files
-from labkit.analysis import hdr_encoding
-from labkit.analysis.frames import consistency, lost_primaries, managed, routing
+from labkit.analysis.frames import cells, managed, routing
 from labkit.analysis.frames.recorded import MeasuredBlock, groups, measured
 from labkit.analysis.frames.requests import figures
 from labkit.analysis.frames.single_blocks import blocks
 from labkit.errors import BadInput
-from labkit.results.schema import LoadBlock
+from labkit.results.schema import ConsistencyBlock, LoadBlock
 from labkit.results.store import Run
 
 SPAN_S = 1.0
 _FORMULA = re.compile(r"(^|(?<=[;\t\r\n]))(?=\s*[=+\-@])")
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*(e[+-]?\d+)?|inf)")
 
+# The HdrHistogram covers a microsecond to an hour, in buckets that are at most 0.1 % wide.
+LOWEST_NS, HIGHEST_NS, DIGITS = 1_000, 3_600_000_000_000, 3
+_UNIT_BITS = LOWEST_NS.bit_length() - 1
+_SUB_BUCKET_BITS = (2 * 10**DIGITS - 1).bit_length()
+_ENCODING_COOKIE, _COMPRESSION_COOKIE = 0x1C849313, 0x1C849314
+# Cookie, length of the counts, index offset, significant digits, lowest and highest value, conversion ratio.
+_HEADER = struct.Struct(">IIIIQQd")
+
+_CONSISTENCY_FIELDS = (
+    "block",
+    "scenario",
+    "policy",
+    "round",
+    "mode",
+    "disturbed",
+    "reads_per_s",
+    "commit_p50_ms",
+    "on_primary",
+)
+_CONSISTENCY_LATENCIES = ("read_p50_ms", "read_p99_ms", "commit_p99_ms", "write_read_p50_ms", "write_read_p99_ms")
+
 
 def hlog(run: Run, file: TextIO) -> None:
-    """Write the latencies of all right answers as an HdrHistogram log.
+    """Write the latencies of all successful requests as an HdrHistogram log.
 
-    One interval histogram for every second of measured time, in order of time, tagged with workload and arm
-    (`get-user.primary-only`). Values are nanoseconds and maxima milliseconds, as HdrHistogram's own tools have them;
-    the log's times are seconds since the run began, which it notes as its base time.
+    The log has one interval histogram per second of measured time, in time order, tagged with workload and arm
+    (`get-user.primary-only`). As in HdrHistogram's own tools, values are in nanoseconds and maxima in milliseconds.
+    Timestamps are seconds since the start of the run, which is the log's base time.
     """
     began = dt.datetime.fromisoformat(run.record.epoch.utc)
     file.write(
@@ -52,21 +76,49 @@ def hlog(run: Run, file: TextIO) -> None:
             if not len(latency_ns):
                 continue
             start_s, end_s = number * SPAN_S, min((number + 1) * SPAN_S, block.measured_s)
-            encoded, max_ns = hdr_encoding.encode(np.round(latency_ns / 1e3).astype(np.int64) * 1000)
+            encoded, max_ns = encode(np.round(latency_ns / 1e3).astype(np.int64) * 1000)
             file.write(f"Tag={tag},{begins_s + start_s:f},{end_s - start_s:f},{max_ns / 1e6:f},{encoded}\n")
 
 
-def k6(run: Run, file: TextIO) -> None:
-    """Write the run's summary as k6 gives it to `handleSummary`: metrics with type, contains and values.
+def encode(latency_ns: npt.NDArray[np.int64]) -> tuple[str, int]:
+    """Encode latencies in HdrHistogram's compressed V2 format; return the base64 text and the highest bucket's limit.
 
-    k6's names for what has no HTTP in it: iterations, iteration_duration (ms, percentiles interpolated linearly as in
-    k6), checks, dropped_iterations, vus. Each for the whole run and, as k6's submetrics, for every workload and arm:
-    `iteration_duration{workload:get-user,arm:primary-only}`.
+    At least one latency is required. The hdrhistogram package is not used because it needs a C compiler on several
+    supported platforms; tests compare this function with it.
+    """
+    units = latency_ns.clip(LOWEST_NS, HIGHEST_NS) >> _UNIT_BITS
+    # Each bucket covers twice the range of the previous one, at half its resolution. frexp gives the bit length.
+    buckets = np.maximum(np.frexp(units)[1] - _SUB_BUCKET_BITS, 0)
+    indexes, counts = np.unique((buckets << (_SUB_BUCKET_BITS - 1)) + (units >> buckets), return_counts=True)
+    payload = bytearray()
+    for empty, count in zip((np.diff(indexes, prepend=-1) - 1).tolist(), counts.tolist(), strict=True):
+        if empty:  # a run of empty counters is stored as its negated length
+            payload += _varint(-empty)
+        payload += _varint(count)
+    header = _HEADER.pack(_ENCODING_COOKIE, len(payload), 0, DIGITS, LOWEST_NS, HIGHEST_NS, 1.0)
+    compressed = zlib.compress(header + payload)
+    encoded = base64.b64encode(struct.pack(">II", _COMPRESSION_COOKIE, len(compressed)) + compressed)
+    return encoded.decode(), int(units.max() << _UNIT_BITS) | ((1 << (int(buckets.max()) + _UNIT_BITS)) - 1)
+
+
+def _varint(value: int) -> bytes:
+    """Encode an integer of less than 56 bits as ZigZag LEB128."""
+    zigzag = (value << 1) ^ (value >> 63)
+    *leading, last = (zigzag >> shift & 0x7F for shift in range(0, zigzag.bit_length() or 1, 7))
+    return bytes([*(byte | 0x80 for byte in leading), last])
+
+
+def k6(run: Run, file: TextIO) -> None:
+    """Write the run's summary in the format that k6 passes to `handleSummary`.
+
+    It uses k6's protocol-independent metrics: iterations, iteration_duration (ms, percentiles interpolated linearly as
+    in k6), checks, dropped_iterations and vus. Each is written for the whole run, and as a submetric for every workload
+    and arm: `iteration_duration{workload:get-user,arm:primary-only}`.
     """
     blocks = measured(run)
-    metrics = _metrics(blocks, "")
-    for workload, arm, mine in groups(run):
-        metrics |= _metrics(mine, f"{{workload:{workload},arm:{arm}}}")
+    metrics = _k6_metrics(blocks, "")
+    for workload, arm, arm_blocks in groups(run):
+        metrics |= _k6_metrics(arm_blocks, f"{{workload:{workload},arm:{arm}}}")
     duration_ms = 1e3 * sum(block.measured_s for block in blocks)
     content = {
         "root_group": {"name": "", "path": "", "id": "", "groups": [], "checks": []},
@@ -78,51 +130,77 @@ def k6(run: Run, file: TextIO) -> None:
     file.write("\n")
 
 
-def _metrics(blocks: list[MeasuredBlock], tags: str) -> dict[str, Any]:
-    found = figures(blocks)
-    answered, errors, seconds = found["requests"] - found["dropped"], found["errors"], found["measured_s"]
-    right = answered if np.isnan(errors) else answered - (errors - found["dropped"])
+def _k6_metrics(blocks: list[MeasuredBlock], tags: str) -> dict[str, Any]:
+    stats = figures(blocks)
+    completed, errors, seconds = stats["requests"] - stats["dropped"], stats["errors"], stats["measured_s"]
+    succeeded = completed if np.isnan(errors) else completed - (errors - stats["dropped"])
     values = {
-        "iterations": _metric("counter", count=answered, rate=answered / seconds),
-        "dropped_iterations": _metric("counter", count=found["dropped"], rate=found["dropped"] / seconds),
-        "checks": _metric("rate", rate=right / answered if answered else 0.0, passes=right, fails=answered - right),
+        "iterations": _k6_metric("counter", count=completed, rate=completed / seconds),
+        "dropped_iterations": _k6_metric("counter", count=stats["dropped"], rate=stats["dropped"] / seconds),
+        "checks": _k6_metric(
+            "rate", rate=succeeded / completed if completed else 0.0, passes=succeeded, fails=completed - succeeded
+        ),
     }
     if np.isnan(errors):
         del values["checks"]
-    if right:
+    if succeeded:
         times = {
-            "avg": found["mean_ms"],
+            "avg": stats["mean_ms"],
             "min": min(block.fastest_ms for block in blocks),
-            "med": found["p50_ms"],
-            "max": found["max_ms"],
-            "p(90)": found["p90_ms"],
-            "p(95)": found["p95_ms"],
-            "p(99)": found["p99_ms"],
+            "med": stats["p50_ms"],
+            "max": stats["max_ms"],
+            "p(90)": stats["p90_ms"],
+            "p(95)": stats["p95_ms"],
+            "p(99)": stats["p99_ms"],
         }
         known = {name: value for name, value in times.items() if not np.isnan(value)}
-        values["iteration_duration"] = _metric("trend", **known)
+        values["iteration_duration"] = _k6_metric("trend", **known)
     users = [block.facts.vus for block in blocks if block.facts.vus is not None]
     if users:
-        values["vus"] = _metric("gauge", value=users[-1], min=min(users), max=max(users))
+        values["vus"] = _k6_metric("gauge", value=users[-1], min=min(users), max=max(users))
     return {name + tags: metric for name, metric in values.items()}
 
 
-def _metric(kind: str, **values: float) -> dict[str, Any]:
+def _k6_metric(kind: str, **values: float) -> dict[str, Any]:
     return {"type": kind, "contains": "time" if kind == "trend" else "default", "values": values}
 
 
 def blocks_csv(run: Run, file: TextIO) -> None:
-    """Write a CSV row per block that counts: the run's id and seed, and what the frame of its blocks has of it."""
-    _csv(run, _BLOCKS.get(run.experiment, blocks)(run), file)
+    """Write one CSV row per measured block: the run's id and seed, then the block's statistics."""
+    _write_csv(run, _BLOCK_TABLES.get(run.experiment, blocks)(run), file)
+
+
+def _consistency_blocks(run: Run) -> pd.DataFrame:
+    """Return one row per completed block of a read-consistency run, with fields named as in run.json.
+
+    - levels (str); think_s, delay_s (float).
+    - long_fork, long_fork_chances, and so on for each anomaly (int): how often it occurred, and could have.
+    - first_reads, first_missed (int): see `FirstReads`; only if the run counted them.
+    - write_read_p50_ms, write_read_p99_ms (float): the latency of a write plus the read after it.
+    """
+    rows = []
+    for block in run.blocks_of(ConsistencyBlock):
+        if not block.is_whole:
+            continue
+        row: dict[str, Any] = {name: getattr(block, name) for name in _CONSISTENCY_FIELDS}
+        row |= {"levels": ",".join(block.levels), "think_s": run.parameters.get("think_s", 0.0)}
+        for tally in block.found:
+            name = tally.anomaly.replace("-", "_")
+            row |= {name: tally.count, f"{name}_chances": tally.chances}
+        if first := block.first_reads:
+            row |= {"first_reads": sum(f.reads for f in first), "first_missed": sum(f.missed for f in first)}
+        row |= {name: getattr(block, name) for name in (*_CONSISTENCY_LATENCIES, "sessions", "generator_cpu_percent")}
+        rows.append(row | {"delay_s": run.parameters.get("delay_s", 0.0)})
+    return pd.DataFrame(rows)
 
 
 def trials_csv(run: Run, file: TextIO) -> None:
-    """Write a CSV row per trial: run's id, seed, and what the frame of its experiment's trials has but `reason`."""
-    _csv(run, _TRIALS[run.experiment](run).drop(columns="reason", errors="ignore"), file)
+    """Write one CSV row per trial: the run's id and seed, then all columns of the trial except `reason`."""
+    _write_csv(run, _TRIAL_TABLES[run.experiment](run).drop(columns="reason", errors="ignore"), file)
 
 
-def _csv(run: Run, rows: pd.DataFrame, file: TextIO) -> None:
-    """Write rows with the id of their run before them, and its seed where they have none of their own."""
+def _write_csv(run: Run, rows: pd.DataFrame, file: TextIO) -> None:
+    """Write `rows` as CSV, preceded by a column with the run's id and, unless they have one, with its seed."""
     if "seed" not in rows and "seed" in run.parameters:
         rows.insert(0, "seed", run.parameters["seed"])
     rows.insert(0, "run", run.path.name)
@@ -130,9 +208,9 @@ def _csv(run: Run, rows: pd.DataFrame, file: TextIO) -> None:
 
 
 def as_csv(rows: pd.DataFrame, float_format: str) -> str:
-    """Rows as CSV. A spreadsheet would run text that begins like a formula, so that gets an apostrophe.
+    """Return `rows` as CSV, with an apostrophe before any text that a spreadsheet would execute as a formula.
 
-    In many countries it begins a new cell at a semicolon as well.
+    Text after a semicolon is escaped too, because in many locales a semicolon starts a new cell.
     """
     plain, safe = io.StringIO(rows.to_csv(index=False, float_format=float_format), newline=""), io.StringIO()
     csv.writer(safe, lineterminator="\n").writerows(
@@ -141,11 +219,11 @@ def as_csv(rows: pd.DataFrame, float_format: str) -> str:
     return safe.getvalue()
 
 
-_TRIALS = {"durability-matrix": lost_primaries.trials, "managed-failover": managed.trials, "routing": routing.trials}
-"""Experiment -> what gives its trials."""
+_TRIAL_TABLES = {"durability-matrix": cells.trials, "managed-failover": managed.trials, "routing": routing.trials}
+"""Experiment name -> the function that builds its table of trials."""
 
-_BLOCKS: dict[str, Callable[[Run], pd.DataFrame]] = {"read-consistency": consistency.blocks}
-"""Experiment -> what gives its blocks, where these are no loads on arms."""
+_BLOCK_TABLES: dict[str, Callable[[Run], pd.DataFrame]] = {"read-consistency": _consistency_blocks}
+"""Experiment name -> the function that builds its table of blocks, for experiments without `LoadBlock`s."""
 
 FORMATS: dict[str, tuple[str, Callable[[Run, TextIO], None]]] = {
     "hlog": (".hlog", hlog),
@@ -156,30 +234,34 @@ FORMATS: dict[str, tuple[str, Callable[[Run, TextIO], None]]] = {
 
 
 def tables(run: Run) -> list[str]:
-    """The formats that have a run's results as rows: trials, and blocks of its arms."""
-    return ["trials"] * (run.experiment in _TRIALS) + ["blocks"] * (run.experiment in _BLOCKS or _has_arms(run))
+    """Return the CSV formats that are available for this run: `trials`, `blocks`, both or neither."""
+    return ["trials"] * (run.experiment in _TRIAL_TABLES) + ["blocks"] * (
+        run.experiment in _BLOCK_TABLES or _has_only_load_blocks(run)
+    )
 
 
-def _has_arms(run: Run) -> bool:
+def _has_only_load_blocks(run: Run) -> bool:
     return all(isinstance(block, LoadBlock) for block in run.blocks)
 
 
 def export(run: Run, name: str, path: Path | None = None) -> Path:
-    """Write a run in the format of that name, to derived/ unless told otherwise; gives the path.
+    """Write a run in the format `name` and return the path, which by default is in the run's derived/ folder.
 
-    Raises BadInput if a run of this experiment has nothing to write in that format.
+    Raises BadInput if runs of this experiment have no data for that format.
     """
     suffix, write = FORMATS[name]
-    if name == "trials" and run.experiment not in _TRIALS:
-        raise BadInput(f"format: {run.id} is a run of {run.experiment}; trials are those of {', '.join(_TRIALS)}")
-    if name not in tables(run) and not _has_arms(run):
-        raise BadInput(f"format: {run.id} is a run of {run.experiment}, which has no arms to tell latencies of")
+    if name == "trials" and run.experiment not in _TRIAL_TABLES:
+        raise BadInput(
+            f"format: {run.id} is a run of {run.experiment}; only these have trials: {', '.join(_TRIAL_TABLES)}"
+        )
+    if name not in tables(run) and not _has_only_load_blocks(run):
+        raise BadInput(f"format: {run.id} is a run of {run.experiment}, which has no arms with latencies to export")
     write(run, text := io.StringIO())
     if path is None:
         files.replace(path := run.derived / f"{name}{suffix}", text.getvalue(), durable=False)
         return path
     try:
-        path.write_text(text.getvalue(), encoding="utf-8")  # not replaced: it may be /dev/stdout
+        path.write_text(text.getvalue(), encoding="utf-8")  # no atomic replace: the path may be /dev/stdout
     except (FileNotFoundError, IsADirectoryError, NotADirectoryError) as error:
         raise BadInput(f"{path} cannot be written: {error.strerror}") from error
     return path

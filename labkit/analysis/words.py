@@ -1,4 +1,4 @@
-"""Numbers and sentences as readers see them: one format for each, in tables, verdicts and figures."""
+"""Formatting of numbers, arm names, tables and sentences, shared by summaries, reports and plots."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from labkit._internal.units import number as number
 
 NOT_VALID = "Not valid: "
 OMITTED = "omitted"
-_MAX_CELL = 100  # characters
+_MAX_CELL_LENGTH = 100  # characters
 SMALL_PT, SMALL_PX = 9.5, 9
-"""The smallest text of a figure, and what a report leaves of it on a narrow screen."""
+"""The smallest font size in a plot, and the size to which a report may shrink it on a narrow screen."""
 
 
 class Table(pd.DataFrame):
-    """A table whose cells are shown whole: pandas cuts a text after 50 letters."""
+    """A DataFrame whose HTML shows every cell in full; by default pandas truncates text after 50 characters."""
 
     @property
     def _constructor(self) -> type[pd.DataFrame]:
@@ -35,13 +35,13 @@ class Table(pd.DataFrame):
 
 
 class Words(Table):
-    """A table of words rather than numbers: a report sets it flush left."""
+    """A table of text rather than numbers, which reports align to the left."""
 
     _classes = "words"
 
     def _repr_html_(self) -> str:
         """Render the table. A column that holds paragraphs becomes a list below it."""
-        long = [name for name, cells in self.items() if any(len(str(cell)) > _MAX_CELL for cell in cells)]
+        long = [name for name, cells in self.items() if any(len(str(cell)) > _MAX_CELL_LENGTH for cell in cells)]
         if not long or not self.columns.is_unique or len(long) == len(self.columns):
             return str(self.to_html(classes=self._classes))
         items = (
@@ -53,7 +53,7 @@ class Words(Table):
 
 
 class Omitted(Words):
-    """A table with nothing to show. A notebook displays it; a report leaves it out, with the text before it."""
+    """A placeholder table. A notebook displays it; a report omits it, together with the text that introduces it."""
 
     _classes = f"words {OMITTED}"
 
@@ -63,30 +63,30 @@ def _row_name(row: object) -> str:
 
 
 def instead(what: str, why: str) -> Words:
-    """The table that stands for one without rows: what it would show, and why it does not."""
+    """Return a placeholder for an empty table: `what` names the missing content, and `why` gives the reason."""
     return Words({"": [why]}, index=[what])
 
 
 def whole(value: float | None) -> str:
-    """No decimals, with commas between thousands; a dash for what is unknown."""
+    """Format a number with thousands separators and no decimals; a dash if it is unknown."""
     return UNKNOWN if value is None or math.isnan(value) else f"{value:,.0f}"
 
 
 def cores(value: float | None) -> str:
-    """CPU in cores, with two decimals; a dash for what is unknown."""
+    """Format CPU usage in cores with two decimals; a dash if it is unknown."""
     return UNKNOWN if value is None or math.isnan(value) else f"{value:.2f}"
 
 
 def percent(share: float, *, signed: bool = True) -> str:
-    """A share as percent with one decimal, with commas between thousands: 0.031 is +3.1 %, 1.5792 is +157.9 %."""
+    """Format a fraction as a percentage with one decimal and thousands separators: 0.031 becomes `+3.1 %`."""
     if math.isnan(share):
         return UNKNOWN
-    shown = round(100 * share, 1) + 0.0  # without the sign of a negative zero
+    shown = round(100 * share, 1) + 0.0  # adding 0.0 turns -0.0 into 0.0
     return f"{shown:{'+' if signed else ''},.1f} %".replace("-", "−")
 
 
 def rate(share: float) -> str:
-    """How often something happens, as percent with two significant digits, however rare it is: `2.3 %`, `0.00037 %`."""
+    """Format a fraction as a percentage with two significant digits, however small: `2.3 %`, `0.00037 %`."""
     if math.isnan(share):
         return UNKNOWN
     size = 100 * share
@@ -95,27 +95,27 @@ def rate(share: float) -> str:
 
 
 def span(low: float, high: float) -> str:
-    """Limits in the unit of what they belong to: 1.20 … 1.35; a dash if there is no interval."""
+    """Format a confidence interval of absolute values as `1.20 … 1.35`; a dash if there is none."""
     return UNKNOWN if math.isnan(low) else f"{number(low)} … {number(high)}"
 
 
 def interval(low: float, high: float) -> str:
-    """Relative limits: −5.0 … −1.2 %; a dash if there is no interval."""
+    """Format a confidence interval of a relative change as `−5.0 … −1.2 %`; a dash if there is none."""
     return UNKNOWN if math.isnan(low) else f"{percent(low).removesuffix(' %')} … {percent(high)}"
 
 
 def capital(sentence: str) -> str:
-    """The sentence with a capital letter at its beginning."""
+    """Capitalize the first letter of a sentence and leave the rest unchanged."""
     return sentence[0].upper() + sentence[1:]
 
 
 def not_valid(problems: Iterable[str]) -> list[str]:
-    """What makes a run worthless, one sentence each, as verdicts end with it."""
+    """Return a sentence `Not valid: …` for each problem that invalidates a run."""
     return [f"{NOT_VALID}{problem}." for problem in problems]
 
 
 class Sentences(list[str]):
-    """Sentences that show themselves as a list, in a notebook and in a terminal."""
+    """A list of sentences that is displayed as a bulleted list, both in a notebook and in a terminal."""
 
     def __str__(self) -> str:
         return "\n".join(f"- {sentence}" for sentence in self)
@@ -127,7 +127,7 @@ class Sentences(list[str]):
         printer.text(str(self))
 
 
-_ARMS = {
+_ARM_LABELS = {
     names.PRIMARY_ONLY: "primary alone",
     names.REPLICAS: "replicas",
     names.ALL_NODES: "all nodes",
@@ -139,21 +139,21 @@ _ARMS = {
     names.several(names.PRIMARY_ONLY): "primary alone, several processes",
     names.several(names.REPLICAS): "replicas, several processes",
 }
-"""One name for each, in tables, figures and sentences."""
+"""Arm name -> its label in tables, plots and sentences."""
 
 
 def arm_words(arm: str) -> str:
-    """An arm as tables and figures label it."""
-    some = arm.removeprefix(names.some_replicas(0).removesuffix("0"))
-    return _ARMS.get(arm) or (f"{some} replicas" if some.isdecimal() else arm)
+    """Return the label of an arm for tables and plots, such as `primary alone`."""
+    replica_count = arm.removeprefix(names.some_replicas(0).removesuffix("0"))
+    return _ARM_LABELS.get(arm) or (f"{replica_count} replicas" if replica_count.isdecimal() else arm)
 
 
 def arm_lines(arm: str, width: int) -> str:
-    """The same in lines of at most so many characters; a longer word has a line of its own."""
+    """Return the label of an arm, wrapped at `width` characters. A longer word gets a line of its own."""
     return textwrap.fill(arm_words(arm), width, break_long_words=False, break_on_hyphens=False)
 
 
 def arm_in_prose(arm: str) -> str:
-    """An arm as a sentence speaks of it: the same name, with its article."""
-    known = _ARMS.get(arm, "")
-    return f"the {known}" if known.startswith(("primary", "replicas")) else arm_words(arm)
+    """Return the label of an arm for use in a sentence, such as `the primary alone`."""
+    label = _ARM_LABELS.get(arm, "")
+    return f"the {label}" if label.startswith(("primary", "replicas")) else arm_words(arm)
