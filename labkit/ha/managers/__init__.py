@@ -1,6 +1,8 @@
-"""Who watches a cluster and promotes: managers that people run, beside labkit's own steps.
+"""High-availability managers, which watch a cluster and fail it over: Patroni, pg_auto_failover, repmgr and labkit's.
 
-`manager` gives one by name; declared.py says what each can be asked for, record.py which cluster has which.
+Each manager has a subpackage, and the modules here hold the shared code: declarations and presets, takeover of an
+embedded cluster, faults, and the relays that partition the network. An *agent* is a manager's process on one node; the
+*DCS* (`stores` in parameters) holds its shared state, such as etcd or pg_auto_failover's monitor.
 """
 
 from __future__ import annotations
@@ -16,36 +18,40 @@ if TYPE_CHECKING:
     from labkit.ha.managers.embedded_manager import EmbeddedManager
     from labkit.ha.managers.managed_cluster import ManagedCluster
 
-_CLASSES: dict[names.Manager, tuple[str, str]] = {
-    "labkit": ("own_steps.manager", "OwnStepsManager"),
+_MANAGER_CLASSES: dict[names.Manager, tuple[str, str]] = {
+    "labkit": ("builtin.manager", "BuiltinManager"),
     "patroni": ("patroni.manager", "PatroniManager"),
     "pg_auto_failover": ("pg_auto_failover.manager", "PgAutoFailoverManager"),
     "repmgr": ("repmgr.manager", "RepmgrManager"),
 }
-"""Manager -> its module here, and its class. Only the one that is asked for is loaded."""
+"""Manager name -> its module in this package and its class. Only the requested manager is imported."""
 
 
 def manager(name: str) -> EmbeddedManager[ManagedCluster]:
-    """The manager of that name. Raises BadInput naming those that exist."""
-    for known, (module, kind) in _CLASSES.items():
-        if known == name:
-            made: EmbeddedManager[ManagedCluster] = getattr(importlib.import_module(f"{__name__}.{module}"), kind)()
-            return made
-    raise BadInput(f"there is no manager {name!r}; there are: {', '.join(_CLASSES)}")
+    """Return the manager of that name. Raises BadInput, listing the valid names."""
+    for manager_name, (module, class_name) in _MANAGER_CLASSES.items():
+        if manager_name == name:
+            manager_class = getattr(importlib.import_module(f"{__name__}.{module}"), class_name)
+            instance: EmbeddedManager[ManagedCluster] = manager_class()
+            return instance
+    raise BadInput(f"there is no manager {name!r}; there are: {', '.join(_MANAGER_CLASSES)}")
 
 
 def found(name: str) -> ManagedCluster | None:
-    """The managed cluster, running or not; None if it has no manager. Raises ClusterError for a damaged record."""
-    known = record.read(name)
-    return manager(known.manager).find(name) if known else None
+    """Return the managed cluster, running or not; None if it has no manager.
+
+    Raises ClusterError if its manager.json is corrupt.
+    """
+    stored = record.read(name)
+    return manager(stored.manager).find(name) if stored else None
 
 
 def installed() -> dict[names.Manager, str | ProviderUnavailable]:
-    """Each manager that can take clusters over -> its installed versions, or what is missing and how to get it."""
-    looked: dict[names.Manager, str | ProviderUnavailable] = {}
-    for name in _CLASSES:
+    """Return, for each manager, its installed versions or the error that says what is missing and how to get it."""
+    versions: dict[names.Manager, str | ProviderUnavailable] = {}
+    for name in _MANAGER_CLASSES:
         try:
-            looked[name] = manager(name).check()
+            versions[name] = manager(name).check()
         except ProviderUnavailable as error:
-            looked[name] = error
-    return looked
+            versions[name] = error
+    return versions

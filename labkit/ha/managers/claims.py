@@ -1,7 +1,8 @@
-"""Which nodes claim to be primary, and from when they take writes, whatever the writers are still waiting for.
+"""A monitor that records when each node claims to be primary, and when it first accepts a commit.
 
-That a node is out of recovery does not prove it: its manager may keep it read-only, or its commits may wait for a
-replica that does not follow yet. Nor do the writers: they hang on the old primary until their own timeouts have passed.
+Leaving recovery does not prove that a node accepts writes: its manager may keep it read-only, or its commits may wait
+for a replica that does not follow yet. The load's writers cannot show the moment either, because they hang on the old
+primary until their own timeouts expire.
 """
 
 from __future__ import annotations
@@ -21,29 +22,30 @@ from labkit.errors import ClusterError
 from labkit.loadgen.routing.asking import answers
 from labkit.results.schema import Claim
 
-_LOOK_S = 0.05
-_CONNECT_S = 2
+_POLL_INTERVAL_S = 0.05
+_CONNECT_TIMEOUT_S = 2
 
 
 class Claims:
-    """Within a with-block every node is asked all the time, in threads of its own: one that hangs holds up no other.
+    """Polls pg_is_in_recovery() on every node during a with-block, in separate threads so that a hung node delays none.
 
-    A node claims to be primary from an answer that says so until the last one before it answers otherwise, or not.
-    Whenever it begins to, one commit is made there, on the writers' `table`. That transaction takes its row back. So it
-    leaves none, but has written WAL, and waits for replicas as the writers' do. `epoch_ns`: the run's.
+    A claim lasts from the first to the last of consecutive responses that say "primary". At the start of each claim,
+    one probe transaction is committed on the writers' `table`. The probe rolls back its row, so it leaves no data, but
+    it writes WAL and waits for synchronous replicas as the writers' commits do. Times are relative to the run's
+    `epoch_ns`.
     """
 
     def __init__(self, nodes: Sequence[Node], table: str, epoch_ns: int) -> None:
         self._epoch_ns = epoch_ns
-        self._found: dict[str, list[list[int]]] = {node.name: [] for node in nodes}
-        self._now: dict[str, bool] = dict.fromkeys(self._found, False)
+        self._spans: dict[str, list[list[int]]] = {node.name: [] for node in nodes}
+        self._is_primary: dict[str, bool] = dict.fromkeys(self._spans, False)
         insert = f"INSERT INTO {table} (key, payload) VALUES (-1, '')"
-        self._transaction = f"BEGIN; SAVEPOINT probe; {insert}; ROLLBACK TO probe; COMMIT".encode()
+        self._probe_sql = f"BEGIN; SAVEPOINT probe; {insert}; ROLLBACK TO probe; COMMIT".encode()
         self._committed: dict[tuple[str, int], int] = {}
-        self._ending = threading.Event()
+        self._stopping = threading.Event()
         self._threads = [
             threading.Thread(target=work, args=[node], name=f"claims-{node.name}")
-            for work in (self._ask, self._commit)
+            for work in (self._poll_role, self._probe_commits)
             for node in nodes
         ]
 
@@ -53,64 +55,67 @@ class Claims:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._ending.set()
+        self._stopping.set()
         for thread in self._threads:
             thread.join()
 
     def now(self) -> list[str]:
-        """The nodes whose last answer says that they are primary."""
-        return [name for name, claims in self._now.items() if claims]
+        """Return the nodes whose latest response says that they are primary."""
+        return [name for name, is_primary in self._is_primary.items() if is_primary]
 
     def found(self) -> list[Claim]:
-        """All spans so far, in order of time, each with the time of its commit."""
-        spans = [(begin, end, name) for name, mine in self._found.items() for begin, end in mine]
+        """Return all claims so far in time order, each with the time of its probe commit."""
+        spans = [(begin, end, name) for name, node_spans in self._spans.items() for begin, end in node_spans]
         return [
             Claim(node=name, from_ns=begin, to_ns=end, committed_ns=self._committed.get((name, begin)))
             for begin, end, name in sorted(spans)
         ]
 
-    def _since_ns(self, node: str) -> int | None:
-        """When the claim began that a node makes now; None if it makes none."""
-        return self._found[node][-1][0] if self._now[node] else None
+    def _claim_start_ns(self, node: str) -> int | None:
+        """Return the start of the node's current claim; None if it does not claim to be primary."""
+        return self._spans[node][-1][0] if self._is_primary[node] else None
 
-    def _ask(self, node: Node) -> None:
-        spans = self._found[node.name]
-        for in_recovery in answers(node.connect, b"SELECT pg_is_in_recovery()", self._ending):
-            claims, at_ns = in_recovery == "f", time.monotonic_ns() - self._epoch_ns
-            if claims and self._now[node.name]:
+    def _poll_role(self, node: Node) -> None:
+        spans = self._spans[node.name]
+        for in_recovery in answers(node.connect, b"SELECT pg_is_in_recovery()", self._stopping):
+            is_primary, at_ns = in_recovery == "f", time.monotonic_ns() - self._epoch_ns
+            if is_primary and self._is_primary[node.name]:
                 spans[-1][1] = at_ns
-            elif claims:
+            elif is_primary:
                 spans.append([at_ns, at_ns])
-            self._now[node.name] = claims
+            self._is_primary[node.name] = is_primary
 
-    def _commit(self, node: Node) -> None:
-        while not self._ending.wait(_LOOK_S):
-            since_ns = self._since_ns(node.name)
+    def _probe_commits(self, node: Node) -> None:
+        while not self._stopping.wait(_POLL_INTERVAL_S):
+            since_ns = self._claim_start_ns(node.name)
             if since_ns is None or (node.name, since_ns) in self._committed:
                 continue
             with (
                 contextlib.suppress(ClusterError, psycopg.Error),
-                contextlib.closing(node.connect("app", connect_timeout=_CONNECT_S)) as connection,
+                contextlib.closing(node.connect("app", connect_timeout=_CONNECT_TIMEOUT_S)) as connection,
             ):
-                self._succeeds(connection, b"SET client_min_messages = warning")
-                while not self._succeeds(connection, self._transaction):
-                    self._succeeds(connection, b"ROLLBACK")
-                    if self._ending.wait(2 * _LOOK_S) or self._since_ns(node.name) != since_ns:
+                self._try_execute(connection, b"SET client_min_messages = warning")
+                while not self._try_execute(connection, self._probe_sql):
+                    self._try_execute(connection, b"ROLLBACK")
+                    if self._stopping.wait(2 * _POLL_INTERVAL_S) or self._claim_start_ns(node.name) != since_ns:
                         break
                 else:
                     self._committed[node.name, since_ns] = time.monotonic_ns() - self._epoch_ns
 
-    def _succeeds(self, connection: sql.Connection, statements: bytes) -> bool:
-        """Waits as long as the server does. Raises ClusterError at the end of the with-block, psycopg.Error."""
-        warnings: list[object] = []  # a commit whose wait for a replica is cancelled succeeds with one
+    def _try_execute(self, connection: sql.Connection, statements: bytes) -> bool:
+        """Execute statements without a timeout, and return whether they succeeded without a warning.
+
+        Raises ClusterError if the monitor is stopped meanwhile, psycopg.Error.
+        """
+        warnings: list[object] = []  # if its wait for a replica is cancelled, a commit succeeds with a warning
         connection.pgconn.notice_handler = warnings.append
         connection.pgconn.send_query(statements)
         succeeded = True
         while True:
-            while not sql.answered(connection, _LOOK_S):
-                if self._ending.is_set():
-                    connection.cancel_safe(timeout=_CONNECT_S)  # it would keep its lock on the table
-                    raise ClusterError("no answer until the end")
+            while not sql.answered(connection, _POLL_INTERVAL_S):
+                if self._stopping.is_set():
+                    connection.cancel_safe(timeout=_CONNECT_TIMEOUT_S)  # or the probe would keep its lock on the table
+                    raise ClusterError("no response before the monitor stopped")
             if (result := connection.pgconn.get_result()) is None:
                 return succeeded and not warnings
             succeeded &= result.status == pq.ExecStatus.COMMAND_OK

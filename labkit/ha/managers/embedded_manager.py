@@ -1,4 +1,4 @@
-"""What all managers of embedded servers do alike: find a cluster, take it over, and give it back if that fails."""
+"""The base class of HA managers for embedded servers: finding a cluster, taking it over, undoing a failed takeover."""
 
 from __future__ import annotations
 
@@ -24,15 +24,14 @@ from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
 from labkit.ha.managers.record import ManagerRecord
 
 C = TypeVar("C", bound=ManagedCluster, covariant=True)
-_KNOWS_REQUIRE_AUTH = 16
+_FIRST_MAJOR_WITH_REQUIRE_AUTH = 16
 
 
 class EmbeddedManager(ABC, Generic[C]):
-    """Brings up clusters that it watches, and finds them again.
+    """Creates, takes over and finds the clusters of one HA manager.
 
-    A manager is made of the abstract methods. They get a cluster as the embedded provider finds it.
-
-    `extension`: what its PostgreSQL must have, if anything.
+    Subclasses implement the abstract methods, which receive the cluster from the embedded provider and its `stored`
+    manager record. `extension` names the PostgreSQL extension that the manager needs, if any.
     """
 
     declared: DeclaredManager
@@ -40,104 +39,110 @@ class EmbeddedManager(ABC, Generic[C]):
 
     @abstractmethod
     def check(self) -> str:
-        """Its installed programs, with versions. Raises ProviderUnavailable with all that is missing."""
+        """Return the manager's programs and their versions. Raises ProviderUnavailable, listing all missing ones."""
 
     @abstractmethod
     def accepted(self, spec: ManagedSpec) -> ManagedSpec:
-        """What is to be brought up for this request. Raises BadInput, ProviderUnavailable."""
+        """Validate a request, and return it adjusted to the manager's needs. Raises BadInput, ProviderUnavailable."""
 
     @abstractmethod
-    def managed(self, found: Cluster, known: ManagerRecord) -> C:
-        """The cluster as this manager has it, running or not."""
+    def managed(self, cluster: Cluster, stored: ManagerRecord) -> C:
+        """Wrap an embedded cluster, running or not, in this manager's ManagedCluster class."""
 
     @abstractmethod
-    def take_over(self, made: Cluster, known: ManagerRecord) -> C:
-        """Have the manager run a cluster whose servers run, and wait until it is whole."""
+    def take_over(self, cluster: Cluster, stored: ManagerRecord) -> C:
+        """Put a running cluster under the manager's control, and wait until it is healthy."""
 
     @abstractmethod
-    def resume(self, there: Cluster, known: ManagerRecord) -> C | None:
-        """Start what does not run of a cluster that has its record. None if it is to be taken over again."""
+    def resume(self, cluster: Cluster, stored: ManagerRecord) -> C | None:
+        """Start the stopped components of an already managed cluster. Return None if it needs a new takeover."""
 
     @abstractmethod
-    def give_back(self, made: Cluster, known: ManagerRecord) -> None:
+    def give_back(self, cluster: Cluster, stored: ManagerRecord) -> None:
         """Undo what `take_over` has done so far."""
 
-    def planned(self, made: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
-        """The fields of the record that only this manager has, such as its ports."""
+    def planned(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
+        """Return the manager-specific fields of a new manager record, such as ports."""
         return {}
 
     def find(self, name: str) -> C | None:
-        """The cluster in its current state, running or not; None if there is none that this manager has."""
-        found, known = EmbeddedProvider().find(name), record.read(name)
-        return self.managed(found, known) if found and known and known.manager == self.declared.name else None
+        """Return the cluster, running or not; None if this manager has no cluster of that name."""
+        cluster, stored = EmbeddedProvider().find(name), record.read(name)
+        return self.managed(cluster, stored) if cluster and stored and stored.manager == self.declared.name else None
 
     def up(self, spec: ManagedSpec) -> C:
-        """Bring the cluster up, or find it running; idempotent. One that labkit had made is taken over with its rows.
+        """Create or start the cluster; idempotent. An existing unmanaged cluster is taken over with its data.
 
-        Raises BadInput, ProviderUnavailable, ClusterError, WaitTimeout. A cluster that it had made is then gone again,
-        one that it was to take over is given back; of one that was the manager's whatever runs keeps running.
+        Raises BadInput, ProviderUnavailable, ClusterError, WaitTimeout. After an error, a newly created cluster is
+        deleted and an unfinished takeover is undone. In a cluster that was already managed, running processes keep
+        running.
         """
         self.declared.timings(spec.preset, spec.timings)
         spec, embedded = self.accepted(spec), EmbeddedProvider(self.extension)
-        name, timed = spec.name, {"preset": spec.preset, "timings": dict(spec.timings)}
-        with _alone(f"{name}.{self.declared.name}"):
-            there, known = embedded.find(name), record.read(name)
-            if there is not None and known is not None:
-                self._check_same(spec, known, there)
-                known = known.now(**timed)
-                with _alone(name):
-                    if found := self.resume(there, known):
-                        record.write(name, known.now(ready=True))
-                        return found
-            made = embedded.up(ClusterSpec(name, spec.replicas, settings=spec.settings))
+        name, timing_fields = spec.name, {"preset": spec.preset, "timings": dict(spec.timings)}
+        with _lock(f"{name}.{self.declared.name}"):
+            existing, stored = embedded.find(name), record.read(name)
+            if existing is not None and stored is not None:
+                self._check_compatible(spec, stored, existing)
+                stored = stored.now(**timing_fields)
+                with _lock(name):
+                    if managed := self.resume(existing, stored):
+                        record.write(name, stored.now(ready=True))
+                        return managed
+            cluster = embedded.up(ClusterSpec(name, spec.replicas, settings=spec.settings))
             try:
-                with _alone(name):
-                    ready = there is not None and known is not None and known.ready
-                    known = ManagerRecord(self.declared.name, links=spec.links, ready=ready)
-                    known = known.now(**timed, **self.planned(made, spec))
-                    record.write(name, known)
-                    found = self.take_over(made, known)
-                    record.write(name, known.now(ready=True))
-                    return found
+                with _lock(name):
+                    ready = existing is not None and stored is not None and stored.ready
+                    stored = ManagerRecord(self.declared.name, links=spec.links, ready=ready)
+                    stored = stored.now(**timing_fields, **self.planned(cluster, spec))
+                    record.write(name, stored)
+                    managed = self.take_over(cluster, stored)
+                    record.write(name, stored.now(ready=True))
+                    return managed
             except BaseException:
-                if there is None:
+                if existing is None:
                     embedded.down(name, purge=True)
-                elif (known := record.read(name)) and not known.ready:
-                    with interrupts.shielded(), _alone(name):
-                        self.give_back(made, known)
+                elif (stored := record.read(name)) and not stored.ready:
+                    with interrupts.shielded(), _lock(name):
+                        self.give_back(cluster, stored)
                 raise
 
     def guarded(self, spec: ManagedSpec) -> ManagedSpec:
-        """The same, with relays if PostgreSQL is too old for `require_auth`: they lead to no other user's program.
+        """Return `spec`, with relays enabled if PostgreSQL is too old for `require_auth`.
 
-        A libpq that old sends the password in clear text to whoever asks for it. A cluster that its manager runs
-        without relays stays as it is. Raises ProviderUnavailable if a program of the manager is missing.
+        Such a libpq sends its password in clear text to any server that asks, and the relays never forward to another
+        user's process. A cluster that is already managed without relays stays that way. Raises ProviderUnavailable if
+        one of the manager's programs is missing.
         """
         self.check()
-        known, recorded = record.read(spec.name), state.read(paths.clusters(), spec.name)
-        major = int((recorded or binaries.find(self.extension)).version.split(".")[0])
-        needed = sys.platform == "linux" and major < _KNOWS_REQUIRE_AUTH and (known is None or known.links)
+        stored, cluster_state = record.read(spec.name), state.read(paths.clusters(), spec.name)
+        major = int((cluster_state or binaries.find(self.extension)).version.split(".")[0])
+        needed = sys.platform == "linux" and major < _FIRST_MAJOR_WITH_REQUIRE_AUTH and (stored is None or stored.links)
         return replace(spec, links=True) if needed else spec
 
-    def _check_same(self, spec: ManagedSpec, known: ManagerRecord, there: Cluster) -> None:
-        """Raises ClusterError if the existing cluster cannot become what is asked for."""
-        own, has, fixed = self.declared, len(there.nodes) - 1, not self.declared.grows
+    def _check_compatible(self, spec: ManagedSpec, stored: ManagerRecord, cluster: Cluster) -> None:
+        """Raise ClusterError if the existing cluster is incompatible with the request."""
+        ours, replicas, fixed = self.declared, len(cluster.nodes) - 1, not self.declared.grows
         settings = {name: str(value) for name, value in spec.settings.items()}
-        stores = f"its store has {count(known.stores, 'member')}, but the request is for {spec.stores}"
+        size = f"it has {count(replicas, 'replica')}, but the request is for {spec.replicas}"
+        stores = f"its DCS has {count(stored.stores, 'member')}, but the request is for {spec.stores}"
         differences = {
-            f"it is run by {DECLARED[known.manager].title}, not by {own.title}": known.manager != own.name,
-            f"it has {count(has, 'replica')}, but the request is for {spec.replicas}": fixed and has != spec.replicas,
-            stores: known.stores != spec.stores,
-            f"it has {'' if known.links else 'no '}relays between its nodes": known.links != spec.links,
-            "its servers have other settings": fixed and record.servers(there.name).settings != settings,
+            f"it is run by {DECLARED[stored.manager].title}, not by {ours.title}": stored.manager != ours.name,
+            size: fixed and replicas != spec.replicas,
+            stores: stored.stores != spec.stores,
+            f"it has {'' if stored.links else 'no '}relays between its nodes": stored.links != spec.links,
+            "its servers have other settings": fixed and record.servers(cluster.name).settings != settings,
         }
-        if wrong := [words for words, differs in differences.items() if differs]:
-            helps = [advice("take another name"), Remedy("recreate", "starts over without its rows", name=there.name)]
+        if reasons := [reason for reason, differs in differences.items() if differs]:
+            remedies = [
+                advice("take another name"),
+                Remedy("recreate", "starts over without its rows", name=cluster.name),
+            ]
             raise ClusterError(
-                f"cluster {there.name} cannot become what is asked for: {'; '.join(wrong)}", remedy=helps
+                f"cluster {cluster.name} does not match the request: {'; '.join(reasons)}", remedy=remedies
             )
 
 
-def _alone(name: str) -> AbstractContextManager[None]:
-    """Under a cluster's own name, `down` waits until this has ended, and then finds everything that was started."""
+def _lock(name: str) -> AbstractContextManager[None]:
+    """Take the lock of that name. `down` waits for the cluster's lock, and so sees every process started under it."""
     return checks.alone_on(paths.clusters(), name, EmbeddedProvider.lock_deadline_s)

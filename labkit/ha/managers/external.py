@@ -1,10 +1,14 @@
-"""Somebody else's servers, and whatever fails them over: labkit asks them, and changes only a table of its own."""
+"""Attached servers whose failover is handled by an external manager.
+
+labkit only queries these servers, and writes to nothing but its own scratch table.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import secrets
 from collections.abc import Iterator
+from typing import NoReturn
 
 from labkit._internal import interrupts
 from labkit._internal.progress import notice
@@ -17,43 +21,81 @@ from labkit.clusters.providers.attach.connection_strings import VARIABLE
 from labkit.clusters.providers.attach.provider import AttachProvider
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.ha.managers.managed_cluster import ManagedCluster, Member, Said
 from labkit.loadgen.generator import limits
 from labkit.loadgen.workloads.append_rows import AppendRows
 
 TABLE = "labkit_written"
-_WATCHERS = 4  # connections to a server: for its claims, its positions, its first commit, and to read rows back
-_TIMELINE = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
-_MARK = f"SELECT col_description(to_regclass('{TABLE}'), 1)"
-_END_WRITERS = f"""
+_MONITORING_CONNECTIONS = 4  # per server: role polling, LSN polling, the probe commit, and reading rows back
+_TIMELINE_SQL = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+_READ_MARK_SQL = f"SELECT col_description(to_regclass('{TABLE}'), 1)"
+_TERMINATE_WRITERS_SQL = f"""
 SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
 WHERE usename = session_user AND datname = current_database() AND application_name = 'labkit'
   AND pid <> pg_backend_pid() AND pid IN (SELECT pid FROM pg_locks WHERE relation = to_regclass('{TABLE}'))"""
-"""Commits of a labkit that was killed, or of a server that hung, may still wait for a replica, and lock the table."""
+"""Terminates writers left by a killed labkit or a hung server: their commits may wait for a replica and hold locks."""
+
+
+class ExternalCluster(ManagedCluster):
+    """Attached servers under an external manager, as returned by `labkit.up(manager="external")`.
+
+    labkit cannot query that manager, so the roles come from the servers themselves. Role changes are refused.
+    """
+
+    manager = "external"
+
+    def __init__(self, attached: Cluster) -> None:
+        super().__init__(attached, {}, (), None)
+        self._attached = attached
+
+    def primary(self) -> Node:
+        """Return the only node that is not in recovery. Raises ClusterError if there is none, or more than one."""
+        return self._attached.primary()
+
+    def members(self) -> list[Member]:
+        return [Member(name, role, "answers") for name, role in self.roles().items() if role]
+
+    def check_owned(self, verb: str) -> NoReturn:
+        reason = f"cluster {self.name} belongs to others: it cannot be {verb} from here"
+        raise ClusterError(reason, remedy=advice("ask its owner"))
+
+    def _switch_over(self, to: str, deadline_s: float) -> str:  # noqa: ARG002
+        self.check_owned("switched over")
+
+    def start_agent(self, node: str) -> None:  # noqa: ARG002
+        self.check_owned("managed")
+
+    def _parse_logs(self) -> list[Said]:
+        return []
+
+    def _health_problem(self) -> str:
+        roles = list(self.roles().values())
+        return "" if roles.count("primary") == 1 and None not in roles else "one primary, and all others as replicas"
 
 
 def attached(name: str) -> Cluster:
-    """The servers that $LABKIT_ATTACH names. Raises BadInput with everything that is wrong with them, ClusterError."""
-    found = AttachProvider().find(name)
-    if found is None:
+    """Return the cluster that $LABKIT_ATTACH names. Raises BadInput, listing all its problems; ClusterError."""
+    cluster = AttachProvider().find(name)
+    if cluster is None:
         raise BadInput("no servers are named", remedy=advice(f"name all hosts of the cluster in {VARIABLE}"))
-    problems = list(found.problems)
-    if len(found.nodes) < 2:
+    problems = list(cluster.problems)
+    if len(cluster.nodes) < 2:
         problems.append(
             f"{VARIABLE} names one server: with one address it is unknown which node acknowledged a row; name all "
             "hosts of the cluster"
         )
     if problems:
         raise BadInput(problems, subject=f"servers of {VARIABLE}")
-    check_table(found.primary())
-    return found
+    check_table(cluster.primary())
+    return cluster
 
 
 def last_primary(cluster: Cluster) -> Node | None:
-    """The primary, of several the one that was promoted last; None if there is none, or it is not known."""
+    """Return the primary with the newest timeline; None if there is no primary, or if two share a timeline."""
     timelines: dict[str, Node] = {}
     for node in [node for node in cluster.nodes if role_or_none(node) == "primary"]:
         with contextlib.suppress(ClusterError), node.session() as connection:
-            row = connection.execute(_TIMELINE).fetchone()
+            row = connection.execute(_TIMELINE_SQL).fetchone()
             assert row is not None
             if row[0] in timelines:
                 return None
@@ -62,50 +104,53 @@ def last_primary(cluster: Cluster) -> Node | None:
 
 
 def wait_whole(cluster: Cluster, replication: Replication, deadline_s: float) -> Node:
-    """Until there is one primary, whose commits wait as `replication` says, and all others follow it; returns it.
+    """Wait until there is one primary with the `replication` setting and all other nodes follow it. Return the primary.
 
-    Within `own_table`. Raises WaitTimeout with what is lacking.
+    Call this inside `scratch_table`. Raises WaitTimeout, with the remaining problem.
     """
-    mark, lacks = secrets.token_hex(8), ""
+    mark, problem = secrets.token_hex(8), ""
 
-    def whole() -> Node | None:
-        nonlocal lacks
+    def healthy_primary() -> Node | None:
+        nonlocal problem
         try:
-            return _whole(cluster, replication, mark)
+            return _check_healthy(cluster, replication, mark)
         except ClusterError as error:
-            lacks = f"{error.node}: " * bool(error.node) + error.reason
+            problem = f"{error.node}: " * bool(error.node) + error.reason
             return None
 
     try:
-        primary = wait_until(whole, deadline_s, "the cluster to be whole", interval_s=0.2)
+        primary = wait_until(healthy_primary, deadline_s, "the cluster to be healthy", interval_s=0.2)
     except WaitTimeout as error:
-        raise WaitTimeout(f"{error.reason}: {lacks}") from None
+        raise WaitTimeout(f"{error.reason}: {problem}") from None
     assert primary is not None
     return primary
 
 
-def _whole(cluster: Cluster, replication: Replication, mark: str) -> Node:
-    """The primary. Raises ClusterError with what is lacking.
+def _check_healthy(cluster: Cluster, replication: Replication, mark: str) -> Node:
+    """Return the primary if the cluster is healthy; otherwise raise ClusterError with the problem.
 
-    A replica follows if a new mark reaches it. Its position would not show that: an old primary's may be ahead, on a
-    timeline of its own. Nor would the primary's list of replicas, which takes a right to see and lacks cascading ones.
+    A replica counts as following once a new column comment, `mark`, has reached it. Its LSN would not prove that: an
+    old primary may be ahead, on its own timeline. Nor would pg_stat_replication, which needs a privilege and omits
+    cascading replicas.
     """
     roles = cluster.roles()
     primaries = [name for name, role in roles.items() if role == "primary"]
     if len(primaries) != 1 or None in roles.values():
         raise ClusterError(
-            ", ".join(f"{name} is {role}" if role else f"{name} does not answer" for name, role in roles.items())
+            ", ".join(f"{name} is {role}" if role else f"{name} does not respond" for name, role in roles.items())
         )
     primary = cluster.node(primaries[0])
     with primary.session() as connection:
-        if (now := synchronize.current(connection)) != replication:
-            raise ClusterError(f"it commits with {now}/{now.level}, not {replication}/{replication.level} as before")
-        if connection.execute(_MARK).fetchone() != (mark,):
+        if (current := synchronize.current(connection)) != replication:
+            raise ClusterError(
+                f"it commits with {current}/{current.level}, not {replication}/{replication.level} as before"
+            )
+        if connection.execute(_READ_MARK_SQL).fetchone() != (mark,):
             connection.execute("SET lock_timeout = '2s'; SET synchronous_commit = local")
             connection.execute(f"COMMENT ON COLUMN {TABLE}.key IS '{mark}'")
     for node in [node for node in cluster.nodes if node is not primary]:
         with node.session(connect_timeout=2) as connection:
-            if connection.execute(_MARK).fetchone() != (mark,):
+            if connection.execute(_READ_MARK_SQL).fetchone() != (mark,):
                 raise ClusterError(f"it does not follow {primary.name}")
     stalls.check_commits(primary)
     return primary
@@ -113,15 +158,16 @@ def _whole(cluster: Cluster, replication: Replication, mark: str) -> Node:
 
 @contextlib.contextmanager
 def own_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[AppendRows]:
-    """An empty table of labkit's own on every server, and what writes to it; removed at the end from every primary.
+    """Create labkit's empty table, wait until every replica has it, and yield the workload that writes to it.
 
-    Raises BadInput if there is one that labkit did not make, which stays as it is; ClusterError, WaitTimeout.
+    On exit the table is dropped on every primary. Raises BadInput if a table of that name exists that labkit did not
+    create, and leaves that table alone. Raises ClusterError, WaitTimeout.
     """
     workload, primary = AppendRows(table=TABLE), cluster.primary()
     check_table(primary)
     with primary.session() as connection:
-        connection.execute("SET synchronous_commit = local")  # its replicas may be gone, and are waited for below
-        connection.execute(_END_WRITERS)
+        connection.execute("SET synchronous_commit = local")  # the replicas may be down; they are awaited below
+        connection.execute(_TERMINATE_WRITERS_SQL)
         with connection.transaction():
             for statement in workload.schema:
                 connection.execute(statement)
@@ -133,36 +179,39 @@ def own_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[AppendRows
         with interrupts.shielded():
             primaries = [node for node in cluster.nodes if role_or_none(node) == "primary"]
             for node in primaries:
-                _drop(node)
+                _drop_table(node)
             if not primaries:
-                notice(f"no primary answers, so {TABLE} stays; the next run removes it, as does DROP TABLE {TABLE}")
+                notice(f"no primary responds, so {TABLE} stays; the next run removes it, as does DROP TABLE {TABLE}")
 
 
 def check_table(primary: Node) -> None:
-    """Raises BadInput if labkit's table cannot be made there, or if somebody else has one of its name."""
-    asked = "SELECT current_schema(), has_schema_privilege(current_schema(), 'CREATE')"
+    """Raise BadInput if labkit's table cannot be created on the primary, or if another table has its name."""
+    query = "SELECT current_schema(), has_schema_privilege(current_schema(), 'CREATE')"
     with primary.session() as connection:
-        row = connection.execute(asked).fetchone()
+        row = connection.execute(query).fetchone()
         is_own = marks.is_marked(connection, TABLE)
     assert row is not None
     if is_own is False:
-        helps = advice("rename it, or attach another database")
-        raise BadInput(f"there is a table {TABLE} that labkit did not make: it is left alone", remedy=helps)
+        remedy = advice("rename it, or attach another database")
+        raise BadInput(f"there is a table {TABLE} that labkit did not make: it is left alone", remedy=remedy)
     if not row[1]:
-        helps = advice(f'have their owner run GRANT CREATE ON SCHEMA "{row[0]}" TO that user on the primary')
-        raise BadInput(f"{primary.name}: its user may not create a table there", remedy=helps)
+        remedy = advice(f'have their owner run GRANT CREATE ON SCHEMA "{row[0]}" TO that user on the primary')
+        raise BadInput(f"{primary.name}: its user may not create a table there", remedy=remedy)
 
 
 def check_room(cluster: Cluster, writers: int) -> None:
-    """Raises BadInput if the writers need more than half of the connections that are free on a server; any of them may
-    become their primary. Raises ClusterError."""
+    """Raise BadInput if the writers need more than half of the free connections on any server.
+
+    Every server is checked, because any may become the primary. Raises ClusterError.
+    """
     name, (free, limit) = min(
-        ((node.name, limits.free_connections(node)) for node in cluster.nodes), key=lambda found: found[1]
+        ((node.name, limits.free_connections(node)) for node in cluster.nodes), key=lambda item: item[1]
     )
-    if writers > (most := max(0, free - _WATCHERS) // 2):
+    if writers > (max_writers := max(0, free - _MONITORING_CONNECTIONS) // 2):
         raise BadInput(
             f"writers: {writers} are too many for {name}, where {limit} leaves {free} connections; labkit needs "
-            f"{_WATCHERS} to watch, and takes at most half of the others{f'; use at most {most}' * bool(most)}"
+            f"{_MONITORING_CONNECTIONS} to watch, and takes at most half of the others"
+            f"{f'; use at most {max_writers}' * bool(max_writers)}"
         )
 
 
@@ -171,13 +220,13 @@ def _has_table(node: Node) -> bool:
         return bool(marks.is_marked(connection, TABLE))
 
 
-def _drop(node: Node) -> None:
-    """Remove the table from a primary, if that has it."""
+def _drop_table(node: Node) -> None:
+    """Drop labkit's table on a primary, if it exists there."""
     try:
         with node.session(connect_timeout=2) as connection:
-            connection.execute("SET lock_timeout = '5s'; SET synchronous_commit = local")  # its replicas may be gone
+            connection.execute("SET lock_timeout = '5s'; SET synchronous_commit = local")  # the replicas may be down
             if marks.is_marked(connection, TABLE):
-                connection.execute(_END_WRITERS)
+                connection.execute(_TERMINATE_WRITERS_SQL)
                 connection.execute(f"DROP TABLE {TABLE}")
     except ClusterError as error:
         notice(f"{TABLE} could not be removed from {node.name} ({error.reason}); run DROP TABLE {TABLE} there")

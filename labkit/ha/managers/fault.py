@@ -1,4 +1,4 @@
-"""What is done to a managed cluster, as a value: its name, to whom, and what a manager must have for it. Pure."""
+"""Faults for managed clusters: their names, their targets, and the components that they need. No I/O."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from labkit.ha.managers.declared import DECLARED, Part
 
 @dataclass(frozen=True)
 class Kind:
-    """What a fault is; `ManagedCluster.inject` does what its fields say, and `heal` undoes it.
+    """A type of fault. `ManagedCluster.inject` performs the actions in its fields, and `heal` undoes them.
 
     Attributes:
-        does: what happens, a sentence.
-        server, agent, store, links: what is done to each part; empty: nothing.
-        to: the node that it is done to, or that is watched meanwhile.
-        unit: what its amount is counted in; empty if it has none.
-        usual, most: the amount that it has if none is given, and the greatest.
+        does: a one-sentence description.
+        server, agent, store, links: the action on each component; empty for none.
+        to: the role of the node that the fault targets, or that is observed during the fault.
+        unit: the unit of the fault's amount; empty if it has no amount.
+        usual, most: the default and the maximum amount.
     """
 
     does: str
@@ -36,12 +36,12 @@ class Kind:
 
     @property
     def serves(self) -> bool:
-        """Whether the old primary could go on serving clients: a failover then is a false one."""
+        """Whether the old primary could keep serving clients, which makes any failover a false one."""
         return not self.server
 
     @property
     def needs(self) -> list[Part]:
-        """What must be there. An agent that only shares its server's fate need not."""
+        """The components that the manager must have. An agent is optional if it only fails together with its server."""
         return [part for part in get_args(Part) if getattr(self, part) and not (part == "agent" and self.server)]
 
 
@@ -80,12 +80,12 @@ KINDS: Mapping[str, Kind] = {
         most=100,
     ),
 }
-_WRITTEN = re.compile(r"([a-z-]+?)(?:-(\d+(?:\.\d+)?)(s|ms|%))?")
+_FAULT_PATTERN = re.compile(r"([a-z-]+?)(?:-(\d+(?:\.\d+)?)(s|ms|%))?")
 
 
 @dataclass(frozen=True)
 class ManagedFault:
-    """One fault; `amount` in the unit of its kind, 0 if that has none. Written `agent-paused-30s`, `node-killed`."""
+    """A fault with its `amount`, in the unit of its type or 0. Written as `agent-paused-30s` or `node-killed`."""
 
     name: str
     amount: float = 0
@@ -99,19 +99,19 @@ class ManagedFault:
 
     @classmethod
     def parse(cls, text: str) -> ManagedFault:
-        """`slow-link-200ms`, or `slow-link` for its usual amount. Raises BadInput."""
-        found = _WRITTEN.fullmatch(text.strip())
-        if found is None or found[1] not in KINDS:
+        """Parse `slow-link-200ms`, or `slow-link` for the default amount. Raises BadInput."""
+        match = _FAULT_PATTERN.fullmatch(text.strip())
+        if match is None or match[1] not in KINDS:
             raise BadInput(f"{text!r} is not among {', '.join(KINDS)}")
-        name, kind, amount = found[1], KINDS[found[1]], float(found[2] or 0)
-        if found[3] and found[3] != kind.unit:
-            takes = f"its amount is in {kind.unit}" if kind.unit else "it has no amount"
-            raise BadInput(f"{text!r} is not possible: {takes}")
-        if found[2] and not 0 < amount <= kind.most:
+        name, kind, amount = match[1], KINDS[match[1]], float(match[2] or 0)
+        if match[3] and match[3] != kind.unit:
+            hint = f"its amount is in {kind.unit}" if kind.unit else "it has no amount"
+            raise BadInput(f"{text!r} is not possible: {hint}")
+        if match[2] and not 0 < amount <= kind.most:
             raise BadInput(f"{text!r} is out of range, it must be above 0 and at most {kind.most:g}{kind.unit}")
         return cls(name, amount or kind.usual)
 
     def why_not(self, manager: names.Manager) -> str | None:
-        """Why it cannot be done to a cluster of this manager; None if it can."""
-        lacks = DECLARED[manager].lacks
-        return next((lacks[part] for part in self.kind.needs if part in lacks), None)
+        """Return why this fault cannot be injected under that manager; None if it can."""
+        unsupported = DECLARED[manager].lacks
+        return next((unsupported[part] for part in self.kind.needs if part in unsupported), None)

@@ -1,4 +1,4 @@
-"""What servers were before a manager took them over, and how they become that again, wherever it was cut off."""
+"""Undoing of a failed or interrupted takeover: the servers' state is saved beforehand, and restored afterwards."""
 
 from __future__ import annotations
 
@@ -16,86 +16,91 @@ from labkit.clusters.providers.embedded.server import EmbeddedServer, server_of
 from labkit.clusters.system import processes
 from labkit.ha.managers import record
 
-_SETTINGS, _SLOTS = "postgresql.auto.conf", "pg_replslot"
+_AUTO_CONF, _SLOT_FOLDER = "postgresql.auto.conf", "pg_replslot"
 
 
 def keep_settings(node: Node, manager: str) -> None:
-    """Save a node's role, its slots and what ALTER SYSTEM has set on it, before any of them is changed."""
+    """Save a node's role, replication slots and postgresql.auto.conf before the takeover changes them."""
     server = server_of(node)
-    was = {"primary": server.is_primary_by_data, "slots": server.names(_SLOTS)}
-    files.replace(_kept(node, manager, "json"), json.dumps(was), mode=0o600)
-    files.replace(_kept(node, manager, "conf"), (server.state.data / _SETTINGS).read_text(encoding="utf-8"), mode=0o600)
+    saved = {"primary": server.is_primary_by_data, "slots": server.names(_SLOT_FOLDER)}
+    files.replace(_saved_path(node, manager, "json"), json.dumps(saved), mode=0o600)
+    files.replace(
+        _saved_path(node, manager, "conf"), (server.state.data / _AUTO_CONF).read_text(encoding="utf-8"), mode=0o600
+    )
 
 
 def restore(name: str, manager: str) -> None:
-    """Give the stopped servers a primary, their settings and slots again, and forget the manager. They stay stopped.
+    """Restore a primary, the settings and the slots of a stopped cluster, and delete its manager record.
 
-    What was saved is deleted last, so that the next `up` does it again if this is cut off.
+    The servers are left stopped. The saved files are deleted last, so that the next `up` repeats an interrupted
+    restore.
     """
-    found = EmbeddedProvider().find(name)
-    assert found is not None
-    for node in found.nodes:
+    cluster = EmbeddedProvider().find(name)
+    assert cluster is not None
+    for node in cluster.nodes:
         processes.end_within(server_of(node).state.data)  # a server that was only just starting has no pid file yet
-        if (kept := _kept(node, manager, "conf")).exists():
-            server_of(node).put(_SETTINGS, kept.read_text(encoding="utf-8"))
+        if (saved := _saved_path(node, manager, "conf")).exists():
+            server_of(node).put(_AUTO_CONF, saved.read_text(encoding="utf-8"))
     primary = max(
-        found.nodes, key=lambda node: (*_progress(server_of(node)), _was(node, manager).get("primary", False))
+        cluster.nodes,
+        key=lambda node: (*_recency_key(server_of(node)), _read_saved(node, manager).get("primary", False)),
     )
     server_of(primary).remove("standby.signal")  # Patroni starts even the primary as a standby, and then promotes it
     primary.control.start()
     primary.wait_ready(READY_DEADLINE_S)
-    names, replaced = {node.name for node in found.nodes}, not _was(primary, manager).get("primary", True)
-    for other in found.without(primary.name).nodes:
+    names, replaced = {node.name for node in cluster.nodes}, not _read_saved(primary, manager).get("primary", True)
+    for other in cluster.without(primary.name).nodes:
         with primary.session() as connection:
-            sql.create_slot(connection, other.name)  # a manager has slots of its own, and these are dropped for them
-        _drop_slots(other, names if replaced else names - set(_was(other, manager).get("slots", names)))
+            sql.create_slot(connection, other.name)  # the takeover replaced labkit's slots with the manager's
+        _drop_slots(other, names if replaced else names - set(_read_saved(other, manager).get("slots", names)))
         if replaced and not server_of(other).is_primary_by_data:
-            _follow(other, primary)
+            _repoint(other, primary)
     primary.control.stop()
-    for node in found.nodes:
-        for kind in ("conf", "json"):
-            _kept(node, manager, kind).unlink(missing_ok=True)
+    for node in cluster.nodes:
+        for suffix in ("conf", "json"):
+            _saved_path(node, manager, suffix).unlink(missing_ok=True)
     record.forget(name)
 
 
 def newest_timeline(server: EmbeddedServer) -> int:
-    """The highest timeline of which a server has WAL; 0 if it has none."""
+    """Return the highest timeline in a server's pg_wal; 0 if it has no WAL."""
     return max((int(file[:8], 16) for file in server.names("pg_wal") if re.fullmatch("[0-9A-F]{24}", file)), default=0)
 
 
-def _progress(server: EmbeddedServer) -> tuple[int, bool, int]:
-    """Greatest for the stopped server that took writes last: the manager may have promoted another meanwhile.
+def _recency_key(server: EmbeddedServer) -> tuple[int, bool, int]:
+    """Return a sort key that is highest for the stopped server that accepted writes last.
 
-    A replica's latest checkpoint is one that its primary has made, so it is never the later one.
+    The manager may have promoted another node meanwhile. A replica's latest checkpoint comes from its primary, so it is
+    never later than the primary's.
     """
     if not server.state.has_data:
         return 0, False, 0
-    told = server.program("pg_controldata", "-D", server.data)
-    at = re.search(r"Latest checkpoint location:\s+(\w+)/(\w+)", told)
-    assert at is not None
-    return newest_timeline(server), server.is_primary_by_data, int(at[1], 16) << 32 | int(at[2], 16)
+    control_data = server.program("pg_controldata", "-D", server.data)
+    lsn = re.search(r"Latest checkpoint location:\s+(\w+)/(\w+)", control_data)
+    assert lsn is not None
+    return newest_timeline(server), server.is_primary_by_data, int(lsn[1], 16) << 32 | int(lsn[2], 16)
 
 
 def _drop_slots(stopped: Node, names: set[str]) -> None:
-    """Those that nobody streams through would hold WAL for ever: Patroni gives every node one for each other."""
+    """Delete slots of a stopped node. Patroni creates one for every other node, and unused slots retain WAL forever."""
     for name in names:
-        if (slot := server_of(stopped).state.data / _SLOTS / name).exists():
+        if (slot := server_of(stopped).state.data / _SLOT_FOLDER / name).exists():
             shutil.rmtree(slot)
 
 
-def _follow(replica: Node, primary: Node) -> None:
-    """Have a stopped replica follow another primary than its settings name."""
+def _repoint(replica: Node, primary: Node) -> None:
+    """Point a stopped replica at a new primary, and leave it stopped."""
     replica.control.start()
     replica.wait_ready(READY_DEADLINE_S)
     replica.configure(replica.following(primary))
     replica.control.stop()
 
 
-def _was(node: Node, manager: str) -> dict[str, Any]:
-    """Role and slots as they were saved; empty if the taking over did not get so far."""
-    kept = _kept(node, manager, "json")
-    return dict(json.loads(kept.read_text(encoding="utf-8"))) if kept.exists() else {}
+def _read_saved(node: Node, manager: str) -> dict[str, Any]:
+    """Return the node's saved role and slots; empty if the takeover ended before saving them."""
+    file = _saved_path(node, manager, "json")
+    return dict(json.loads(file.read_text(encoding="utf-8"))) if file.exists() else {}
 
 
-def _kept(node: Node, manager: str, kind: str) -> Path:
-    return server_of(node).state.folder / f"before-{manager}.{kind}"
+def _saved_path(node: Node, manager: str, suffix: str) -> Path:
+    return server_of(node).state.folder / f"before-{manager}.{suffix}"

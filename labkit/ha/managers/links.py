@@ -1,11 +1,11 @@
-"""The network between the nodes of a cluster and its manager's store: relays that can be cut while they run.
+"""Control of the relays between a cluster's nodes and its DCS, which can partition, delay or reset their traffic.
 
-    relays = links.up(folder, servers={"pg1": 20001, "pg2": 20002}, stores=[20010])
-    relays.peer("pg1")          what the others, and the store, are told as the address of pg1
-    relays.cut_off("pg1")       from this process or another, which has them from links.find(folder)
+    relays = relay_control.start_relays(folder, servers={"pg1": 20001, "pg2": 20002}, stores=[20010])
+    relays.peer_address("pg1")  # the address of pg1 that the other nodes and the DCS are given
+    relays.cut_off("pg1")  # also from another process, after relay_control.find_relays(folder)
 
-`folder` is the one that all servers and agents of the cluster work in, each node's below a folder of its name: that is
-how a relay identifies its caller (relay.py). The relays are an agent there, and end with the cluster.
+All servers and agents of the cluster run below `folder`, each in a subfolder named after its node. The relay process
+(relay.py) identifies its clients by that subfolder. It runs as an agent in `folder`, and stops with the cluster.
 """
 
 from __future__ import annotations
@@ -25,116 +25,115 @@ from labkit.clusters.system import account, local_ports
 from labkit.clusters.system.agents import Agent
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.ha.managers import silent_sockets
 from labkit.ha.managers.relay import DOORS, OBEYED, RULES, STORE, Door, Kind, Rules, read_doors, read_rules
 
-_STARTED_S = 30.0
-_OBEYED_S = 10.0
-_NODES, _STORES = "127.0.2.{}", "127.0.3.{}"
+_START_TIMEOUT_S = 30.0
+_APPLY_TIMEOUT_S = 10.0
+_NODE_HOST, _DCS_HOST = "127.0.2.{}", "127.0.3.{}"
 
 
 class Relays:
-    """The relays of one cluster. A change is in force, in both directions, when the call returns."""
+    """The relays of one cluster. A change is in effect, in both directions, when the call returns."""
 
-    def __init__(self, folder: Path, doors: Sequence[Door]) -> None:
-        self.folder, self._doors = folder, doors
-        self.agent = _agent(folder)
-
-    @property
-    def silent(self) -> bool:
-        """Whether a cut looks to TCP like one, so that keepalives fail as well (silent_sockets.py)."""
-        return silent_sockets.possible()
+    def __init__(self, folder: Path, routes: Sequence[Door]) -> None:
+        self.folder, self._routes = folder, routes
+        self.agent = _relay_agent(folder)
 
     def peer(self, node: str) -> tuple[str, int]:
-        """Host and port under which the store and the other nodes reach a node's server."""
+        """Return the host and port at which the DCS and the other nodes reach a node's server."""
         return self._address("server", node)
 
     def rest(self, node: str) -> tuple[str, int]:
-        """Host and port under which the store and the other nodes reach the HTTP API of a node's agent."""
+        """Return the host and port at which the DCS and the other nodes reach the REST API of a node's agent."""
         return self._address("rest", node)
 
     def store(self, node: str, number: int = 0) -> tuple[str, int]:
-        """Host and port under which a node's agent reaches a member of the store: the same for all of them."""
+        """Return the host and port at which a node's agent reaches a DCS member. They are the same for all nodes."""
         self.peer(node)
         return self._address("store", STORE, number)
 
     def cut_off(self, node: str) -> None:
-        """Nothing passes any more between a node and the others or the store, in either direction; nothing is refused.
+        """Partition a node from the other nodes and the DCS, in both directions.
 
-        Connections stay open and are silent; new ones get no answer. Within the node everything passes.
+        Nothing is refused: open connections hang, and new ones get no response. Traffic within the node still passes.
         """
-        self._checked(node)
-        rules = self._rules()
+        self._check_node(node)
+        rules = self._current_rules()
         self._apply(replace(rules, cut=(*rules.cut, node)))
 
     def slow(self, node: str, delay_ms: float) -> None:
-        """Delay traffic between them by this much in each direction: a round trip grows by twice that."""
+        """Delay a node's traffic with the other nodes and the DCS by `delay_ms` in each direction."""
         if not delay_ms >= 0:
             raise BadInput(f"delay_ms: {delay_ms} is out of range, it must be at least 0", subject="links")
-        self._checked(node)
-        rules = self._rules()
+        self._check_node(node)
+        rules = self._current_rules()
         self._apply(replace(rules, delay_ms={**rules.delay_ms, node: delay_ms}))
 
     def lossy(self, node: str, share: float) -> None:
-        """Break this share of the connections between them: of new ones, and of open ones every second."""
+        """Reset a share of a node's connections to the other nodes and the DCS.
+
+        The share applies once to new connections, and every second to open ones.
+        """
         if not 0 <= share <= 1:
             raise BadInput(f"share: {share} is out of range, it must be between 0 and 1", subject="links")
-        self._checked(node)
-        rules = self._rules()
+        self._check_node(node)
+        rules = self._current_rules()
         self._apply(replace(rules, lost={**rules.lost, node: share}))
 
     def mend(self, node: str = "") -> None:
-        """Everything passes again, what was held back first; with `node`, the rules of the other nodes stay."""
-        rules = self._rules() if node else Rules()
-        delay_ms, lost = ({name: by[name] for name in by if name != node} for by in (rules.delay_ms, rules.lost))
+        """Remove all network faults, or only those of `node`. Traffic that was held back is delivered first."""
+        rules = self._current_rules() if node else Rules()
+        delay_ms, lost = (
+            {name: per_node[name] for name in per_node if name != node} for per_node in (rules.delay_ms, rules.lost)
+        )
         self._apply(Rules(cut=tuple(name for name in rules.cut if name != node), delay_ms=delay_ms, lost=lost))
 
     def reconnect(self, node: str) -> None:
-        """End the cut of a node; its delay stays."""
-        rules = self._rules()
+        """End a node's partition, but keep its delay."""
+        rules = self._current_rules()
         self._apply(replace(rules, cut=tuple(name for name in rules.cut if name != node)))
 
     def are_cut(self) -> set[str]:
-        """The nodes that are cut off."""
-        return set(self._rules().cut)
+        """Return the names of the partitioned nodes."""
+        return set(self._current_rules().cut)
 
     def forget(self) -> None:
-        """Delete the files of relays that have been stopped, so that `find` no longer returns them."""
+        """Delete the files of stopped relays, so that `find_relays` no longer returns them."""
         for name in (DOORS, RULES, OBEYED, self.agent.note.name):
             (self.folder / name).unlink(missing_ok=True)
 
     def _address(self, kind: Kind, owner: str, number: int = 0) -> tuple[str, int]:
-        found = [door.listen for door in self._doors if (door.kind, door.owner) == (kind, owner)]
-        if number >= len(found):
-            raise ClusterError(f"no relay stands in front of {kind} {number}", node=owner or None)
-        return found[number]
+        addresses = [route.listen for route in self._routes if (route.kind, route.owner) == (kind, owner)]
+        if number >= len(addresses):
+            raise ClusterError(f"there is no relay for {kind} {number}", node=owner or None)
+        return addresses[number]
 
-    def _checked(self, node: str) -> None:
+    def _check_node(self, node: str) -> None:
         self._address("server", node)
 
-    def _rules(self) -> Rules:
+    def _current_rules(self) -> Rules:
         return read_rules(self.folder)
 
     def _apply(self, rules: Rules) -> None:
         process = self.agent.process()
         if process is None:
-            raise ClusterError("the relays do not run", log_tail=self.agent.log_tail())
-        number = _write(self.folder, rules)
+            raise ClusterError("the relays are not running", log_tail=self.agent.log_tail())
+        number = _write_rules(self.folder, rules)
         process.send_signal(signal.SIGHUP)
-        self.wait_obeyed(number, _OBEYED_S)
+        self.wait_obeyed(number, _APPLY_TIMEOUT_S)
 
     def wait_obeyed(self, number: int, deadline_s: float) -> None:
-        """Until the relays act on the rules of that number, or later ones. Raises ClusterError, WaitTimeout."""
+        """Wait until the relays have applied rule set `number` or a later one. Raises ClusterError, WaitTimeout."""
 
-        def obeyed() -> bool:
+        def applied() -> bool:
             try:
                 return int((self.folder / OBEYED).read_text(encoding="ascii")) >= number
             except FileNotFoundError:
                 if not self.agent.running():
-                    raise ClusterError("the relays have ended", log_tail=self.agent.log_tail()) from None
+                    raise ClusterError("the relays have exited", log_tail=self.agent.log_tail()) from None
                 return False
 
-        wait_until(obeyed, deadline_s, "the relays to act on their rules", interval_s=0.001)
+        wait_until(applied, deadline_s, "the relays to apply their rules", interval_s=0.001)
 
 
 def up(
@@ -144,70 +143,76 @@ def up(
     rests: Mapping[str, int] | None = None,
     primary: int = 0,
 ) -> Relays:
-    """Relays in front of these ports on 127.0.0.1, whether anything listens there yet or not; idempotent.
+    """Start relays for these ports on 127.0.0.1, whether or not anything listens on them yet; idempotent.
 
-    `servers` and `rests`: node -> port of its server, and of its agent's HTTP API. `stores`: the members' ports. Where
-    the system has more loopback addresses, as Linux does, a relay has the port of what stands behind it, on an address
-    of the node's own. Relays that run are left alone, unless they stand elsewhere; what a run that was killed had cut
-    is mended. `primary`: a port on 127.0.0.1 for clients, which leads to whichever server is primary (leading.py).
-    Raises ClusterError, WaitTimeout.
+    `servers` and `rests` map each node to the port of its server and of its agent's REST API. `stores` are the ports of
+    the DCS members. `primary` is a port on 127.0.0.1 that forwards clients to the current primary.
+
+    On systems with several loopback addresses, such as Linux, each relay uses its target's port on a separate address
+    per node. Running relays with the same targets are reused, and faults left by a killed run are removed. Raises
+    ClusterError, WaitTimeout.
     """
-    places: list[tuple[str, Kind, str, int]] = [
-        *((node, "server", _NODES.format(n), port) for n, (node, port) in enumerate(servers.items(), 1)),
-        *((node, "rest", _NODES.format(1 + list(servers).index(node)), port) for node, port in (rests or {}).items()),
-        *((STORE, "store", _STORES.format(n), port) for n, port in enumerate(stores, 1)),
+    endpoints: list[tuple[str, Kind, str, int]] = [
+        *((node, "server", _NODE_HOST.format(n), port) for n, (node, port) in enumerate(servers.items(), 1)),
+        *(
+            (node, "rest", _NODE_HOST.format(1 + list(servers).index(node)), port)
+            for node, port in (rests or {}).items()
+        ),
+        *((STORE, "store", _DCS_HOST.format(n), port) for n, port in enumerate(stores, 1)),
     ]
     if primary:
-        places.append((STORE, "primary", local_ports.HOST, 0))
-    there = find(folder)
-    targets = [(owner, kind, (local_ports.HOST, port)) for owner, kind, _, port in places]
-    if there and there.agent.running() and [(d.owner, d.kind, d.target) for d in there._doors] == targets:
-        there.mend()
-        return there
-    _agent(folder).kill()
+        endpoints.append((STORE, "primary", local_ports.HOST, 0))
+    existing = find(folder)
+    targets = [(owner, kind, (local_ports.HOST, port)) for owner, kind, _, port in endpoints]
+    if existing and existing.agent.running() and [(d.owner, d.kind, d.target) for d in existing._routes] == targets:
+        existing.mend()
+        return existing
+    _relay_agent(folder).kill()
     if _has_more_addresses():
-        listen = [(host, port) for _, _, host, port in places]
+        listen = [(host, port) for _, _, host, port in endpoints]
     else:
-        free = local_ports.free_ports(len(places), 0, [], [primary, *(port for *_, port in places)])
+        free = local_ports.free_ports(len(endpoints), 0, [], [primary, *(port for *_, port in endpoints)])
         listen = [(local_ports.HOST, port) for port in free]
     if primary:
         listen[-1] = local_ports.HOST, primary
     uid = account.choose().uid
-    doors = [Door(owner, kind, at, to, uid) for (owner, kind, to), at in zip(targets, listen, strict=True)]
-    files.replace(folder / DOORS, json.dumps([asdict(door) for door in doors]))
-    number = _write(folder, Rules())
+    routes = [
+        Door(owner, kind, address, target, uid) for (owner, kind, target), address in zip(targets, listen, strict=True)
+    ]
+    files.replace(folder / DOORS, json.dumps([asdict(route) for route in routes]))
+    number = _write_rules(folder, Rules())
     (folder / OBEYED).unlink(missing_ok=True)
-    made = Relays(folder, doors)
-    # As the lab's own user: that of the servers may not reach the lab's interpreter.
-    made.agent.start([sys.executable, "-P", "-m", "labkit.ha.managers.relay"], account.own())
-    made.wait_obeyed(number, _STARTED_S)
-    return made
+    relays = Relays(folder, routes)
+    # Run as the user who runs labkit: the servers' user may have no access to this Python interpreter.
+    relays.agent.start([sys.executable, "-P", "-m", "labkit.ha.managers.relay"], account.own())
+    relays.wait_obeyed(number, _START_TIMEOUT_S)
+    return relays
 
 
 def find(folder: Path) -> Relays | None:
-    """The relays of a cluster, running or not; None if it has none."""
+    """Return the relays of a cluster, running or not; None if it has none."""
     try:
         return Relays(folder, read_doors(folder))
     except FileNotFoundError:
         return None
 
 
-def _agent(folder: Path) -> Agent:
+def _relay_agent(folder: Path) -> Agent:
     return Agent("links", folder)
 
 
-def _write(folder: Path, rules: Rules) -> int:
-    """Put the rules where the relays read them; their number, which is higher than any before."""
+def _write_rules(folder: Path, rules: Rules) -> int:
+    """Write the rules file and return its sequence number, which is higher than any earlier one."""
     number = time.time_ns()
     files.replace(folder / RULES, json.dumps(asdict(replace(rules, number=number))), durable=False)
     return number
 
 
 def _has_more_addresses() -> bool:
-    """Whether a program may listen on 127.0.2.1 and the like: on macOS somebody has to set each up first."""
+    """Return whether addresses such as 127.0.2.1 can be bound. On macOS each must be configured first."""
     with socket.socket() as probe:
         try:
-            probe.bind((_NODES.format(1), 0))
+            probe.bind((_NODE_HOST.format(1), 0))
         except OSError as error:
             if error.errno != errno.EADDRNOTAVAIL:
                 raise

@@ -1,4 +1,7 @@
-"""Who listens on a port of this machine. Any user may take a dead server's, and ask its callers for passwords."""
+"""A check of which user listens on a local port.
+
+Any user of the machine can take over a dead server's port, and ask its clients for their passwords.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,8 @@ from labkit.ha.managers.callers import ask_kernel
 
 
 def is_foreign(address: tuple[str, int], uid: int) -> bool:
-    """Whether the user who listens there is neither `uid` nor the lab's own.
+    """Return whether the listener at `address` belongs to a user other than `uid` and the one who runs labkit.
 
-    False where the kernel does not tell (sock_diag(7)), as on other systems than Linux.
+    Returns False if sock_diag(7) is unavailable, as on systems other than Linux.
     """
     return ask_kernel(address)[0] not in (None, uid, os.geteuid())

@@ -1,4 +1,4 @@
-"""A cluster that a manager watches: what the manager says, what it can be asked for, and faults that it must handle."""
+"""The base class of clusters under an HA manager: status, switchover, rejoin, fault injection and log parsing."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ManagedSpec:
-    """What a managed cluster should be.
+    """The requested configuration of a managed cluster.
 
-    `preset` is one of the manager's in declared.py; `timings` are single settings of it that differ from the preset.
-    `stores` is how many members the manager's store has (etcd: 1 or 3). `links`: put relays in front of the addresses
-    that nodes and the store reach each other by, so that they can be cut.
+    `preset` names one of the manager's presets in declarations.py, and `timings` override single values of it. `stores`
+    is the number of DCS members (etcd: 1 or 3). `links` routes the traffic between nodes and the DCS through relays, so
+    that it can be partitioned.
     """
 
     name: str = "lab"
@@ -49,7 +49,7 @@ class ManagedSpec:
 
 @dataclass(frozen=True)
 class Member:
-    """A node as its manager reports it. `state` is the manager's own term; None where it does not say."""
+    """A node as its manager reports it. `state` is the manager's own term; values that it does not report are None."""
 
     node: str
     role: str
@@ -60,7 +60,7 @@ class Member:
 
 @dataclass(frozen=True)
 class Said:
-    """A line of a manager's log that reports a failover. `at_s` is wall-clock time, seconds since 1970 (UTC)."""
+    """An entry of a manager's log that reports a failover phase. `at_s` is Unix time in seconds."""
 
     at_s: float
     node: str
@@ -68,21 +68,23 @@ class Said:
     text: str
 
 
-_DATED = re.compile(r"\[?(\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(?:[.,]\d+)?)[]Z]? (.*)")
-_OF_SERVER = re.compile(r"UTC \[\d+\] .*?LOG:  (.*)")
-_LOOK_S = 0.5
-"""The interval between checks whether a cluster is whole. Each takes new connections to every node: more often, and
-clusters side by side take the CPU from the failover that is measured."""
+_TIMESTAMPED_LINE = re.compile(r"\[?(\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(?:[.,]\d+)?)[]Z]? (.*)")
+_SERVER_LOG_LINE = re.compile(r"UTC \[\d+\] .*?LOG:  (.*)")
+_HEALTH_CHECK_INTERVAL_S = 0.5
+"""Not shorter, because each health check opens new connections to every node.
+
+Clusters that run in parallel would otherwise take CPU from the failover being measured.
+"""
 
 
 class ManagedCluster(Cluster):
-    """Servers that a manager watches. Its nodes are asked and loaded like any others.
+    """A cluster under an HA manager. Its nodes can be queried and load-tested like those of any other cluster.
 
     Attributes:
-        manager: which one.
-        agents: node -> the program that watches it there. Empty where one program watches all.
-        stores: the programs that hold what the manager knows: etcd's members, a monitor, a watcher of all.
-        links: the network between nodes and store, which can be cut; None without relays. Clients do not use it.
+        manager: the manager's name.
+        agents: node -> the manager's process on that node. Empty if one process watches all nodes.
+        stores: the processes that hold the manager's state: etcd members, a monitor, or the built-in watcher.
+        links: the relays between the nodes and the DCS; None if there are none. Clients do not use them.
     """
 
     manager: names.Manager
@@ -105,17 +107,17 @@ class ManagedCluster(Cluster):
 
     @property
     def title(self) -> str:
-        """The manager's name as people write it."""
+        """The manager's display name."""
         return DECLARED[self.manager].title
 
     def check_owned(self, verb: str) -> None:
-        """Always refused: raises ClusterError. Two promoters would make two primaries."""
+        """Raise ClusterError: if labkit and the manager both promoted nodes, there could be two primaries."""
         raise self.refusal(verb)
 
     def refusal(self, verb: str) -> ClusterError:
-        """Why only its manager may change the roles of these servers, and what helps; not raised."""
+        """Build the error which explains that only the manager may change the roles of these servers."""
         return ClusterError(
-            f"cluster {self.name} cannot be {verb} by hand: who is primary there is up to {self.title}",
+            f"cluster {self.name} cannot be {verb} by hand: its primary is chosen by {self.title}",
             remedy=self.remedy("switchover", "makes another node primary"),
         )
 
@@ -126,26 +128,26 @@ class ManagedCluster(Cluster):
 
     @abstractmethod
     def members(self) -> list[Member]:
-        """The nodes as the manager reports them, in node order. Raises ClusterError if no part of it answers."""
+        """Return the nodes as the manager reports them, in node order. Raises ClusterError if it does not respond."""
 
     def leader(self) -> str | None:
-        """The node that the manager calls primary; None if it names none. Raises ClusterError."""
+        """Return the node that the manager reports as primary; None if there is none. Raises ClusterError."""
         return next((member.node for member in self.members() if member.role == "primary"), None)
 
     def said(self, since_s: float) -> list[Said]:
-        """What the manager's logs say about failovers since a wall-clock time, in order of time."""
-        return [said for said in self._logged() if said.at_s >= since_s]
+        """Return the failover entries in the manager's logs since a wall-clock time, in time order."""
+        return [entry for entry in self._parse_logs() if entry.at_s >= since_s]
 
     @abstractmethod
-    def _logged(self) -> Iterable[Said]:
-        """All that they say about failovers, in order of time."""
+    def _parse_logs(self) -> Iterable[Said]:
+        """Return all failover entries in the manager's logs, in time order."""
 
     def failover(self, *_: object, **__: object) -> NoReturn:
-        """Always refused: the manager promotes a replica when the primary fails."""
+        """Raise ClusterError: the manager itself promotes a replica when the primary fails."""
         raise self.refusal("failed over")
 
     def switchover(self, to: Node | str | None = "", deadline_s: float = 60.0) -> str:  # type: ignore[override]
-        """Have the manager make another node primary, `to` or one that it chooses; returns that node's name.
+        """Have the manager switch over to `to`, or to a node of its choice. Return the new primary's name.
 
         Raises ClusterError with the manager's message if it refuses, WaitTimeout.
         """
@@ -153,8 +155,8 @@ class ManagedCluster(Cluster):
             primaries = [self.node(name) for name, role in self.roles().items() if role == "primary"]
             slots = {old: logical_slots.of_node(old) for old in primaries}  # the manager may delete them
             new = self._switch_over(self.node(to).name if isinstance(to, Node) else to or "", deadline_s)
-        for old, its_slots in slots.items():
-            logical_slots.warn_if_lost(its_slots, old, self.node(new))
+        for old, old_slots in slots.items():
+            logical_slots.warn_if_lost(old_slots, old, self.node(new))
         return new
 
     @abstractmethod
@@ -167,38 +169,40 @@ class ManagedCluster(Cluster):
         return self.links
 
     def wait_whole(self, deadline_s: float = 120.0) -> None:
-        """Until one node is primary, all others stream from it, and the manager says the same.
+        """Wait until one node is primary, all others stream from it, and the manager reports the same.
 
-        Raises WaitTimeout saying what is still missing; ClusterError at once where it is of no use to wait.
+        Raises WaitTimeout with the remaining problem, or ClusterError immediately if waiting cannot help.
         """
-        lacks, began = "", [name for name, agent in self.agents.items() if agent.running()]
+        problem, running_agents = "", [name for name, agent in self.agents.items() if agent.running()]
 
-        def whole() -> bool:
-            nonlocal lacks
-            self._check_agents(began)
-            lacks = self._lacks()
-            return not lacks
+        def is_healthy() -> bool:
+            nonlocal problem
+            self._check_agents(running_agents)
+            problem = self._health_problem()
+            return not problem
 
         try:
-            wait_until(whole, deadline_s, f"cluster {self.name} to be whole", interval_s=_LOOK_S)
+            wait_until(
+                is_healthy, deadline_s, f"cluster {self.name} to be healthy", interval_s=_HEALTH_CHECK_INTERVAL_S
+            )
         except WaitTimeout as error:
-            error.reason += f": {lacks}"
+            error.reason += f": {problem}"
             error.log_tail = self._log_tail()
             raise
 
     @abstractmethod
-    def _lacks(self) -> str:
-        """What keeps the cluster from being whole, the end of a sentence; empty if nothing does."""
+    def _health_problem(self) -> str:
+        """Return why the cluster is not healthy, as a clause for an error message; empty if it is healthy."""
 
-    def _check_agents(self, began: Sequence[str]) -> None:
-        """Raises ClusterError if the cluster cannot become whole, because the agent of one of these nodes has ended."""
+    def _check_agents(self, nodes: Sequence[str]) -> None:
+        """Raise ClusterError if the cluster cannot become healthy because an agent of these nodes has exited."""
 
     def _log_tail(self) -> str:
-        """The end of the logs that may say why it is not whole."""
+        """Return the last lines of the logs that may explain why the cluster is not healthy."""
         return ""
 
     def rejoin(self, node: Node | str, deadline_s: float = 120.0) -> None:  # type: ignore[override]
-        """Make a node that a failover left behind a replica again. Nothing to do where the manager does it by itself.
+        """Make a node a replica again after a failover. Does nothing if the manager rejoins nodes automatically.
 
         Raises ClusterError with the manager's message if it refuses, WaitTimeout.
         """
@@ -211,27 +215,27 @@ class ManagedCluster(Cluster):
 
     @abstractmethod
     def start_agent(self, node: str) -> None:
-        """Start the program that watches a node again, after it was killed. It does with its server as it sees fit."""
+        """Restart a node's killed agent. The agent then decides whether and how to start the server."""
 
     def start_stores(self) -> None:
-        """Start what holds the manager's knowledge again, after it was killed."""
+        """Restart the killed DCS processes."""
         for store in self.stores:
             store.start_again()
 
-    # --- faults: nothing here starts or promotes a server, that is the manager's part ------------------------------
+    # --- faults: starting and promoting servers is left to the manager ---------------------------------------------
 
     def concerned(self, fault: ManagedFault) -> Node:
-        """The node that a fault is done to: the primary, or the first replica. Raises ClusterError."""
+        """Return the node that a fault targets: the primary, or the first replica. Raises ClusterError."""
         if fault.kind.to == "primary":
             return self.primary()
         if not (replicas := self.replicas()):
-            raise ClusterError(f"cluster {self.name} has no replica that answers")
+            raise ClusterError(f"cluster {self.name} has no replica that responds")
         return replicas[0]
 
     def inject(self, fault: ManagedFault, node: Node) -> Signalled:
-        """Inject a fault into a node; returns when that happened.
+        """Inject a fault into a node, and return the time of the injection.
 
-        Raises BadInput if the cluster, or its manager, lacks what the fault needs; ClusterError.
+        Raises BadInput if the cluster or its manager lacks a component that the fault needs; ClusterError.
         """
         kind, links = fault.kind, self.links
         if reason := fault.why_not(self.manager):
@@ -241,11 +245,11 @@ class ManagedCluster(Cluster):
             raise BadInput(reason, remedy=advice("bring the cluster up with links"))
         assert isinstance(node.control, Killable)
         agent = self.agents.get(node.name) if kind.agent else None
-        done = Signalled(time.monotonic_ns())
+        signalled = Signalled(time.monotonic_ns())
         if agent and (kind.server or kind.agent == "pause"):
-            agent.pause()  # first: it must not see what happens to its server
+            agent.pause()  # pause the agent first, so that it cannot react to its server's failure
         if kind.server:
-            done = node.control.kill() if kind.server == "kill" else node.control.pause()
+            signalled = node.control.kill() if kind.server == "kill" else node.control.pause()
         if agent and kind.agent == "kill":
             agent.kill()
         if kind.store:
@@ -259,7 +263,7 @@ class ManagedCluster(Cluster):
             links.slow(node.name, fault.amount)
         elif links and kind.links == "lossy":
             links.lossy(node.name, fault.amount / 100)
-        return done
+        return signalled
 
     def heal(self, fault: ManagedFault | Node | str | None = None, node: Node | str | None = None) -> None:  # type: ignore[override]
         """Undo a fault of `inject` on `node`: resume, heal the network, or restart the manager's programs.
@@ -272,7 +276,7 @@ class ManagedCluster(Cluster):
         node = self.node(node or "")
         kind = fault.kind
         agent = self.agents.get(node.name) if kind.agent else None
-        if kind.server == "pause":  # a host that comes back has none of its programs
+        if kind.server == "pause":  # simulate a reboot, which no process survives
             if isinstance(node.control, Killable) and node.control.running():
                 node.control.kill()
             if agent:
@@ -288,23 +292,23 @@ class ManagedCluster(Cluster):
 
 
 def streaming_from(primary: Node) -> set[str]:
-    """The application names of the replicas that stream from it. Raises ClusterError."""
+    """Return the application_name of each streaming replica in pg_stat_replication. Raises ClusterError."""
     with primary.session() as connection:
         return {row["application_name"] for row in sql.replication(connection) if row["state"] == "streaming"}
 
 
 def log_lines(file: Path) -> Iterator[str]:
-    """The lines of a log; none if it is not there."""
+    """Yield the lines of a log file; nothing if the file does not exist."""
     with contextlib.suppress(FileNotFoundError), file.open(encoding="utf-8", errors="replace") as opened:
         yield from opened
 
 
 def dated(lines: Iterable[str]) -> Iterator[tuple[float, str]]:
-    """Time and text of those lines of a log in UTC that begin with a time: others belong to the one before."""
-    for found in filter(None, map(_DATED.match, lines)):
-        yield datetime.fromisoformat(found[1]).replace(tzinfo=UTC).timestamp(), found[2]
+    """Yield (Unix time, text) for each log line that begins with a UTC timestamp. Continuation lines are skipped."""
+    for match in filter(None, map(_TIMESTAMPED_LINE.match, lines)):
+        yield datetime.fromisoformat(match[1]).replace(tzinfo=UTC).timestamp(), match[2]
 
 
 def messages(lines: Iterable[str]) -> Iterator[tuple[float, str]]:
-    """The same for PostgreSQL's log: its messages of level LOG, without their prefix."""
-    return ((at_s, found[1]) for at_s, text in dated(lines) if (found := _OF_SERVER.match(text)))
+    """Return (Unix time, message) for each LOG-level line of a PostgreSQL log, without its log_line_prefix."""
+    return ((at_s, match[1]) for at_s, text in dated(lines) if (match := _SERVER_LOG_LINE.match(text)))

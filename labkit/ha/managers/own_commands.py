@@ -1,6 +1,7 @@
-"""A user's shell commands that break and mend servers of their own.
+"""User-supplied shell commands that inject and repair faults on attached servers.
 
-Their text and their output may hold secrets. Both go to standard error, masked; no run, page or error has either.
+The commands and their output may contain secrets. Both are printed to standard error with secrets masked, and neither
+appears in a stored run, a report or an error.
 """
 
 from __future__ import annotations
@@ -21,42 +22,43 @@ from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 
 _SHELL = "/bin/sh"
-_ENDING_S = 2.0
+_TERMINATE_TIMEOUT_S = 2.0
 _TAIL_BYTES, _TAIL_LINES = 65_536, 10
 
 
 def about(prefix: str, node: Node | None) -> dict[str, str]:
-    """A node as variables of a command's environment; empty ones for none."""
+    """Return environment variables with a node's name, host and port. Their values are empty if `node` is None."""
     values = (node.name, node.host, str(node.port)) if node else ("", "", "")
     return dict(zip((prefix, f"{prefix}_HOST", f"{prefix}_PORT"), values, strict=True))
 
 
 @dataclass(frozen=True)
 class OwnCommand:
-    """`name` is the parameter that gave it."""
+    """A user's shell command. `name` is the parameter that supplied it."""
 
     name: str
     text: str = field(repr=False)
     deadline_s: float
 
     def problems(self) -> list[str]:
-        """Why the shell could not run it. Nothing is run for that."""
+        """Return the reasons why the shell could not run the command, without running it."""
         if "\0" in self.text:
             return [f"{self.name}: it has a NUL character"]
-        read = subprocess.run(
+        syntax_check = subprocess.run(
             [_SHELL, "-n", "-c", self.text], stdin=subprocess.DEVNULL, capture_output=True, check=False
         )
-        return [f"{self.name}: {_SHELL} finds a syntax error in it; check its quotes"] * bool(read.returncode)
+        return [f"{self.name}: {_SHELL} finds a syntax error in it; check its quotes"] * bool(syntax_check.returncode)
 
     def show(self) -> None:
         aside(f"{self.name}: {masked(self.text)}")
 
     def run(self, variables: Mapping[str, str], *, finish: bool = False) -> None:
-        """Raises ClusterError if it fails or takes too long. With `finish` it takes Ctrl-C twice to end it.
+        """Run the command. Raises ClusterError if it fails or times out. With `finish`, only a second Ctrl-C stops it.
 
-        What it leaves running in the background stays, as a server that it has started must.
+        Background processes that the command leaves behind, such as a server that it started, keep running.
         """
-        # No pipe: such a server would keep it open. A session of its own: the terminal's Ctrl-C is for labkit.
+        # Use a file, because a background process would keep a pipe open, and a new session, so that only labkit
+        # receives the terminal's Ctrl-C.
         with tempfile.TemporaryFile() as output:
             process = subprocess.Popen(
                 [_SHELL, "-c", self.text],
@@ -76,31 +78,31 @@ class OwnCommand:
             finally:
                 if finish and process.poll() is None:
                     notice(f"{self.name} is cut short: check your servers")
-                _end(process)
+                _terminate(process)
 
     def _wait(self, process: subprocess.Popen[bytes], output: IO[bytes]) -> None:
         try:
             if not (status := process.wait(self.deadline_s)):
                 return
-            what = f"ended with exit status {status}" if status > 0 else f"was ended by signal {-status}"
-            helps = "correct it, or append `|| true` if it is meant to fail, as ssh is when its host dies"
+            outcome = f"ended with exit status {status}" if status > 0 else f"was ended by signal {-status}"
+            hint = "correct it, or append `|| true` if it is meant to fail, as ssh is when its host dies"
         except subprocess.TimeoutExpired:
-            what = f"did not end within {self.deadline_s:g} s, and was killed"
-            helps = "raise command_s, or have the command end by itself"
+            outcome = f"did not end within {self.deadline_s:g} s, and was killed"
+            hint = "raise command_s, or have the command end by itself"
         size = os.fstat(output.fileno()).st_size
         tail = os.pread(output.fileno(), _TAIL_BYTES, max(0, size - _TAIL_BYTES)).decode(errors="replace")
-        # A line whose beginning is cut off may have lost the word by which a secret is recognized.
+        # Skip a truncated first line: it may have lost the keyword by which a secret is recognized.
         for line in tail.splitlines()[size > _TAIL_BYTES :][-_TAIL_LINES:]:
             aside(f"{self.name} said: {masked(line)[:500]}")
-        raise ClusterError(f"{self.name} {what}", remedy=advice(helps))
+        raise ClusterError(f"{self.name} {outcome}", remedy=advice(hint))
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
-    """End a command that is still under way, with all that it has started."""
+def _terminate(process: subprocess.Popen[bytes]) -> None:
+    """Terminate a command that is still running, together with its process group."""
     if process.poll() is not None:
         return
-    for number in (signal.SIGTERM, signal.SIGKILL):
-        with contextlib.suppress(ProcessLookupError, PermissionError):  # the latter: only what sudo runs is left
-            os.killpg(process.pid, number)
+    for signum in (signal.SIGTERM, signal.SIGKILL):
+        with contextlib.suppress(ProcessLookupError, PermissionError):  # PermissionError: only sudo's processes remain
+            os.killpg(process.pid, signum)
         with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(_ENDING_S)
+            process.wait(_TERMINATE_TIMEOUT_S)

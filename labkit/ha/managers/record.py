@@ -1,6 +1,6 @@
-"""What a managed cluster remembers beside its servers: manager.json in the cluster's own folder.
+"""The manager record: manager.json in a cluster's folder, which names the cluster's HA manager and its configuration.
 
-The folder is deleted by `down --purge`, and the record with it.
+`down --purge` deletes the record together with the folder.
 """
 
 from __future__ import annotations
@@ -20,17 +20,18 @@ SCHEMA_VERSION = 1
 
 @dataclass(frozen=True)
 class ManagerRecord:
-    """What a manager needs to find its cluster again, and to bring it up as it was.
+    """The data that a manager needs to find its cluster again and restart it with the same configuration.
 
-    It is written before the first agent starts, so that whoever comes after a lab that was killed knows whose it is.
+    The record is written before the first agent starts, so that the cluster's manager is known even if labkit is
+    killed.
 
     Attributes:
-        preset: one of the manager's in declared.py.
-        timings: what differs from the preset, by the manager's own names.
-        stores: members of the manager's store.
-        links: whether relays stand in front of peers and store.
-        ports: purpose -> port on this machine: `pg1.rest`, `etcd1.client`, `monitor`; the manager names them.
-        ready: the manager has said once that the cluster is whole. Until then `up` may begin again.
+        preset: one of the manager's presets in declarations.py.
+        timings: overrides of the preset, by the manager's own setting names.
+        stores: the number of DCS members.
+        links: whether the nodes and the DCS connect through relays.
+        ports: purpose -> local port. The manager chooses the keys, such as `pg1.rest`, `etcd1.client`, `monitor`.
+        ready: whether the manager has ever reported the cluster healthy. Until then, `up` may restart the takeover.
     """
 
     manager: names.Manager
@@ -42,49 +43,48 @@ class ManagerRecord:
     ready: bool = False
 
     def now(self, **changes: Any) -> ManagerRecord:
-        """A copy with other fields: `record.now(ready=True)`."""
+        """Return a copy with some fields replaced: `record.with_changes(ready=True)`."""
         return replace(self, **changes)
 
     @property
     def all_timings(self) -> dict[str, int]:
-        """Those of the preset, and what differs from it."""
+        """The preset's timings, with the overrides applied."""
         return DECLARED[self.manager].timings(self.preset, self.timings)
 
 
 def read(name: str) -> ManagerRecord | None:
-    """The record of a cluster; None if no manager has it, or there is no such cluster. Raises ClusterError if the file
-    is damaged."""
-    file = _file(name)
-    return state.read_record(file, SCHEMA_VERSION, _parsed) if file.parent.is_dir() else None
+    """Return a cluster's record; None if it has no manager or does not exist. Raises ClusterError if corrupt."""
+    file = _record_path(name)
+    return state.read_record(file, SCHEMA_VERSION, _parse_record) if file.parent.is_dir() else None
 
 
-def _parsed(content: dict[str, Any]) -> ManagerRecord:
-    found = ManagerRecord(**content)
-    if found.manager not in DECLARED:
-        raise ValueError(f"it names a manager that labkit does not know: {found.manager!r}")
-    if not all(type(number) is int for number in [*found.timings.values(), *found.ports.values(), found.stores]):
+def _parse_record(content: dict[str, Any]) -> ManagerRecord:
+    record = ManagerRecord(**content)
+    if record.manager not in DECLARED:
+        raise ValueError(f"it names a manager that labkit does not know: {record.manager!r}")
+    if not all(type(number) is int for number in [*record.timings.values(), *record.ports.values(), record.stores]):
         raise ValueError("a timing, a port or the number of stores is not a whole number")
-    return found
+    return record
 
 
 def write(name: str, record: ManagerRecord) -> None:
     """Write the record; a crash leaves either the old or the new one."""
-    file = _file(name)
+    file = _record_path(name)
     file.parent.mkdir(parents=True, exist_ok=True)
     files.replace(file, json.dumps({"schema": SCHEMA_VERSION, **asdict(record)}, indent=1) + "\n")
 
 
 def forget(name: str) -> None:
-    """The cluster has no manager any more. No error if it had none."""
-    _file(name).unlink(missing_ok=True)
+    """Delete a cluster's record, if it has one."""
+    _record_path(name).unlink(missing_ok=True)
 
 
 def servers(name: str) -> state.ClusterState:
-    """What the embedded provider has recorded of a cluster that is there. Raises ClusterError if that is damaged."""
-    recorded = state.read(paths.clusters(), name)
-    assert recorded is not None
-    return recorded
+    """Return the embedded provider's state of an existing cluster. Raises ClusterError if the state file is corrupt."""
+    cluster_state = state.read(paths.clusters(), name)
+    assert cluster_state is not None
+    return cluster_state
 
 
-def _file(name: str) -> Path:
+def _record_path(name: str) -> Path:
     return state.folder(paths.clusters(), name) / "manager.json"

@@ -1,13 +1,14 @@
-"""The program that nodes and store reach each other through: it passes bytes on, later, or not at all.
+"""The TCP relay process between a cluster's nodes and its DCS, which forwards, delays or blocks their traffic.
 
-    python -m labkit.ha.managers.relay          in the folder that all of a cluster's servers and agents work in
+    python -m labkit.ha.managers.relay          in the folder that contains the folders of all servers and agents
 
-links.py writes the two files that it reads there and starts it; SIGHUP has it read the rules again. One process stands
-in front of all addresses of a cluster. It asks the system who the caller is (callers.py), so every protocol can be
-cut between two nodes, and nothing has to know of it. What a cut looks like to TCP: silent_sockets.py.
+relay_control.py writes the routes file and the rules file in that folder, and starts the process. SIGHUP reloads the
+rules. One process serves all addresses of a cluster. It identifies each client through the operating system
+(connection_owner.py), so any protocol can be partitioned between two nodes without its cooperation. blackhole.py
+describes how a partition appears to TCP.
 
-Measured on loopback: 1 ms of CPU a MB in messages of 8 kB, at least 5 µs a message; a round trip takes 40 µs more. A
-change of the rules is in force within 3 ms.
+Measured on loopback: 1 ms of CPU per MB in 8 kB messages, at least 5 µs per message, and 40 µs more per round trip. A
+change of the rules takes effect within 3 ms.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import socket
 import struct
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
@@ -30,31 +31,31 @@ from typing import Literal
 import uvloop
 
 from labkit._internal import files
-from labkit.ha.managers import callers, leading, listeners, silent_sockets
+from labkit.ha.managers import callers, listeners, silent_sockets
 
 DOORS, RULES, OBEYED = "links.doors.json", "links.rules.json", "links.obeyed"
-"""What is to be reached where; what may pass; the number of the rules that are in force."""
+"""The files that hold the routes, the traffic rules, and the sequence number of the rules in effect."""
 STORE = ""
-"""The owner of a door that belongs to no node."""
+"""The owner of a route that belongs to no node."""
 Kind = Literal["server", "rest", "store", "primary"]
 
-_CHUNK = bytearray(256 * 1024)  # read into at once and passed on at once, by whichever stream has its turn
-_READS_AT_ONCE = 8
-_IN_FLIGHT_BYTES = 8 * 2**20
-_RESET = struct.pack("ii", 1, 0)  # SO_LINGER: whoever is connected sees the connection break, not end
-_DROP_EVERY_S = 1.0
+_READ_BUFFER = bytearray(256 * 1024)  # shared by all streams: each sends or copies the data right after reading it
+_MAX_READS_PER_CALLBACK = 8
+_MAX_BUFFERED_BYTES = 8 * 2**20
+_LINGER_RESET = struct.pack("ii", 1, 0)  # SO_LINGER with timeout 0: close() sends RST instead of FIN
+_DROP_INTERVAL_S = 1.0
 
 
 @dataclass(frozen=True)
 class Door:
-    """An address that a relay listens on, and its target. A door of kind `primary` leads to whoever is primary."""
+    """An address that the relay listens on, and its target. A route of kind `primary` leads to the current primary."""
 
     owner: str
     kind: Kind
     listen: tuple[str, int]
     target: tuple[str, int]
     uid: int | None = None
-    """The user that servers and agents run as. Nothing is passed on to another's program."""
+    """The user that servers and agents run as. The relay never forwards to another user's process."""
 
     def is_foreign(self) -> bool:
         return self.uid is not None and listeners.is_foreign(self.target, self.uid)
@@ -62,7 +63,7 @@ class Door:
 
 @dataclass(frozen=True)
 class Rules:
-    """What may pass, by node; links.py says what each means. Between a node and itself everything passes."""
+    """The network faults in effect, by node; see relay_control.py. Traffic within a node always passes."""
 
     number: int = 0
     cut: tuple[str, ...] = ()
@@ -74,21 +75,21 @@ class Rules:
 
 
 class Stream:
-    """One direction of a connection. What it has read waits until it is due, and until the other side takes it."""
+    """One direction of a connection. Data is buffered until its delay has passed and the receiver accepts it."""
 
-    def __init__(self, source: socket.socket, sink: socket.socket, ended: Callable[[bool], None]) -> None:
+    def __init__(self, source: socket.socket, sink: socket.socket, on_end: Callable[[bool], None]) -> None:
         self.delay_s = 0.0
-        self.over = False
-        self._source, self._sink, self._ended = source, sink, ended
+        self.finished = False
+        self._source, self._sink, self._on_end = source, sink, on_end
         self._loop = asyncio.get_running_loop()
-        self._waiting: deque[tuple[float, bytes]] = deque()  # an empty one is the end
-        self._waiting_bytes = 0
-        self._read_all = False
+        self._pending: deque[tuple[float, bytes]] = deque()  # (due time, data); empty data marks EOF
+        self._pending_bytes = 0
+        self._reading_done = False
         self._frozen = True
         self._timer: asyncio.TimerHandle | None = None
 
     def freeze(self) -> None:
-        """Neither read nor write; the connection stays open."""
+        """Stop reading and writing, but keep the connection open."""
         self._frozen = True
         self._loop.remove_reader(self._source)
         self._loop.remove_writer(self._sink)
@@ -96,125 +97,128 @@ class Stream:
             self._timer.cancel()
 
     def thaw(self) -> None:
-        """Go on where it was frozen."""
-        if self._frozen and not self.over:
+        """Resume forwarding after `freeze`."""
+        if self._frozen and not self.finished:
             self._frozen = False
             self._write()
 
     def stop_reading(self) -> None:
-        """What it has read is still passed on."""
-        self._read_all = True
-        self._listen()
+        """Stop reading, but still forward the buffered data."""
+        self._reading_done = True
+        self._register_reader()
 
     def _read(self) -> None:
-        """Pass on all that is there. uvloop calls once for last words and a reset, never for the reset behind them."""
-        for _ in range(_READS_AT_ONCE):
-            if self._frozen or self._read_all or self._waiting_bytes > _IN_FLIGHT_BYTES:
-                return
-            if not self._read_some():
-                if not self._frozen and self._source.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-                    self._ended(True)
-                return
-        self._loop.call_soon(self._listen)  # the others first
+        """Forward all available data.
 
-    def _listen(self) -> None:
-        """Have `_read` called when there is something. Asked again each time: uvloop gives up after an error."""
+        SO_ERROR is checked too: for final data followed by a reset, uvloop calls once, and never again for the reset.
+        """
+        for _ in range(_MAX_READS_PER_CALLBACK):
+            if self._frozen or self._reading_done or self._pending_bytes > _MAX_BUFFERED_BYTES:
+                return
+            if not self._read_chunk():
+                if not self._frozen and self._source.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                    self._on_end(True)
+                return
+        self._loop.call_soon(self._register_reader)  # let other streams run first
+
+    def _register_reader(self) -> None:
+        """Register `_read` for incoming data. This must be repeated, because uvloop stops polling after an error."""
         if not self._frozen:
             self._loop.remove_reader(self._source)
-            if not self._read_all and self._waiting_bytes <= _IN_FLIGHT_BYTES:
+            if not self._reading_done and self._pending_bytes <= _MAX_BUFFERED_BYTES:
                 self._loop.add_reader(self._source, self._read)
 
-    def _read_some(self) -> bool:
-        """Whether there may be more."""
+    def _read_chunk(self) -> bool:
+        """Read one chunk and forward or buffer it. Return whether more data may be available."""
         try:
-            size = self._source.recv_into(_CHUNK)
+            size = self._source.recv_into(_READ_BUFFER)
         except (BlockingIOError, InterruptedError):
             return False
         except OSError:
-            self._ended(True)
+            self._on_end(True)
             return False
         sent = 0
-        if size and not self._waiting and not self.delay_s:
+        if size and not self._pending and not self.delay_s:
             try:
-                sent = self._sink.send(memoryview(_CHUNK)[:size])
+                sent = self._sink.send(memoryview(_READ_BUFFER)[:size])
             except (BlockingIOError, InterruptedError):
                 pass
             except OSError:
-                self._ended(True)
+                self._on_end(True)
                 return False
             if sent == size:
-                return size == len(_CHUNK)
-        self._waiting.append((time.monotonic() + self.delay_s, bytes(memoryview(_CHUNK)[sent:size])))
-        self._waiting_bytes += size - sent
+                return size == len(_READ_BUFFER)
+        self._pending.append((time.monotonic() + self.delay_s, bytes(memoryview(_READ_BUFFER)[sent:size])))
+        self._pending_bytes += size - sent
         if not size:
-            self._read_all = True
+            self._reading_done = True
             self._loop.remove_reader(self._source)
         self._write()
-        return size == len(_CHUNK)
+        return size == len(_READ_BUFFER)
 
     def _write(self) -> None:
-        """Send what is due, and make sure that this goes on when more is, or when there is room."""
+        """Send the buffered data that is due, and reschedule for when more is due or the socket is writable."""
         self._loop.remove_writer(self._sink)
         if self._timer is not None:
             self._timer.cancel()
-        while self._waiting:
-            due, data = self._waiting[0]
+        while self._pending:
+            due, data = self._pending[0]
             if (early_s := due - time.monotonic()) > 0:
-                # uvloop rounds to milliseconds: for less than half of one it would call again and again.
+                # uvloop rounds to milliseconds, so a delay below 0.5 ms would cause a busy loop.
                 self._timer = self._loop.call_later(max(early_s, 0.001), self._write)
                 break
             try:
                 if not data:
                     self._sink.shutdown(socket.SHUT_WR)
-                    self.over = True
-                    self._ended(False)
+                    self.finished = True
+                    self._on_end(False)
                     return
                 sent = self._sink.send(data)
             except (BlockingIOError, InterruptedError):
                 sent = 0
             except OSError:
-                self._ended(True)
+                self._on_end(True)
                 return
-            self._waiting_bytes -= sent
+            self._pending_bytes -= sent
             if sent < len(data):
-                self._waiting[0] = due, data[sent:]
+                self._pending[0] = due, data[sent:]
                 self._loop.add_writer(self._sink, self._write)
                 break
-            self._waiting.popleft()
-        self._listen()
+            self._pending.popleft()
+        self._register_reader()
 
 
 class Passage:
-    """A connection through a door: the caller's, and the one that is made for it to what stands behind."""
+    """A relayed connection: the client's socket, and the socket that the relay opens to the route's target."""
 
     def __init__(
-        self, door: Door, client: socket.socket, at: callers.Address, closed: Callable[[Passage], None]
+        self, route: Door, client: socket.socket, client_address: callers.Address, closed: Callable[[Passage], None]
     ) -> None:
-        self.door, self.client, self.server = door, client, socket.socket()
-        for each in (client, self.server):
-            each.setblocking(False)
-            each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.ends: callers.Ends = at, door.listen
+        self.route, self.client, self.server = route, client, socket.socket()
+        for sock in (client, self.server):
+            sock.setblocking(False)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.ends: callers.Ends = client_address, route.listen
         self.known = False
         self.between: frozenset[str] = frozenset()
-        """The two that the connection is between; empty if no rule concerns it, as within a node."""
-        self._closed = closed
+        """The owners of the connection's two ends; empty if no rule applies, as within one node."""
+        self._on_close = closed
         self._connecting: asyncio.Task[None] | None = None
-        self._connected = self._over = self._silent = False
+        self._connected = self._closed = self._blackholed = False
         self._rules = Rules()
-        self._streams = Stream(client, self.server, self._ended), Stream(self.server, client, self._ended)
+        self._streams = Stream(client, self.server, self._on_end), Stream(self.server, client, self._on_end)
 
     def obey(self, rules: Rules) -> None:
-        """Do as the rules say from now on. While there are any, nothing passes before it is known who calls."""
+        """Apply new rules. While any fault is in effect, nothing passes until the client has been identified."""
         self._rules = rules
         passes = self.between.isdisjoint(rules.cut) if self.known else not rules
         if passes and self._connecting is None:
             self._connecting = asyncio.create_task(self._connect())
-        self._be_silent(self.known and not passes)
+        self._set_blackhole(self.known and not passes)
         if not self._connected:
-            return  # its streams are frozen; to freeze them again would take from the connection what it waits for
+            return  # the streams are still frozen, and freezing again would remove sock_connect's writer callback
         for stream in self._streams:
-            if self._over:  # the first stream found the connection broken
+            if self._closed:  # the first stream found the connection broken
                 return
             stream.delay_s = max((rules.delay_ms.get(end, 0.0) for end in self.between), default=0.0) / 1000
             if passes:
@@ -222,139 +226,162 @@ class Passage:
             else:
                 stream.freeze()
 
-    def _be_silent(self, silent: bool) -> None:
-        if silent != self._silent:
-            self._silent = silent
-            for each in (self.client, self.server) if self._connected else (self.client,):
-                if silent:
-                    silent_sockets.begin(each)
+    def _set_blackhole(self, enabled: bool) -> None:
+        if enabled != self._blackholed:
+            self._blackholed = enabled
+            for sock in (self.client, self.server) if self._connected else (self.client,):
+                if enabled:
+                    silent_sockets.begin(sock)
                 else:
-                    silent_sockets.end(each)
+                    silent_sockets.end(sock)
 
     async def _connect(self) -> None:
-        # Asked before and after: a stranger may begin to listen in between, or take the connection and stop.
+        # Check the port's owner before and after connecting: another user may start listening in between, or accept
+        # the connection and then stop listening.
         try:
-            if ours := not self.door.is_foreign():
-                await asyncio.get_running_loop().sock_connect(self.server, self.door.target)
+            if ours := not self.route.is_foreign():
+                await asyncio.get_running_loop().sock_connect(self.server, self.route.target)
         except OSError:  # nothing listens there
             ours = False
-        if not ours or self.door.is_foreign():
+        if not ours or self.route.is_foreign():
             self.close()
             return
         self._connected = True
-        if self._silent:  # it was cut off meanwhile
+        if self._blackholed:  # the node was partitioned while connecting
             silent_sockets.begin(self.server)
         self.obey(self._rules)
 
-    def _ended(self, broken: bool) -> None:
+    def _on_end(self, broken: bool) -> None:
         if broken and (delay_s := self._streams[0].delay_s):
-            # A reset travels behind what was sent before it.
+            # Delay the reset too, so that it arrives after the data sent before it.
             for stream in self._streams:
                 stream.stop_reading()
             asyncio.get_running_loop().call_later(delay_s + 0.005, self.close)
-        elif broken or all(stream.over for stream in self._streams):
+        elif broken or all(stream.finished for stream in self._streams):
             self.close(reset=broken)
 
     def close(self, *, reset: bool = True) -> None:
-        """End it on both sides; with `reset` each sees the connection break."""
-        if self._over:
+        """Close both sockets. With `reset`, both peers receive a TCP reset."""
+        if self._closed:
             return
-        self._over = True
+        self._closed = True
         for stream in self._streams:
             stream.freeze()
         if self._connecting is not None:
             self._connecting.cancel()
-        for each in (self.client, self.server):
+        for sock in (self.client, self.server):
             if reset:
-                each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-            each.close()
-        self._closed(self)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
+            sock.close()
+        self._on_close(self)
 
 
 class Relay:
-    """All doors of a cluster, in its folder."""
+    """Listens on all routes of the cluster in `folder`, and relays their connections."""
 
     def __init__(self, folder: Path) -> None:
         self._folder, self._loop = folder, asyncio.get_running_loop()
         self._rules = Rules()
-        self._passages: set[Passage] = set()
-        self._unknown = asyncio.Event()
-        self._dropping: asyncio.TimerHandle | None = None
-        doors = read_doors(folder)
-        self._nodes = {door.owner for door in doors}
-        self._servers = {door.owner: door.target for door in doors if door.kind == "server"}
-        for door in doors:
+        self._connections: set[Passage] = set()
+        self._has_unidentified = asyncio.Event()
+        self._drop_timer: asyncio.TimerHandle | None = None
+        routes = read_doors(folder)
+        self._nodes = {route.owner for route in routes}
+        self._servers = {route.owner: route.target for route in routes if route.kind == "server"}
+        for route in routes:
             listener = socket.socket()
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             listener.setblocking(False)
-            listener.bind(door.listen)
+            listener.bind(route.listen)
             listener.listen(256)
-            self._loop.add_reader(listener, self._accept, listener, door)
+            self._loop.add_reader(listener, self._accept, listener, route)
 
     def obey(self) -> None:
-        """Read the rules again, and say so when they are in force."""
+        """Reload and apply the rules, then write their sequence number to confirm that they are in effect."""
         self._rules = read_rules(self._folder)
-        for passage in list(self._passages):
-            passage.obey(self._rules)
-        self._drop()
+        for connection in list(self._connections):
+            connection.obey(self._rules)
+        self._drop_connections()
         files.replace(self._folder / OBEYED, str(self._rules.number), durable=False)
 
-    def _accept(self, listener: socket.socket, door: Door) -> None:
+    def _accept(self, listener: socket.socket, route: Door) -> None:
         client = None
-        if door.kind == "primary" and (leader := leading.leader(self._folder, self._servers)):
-            door = replace(door, target=self._servers[leader])
+        if route.kind == "primary" and (primary := _find_primary(self._folder, self._servers)):
+            route = replace(route, target=self._servers[primary])
         try:
-            client, at = listener.accept()
-            passage = Passage(door, client, at, self._passages.discard)
+            client, client_address = listener.accept()
+            connection = Passage(route, client, client_address, self._connections.discard)
         except (BlockingIOError, InterruptedError, ConnectionError):
             return
-        except OSError as error:  # no more files may be open: those who wait are let in when others have gone
+        except OSError as error:  # out of file descriptors: accept again later, when other connections have closed
             if client is not None:
                 client.close()
-            print(f"no connection can be taken: {error}", flush=True)
+            print(f"cannot accept a connection: {error}", flush=True)
             self._loop.remove_reader(listener)
-            self._loop.call_later(0.1, self._loop.add_reader, listener, self._accept, listener, door)
+            self._loop.call_later(0.1, self._loop.add_reader, listener, self._accept, listener, route)
             return
-        self._passages.add(passage)
-        passage.obey(self._rules)
-        self._unknown.set()
+        self._connections.add(connection)
+        connection.obey(self._rules)
+        self._has_unidentified.set()
 
     async def identify(self) -> None:
-        """Find out who calls, as long as the program runs."""
-        while await self._unknown.wait():
-            self._unknown.clear()
-            asked = [passage for passage in self._passages if not passage.known]
-            found = await asyncio.to_thread(callers.find, self._folder, {passage.ends for passage in asked})
-            for passage in asked:
-                if passage in self._passages:
-                    caller = found.get(passage.ends)
-                    owner = passage.door.owner
+        """Identify the client node of each new connection. Runs until the process exits."""
+        while await self._has_unidentified.wait():
+            self._has_unidentified.clear()
+            unidentified = [connection for connection in self._connections if not connection.known]
+            clients = await asyncio.to_thread(
+                callers.find, self._folder, {connection.ends for connection in unidentified}
+            )
+            for connection in unidentified:
+                if connection in self._connections:
+                    caller = clients.get(connection.ends)
+                    owner = connection.route.owner
                     if caller is not None and (caller := caller if caller in self._nodes else STORE) != owner:
-                        passage.between = frozenset((owner, caller))
-                    passage.known = True
-                    if not self._dropped(passage):
-                        passage.obey(self._rules)
+                        connection.between = frozenset((owner, caller))
+                    connection.known = True
+                    if not self._maybe_drop(connection):
+                        connection.obey(self._rules)
 
-    def _drop(self) -> None:
-        """Drop the share of connections that the rules name, now and every second."""
-        if self._dropping is not None:
-            self._dropping.cancel()
+    def _drop_connections(self) -> None:
+        """Reset the share of connections that the rules specify, now and every second."""
+        if self._drop_timer is not None:
+            self._drop_timer.cancel()
         if self._rules.lost:
-            for passage in list(self._passages):
-                self._dropped(passage)
-            self._dropping = self._loop.call_later(_DROP_EVERY_S, self._drop)
+            for connection in list(self._connections):
+                self._maybe_drop(connection)
+            self._drop_timer = self._loop.call_later(_DROP_INTERVAL_S, self._drop_connections)
 
-    def _dropped(self, passage: Passage) -> bool:
-        share = max((self._rules.lost.get(end, 0.0) for end in passage.between), default=0.0)
+    def _maybe_drop(self, connection: Passage) -> bool:
+        share = max((self._rules.lost.get(end, 0.0) for end in connection.between), default=0.0)
         if drop := random.random() < share:
-            passage.close()
+            connection.close()
         return drop
 
 
+def _find_primary(folder: Path, nodes: Iterable[str]) -> str | None:
+    """Return the running node without a standby.signal; of several, the one with the newest timeline.
+
+    Returns None between the fencing of a primary and the next promotion. Only files are read, so a hung server causes
+    no delay.
+    """
+    data_dirs = {node: folder / node / "data" for node in nodes}
+    # During pg_rewind or a base backup a node has no standby.signal, but it has no pid file either.
+    started = [node for node, data in data_dirs.items() if (data / "postmaster.pid").exists()]
+    primaries = [node for node in started if not (data_dirs[node] / "standby.signal").exists()]
+    return max(primaries, key=lambda node: _newest_history_file(data_dirs[node]), default=None)
+
+
+def _newest_history_file(data: Path) -> str:
+    try:
+        return max((file.name for file in data.glob("pg_wal/*.history")), default="")
+    except OSError:  # the data directory is being deleted
+        return ""
+
+
 def read_doors(folder: Path) -> list[Door]:
-    """Raises OSError if there are none."""
-    listed = json.loads((folder / DOORS).read_text(encoding="utf-8"))
-    return [Door(**each | {"listen": tuple(each["listen"]), "target": tuple(each["target"])}) for each in listed]
+    """Read the routes file in `folder`. Raises OSError if it is missing."""
+    entries = json.loads((folder / DOORS).read_text(encoding="utf-8"))
+    return [Door(**entry | {"listen": tuple(entry["listen"]), "target": tuple(entry["target"])}) for entry in entries]
 
 
 def read_rules(folder: Path) -> Rules:
@@ -370,8 +397,8 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    with contextlib.suppress(ValueError, OSError):  # macOS names a limit that it does not grant
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    with contextlib.suppress(ValueError, OSError):  # macOS reports a hard limit that it does not grant
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(main())

@@ -1,4 +1,4 @@
-"""What is asked before anything starts: whether programs are there, and their versions."""
+"""Checks that external programs are installed and recent enough, made before anything is started."""
 
 from __future__ import annotations
 
@@ -13,46 +13,46 @@ from labkit.clusters.system import programs
 from labkit.errors import ProviderUnavailable
 
 
-def everything(looks: Sequence[Callable[[], str]]) -> str:
-    """What each check found, with commas. Raises ProviderUnavailable with all that is missing."""
-    found, missing = [], []
-    for look in looks:
+def everything(checks: Sequence[Callable[[], str]]) -> str:
+    """Run all checks and join their results with commas. Raises ProviderUnavailable, listing all missing programs."""
+    versions, missing = [], []
+    for check in checks:
         try:
-            found.append(look())
+            versions.append(check())
         except ProviderUnavailable as error:
             missing.append(error)
     if missing:
-        helps = [remedy for error in missing for remedy in error.remedies]
-        raise ProviderUnavailable("; ".join(error.reason for error in missing), remedy=helps)
-    return ", ".join(found)
+        remedies = [remedy for error in missing for remedy in error.remedies]
+        raise ProviderUnavailable("; ".join(error.reason for error in missing), remedy=remedies)
+    return ", ".join(versions)
 
 
 def version(
     program: str | Path | None,
     name: str,
-    least: tuple[int, int],
+    minimum: tuple[int, int],
     package: str,
     option: str = "--version",
     *,
     kind: Literal["system", "packages"] = "system",
 ) -> str:
-    """What a program says of its version, such as `3.4.23`. `program`: None if it was looked for and is not there.
+    """Return the version that a program prints, such as `3.4.23`. `program` is None if it was not found.
 
-    Raises ProviderUnavailable if there is none, it does not run, or it is older than `least`; `package`, one of
-    Debian's or of Python's, brings it.
+    Raises ProviderUnavailable if the program is missing, does not run, or is older than `minimum`. The error suggests
+    installing `package`, which is a Debian or a Python package according to `kind`.
     """
     install = Remedy("install", **{kind: package})
     if program is None:
         raise ProviderUnavailable(f"{name} is not installed", remedy=install)
     try:
-        asked = programs.ask(program, option)
-        told = asked.stdout or asked.stderr
+        completed = programs.ask(program, option)
+        output = completed.stdout or completed.stderr
     except (OSError, subprocess.SubprocessError) as error:
         raise ProviderUnavailable(f"{program} does not run: {error}", remedy=install) from error
-    # Envoy's begins with its own path, and has the version between slashes.
-    found = re.search(r"(\d+)\.(\d+)[^\s/]*", told.replace(str(program), ""))
-    if found is None or (int(found[1]), int(found[2])) < least:
-        wanted = ".".join(map(str, least))
-        said = told.strip().partition("\n")[0] or f"{program} says no version;"
-        raise ProviderUnavailable(f"{said} is too old, {wanted} or later is needed", remedy=install)
-    return found[0]
+    # Envoy's output begins with its own path, and has the version between slashes.
+    match = re.search(r"(\d+)\.(\d+)[^\s/]*", output.replace(str(program), ""))
+    if match is None or (int(match[1]), int(match[2])) < minimum:
+        wanted = ".".join(map(str, minimum))
+        reported = output.strip().partition("\n")[0] or f"{program} says no version;"
+        raise ProviderUnavailable(f"{reported} is too old, {wanted} or later is needed", remedy=install)
+    return match[0]

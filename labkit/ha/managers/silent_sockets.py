@@ -1,10 +1,12 @@
-"""Connections on which nothing is heard, as on a cable that is cut: not even the system acknowledges what arrives.
+"""Blackholing of TCP sockets: incoming packets are dropped without an ACK, as if the cable were cut.
 
-The other end then sees what a partition looks like to TCP: it sends again, more and more seldom, and gives up when its
-own timeouts say so (tcp(7): keepalives, TCP_USER_TIMEOUT). A socket filter that accepts no packet does it (socket(7)),
-on Linux alone; recent kernels want CAP_NET_ADMIN for one on TCP, as root has it. Elsewhere the system goes on to
-acknowledge, and only the timeouts of the programs themselves pass. That can decide who is primary: pg_auto_failover's
-agent, cut off from its monitor, steps down after half a minute where its keepalives fail, and never where they do not.
+The peer sees a real partition: it retransmits with backoff, and gives up when its own timeouts expire (tcp(7):
+keepalives, TCP_USER_TIMEOUT). This uses a socket filter that accepts no packet (socket(7)). It works only on Linux, and
+recent kernels require CAP_NET_ADMIN, which root has, for a filter on a TCP socket.
+
+Without the filter the kernel keeps sending ACKs, so only application-level timeouts expire. The difference can decide
+which node is primary: a pg_auto_failover agent that is partitioned from its monitor steps down after half a minute if
+its keepalives fail, and never otherwise.
 """
 
 from __future__ import annotations
@@ -17,36 +19,36 @@ import sys
 
 # asm-generic/socket.h; Python has no names for them.
 _ATTACH_FILTER, _DETACH_FILTER = 26, 27
-_RETURN = 0x06  # BPF_RET | BPF_K: so many bytes of the packet are accepted
-_NOTHING = ctypes.create_string_buffer(struct.pack("HBBI", _RETURN, 0, 0, 0))
-_FILTER = struct.pack("HL", 1, ctypes.addressof(_NOTHING))
-_GONE_AFTER = ((socket.TCP_KEEPINTVL, 1), (socket.TCP_KEEPCNT, 5))
+_BPF_RETURN = 0x06  # BPF_RET | BPF_K: accept k bytes of the packet
+_DROP_ALL_PROGRAM = ctypes.create_string_buffer(struct.pack("HBBI", _BPF_RETURN, 0, 0, 0))
+_FILTER = struct.pack("HL", 1, ctypes.addressof(_DROP_ALL_PROGRAM))
+_FAST_KEEPALIVE = ((socket.TCP_KEEPINTVL, 1), (socket.TCP_KEEPCNT, 5))
 
 
 def possible() -> bool:
-    """Whether the system lets this program do so."""
-    with socket.socket() as tried:
-        return begin(tried)
+    """Return whether this process may blackhole sockets."""
+    with socket.socket() as probe:
+        return begin(probe)
 
 
 def begin(connection: socket.socket) -> bool:
-    """Hear nothing more on it; whether the system allows that."""
+    """Drop all incoming packets of a socket. Return False if the system does not allow it."""
     if sys.platform != "linux":
         return False
     try:
         connection.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, _FILTER)
     except PermissionError:
         return False
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)  # nobody would answer
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)  # the replies to keepalives would be dropped too
     return True
 
 
 def end(connection: socket.socket) -> None:
-    """Hear again, after `begin`. A peer that gave up meanwhile could not say so: it is probed within seconds."""
+    """Receive packets again after `enable`. Keepalives detect within seconds whether the peer gave up meanwhile."""
     if sys.platform == "linux":
         with contextlib.suppress(FileNotFoundError):
             connection.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
-        for option, value in _GONE_AFTER:
+        for option, value in _FAST_KEEPALIVE:
             connection.setsockopt(socket.IPPROTO_TCP, option, value)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

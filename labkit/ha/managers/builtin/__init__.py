@@ -1,1 +1,5 @@
-"""labkit's own failover steps as a manager: one program watches all nodes of a cluster, and promotes by itself."""
+"""The built-in failover as an HA manager.
+
+One watcher process monitors all nodes of a cluster, promotes a replica when the primary fails, and rejoins the old
+primary. The failover steps themselves are in `labkit.ha.failover`.
+"""

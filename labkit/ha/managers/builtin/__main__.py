@@ -1,4 +1,4 @@
-"""The watcher of one cluster as a program: `python -m labkit.ha.managers.builtin NAME`, see watcher.py."""
+"""Entry point of a cluster's watcher process: `python -m labkit.ha.managers.builtin NAME`. See watcher.py."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ import sys
 from pathlib import Path
 
 from labkit.ha.managers import record
-from labkit.ha.managers.builtin.manager import OwnStepsManager
+from labkit.ha.managers.builtin.manager import BuiltinManager
 from labkit.ha.managers.builtin.watcher import Watcher
 from labkit.ha.managers.declared import LABKIT
 
 
 def main(name: str) -> None:
-    cluster, known = OwnStepsManager().find(name), record.read(name)
-    if cluster is None or known is None:
-        sys.exit(f"labkit's own steps have no cluster {name}")
+    cluster, stored = BuiltinManager().find(name), record.read(name)
+    if cluster is None or stored is None:
+        sys.exit(f"the built-in manager has no cluster {name}")
     for node in cluster.nodes:
-        node.host, node.port = node.peer  # through the network that can be cut, as another machine would
-    Watcher(cluster.servers, LABKIT.timings(known.preset, known.timings), Path.cwd()).run()
+        node.host, node.port = node.peer  # connect through the relays, so that partitions affect the watcher too
+    Watcher(cluster.servers, LABKIT.timings(stored.preset, stored.timings), Path.cwd()).run()
 
 
 if __name__ == "__main__":

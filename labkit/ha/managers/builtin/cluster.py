@@ -1,4 +1,4 @@
-"""A cluster that labkit's own steps watch: its state is read from what the watcher writes into its folder."""
+"""A cluster under the built-in manager. Its state is read from the watcher's status file and log."""
 
 from __future__ import annotations
 
@@ -23,54 +23,57 @@ from labkit.ha.managers.managed_cluster import ManagedCluster, Member, Said, log
 
 
 class OwnStepsCluster(ManagedCluster):
-    """`cluster` as the embedded provider finds it; `folder` is that of all its servers."""
+    """A cluster that the built-in watcher process monitors.
+
+    `cluster` comes from the embedded provider, and `folder` contains the folders of all its servers.
+    """
 
     manager = "labkit"
 
     def __init__(self, cluster: Cluster, folder: Path, links: Relays | None) -> None:
-        # A folder of its own tells the relays that it is no node.
+        # The relays identify a process by its working directory, so the watcher must not run in a node's folder.
         self.watcher = Agent("watcher", folder / "watcher")
         super().__init__(cluster, {}, [self.watcher], links)
         self.servers = cluster
-        """The same nodes, for the steps themselves: by hand they are refused."""
+        """The same nodes as a plain Cluster, for the failover steps: a ManagedCluster refuses manual failovers."""
 
     def check_owned(self, verb: str) -> None:
-        """Never refused: the watcher takes the same steps, and only one process at a time may take them."""
+        """Allow manual role changes: the watcher runs the same steps, and only one process can run them at a time."""
 
     def start_watcher(self) -> None:
-        """Start the watcher; no error if it runs. Raises ClusterError."""
+        """Start the watcher unless it is already running. Raises ClusterError."""
         self.watcher.folder.mkdir(exist_ok=True)
         (self.watcher.folder / WORD).unlink(missing_ok=True)
-        given = {name: os.environ[name] for name in ("LABKIT_PG_USER",) if name in os.environ}
+        inherited = {name: os.environ[name] for name in ("LABKIT_PG_USER",) if name in os.environ}
         command = [sys.executable, "-P", "-m", "labkit.ha.managers.builtin", self.name]
-        # As the lab's own user, who may end servers and read their passwords.
-        self.watcher.start(command, account.own(), given | {"LABKIT_DATA": str(paths.data())})
+        # Run as the user who runs labkit, who may kill the servers and read their passwords.
+        self.watcher.start(command, account.own(), inherited | {"LABKIT_DATA": str(paths.data())})
 
-    # --- asked ------------------------------------------------------------------------------------------------------
+    # --- status -----------------------------------------------------------------------------------------------------
 
     def members(self) -> list[Member]:
-        """The nodes as the watcher saw them last, in node order. Raises ClusterError if it does not run."""
+        """Return the nodes as the watcher last saw them, in node order. Raises ClusterError if it is not running."""
         if not self.watcher.running():
-            helps = self.remedy("up", "starts it")
-            raise ClusterError("the watcher does not run", remedy=helps, log_tail=self.watcher.log_tail())
+            remedy = self.remedy("up", "starts it")
+            raise ClusterError("the watcher is not running", remedy=remedy, log_tail=self.watcher.log_tail())
         try:
-            word = json.loads((self.watcher.folder / WORD).read_text(encoding="utf-8"))
+            status = json.loads((self.watcher.folder / WORD).read_text(encoding="utf-8"))
         except FileNotFoundError:
             raise ClusterError("the watcher has found no primary yet", log_tail=self.watcher.log_tail()) from None
         return [
             Member(node.name, "primary", "watched")
-            if node.name == word["primary"]
-            else Member(node.name, "replica", "streaming" if node.name in word["streaming"] else "not streaming")
+            if node.name == status["primary"]
+            else Member(node.name, "replica", "streaming" if node.name in status["streaming"] else "not streaming")
             for node in self.nodes
         ]
 
-    def _logged(self) -> Iterable[Said]:
+    def _parse_logs(self) -> Iterable[Said]:
         return log.read(log_lines(self.watcher.log))
 
     def _log_tail(self) -> str:
         return self.watcher.log_tail()
 
-    def _lacks(self) -> str:
+    def _health_problem(self) -> str:
         try:
             members = self.members()
             if absent := [member.node for member in members if member.state == "not streaming"]:
@@ -87,30 +90,30 @@ class OwnStepsCluster(ManagedCluster):
             return error.reason
         return ""
 
-    # --- told -------------------------------------------------------------------------------------------------------
+    # --- commands ---------------------------------------------------------------------------------------------------
 
     def _switch_over(self, to: str, deadline_s: float) -> str:
-        """Stop the primary cleanly and promote `to`, or the best of the replicas; returns which.
+        """Stop the primary cleanly and promote `to`, or else the best replica. Return the new primary's name.
 
-        The watcher stands aside meanwhile, and then brings the old primary back. Raises ClusterError if it would lose
-        data or cannot be done; the old primary then serves again. WaitTimeout.
+        The watcher is stopped during the switchover, and rejoins the old primary afterwards. Raises ClusterError if the
+        switchover would lose data or is impossible; the old primary then serves again. Raises WaitTimeout.
         """
-        give_up = time.monotonic() + deadline_s
+        deadline = time.monotonic() + deadline_s
         self.wait_whole(deadline_s)
         old = self.primary()
         check_successor(self, old, to)
         self.watcher.stop()
         try:
-            return switch_over(self.servers, old, to, max(1.0, give_up - time.monotonic()), self._log).name
+            return switch_over(self.servers, old, to, max(1.0, deadline - time.monotonic()), self._log_step).name
         finally:
             self.watcher.start_again()
 
-    def _log(self, kind: str, **details: object) -> None:
-        if said := log.of_step(time.time(), kind, details):
-            with self.watcher.log.open("a", encoding="utf-8") as lines:
-                lines.write(f"{said}\n")
+    def _log_step(self, kind: str, **details: object) -> None:
+        if line := log.of_step(time.time(), kind, details):
+            with self.watcher.log.open("a", encoding="utf-8") as log_file:
+                log_file.write(f"{line}\n")
 
     def start_agent(self, node: str) -> None:
-        """Start the watcher again, which is the same for every node."""
+        """Restart the watcher, which is the agent of every node."""
         self.node(node)
         self.start_stores()

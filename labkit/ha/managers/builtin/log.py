@@ -1,4 +1,4 @@
-"""The watcher's log: a line for each thing that it does, written and read here. Pure.
+"""Formatting and parsing of the watcher's log, which has one line per event. No I/O.
 
 2026-12-17T17:20:42.123456Z pg1 detected: server closed the connection unexpectedly; connection refused
 """
@@ -18,14 +18,14 @@ Deed = names.Phase | Literal["watched", "fenced", "refused", "failed", "returned
 _LINE = re.compile(rf"(\S+) ({'|'.join(get_args(names.Phase))}): (.*)")
 
 
-def line(at_s: float, node: str, deed: Deed, text: str) -> str:
-    """What the watcher did, or found, at a wall-clock time; `text` may have several lines."""
-    at = datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-    return f"{at} {node} {deed}: {'; '.join(part.strip() for part in text.splitlines())}"
+def line(at_s: float, node: str, event: Deed, text: str) -> str:
+    """Format an event at a wall-clock time as one log line. The lines of `text` are joined with semicolons."""
+    timestamp = datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    return f"{timestamp} {node} {event}: {'; '.join(part.strip() for part in text.splitlines())}"
 
 
 def of_step(at_s: float, kind: str, details: Mapping[str, object]) -> str | None:
-    """The line for a step of a failover; None if it has none."""
+    """Format a failover step as a log line; None if that step is not logged."""
     if kind == steps.DECIDE.name:
         node = str(details["chosen"]).partition(",")[0]
         loss = details.get("loss")
@@ -38,7 +38,7 @@ def of_step(at_s: float, kind: str, details: Mapping[str, object]) -> str | None
 
 
 def read(lines: Iterable[str]) -> Iterator[Said]:
-    """The lines of the log that report a failover."""
+    """Yield the log entries that report a phase of a failover."""
     for at_s, text in dated(lines):
-        if found := _LINE.match(text):
-            yield Said(at_s, *found.groups())  # type: ignore[arg-type]
+        if match := _LINE.match(text):
+            yield Said(at_s, *match.groups())  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Has labkit's own steps take clusters over, and finds them again."""
+"""Takeover and restart of clusters under the built-in manager."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.record import ManagerRecord
 
 
-class OwnStepsManager(EmbeddedManager[OwnStepsCluster]):
-    """It changes nothing on the servers that would have to be undone: after a failed `up`, the next one goes on."""
+class BuiltinManager(EmbeddedManager[OwnStepsCluster]):
+    """The built-in HA manager.
+
+    Its takeover changes nothing on the servers that would need undoing: after a failed `up`, the next one continues.
+    """
 
     declared = LABKIT
 
@@ -28,46 +31,46 @@ class OwnStepsManager(EmbeddedManager[OwnStepsCluster]):
     def accepted(self, spec: ManagedSpec) -> ManagedSpec:
         return spec
 
-    def managed(self, found: Cluster, known: ManagerRecord) -> OwnStepsCluster:
-        folder = record.servers(found.name).servers
-        return OwnStepsCluster(found, folder, links.find(folder) if known.links else None)
+    def managed(self, cluster: Cluster, stored: ManagerRecord) -> OwnStepsCluster:
+        folder = record.servers(cluster.name).servers
+        return OwnStepsCluster(cluster, folder, links.find(folder) if stored.links else None)
 
-    def give_back(self, made: Cluster, known: ManagerRecord) -> None:
+    def give_back(self, cluster: Cluster, stored: ManagerRecord) -> None:
         pass
 
-    def take_over(self, made: Cluster, known: ManagerRecord) -> OwnStepsCluster:
-        return self.resume(made, known)
+    def take_over(self, cluster: Cluster, stored: ManagerRecord) -> OwnStepsCluster:
+        return self.resume(cluster, stored)
 
-    def resume(self, there: Cluster, known: ManagerRecord) -> OwnStepsCluster:
-        """Start what does not run yet: relays, servers, the watcher."""
-        retimed = known != record.read(there.name)
-        record.write(there.name, known)  # the watcher reads its timings there
-        recorded, embedded = record.servers(there.name), EmbeddedProvider()
-        embedded.leave_taken_ports(recorded, ClusterSpec(there.name))
-        ports = {node.name: node.port for node in recorded.nodes}
-        if moved := any(ports[node.name] != node.port for node in there.nodes):
-            there = embedded.find(there.name) or there
-        if known.links:
-            links.up(recorded.servers, {node.name: node.port for node in there.nodes})
-        cluster = self.managed(there, known)
-        if not any(node.control.running() for node in cluster.nodes):
-            checks.check_one_primary(cluster, [n.name for n in cluster.nodes if server_of(n).is_primary_by_data])
-            for node in cluster.nodes:
+    def resume(self, cluster: Cluster, stored: ManagerRecord) -> OwnStepsCluster:
+        """Start whichever of the relays, the servers and the watcher are not running yet."""
+        record_changed = stored != record.read(cluster.name)
+        record.write(cluster.name, stored)  # the watcher reads its timings from this record
+        cluster_state, embedded = record.servers(cluster.name), EmbeddedProvider()
+        embedded.leave_taken_ports(cluster_state, ClusterSpec(cluster.name))
+        ports = {node.name: node.port for node in cluster_state.nodes}
+        if ports_changed := any(ports[node.name] != node.port for node in cluster.nodes):
+            cluster = embedded.find(cluster.name) or cluster
+        if stored.links:
+            links.up(cluster_state.servers, {node.name: node.port for node in cluster.nodes})
+        managed = self.managed(cluster, stored)
+        if not any(node.control.running() for node in managed.nodes):
+            checks.check_one_primary(managed, [n.name for n in managed.nodes if server_of(n).is_primary_by_data])
+            for node in managed.nodes:
                 node.control.start()
-        elif not known.ready:
-            _follow_through_peers(cluster)
-        if retimed or moved:
-            cluster.watcher.stop()
-        cluster.start_watcher()
-        cluster.wait_whole()
-        return cluster
+        elif not stored.ready:
+            _repoint_to_peer_address(managed)
+        if record_changed or ports_changed:
+            managed.watcher.stop()
+        managed.start_watcher()
+        managed.wait_whole()
+        return managed
 
 
-def _follow_through_peers(cluster: Cluster) -> None:
-    """Have every replica follow the primary under the address that nodes have among themselves."""
+def _repoint_to_peer_address(cluster: Cluster) -> None:
+    """Point every replica at the primary's peer address, which is its relay if the cluster has relays."""
     primary = cluster.primary()
     for node in cluster.replicas():
         with node.session() as connection:
-            there = sql.streaming_from(connection) in primary.addresses
-        if not there:
+            is_following = sql.streaming_from(connection) in primary.addresses
+        if not is_following:
             node.repoint(primary)

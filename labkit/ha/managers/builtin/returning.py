@@ -1,4 +1,4 @@
-"""Bringing a node back that does not follow the primary: an old primary, or a replica that has ended."""
+"""Recovery of a node that does not follow the primary: an old primary, or a replica whose server has exited."""
 
 from __future__ import annotations
 
@@ -11,44 +11,47 @@ from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import followers, note, rejoining, survivors
 from labkit.ha.failover.rules import commits_in_words
 
-_READY_S = 20.0
-_SILENCE_S = 1.0
+_READY_TIMEOUT_S = 20.0
+_CONNECT_TIMEOUT_S = 1.0
 
 
 def bring_back(cluster: Cluster, node: Node, primary: Node) -> str:
-    """Do what it needs to follow `primary`; what was done, empty if it needs nothing, or cannot be reached.
+    """Start or rejoin a node so that it follows `primary`, and return a description of the action.
 
-    A node that only has to be started, or that follows the primary and is on its way, keeps its data. Raises
-    ClusterError, WaitTimeout.
+    The description is empty if the node needs nothing or is unreachable. A node that only needs starting, or that
+    already follows the primary and is catching up, keeps its data. Raises ClusterError, WaitTimeout.
     """
     role = role_or_none(node)
-    if role is None and (node.control.running() or not _can_be_reached(node)):
-        return ""  # paused, cut off, or still starting: it comes back by itself
-    if role is None and _starts(cluster, node, primary):
+    if role is None and (node.control.running() or not _is_reachable(node)):
+        return ""  # paused, partitioned or still starting: the node will come back without help
+    if role is None and _try_start(cluster, node, primary):
         return "it was started again"
     if role == "replica" and not _is_detached(cluster, node, primary) and not _is_stuck(cluster, node, primary):
         if not note.returning(cluster, node.name).begun:
             return ""
         with rejoining.promise_kept(cluster, node, primary), node.session() as session:
-            node.wait_following(primary, session, _READY_S)
-        return "its rejoin, which was cut off, is ended"
+            node.wait_following(primary, session, _READY_TIMEOUT_S)
+        return "its interrupted rejoin was completed"
     replication = rejoining.promised(cluster, node, primary)
     discarded = rejoining.discarded(cluster, node, primary)
-    how = rejoining.rejoin(cluster, node, primary, replication, _READY_S)
-    gone = "" if discarded == 0 else f"; this discarded what only it had, {commits_in_words(discarded)}"
-    return f"rejoined by {how}{gone}"
+    method = rejoining.rejoin(cluster, node, primary, replication, _READY_TIMEOUT_S)
+    loss_note = "" if discarded == 0 else f"; this discarded what only it had, {commits_in_words(discarded)}"
+    return f"rejoined by {method}{loss_note}"
 
 
-def _starts(cluster: Cluster, node: Node, primary: Node) -> bool:
-    """Start a server that would follow the primary; whether that was possible. Raises ClusterError, WaitTimeout."""
+def _try_start(cluster: Cluster, node: Node, primary: Node) -> bool:
+    """Start the node if it has data and is set to follow the primary; return whether it came up.
+
+    Raises ClusterError, WaitTimeout.
+    """
     if not _has_data(node) or _is_detached(cluster, node, primary):
         return False
     node.control.start()
     try:
-        node.wait_ready(_READY_S)
+        node.wait_ready(_READY_TIMEOUT_S)
     except WaitTimeout:
         raise
-    except ClusterError:  # it has ended: a rewind or a copy was cut off
+    except ClusterError:  # the server exited, because pg_rewind or a base backup was interrupted
         return False
     return True
 
@@ -66,16 +69,16 @@ def _is_detached(cluster: Cluster, node: Node, primary: Node) -> bool:
 
 
 def _is_stuck(cluster: Cluster, node: Node, primary: Node) -> bool:
-    """Whether it has WAL that the primary never had, or needs WAL that is gone."""
+    """Return whether the node has WAL that the primary never had, or needs WAL that has been removed."""
     with node.session() as session, primary.session() as connection:
-        found = survivors.look_at(node, session, {})
-        return not found.replay_paused and bool(followers.never(cluster, found, session, primary, connection))
+        survivor = survivors.look_at(node, session, {})
+        return not survivor.replay_paused and bool(followers.never(cluster, survivor, session, primary, connection))
 
 
-def _can_be_reached(node: Node) -> bool:
-    """Whether the network to a node whose server is down answers, by refusing or ending a connection."""
+def _is_reachable(node: Node) -> bool:
+    """Return whether a stopped node's host is reachable: a connection is refused or closed instead of timing out."""
     try:
-        with socket.create_connection(node.peer, _SILENCE_S) as connection:
+        with socket.create_connection(node.peer, _CONNECT_TIMEOUT_S) as connection:
             connection.recv(1)
     except TimeoutError:
         return False

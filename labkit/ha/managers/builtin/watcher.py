@@ -1,12 +1,13 @@
-"""The program that watches a cluster: asks its primary all the time, promotes a replica when it fails, and brings back
-whoever does not follow.
+"""The built-in manager's watcher, which polls the primary, fails over, and rejoins nodes that do not follow.
 
-It fences: before it promotes, it kills every process of the old primary and marks its data as a replica's, through the
-operating system, not through the network that is in doubt. So no second primary arises. The price is paid where only
-the link to the primary is cut, or where it hangs: the watcher cannot tell that from a primary that has died, and kills
-one that its clients still reach. What it had acknowledged and no replica had received is then lost, unless commits
-wait for replicas. Where a promotion could lose rows by what is known, the old primary is started again instead. While
-the watcher does not run, nobody promotes.
+Before a promotion the watcher fences the old primary: it kills all its processes and marks its data directory as a
+replica's. Fencing goes through the operating system, not the possibly broken network, so there is never a second
+primary.
+
+This has a cost. The watcher cannot distinguish a dead primary from one that hangs or is only partitioned from the
+watcher, so it may kill a primary that clients still reach. Acknowledged commits that no replica had received are then
+lost, unless replication is synchronous. If the known state shows that a promotion could lose rows, the old primary is
+restarted instead. No failover happens while the watcher is not running.
 """
 
 from __future__ import annotations
@@ -28,52 +29,52 @@ from labkit.ha.failover.watching import Watch
 from labkit.ha.managers.builtin import log, returning
 
 WORD = "watcher.json"
-"""What it says of the nodes, in its folder."""
-_LOOK_EVERY_S = 0.5
-_TRY_EVERY_S = 3.0
-_START_S = 60.0
+"""The file in the watcher's folder that names the primary and the streaming replicas."""
+_CHECK_INTERVAL_S = 0.5
+_RETRY_INTERVAL_S = 3.0
+_START_TIMEOUT_S = 60.0
 
 
 class Watcher:
-    """Watches `cluster` as long as the program runs; `timings` are those of the preset (declared.py)."""
+    """Monitors `cluster` until the process exits. `timings` are those of a preset (declarations.py)."""
 
     def __init__(self, cluster: Cluster, timings: Mapping[str, int], folder: Path) -> None:
         self.cluster, self._folder = cluster, folder
-        self._interval_s, self._patience_s = timings["interval_ms"] / 1000, timings["patience_ms"] / 1000
+        self._interval_s, self._timeout_s = timings["interval_ms"] / 1000, timings["patience_ms"] / 1000
         self._members = {node.name for node in cluster.nodes}
-        """The nodes that may have committed data: those that have streamed from the primary since it was promoted."""
+        """Nodes that may hold committed data, because they have streamed from the primary since its promotion."""
         self._returning: threading.Thread | None = None
-        self._try_at: dict[str, float] = {}
+        self._retry_at: dict[str, float] = {}
 
     def run(self) -> None:
-        """Watch, fail over, and watch the new primary. It ends only by a signal."""
+        """Watch the primary, fail over when it fails, and repeat. Only a signal ends the loop."""
         primary = None
         while True:
             try:
                 primary = self._watch(primary or self._find_primary())
             except LabkitError as error:
-                self._say(getattr(error, "node", None) or "-", "failed", error.reason)
+                self._log(getattr(error, "node", None) or "-", "failed", error.reason)
                 primary = None
-                time.sleep(_LOOK_EVERY_S)
+                time.sleep(_CHECK_INTERVAL_S)
 
     # --- while there is a primary -----------------------------------------------------------------------------------
 
     def _watch(self, primary: Node) -> Node:
-        """Until it fails; the new one. Raises ClusterError if there is none afterwards."""
-        with Watch(primary, (), self._interval_s, self._patience_s) as watch:
-            self._say(primary.name, "watched", f"it is the primary, on timeline {watch.timeline}")
-            look_at = 0.0
+        """Watch the primary until it fails, fail over, and return the new one. Raises ClusterError if there is none."""
+        with Watch(primary, (), self._interval_s, self._timeout_s) as watch:
+            self._log(primary.name, "watched", f"it is the primary, on timeline {watch.timeline}")
+            next_check = 0.0
             while not (problem := watch.failed()):
-                if time.monotonic() >= look_at and (streaming := watch.streaming()) is not None:
+                if time.monotonic() >= next_check and (streaming := watch.streaming()) is not None:
                     self._look(watch, streaming)
-                    look_at = time.monotonic() + _LOOK_EVERY_S
+                    next_check = time.monotonic() + _CHECK_INTERVAL_S
                 time.sleep(self._interval_s)
-            self._say(primary.name, "detected", problem)
+            self._log(primary.name, "detected", problem)
             cluster, sessions = self.cluster, watch.take_sessions()
-            for node in self._strangers(watch.timeline):
+            for node in self._excluded_nodes(watch.timeline):
                 cluster = cluster.without(node)
                 sessions.pop(node, None)
-            return self._take(
+            return self._run_failover(
                 FailoverSteps(
                     cluster,
                     primary,
@@ -81,103 +82,108 @@ class Watcher:
                     replication=watch.replication,
                     timeline=watch.timeline,
                     sessions=sessions,
-                    log=self._say_step,
+                    log=self._log_step,
                 )
             )
 
     def _look(self, watch: Watch, streaming: set[str]) -> None:
-        """Check the replicas: be ready to promote those that stream, and bring the others back, one at a time."""
+        """Keep sessions to the streaming replicas ready for a promotion, and recover the other nodes one at a time."""
         replicas = [node for node in self.cluster.nodes if node is not watch.node]
-        there = [node for node in replicas if node.application_name in streaming]
-        watch.hold(there)
-        self._members |= {node.name for node in there}
+        streaming_nodes = [node for node in replicas if node.application_name in streaming]
+        watch.hold(streaming_nodes)
+        self._members |= {node.name for node in streaming_nodes}
         files.replace(
             self._folder / WORD,
-            json.dumps({"primary": watch.node.name, "streaming": [node.name for node in there]}),
+            json.dumps({"primary": watch.node.name, "streaming": [node.name for node in streaming_nodes]}),
             durable=False,
         )
         if self._returning is not None and self._returning.is_alive():
             return
         now = time.monotonic()
-        back = [node for node in there if not note.returning(self.cluster, node.name).begun]
-        absent = [node for node in replicas if node not in back and now >= self._try_at.get(node.name, 0.0)]
+        healthy = [node for node in streaming_nodes if not note.returning(self.cluster, node.name).begun]
+        absent = [node for node in replicas if node not in healthy and now >= self._retry_at.get(node.name, 0.0)]
         if absent:
-            node = min(absent, key=lambda node: self._try_at.get(node.name, 0.0))
-            self._try_at[node.name] = now + _TRY_EVERY_S
+            node = min(absent, key=lambda node: self._retry_at.get(node.name, 0.0))
+            self._retry_at[node.name] = now + _RETRY_INTERVAL_S
             self._returning = threading.Thread(target=self._bring_back, args=(node, watch.node), daemon=True)
             self._returning.start()
 
     def _bring_back(self, node: Node, primary: Node) -> None:
         try:
-            if done := returning.bring_back(self.cluster, node, primary):
-                self._say(node.name, "returned", done)
+            if action := returning.bring_back(self.cluster, node, primary):
+                self._log(node.name, "returned", action)
         except LabkitError as error:
-            self._say(node.name, "failed", f"it was not brought back: {error.reason}")
+            self._log(node.name, "failed", f"it was not brought back: {error.reason}")
 
-    def _strangers(self, timeline: int) -> list[str]:
-        """Nodes on which no commit has counted since the primary was promoted, and that do not have its timeline: what
-        they have may never have been the cluster's."""
+    def _excluded_nodes(self, timeline: int) -> list[str]:
+        """Return the nodes to exclude from a failover, because their data may never have been the cluster's.
+
+        These nodes have acknowledged no commit since the primary's promotion, and are on an older timeline.
+        """
         others = [node for node in self.cluster.nodes if node.name not in self._members]
-        # By their files: one that came back since the last look may have confirmed commits, and be silent again.
+        # Read the timeline from disk: since the last check, a node may have come back, acknowledged commits and
+        # become unresponsive again.
         return [node.name for node in others if (offline_state.timeline(node) or 0) < timeline]
 
-    def _take(self, taken: FailoverSteps) -> Node:
-        """All steps of a failover; the new primary. Raises ClusterError."""
+    def _run_failover(self, failover: FailoverSteps) -> Node:
+        """Run all steps of a failover and return the primary. Raises ClusterError."""
         try:
-            if taken.serves_again():
-                taken.give_up()
-                return taken.old
-            new = taken.run()
-            assert taken.decision is not None
-            there = {survivor.name for survivor in taken.decision.survivors if survivor.answers}
-            self._members = there - taken.left_behind.keys()
-            self._try_at.clear()
+            if failover.serves_again():
+                failover.give_up()
+                return failover.old
+            new = failover.run()
+            assert failover.decision is not None
+            responsive = {survivor.name for survivor in failover.decision.survivors if survivor.answers}
+            self._members = responsive - failover.left_behind.keys()
+            self._retry_at.clear()
             return new
         finally:
-            taken.close()
+            failover.close()
 
-    # --- while there is none ----------------------------------------------------------------------------------------
+    # --- while there is no primary ----------------------------------------------------------------------------------
 
     def _find_primary(self) -> Node:
-        """The one that there is, or that can be had without losing anything: by going on with a failover that was cut
-        off, or by starting the primary again. Raises ClusterError."""
-        if (begun := note.read(self.cluster)) is not None:
-            if begun.promoting is not None:
-                self._start(self.cluster.node(begun.promoting), "it was told to become the primary")
-            return self._take(FailoverSteps(self.cluster, log=self._say_step))
+        """Return the running primary, or obtain one without losing data.
+
+        Without a running primary, resume an interrupted failover or restart the last primary. Raises ClusterError.
+        """
+        if (unfinished := note.read(self.cluster)) is not None:
+            if unfinished.promoting is not None:
+                self._start_node(self.cluster.node(unfinished.promoting), "its promotion had been requested")
+            return self._run_failover(FailoverSteps(self.cluster, log=self._log_step))
         roles = self.cluster.roles()
         primaries = [node for node in self.cluster.nodes if roles[node.name] == "primary"]
         if primaries:
-            return max(primaries, key=_timeline)
-        by_data = [node for node in self.cluster.nodes if server_of(node).is_primary_by_data]
-        if len(by_data) != 1:
-            words = ", ".join(node.name for node in by_data) or "no node"
-            raise ClusterError(f"{words} would start as the primary: it is not known which one is current")
-        (node,) = by_data
+            return max(primaries, key=_query_timeline)
+        primaries_on_disk = [node for node in self.cluster.nodes if server_of(node).is_primary_by_data]
+        if len(primaries_on_disk) != 1:
+            listed = ", ".join(node.name for node in primaries_on_disk) or "no node"
+            raise ClusterError(f"{listed} would start as the primary: it is not known which one is current")
+        (node,) = primaries_on_disk
         try:
-            self._start(node, "its data says that it is the primary")
+            self._start_node(node, "its data says that it is the primary")
         except ClusterError as error:
-            self._say(node.name, "detected", error.reason)
-            return self._take(FailoverSteps(self.cluster, node, log=self._say_step))
+            self._log(node.name, "detected", error.reason)
+            return self._run_failover(FailoverSteps(self.cluster, node, log=self._log_step))
         return node
 
-    def _start(self, node: Node, why: str) -> None:
-        """Until it answers. Raises ClusterError, WaitTimeout."""
+    def _start_node(self, node: Node, reason: str) -> None:
+        """Start a node if necessary, and wait until it accepts connections. Raises ClusterError, WaitTimeout."""
         if not node.control.running():
-            self._say(node.name, "started", why)
+            self._log(node.name, "started", reason)
             node.control.start()
-        node.wait_ready(_START_S)
+        node.wait_ready(_START_TIMEOUT_S)
 
-    # --- what it says -----------------------------------------------------------------------------------------------
+    # --- logging ----------------------------------------------------------------------------------------------------
 
-    def _say_step(self, kind: str, **details: object) -> None:
-        if said := log.of_step(time.time(), kind, details):
-            print(said, flush=True)
+    def _log_step(self, kind: str, **details: object) -> None:
+        if line := log.of_step(time.time(), kind, details):
+            print(line, flush=True)
 
-    def _say(self, node: str, deed: log.Deed, text: str) -> None:
-        print(log.line(time.time(), node, deed, text), flush=True)
+    def _log(self, node: str, event: log.Deed, text: str) -> None:
+        print(log.line(time.time(), node, event, text), flush=True)
 
 
-def _timeline(node: Node) -> int:
+def _query_timeline(node: Node) -> int:
     with node.session() as connection:
         return sql.timeline(connection)

@@ -1,1 +1,4 @@
-"""Patroni, with etcd for what it knows: https://patroni.readthedocs.io"""
+"""Patroni as an HA manager, with etcd as its DCS: https://patroni.readthedocs.io
+
+This package configures and starts etcd and one Patroni per node, and controls the cluster through Patroni's REST API.
+"""

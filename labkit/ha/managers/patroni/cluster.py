@@ -1,9 +1,9 @@
-"""A cluster that Patroni runs: asked and told through its REST API, on whichever node answers."""
+"""A cluster under Patroni, queried and controlled through the REST API of any node that responds."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any
 
@@ -14,7 +14,8 @@ from labkit._internal.replication import Level, Mode, Replication
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import role_or_none
-from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.powers import StopMode
+from labkit.clusters.providers.embedded.server import EmbeddedServer, server_of
 from labkit.clusters.system import account
 from labkit.clusters.system.agents import Agent
 from labkit.clusters.system.local_ports import HOST
@@ -23,15 +24,16 @@ from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.managers import listeners
 from labkit.ha.managers.links import Relays
 from labkit.ha.managers.managed_cluster import ManagedCluster, Member, Said, log_lines
-from labkit.ha.managers.patroni import configuration, log, view
+from labkit.ha.managers.patroni import configuration, log
 from labkit.ha.managers.patroni.http import HttpRefusal, Silent, ask, basic
-from labkit.ha.managers.patroni.server import PatroniServer
 
-_TOLD_S = 30.0
+_CONFIGURE_TIMEOUT_S = 30.0
+_START_TIMEOUT_S = 60.0
+_LEADER_ROLES = ("leader", "standby_leader")
 
 
 class PatroniCluster(ManagedCluster):
-    """`cluster` as the embedded provider finds it; `rest` is the port of each node's API."""
+    """A cluster that Patroni runs. `cluster` comes from the embedded provider; `rest` maps nodes to REST API ports."""
 
     manager = "patroni"
 
@@ -40,57 +42,57 @@ class PatroniCluster(ManagedCluster):
     ) -> None:
         agents = {node.name: Agent("patroni", server_of(node).state.folder) for node in cluster.nodes}
         super().__init__(cluster, agents, list(stores), links)
-        self.rest, self._who = dict(rest), basic(configuration.REST_USER, password)
+        self.rest, self._auth_header = dict(rest), basic(configuration.REST_USER, password)
         for node in self.nodes:
             node.control = PatroniServer(server_of(node), agents[node.name])
 
-    # --- asked ------------------------------------------------------------------------------------------------------
+    # --- status -----------------------------------------------------------------------------------------------------
 
     def members(self) -> list[Member]:
-        """The nodes as Patroni has them, in node order. Raises ClusterError if no agent that reaches etcd answers."""
-        known = {member["name"]: member for member in self._members()}
+        """Return Patroni's view of the nodes, in node order. Raises ClusterError if no agent can read it from etcd."""
+        by_name = {member["name"]: member for member in self._get_members()}
         return [
             Member(
                 node=node.name,
-                role="primary" if view.leads(known[node.name]) else "replica",
-                state=known[node.name]["state"],
-                timeline=known[node.name].get("timeline"),
-                lag_bytes=lag if isinstance(lag := known[node.name].get("lag"), int) else None,
+                role="primary" if _is_leader(by_name[node.name]) else "replica",
+                state=by_name[node.name]["state"],
+                timeline=by_name[node.name].get("timeline"),
+                lag_bytes=lag if isinstance(lag := by_name[node.name].get("lag"), int) else None,
             )
             for node in self.nodes
-            if node.name in known
+            if node.name in by_name
         ]
 
-    def _logged(self) -> list[Said]:
-        """From the logs of Patroni and of its servers."""
-        found: list[Said] = []
+    def _parse_logs(self) -> list[Said]:
+        """Parse the logs of Patroni and of the servers; see log.py."""
+        entries: list[Said] = []
         for name, agent in self.agents.items():
-            found += log.of_agent(name, log_lines(agent.log))
-            found += log.of_server(name, log_lines(server_of(self.node(name)).state.log))
-        return sorted(found, key=lambda said: said.at_s)
+            entries += log.of_agent(name, log_lines(agent.log))
+            entries += log.of_server(name, log_lines(server_of(self.node(name)).state.log))
+        return sorted(entries, key=lambda entry: entry.at_s)
 
     def _log_tail(self) -> str:
         return "\n".join(f"{name}: {agent.log_tail(5)}" for name, agent in self.agents.items())
 
-    def _check_agents(self, began: Sequence[str]) -> None:
-        for node in began:
+    def _check_agents(self, nodes: Sequence[str]) -> None:
+        for node in nodes:
             if not self.agents[node].running():
-                raise ClusterError("its Patroni has ended", node=node, log_tail=self.agents[node].log_tail())
+                raise ClusterError("its Patroni has exited", node=node, log_tail=self.agents[node].log_tail())
 
-    def _lacks(self) -> str:
+    def _health_problem(self) -> str:
         try:
-            members, config, primary = self._members(), self._first("/config"), self.primary()
+            members, config, primary = self._get_members(), self._get("/config"), self.primary()
             with primary.session() as connection:
                 rows, timeline = sql.replication(connection), sql.timeline(connection)
         except ClusterError as error:
             return error.reason
         streaming = [row["application_name"] for row in rows if row["state"] == "streaming"]
-        return view.lacks(members, config, [node.name for node in self.nodes], primary.name, streaming, timeline)
+        return lacks(members, config, [node.name for node in self.nodes], primary.name, streaming, timeline)
 
-    # --- told -------------------------------------------------------------------------------------------------------
+    # --- commands ---------------------------------------------------------------------------------------------------
 
     def _switch_over(self, to: str, deadline_s: float) -> str:
-        """Have Patroni make another node primary, `to` or one that it chooses; returns which.
+        """POST /switchover with `to` as the candidate, or let Patroni choose. Return the new primary's name.
 
         Raises ClusterError with Patroni's message if it refuses, WaitTimeout.
         """
@@ -99,134 +101,230 @@ class PatroniCluster(ManagedCluster):
         old = self.leader()
         if old is None:
             raise ClusterError(f"Patroni has no leader in cluster {self.name}", remedy=advice("wait until it has one"))
-        give_up = time.monotonic() + deadline_s
-        wanted = {"leader": old, **({"candidate": to} if to else {})}
-        self._tell("/switchover", wanted, timeout_s=deadline_s)
+        deadline = time.monotonic() + deadline_s
+        request = {"leader": old, **({"candidate": to} if to else {})}
+        self._send("/switchover", request, timeout_s=deadline_s)
 
-        def follows() -> str | None:
+        def new_primary() -> str | None:
             new = self.leader()
             return new if new and new != old and role_or_none(self.node(new)) == "primary" else None
 
-        made = wait_until(follows, max(0.0, give_up - time.monotonic()), "the new primary", interval_s=0.05)
-        assert made is not None
-        return made
+        promoted = wait_until(new_primary, max(0.0, deadline - time.monotonic()), "the new primary", interval_s=0.05)
+        assert promoted is not None
+        return promoted
 
     def retime(self, timings: Mapping[str, int]) -> None:
-        """Have every Patroni use other timings, from now on. Raises ClusterError."""
-        for node in self.rest:  # each looks again at once when it is told, also what it knows already
-            self._configure(timings, node)
+        """Change the timings of every Patroni agent, with immediate effect. Raises ClusterError."""
+        for node in self.rest:  # a PATCH wakes that agent's HA loop, even if the values are unchanged
+            self._patch_config(timings, node)
 
     def prefer(self, node: str, priority: int, deadline_s: float = 60.0) -> None:
-        """Give a node a failover_priority: among equals the highest is promoted, 0 never. It lasts until the next `up`.
+        """Set a node's failover_priority until the next `up`. The highest priority wins a tie; 0 is never promoted.
 
         Raises ClusterError, WaitTimeout.
         """
         file = configuration.file(server_of(self.node(node)).state.folder)
         content = yaml.safe_load(file.read_text(encoding="utf-8"))
         file.write_text(yaml.safe_dump(content | {"tags": {"failover_priority": priority}}, sort_keys=False))
-        self._tell("/reload", {}, node=node)
+        self._send("/reload", {}, node=node)
 
-        def known() -> bool:
-            tags = {member["name"]: member.get("tags", {}) for member in self._members()}
+        def is_applied() -> bool:
+            tags = {member["name"]: member.get("tags", {}) for member in self._get_members()}
             return bool(tags.get(node, {}).get("failover_priority") == priority)
 
-        wait_until(known, deadline_s, "Patroni to know the node's new priority", self.node(node), interval_s=0.05)
+        wait_until(is_applied, deadline_s, "Patroni to know the node's new priority", self.node(node), interval_s=0.05)
 
     def start_agent(self, node: str) -> None:
-        """Start a node's Patroni again, after it was killed. It does with its server as it sees fit."""
+        """Restart a node's killed Patroni, which then decides whether and how to start the server."""
         self.agents[node].start_again()
 
     def synchronous(
         self, mode: Mode | str = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 60.0, *, wait: bool = True
     ) -> dict[str, str]:
-        """Have commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
+        """Make commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`). `level` is synchronous_commit.
 
-        Set in Patroni's configuration of the cluster, as it alone writes synchronous_standby_names, and strict:
-        otherwise commits would wait for no replica as soon as none is synchronous. Returns replica -> sync_state as the
-        primary shows it, once Patroni would promote only a replica that has every such commit. Raises BadInput (k
-        greater than the replicas that run), ClusterError, WaitTimeout; the previous settings are then restored.
+        This changes Patroni's dynamic configuration, because only Patroni may write synchronous_standby_names. It also
+        sets synchronous_mode_strict, without which commits stop waiting whenever no replica is synchronous.
 
-        Without `wait` it returns nothing as soon as Patroni is told, also if too few replicas are there.
+        Returns replica -> sync_state from pg_stat_replication, once Patroni would promote only a replica that has every
+        synchronous commit. Raises BadInput if k exceeds the number of running replicas, ClusterError, or WaitTimeout;
+        after a timeout the previous settings are restored.
+
+        With `wait=False`, returns an empty dict as soon as Patroni accepts the change, even if too few replicas are
+        running.
         """
         wanted = Replication.of_arguments(mode, k, level)
         if not wait:
             wanted.check(len(self.nodes) - 1)
-            self._configure(configuration.synchronous(wanted))
+            self._patch_config(configuration.synchronous(wanted))
             return {}
         primary = self.primary()
         others = [node for node in self.nodes if node is not primary]
         running = [node.name for node in others if role_or_none(node) is not None]
         wanted.check(len(running), [node.name for node in others if node.name not in running])
-        before, change = self._first("/config"), configuration.synchronous(wanted)
-        self._configure(change)
-        shown: dict[str, str] = {}
+        before, change = self._get("/config"), configuration.synchronous(wanted)
+        self._patch_config(change)
+        sync_states: dict[str, str] = {}
 
-        def agreed() -> bool:
-            nonlocal shown
+        def is_applied() -> bool:
+            nonlocal sync_states
             with primary.session() as connection:
-                shown = {row["application_name"]: row["sync_state"] for row in sql.replication(connection)}
-                found = sql.settings(connection, ["synchronous_commit"])["synchronous_commit"]
-            chosen, members = sorted(name for name, how in shown.items() if how in ("sync", "quorum")), self._members()
+                sync_states = {row["application_name"]: row["sync_state"] for row in sql.replication(connection)}
+                current_level = sql.settings(connection, ["synchronous_commit"])["synchronous_commit"]
+            chosen, members = (
+                sorted(name for name, sync_state in sync_states.items() if sync_state in ("sync", "quorum")),
+                self._get_members(),
+            )
             return (
-                found == level and chosen == view.synchronous(members) and view.commits_wait(members, change, running)
+                current_level == level
+                and chosen == _sync_standbys(members)
+                and _has_expected_sync_standbys(members, change, running)
             )
 
         try:
-            wait_until(agreed, deadline_s, f"Patroni to have commits wait for {wanted}", primary, interval_s=0.1)
+            wait_until(is_applied, deadline_s, f"Patroni to have commits wait for {wanted}", primary, interval_s=0.1)
         except WaitTimeout as error:
-            self._tell("/config", before, method="PUT")
+            self._send("/config", before, method="PUT")
             error.reason += "; the previous settings were restored"
             raise
-        return shown
+        return sync_states
 
     # --- the REST API -------------------------------------------------------------------------------------------------
 
-    def _members(self) -> list[dict[str, Any]]:
-        found: list[dict[str, Any]] = self._first("/cluster")["members"]
-        return found
+    def _get_members(self) -> list[dict[str, Any]]:
+        members: list[dict[str, Any]] = self._get("/cluster")["members"]
+        return members
 
-    def _first(self, path: str) -> Any:
-        """What the first agent that answers says; it is asked first the next time. Raises ClusterError."""
-        said = []
+    def _get(self, path: str) -> Any:
+        """GET `path` from the first agent that responds, and try that agent first next time. Raises ClusterError."""
+        failures = []
         for node, port in list(self.rest.items()):
             try:
-                answer = ask(port, path)
-            except (HttpRefusal, Silent) as error:  # refused: it does not reach etcd itself
-                said.append(f"{node}: {error}")
+                response = ask(port, path)
+            except (HttpRefusal, Silent) as error:  # an error status means that this agent cannot reach etcd
+                failures.append(f"{node}: {error}")
                 continue
-            if not isinstance(answer, dict):  # it ended while it answered
-                said.append(f"{node}: half an answer")
+            if not isinstance(response, dict):  # the agent exited in the middle of its response
+                failures.append(f"{node}: incomplete response")
                 continue
             self.rest = {node: port, **self.rest}
-            return answer
-        raise ClusterError(f"Patroni does not answer ({'; '.join(said)})", remedy=self.remedy("up", "starts it"))
+            return response
+        raise ClusterError(f"Patroni does not respond ({'; '.join(failures)})", remedy=self.remedy("up", "starts it"))
 
-    def _configure(self, changes: Mapping[str, Any], node: str = "") -> None:
-        """Change the configuration of the cluster; the leader's agent acts on it at once, or that of `node`."""
+    def _patch_config(self, changes: Mapping[str, Any], node: str = "") -> None:
+        """PATCH the dynamic configuration through the agent of `node`, or the leader's, which applies it at once."""
 
-        def taken() -> bool:
+        def try_patch() -> bool:
             try:
-                self._tell("/config", changes, method="PATCH", node=node)
+                self._send("/config", changes, method="PATCH", node=node)
             except ClusterError as error:
                 if isinstance(error.__cause__, HttpRefusal) and error.__cause__.status == HTTPStatus.CONFLICT:
-                    return False  # it does not know yet what another has just been told
+                    return False  # this agent has not yet seen a change made through another agent
                 raise
             return True
 
-        wait_until(taken, _TOLD_S, "Patroni to take its new configuration", interval_s=0.05)
+        wait_until(try_patch, _CONFIGURE_TIMEOUT_S, "Patroni to take its new configuration", interval_s=0.05)
 
-    def _tell(
+    def _send(
         self, path: str, content: object, *, node: str = "", method: str = "POST", timeout_s: float = 10.0
     ) -> None:
-        """Tell a node's agent, the leader's if none is named. Raises ClusterError with its message."""
-        told = node or self.leader() or next(iter(self.rest))
-        self._check_agents([told])  # the password goes with it
-        if listeners.is_foreign((HOST, self.rest[told]), account.choose().uid):
-            raise ClusterError(f"another user listens on port {self.rest[told]} of its Patroni", node=told)
+        """Send an authenticated request to the agent of `node`, or the leader's. Raises ClusterError."""
+        target = node or self.leader() or next(iter(self.rest))
+        self._check_agents([target])  # the request carries the password, so a dead agent's port must not get it
+        if listeners.is_foreign((HOST, self.rest[target]), account.choose().uid):
+            raise ClusterError(f"another user listens on port {self.rest[target]} of its Patroni", node=target)
         try:
-            ask(self.rest[told], path, content, method=method, headers=self._who, timeout_s=timeout_s)
+            ask(self.rest[target], path, content, method=method, headers=self._auth_header, timeout_s=timeout_s)
         except HttpRefusal as refused:
-            log_tail = self.agents[told].log_tail(12)  # its answer may leave out why
-            raise ClusterError(f"Patroni refuses: {refused.words}", node=told, log_tail=log_tail) from refused
+            log_tail = self.agents[target].log_tail(12)  # the response may omit the reason
+            raise ClusterError(f"Patroni refuses: {refused.body}", node=target, log_tail=log_tail) from refused
         except Silent as silent:
-            raise ClusterError(f"Patroni does not answer: {silent}", node=told) from silent
+            raise ClusterError(f"Patroni does not respond: {silent}", node=target) from silent
+
+
+class PatroniServer(EmbeddedServer):
+    """An embedded server that is started and stopped through its Patroni agent. Metrics and faults work as usual."""
+
+    def __init__(self, server: EmbeddedServer, agent: Agent) -> None:
+        super().__init__(server.state, server.binaries, server.account, server.settings)
+        self.agent = agent
+
+    def start(self) -> None:
+        """Start or resume Patroni, and wait until it has started the server in the role that it chooses.
+
+        Raises ClusterError, or WaitTimeout if no server process appears in time.
+        """
+        self.agent.resume()
+        if self.running():
+            super().start()
+        self.agent.start_again()
+        wait_until(self.running, _START_TIMEOUT_S, "Patroni to start the server", _NodeStandIn(self))
+
+    def stop(self, mode: StopMode = "fast") -> None:
+        """Kill Patroni, which would otherwise restart the server, and then stop the server. Raises WaitTimeout."""
+        self.agent.kill()
+        super().stop(mode)
+
+    def _configuration(self) -> list[str]:
+        """Use the postgresql.conf that Patroni writes into the data directory, which includes labkit's."""
+        return ["-D", self.data]
+
+
+class _NodeStandIn:
+    """A stand-in for a Node, so that a timeout error of `wait_until` names the server and shows its log."""
+
+    def __init__(self, control: PatroniServer) -> None:
+        self.name, self.control = control.state.name, control
+
+
+def _is_leader(member: Mapping[str, Any]) -> bool:
+    return member["role"] in _LEADER_ROLES
+
+
+def _sync_standbys(members: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the replicas that Patroni considers synchronous. While there are any, it promotes no other node."""
+    return sorted(member["name"] for member in members if member["role"] in ("sync_standby", "quorum_standby"))
+
+
+def _has_expected_sync_standbys(
+    members: Sequence[Mapping[str, Any]], config: Mapping[str, Any], running: Collection[str]
+) -> bool:
+    """Return whether as many running replicas are synchronous as Patroni's configuration requires.
+
+    In `quorum` mode that means every promotable replica, and at least k.
+    """
+    mode, k = config.get("synchronous_mode"), int(config.get("synchronous_node_count") or 1)
+    promotable = [
+        m["name"] for m in members if m["name"] in running and m.get("tags", {}).get("failover_priority") != 0
+    ]
+    expected = {"quorum": max(k, len(promotable))}.get(str(mode), k) if mode else 0
+    return len(_sync_standbys(members)) == expected
+
+
+def lacks(
+    members: Sequence[Mapping[str, Any]],
+    config: Mapping[str, Any],
+    nodes: Collection[str],
+    primary: str,
+    streaming: Collection[str],
+    timeline: int,
+) -> str:
+    """Return why a Patroni cluster is not healthy, as a clause for an error message; empty if it is healthy.
+
+    `members` comes from GET /cluster and `config` from GET /config. `primary`, `streaming` and `timeline` come from the
+    servers themselves, because Patroni's view may be one loop_wait old.
+    """
+    leaders = [member["name"] for member in members if _is_leader(member)]
+    if absent := set(nodes) - {member["name"] for member in members}:
+        return f"Patroni does not know {', '.join(sorted(absent))}"
+    if leaders != [primary]:
+        return f"{primary} is primary, Patroni's leader is {', '.join(leaders) or 'none'}"
+    if missing := set(nodes) - set(streaming) - {primary}:
+        return f"{', '.join(sorted(missing))} does not stream from {primary}"
+    for member in members:
+        state, member_timeline = member["state"], member.get("timeline")
+        if (state, member_timeline) != ("running" if member["name"] == primary else "streaming", timeline):
+            return f"Patroni says of {member['name']}: {state}, timeline {member_timeline} (of {timeline})"
+    if not _has_expected_sync_standbys(members, config, streaming):
+        return f"the synchronous replicas are so far: {', '.join(_sync_standbys(members)) or 'none'}"
+    return ""

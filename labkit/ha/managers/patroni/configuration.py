@@ -1,4 +1,4 @@
-"""What Patroni is told: a file for each node, and what all nodes have in common, which is stored in etcd."""
+"""Patroni's configuration: a patroni.yml for each node, and the cluster-wide dynamic configuration stored in etcd."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ PARAMETERS = (
     "wal_level",
     "wal_log_hints",
 )
-"""Settings that Patroni puts on every server's command line, from its own defaults where it is not told others."""
+"""Settings that Patroni passes on every server's command line, with its own defaults unless they are configured."""
 
 
 def file(folder: Path) -> Path:
-    """Where the configuration of a node is."""
+    """Return the path of patroni.yml in a node's folder."""
     return folder / "patroni.yml"
 
 
@@ -49,11 +49,14 @@ def of_node(
     socket: str | None = None,
     rest: tuple[str, int],
 ) -> str:
-    """The text of a node's patroni.yml. `server` and `rest` are where other nodes reach its server and its API,
-    `etcd` the members' addresses, `etcd_tls` their certificate and its key, `socket` the server's socket folder."""
+    """Return the text of a node's patroni.yml.
+
+    `server` and `rest` are the addresses at which other nodes reach its server and its REST API. `etcd` lists the etcd
+    members' addresses, `etcd_tls` is their certificate and key, and `socket` is the server's socket directory.
+    """
 
     def role(name: str) -> dict[str, str]:
-        # Loopback needs no encryption, and asking for it costs round trips, in each of Patroni's cycles too.
+        # Loopback needs no encryption, and negotiating it would add round trips to each of Patroni's HA loops.
         options = {"sslmode": "disable", "gssencmode": "disable"}
         return {"username": name, "password": passwords[name], **options}
 
@@ -65,7 +68,7 @@ def of_node(
             "listen": f"{HOST}:{rest_port}",
             "connect_address": f"{rest[0]}:{rest[1]}",
             "authentication": {"username": REST_USER, "password": passwords[REST_USER]},
-            "request_queue_size": SOMAXCONN,  # beyond its own 5, a caller waits a second for TCP to try again
+            "request_queue_size": SOMAXCONN,  # with the default of 5, further clients wait 1 s for a TCP retry
         },
         "etcd3": {"hosts": list(etcd), "username": etcd_user, "password": passwords["etcd"], **tls},
         "postgresql": {
@@ -74,30 +77,30 @@ def of_node(
             "data_dir": str(node.data),
             "bin_dir": str(binaries),
             "bin_name": {"postgres": str(wrapper(node.folder))},
-            # The lab's own settings, an experiment's included; Patroni's are read after them.
+            # labkit's settings, including an experiment's. Patroni's own settings override them.
             "custom_conf": str(node.folder / "postgresql.conf"),
             "pgpass": str(node.folder / "patroni.pgpass"),
             "parameters": {"hba_file": str(node.folder / "pg_hba.conf"), "unix_socket_directories": socket or ""},
             "authentication": {"superuser": role(USERS["admin"]), "replication": role(USERS["replication"])},
         },
-        # A watchdog resets the machine, which here is everybody's.
+        # A watchdog would reset the whole machine, which all nodes and the user share.
         "watchdog": {"mode": "off"},
     }
     return yaml.safe_dump(content, sort_keys=False)
 
 
 def wrapper(folder: Path) -> Path:
-    """Where the script is that Patroni starts servers with."""
+    """Return the path of the wrapper script through which Patroni starts postgres."""
     return folder / "postgres"
 
 
 def wrapper_text(node: NodeState, binaries: Path) -> str:
-    """PostgreSQL writes its log to where Patroni writes its own; this keeps them apart."""
-    return f'#!/bin/sh\nexec {_quoted(binaries / "postgres")} "$@" 2>>{_quoted(node.log)}\n'
+    """Return the wrapper script, which redirects PostgreSQL's log so that it does not mix with Patroni's."""
+    return f'#!/bin/sh\nexec {_shell_quote(binaries / "postgres")} "$@" 2>>{_shell_quote(node.log)}\n'
 
 
 def of_all(timings: Mapping[str, int], parameters: Mapping[str, str], replication: Replication) -> dict[str, Any]:
-    """What all nodes have in common. `parameters` are the servers' values of PARAMETERS."""
+    """Return the cluster-wide dynamic configuration. `parameters` are the servers' values of COMMAND_LINE_SETTINGS."""
     common = {
         **timings,
         "postgresql": {"use_pg_rewind": True, "use_slots": True, "parameters": dict(parameters)},
@@ -106,9 +109,9 @@ def of_all(timings: Mapping[str, int], parameters: Mapping[str, str], replicatio
 
 
 def synchronous(wanted: Replication) -> dict[str, Any]:
-    """The settings that make commits wait as `wanted` says; None removes a key.
+    """Return the Patroni settings for a synchronous replication setting. A value of None removes its key.
 
-    Strict: without it Patroni lets commits through that no replica has, as soon as it finds none that is synchronous.
+    Without synchronous_mode_strict, Patroni would acknowledge unreplicated commits whenever no replica is synchronous.
     """
     modes: dict[str, bool | str] = {"off": False, "FIRST": True, "ANY": "quorum"}
     mode = modes[wanted.mode]
@@ -121,7 +124,7 @@ def synchronous(wanted: Replication) -> dict[str, Any]:
 
 
 def merged(before: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """As Patroni merges a change: dictionaries by key, None removes one."""
+    """Merge `changes` as Patroni's PATCH /config does: dictionaries recursively, and None removes a key."""
     result = dict(before)
     for key, value in changes.items():
         if value is None:
@@ -133,5 +136,5 @@ def merged(before: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, A
     return result
 
 
-def _quoted(path: Path) -> str:
+def _shell_quote(path: Path) -> str:
     return "'" + str(path).replace("'", "'\\''") + "'"

@@ -1,7 +1,7 @@
-"""etcd, which holds what Patroni knows: one member or three, on loopback, with a certificate and a password.
+"""The etcd cluster that serves as Patroni's DCS: one or three members on loopback, with a certificate and a password.
 
-Whoever may write there can have Patroni run a command as the servers' user (archive_command is in its configuration),
-so other users of the machine must not. The password alone leaves the peers' ports and the maintenance calls open.
+Anyone who can write to etcd can make Patroni run commands as the servers' user (through archive_command), so other
+users of the machine must be kept out. A password alone would leave the peer ports and the maintenance API open.
 """
 
 from __future__ import annotations
@@ -27,11 +27,12 @@ from labkit.ha.managers.patroni.http import HttpRefusal, Silent, ask
 
 LEAST = (3, 4)
 USER = "root"
-"""etcd's own name for its superuser; without that user it knows no passwords."""
-_READY_S = 60.0
+"""The name of etcd's superuser. Authentication cannot be enabled without this user."""
+_READY_TIMEOUT_S = 60.0
 _CERTIFICATE, _KEY = "etcd.crt", "etcd.key"
-# One certificate is authority, server and client. It has no common name: etcd's HTTP gateway refuses a client with one.
-_REQUEST = """\
+# One certificate serves as CA, server and client certificate. It has no common name, because etcd's HTTP gateway
+# rejects a client certificate that has one.
+_OPENSSL_CONFIG = """\
 [req]
 prompt = no
 distinguished_name = name
@@ -47,7 +48,7 @@ subjectAltName = {addresses}"""
 
 
 def installed() -> tuple[str, str]:
-    """The program and its version. Raises ProviderUnavailable if it or openssl is missing, or too old."""
+    """Return etcd's path and version. Raises ProviderUnavailable if etcd or openssl is missing or too old."""
     program = shutil.which("etcd")
     version = requirements.version(program, "etcd, which Patroni needs,", LEAST, "etcd-server")
     requirements.version(shutil.which("openssl"), "openssl, which makes etcd's key,", (1, 1), "openssl", "version")
@@ -57,9 +58,9 @@ def installed() -> tuple[str, str]:
 
 @dataclass(frozen=True)
 class Etcd:
-    """The members' ports for clients and for each other, where they work, and the password.
+    """An etcd cluster: its folder, the members' client and peer ports, and the root password.
 
-    `told`: what Patroni is told as the members' addresses, host:port, if those are not their own.
+    `told` lists the members' addresses (host:port) for Patroni, if it must reach them through relays.
     """
 
     folder: Path
@@ -78,69 +79,69 @@ class Etcd:
 
     @property
     def tls(self) -> tuple[str, str] | None:
-        """The files of certificate and key. None for members that were made without: their data say `http`."""
+        """The certificate and key files; None for members created without TLS, whose stored URLs use `http`."""
         folder = self.agents[0].folder
         return (str(folder / _CERTIFICATE), str(folder / _KEY)) if (folder / _CERTIFICATE).exists() else None
 
     def start(self, program: str, user: Account) -> None:
-        """Start what does not run, and wait until it answers. Raises ClusterError, WaitTimeout."""
+        """Start the members that are not running, and wait until all are healthy. Raises ClusterError, WaitTimeout."""
         if not self.agents[0].note.exists():
-            self._certify(user)
+            self._create_certificate(user)
         scheme, tls = "http", {}
         if self.tls:
             scheme, (certificate, key) = "https", self.tls
             tls = {"cert-file": certificate, "key-file": key, "trusted-ca-file": certificate, "client-cert-auth": "1"}
         members = ",".join(f"etcd{n}={scheme}://{HOST}:{port}" for n, port in enumerate(self.peers, 1))
-        for agent, port, peer, told in zip(self.agents, self.ports, self.peers, self.addresses, strict=True):
+        for agent, port, peer, address in zip(self.agents, self.ports, self.peers, self.addresses, strict=True):
             if not agent.folder.exists():
                 owned_files.make_folder(agent.folder, user)
             options = {
                 "name": agent.name,
                 "data-dir": str(agent.folder / "data"),
                 "listen-client-urls": f"{scheme}://{HOST}:{port}",
-                "advertise-client-urls": f"{scheme}://{told}",
+                "advertise-client-urls": f"{scheme}://{address}",
                 "listen-peer-urls": f"{scheme}://{HOST}:{peer}",
                 "initial-advertise-peer-urls": f"{scheme}://{HOST}:{peer}",
                 "initial-cluster": members,
-                # The password is as long as a key: to make it costly to guess would cost each agent's start only.
+                # The password is as long as a key, so a higher cost would add nothing but delay to each agent's start.
                 "bcrypt-cost": "4",
-                **{f"{whom}{name}": value for whom in ("", "peer-") for name, value in tls.items()},
+                **{f"{prefix}{name}": value for prefix in ("", "peer-") for name, value in tls.items()},
             }
             agent.start([program, *(f"--{name}={value}" for name, value in options.items())], user)
         for agent, port in zip(self.agents, self.ports, strict=True):
             self._wait_ready(agent, port)
-        self._protect()
+        self._enable_auth()
 
     def get(self, key: str) -> str | None:
-        """The value of a key. Raises ClusterError if no member answers."""
-        found = self._ask("/v3/kv/range", {"key": _coded(key)}).get("kvs")
-        return b64decode(found[0].get("value", "")).decode() if found else None
+        """Return the value of a key; None if it is not set. Raises ClusterError if no member responds."""
+        entries = self._authenticated_request("/v3/kv/range", {"key": _base64(key)}).get("kvs")
+        return b64decode(entries[0].get("value", "")).decode() if entries else None
 
     def leased(self, key: str) -> tuple[str | None, int]:
-        """The value of a key, and the whole seconds until its lease runs out. Raises ClusterError."""
-        token = {"Authorization": self._token()}
-        found = self._first("/v3/kv/range", {"key": _coded(key)}, token).get("kvs")
-        if not found:
+        """Return the value of a key and the whole seconds until its lease expires. Raises ClusterError."""
+        token = {"Authorization": self._authenticate()}
+        entries = self._request("/v3/kv/range", {"key": _base64(key)}, token).get("kvs")
+        if not entries:
             return None, 0
-        lease = self._first("/v3/lease/timetolive", {"ID": found[0].get("lease", "0")}, token)
-        return b64decode(found[0].get("value", "")).decode(), max(0, int(lease.get("TTL", 0)))  # -1: it has run out
+        lease = self._request("/v3/lease/timetolive", {"ID": entries[0].get("lease", "0")}, token)
+        return b64decode(entries[0].get("value", "")).decode(), max(0, int(lease.get("TTL", 0)))  # TTL -1: expired
 
-    def put(self, key: str, value: str, lasts_s: int = 0) -> None:
-        """Set a key, for so many seconds or for good. Raises ClusterError if no member answers."""
-        lease = {"lease": self._ask("/v3/lease/grant", {"TTL": str(lasts_s)})["ID"]} if lasts_s else {}
-        self._ask("/v3/kv/put", {"key": _coded(key), "value": _coded(value), **lease})
+    def put(self, key: str, value: str, ttl_s: int = 0) -> None:
+        """Set a key, with a lease of `ttl_s` seconds or permanently. Raises ClusterError if no member responds."""
+        lease = {"lease": self._authenticated_request("/v3/lease/grant", {"TTL": str(ttl_s)})["ID"]} if ttl_s else {}
+        self._authenticated_request("/v3/kv/put", {"key": _base64(key), "value": _base64(value), **lease})
 
-    def _certify(self, user: Account) -> None:
+    def _create_certificate(self, user: Account) -> None:
         folder = self.agents[0].folder
         owned_files.make_folder(folder, user)
         hosts = sorted({HOST, *(address.partition(":")[0] for address in self.addresses)})
-        request = _REQUEST.format(addresses=", ".join(f"IP:{host}" for host in hosts))
+        request = _OPENSSL_CONFIG.format(addresses=", ".join(f"IP:{host}" for host in hosts))
         owned_files.write_secret(folder / "request.conf", request, user)
         key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-pkeyopt", "ec_param_enc:named_curve"]
         command = ["openssl", "req", "-x509", "-config", "request.conf", "-days", "7300", "-out", _CERTIFICATE]
         creation.finish([(folder.name, creation.begin([*command, *key, "-nodes", "-keyout", _KEY], user, folder))])
 
-    def _context(self) -> ssl.SSLContext | None:
+    def _ssl_context(self) -> ssl.SSLContext | None:
         if self.tls is None:
             return None
         context = ssl.create_default_context(cafile=self.tls[0])
@@ -150,43 +151,43 @@ class Etcd:
     def _wait_ready(self, agent: Agent, port: int) -> None:
         def healthy() -> bool:
             if not agent.running():
-                raise ClusterError("etcd has ended", node=agent.name, log_tail=agent.log_tail())
+                raise ClusterError("etcd has exited", node=agent.name, log_tail=agent.log_tail())
             try:
-                return str(ask(port, "/health", tls=self._context()).get("health")) == "true"
+                return str(ask(port, "/health", tls=self._ssl_context()).get("health")) == "true"
             except (HttpRefusal, Silent):
                 return False
 
-        wait_until(healthy, _READY_S, f"{agent.name} to be healthy", interval_s=0.02)
+        wait_until(healthy, _READY_TIMEOUT_S, f"{agent.name} to be healthy", interval_s=0.02)
 
-    def _protect(self) -> None:
-        """Have it ask everybody for the password, unless it does already. Raises ClusterError."""
+    def _enable_auth(self) -> None:
+        """Enable password authentication unless it is already enabled. Raises ClusterError."""
         with contextlib.suppress(ClusterError):
-            self._token()
+            self._authenticate()
             return
-        who = {"name": USER, "password": self.password}
+        credentials = {"name": USER, "password": self.password}
         try:
-            self._first("/v3/auth/user/add", who)
-        except ClusterError:  # cut off here before
-            self._first("/v3/auth/user/changepw", who)
-        self._first("/v3/auth/user/grant", {"user": USER, "role": USER})
-        self._first("/v3/auth/enable", {})
+            self._request("/v3/auth/user/add", credentials)
+        except ClusterError:  # an earlier, interrupted attempt has already added the user
+            self._request("/v3/auth/user/changepw", credentials)
+        self._request("/v3/auth/user/grant", {"user": USER, "role": USER})
+        self._request("/v3/auth/enable", {})
 
-    def _ask(self, path: str, content: Mapping[str, str]) -> Any:
-        return self._first(path, content, {"Authorization": self._token()})
+    def _authenticated_request(self, path: str, content: Mapping[str, str]) -> Any:
+        return self._request(path, content, {"Authorization": self._authenticate()})
 
-    def _token(self) -> str:
-        return str(self._first("/v3/auth/authenticate", {"name": USER, "password": self.password})["token"])
+    def _authenticate(self) -> str:
+        return str(self._request("/v3/auth/authenticate", {"name": USER, "password": self.password})["token"])
 
-    def _first(self, path: str, content: Mapping[str, str], headers: Mapping[str, str] | None = None) -> Any:
-        """What the first member that does as it is told answers. Raises ClusterError with the words of all."""
-        said = []
+    def _request(self, path: str, content: Mapping[str, str], headers: Mapping[str, str] | None = None) -> Any:
+        """Try each member in order, and return the first successful response. Raises ClusterError with all failures."""
+        failures = []
         for agent, port in zip(self.agents, self.ports, strict=True):
             try:
-                return ask(port, path, content, headers=headers, timeout_s=5.0, tls=self._context())
+                return ask(port, path, content, headers=headers, timeout_s=5.0, tls=self._ssl_context())
             except (HttpRefusal, Silent) as error:
-                said.append(f"{agent.name}: {error}")
-        raise ClusterError(f"etcd does not do {path} ({'; '.join(said)})")
+                failures.append(f"{agent.name}: {error}")
+        raise ClusterError(f"etcd request {path} failed ({'; '.join(failures)})")
 
 
-def _coded(text: str) -> str:
+def _base64(text: str) -> str:
     return b64encode(text.encode()).decode()

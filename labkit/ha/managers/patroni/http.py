@@ -1,4 +1,4 @@
-"""Small questions to programs on this machine that answer in JSON: Patroni's REST API and etcd's."""
+"""A minimal JSON-over-HTTP client for the local APIs of Patroni and etcd."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from base64 import b64encode
 from collections.abc import Mapping
 from typing import Any
 
-_DIRECT = urllib.request.ProxyHandler({})  # a proxy does not know this machine's loopback
-_OPENER = urllib.request.build_opener(_DIRECT)
+_NO_PROXY = urllib.request.ProxyHandler({})  # a proxy cannot reach this machine's loopback
+_OPENER = urllib.request.build_opener(_NO_PROXY)
 
 
 class HttpRefusal(Exception):
-    """An answer that is no success; `words` is its text."""
+    """An HTTP response with an error status. `body` is its text."""
 
-    def __init__(self, status: int, words: str) -> None:
-        super().__init__(f"{status}: {words}")
-        self.status, self.words = status, words
+    def __init__(self, status: int, body: str) -> None:
+        super().__init__(f"{status}: {body}")
+        self.status, self.body = status, body
 
 
 class Silent(Exception):
-    """No answer, or none in time."""
+    """The server did not respond, or not within the timeout."""
 
 
 def ask(
@@ -37,20 +37,23 @@ def ask(
     timeout_s: float = 2.0,
     tls: ssl.SSLContext | None = None,
 ) -> Any:
-    """What a program on 127.0.0.1 answers: parsed if it is JSON, else text. Raises HttpRefusal, Silent."""
+    """Send a request to 127.0.0.1, and return the response as parsed JSON or else as text.
+
+    Raises HttpStatusError, NoResponse.
+    """
     request = urllib.request.Request(
         f"{'https' if tls else 'http'}://127.0.0.1:{port}{path}",
         data=None if content is None else json.dumps(content).encode(),
         headers={"Content-Type": "application/json", **(headers or {})},
         method=method or ("GET" if content is None else "POST"),
     )
-    opener = urllib.request.build_opener(_DIRECT, urllib.request.HTTPSHandler(context=tls)) if tls else _OPENER
+    opener = urllib.request.build_opener(_NO_PROXY, urllib.request.HTTPSHandler(context=tls)) if tls else _OPENER
     try:
-        status, reason, text = _answer(opener, request, timeout_s)
+        status, reason, text = _fetch(opener, request, timeout_s)
     except (OSError, http.client.HTTPException) as error:
         raise Silent(str(error)) from error
     if status is not None:
-        # A page is made for browsers, and says no more than the status does.
+        # An HTML error page adds nothing to the status line.
         raise HttpRefusal(status, reason if text.lower().startswith(("<!doctype", "<html")) else text)
     try:
         return json.loads(text)
@@ -58,17 +61,20 @@ def ask(
         return text.strip()
 
 
-def _answer(
+def _fetch(
     opener: urllib.request.OpenerDirector, request: urllib.request.Request, timeout_s: float
 ) -> tuple[int | None, str, str]:
-    """Status and its name if it is no success, and the text. Whoever answers may end, or be stopped, while it does."""
+    """Return the error status (None on success), its reason phrase, and the body.
+
+    The body is read here, inside the caller's error handling, because the server may exit or hang while sending it.
+    """
     try:
-        with opener.open(request, timeout=timeout_s) as answer:
-            return None, "", answer.read().decode("utf-8", "replace")
+        with opener.open(request, timeout=timeout_s) as response:
+            return None, "", response.read().decode("utf-8", "replace")
     except urllib.error.HTTPError as error:
         return error.code, error.reason, error.read().decode("utf-8", "replace").strip()
 
 
 def basic(user: str, password: str) -> dict[str, str]:
-    """The header that identifies the caller."""
+    """Return the Authorization header for HTTP Basic authentication."""
     return {"Authorization": f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}

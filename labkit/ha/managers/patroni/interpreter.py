@@ -1,11 +1,12 @@
-"""The Python that runs Patroni, which must be the servers' user: it refuses to be root, and starts PostgreSQL itself.
+"""The search for a Python interpreter with which the servers' user can run Patroni.
 
-Patroni starts that same interpreter again to start a server. Where the user cannot run it, which a folder of mode 0700
-above it is enough for, there is exit code 255 and no message; so it is tried first.
+Patroni must run as that user, because it refuses to run as root and starts PostgreSQL itself. To start a server it
+executes its interpreter again. If the user cannot execute it, for example because a parent folder has mode 0700,
+Patroni fails with exit code 255 and no message. So each candidate is tested first, in this order:
 
-1. `LABKIT_PYTHON`, a program; if set it is used or refused, never passed over in silence
-2. the lab's own interpreter
-3. the system's, of the same minor version, with a copy of Patroni's packages in the lab's folder below /var/tmp
+1. `LABKIT_PYTHON`: if it is set, it is either used or reported as an error, never skipped
+2. the interpreter that runs labkit
+3. a system interpreter of the same minor version, with a copy of Patroni's packages in labkit's folder below /var/tmp
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ VARIABLE = "LABKIT_PYTHON"
 LEAST = (4, 1)
 EXTRAS = ("etcd3", "psycopg3")
 PACKAGES = f"patroni[{','.join(EXTRAS)}]>={LEAST[0]}.{LEAST[1]}"
-_ASK = """
+_PROBE_SCRIPT = """
 import sys
 from importlib.util import find_spec
 print(*sys.version_info[:2])
@@ -41,9 +42,9 @@ import psutil, psycopg
 assert find_spec("etcd"), "it has no python-etcd"
 print(__version__)
 """
-# Patroni's API has a pool of five threads, each of which waits for its caller for ever, and no setting for a timeout.
-# Five silent sockets would hide a node from balancers, and from the other members when they choose a primary.
-_START = """
+# Patroni's REST API has a pool of five threads and no timeout setting, so five idle connections would hide a node from
+# load balancers, and from the other members during an election. Use one thread per request and a timeout instead.
+_START_SCRIPT = """
 from socketserver import ThreadingMixIn
 from patroni import __main__, api
 api.RestApiServer.process_request = ThreadingMixIn.process_request
@@ -54,7 +55,7 @@ __main__.main()
 
 @dataclass(frozen=True)
 class Interpreter:
-    """A program that runs Patroni; `packages` is the folder of them if they are not its own."""
+    """A Python interpreter that can run Patroni. `packages` is the folder for PYTHONPATH, if it needs one."""
 
     program: str
     version: str
@@ -62,7 +63,7 @@ class Interpreter:
 
     @property
     def command(self) -> list[str]:
-        return [self.program, "-P", "-c", _START]
+        return [self.program, "-P", "-c", _START_SCRIPT]
 
     @property
     def environment(self) -> Mapping[str, str]:
@@ -70,20 +71,20 @@ class Interpreter:
 
 
 def installed() -> str:
-    """The version of Patroni beside labkit. Raises ProviderUnavailable if there is none, or one too old."""
+    """Return the version of Patroni in labkit's environment. Raises ProviderUnavailable if it is missing or too old."""
     install = Remedy("install", packages=PACKAGES)
     try:
-        found = metadata.version("patroni")
+        version = metadata.version("patroni")
     except metadata.PackageNotFoundError:
         raise ProviderUnavailable("Patroni is not installed", remedy=install) from None
-    if _numbers(found) < LEAST:
-        least = ".".join(map(str, LEAST))
-        raise ProviderUnavailable(f"Patroni {found} is too old, {least} or later is needed", remedy=install)
-    return found
+    if _major_minor(version) < LEAST:
+        minimum = ".".join(map(str, LEAST))
+        raise ProviderUnavailable(f"Patroni {version} is too old, {minimum} or later is needed", remedy=install)
+    return version
 
 
-def _missing() -> ProviderUnavailable | None:
-    """What is wrong with Patroni beside labkit, not raised: then there is nothing to copy."""
+def _installation_error() -> ProviderUnavailable | None:
+    """Return the error if Patroni is missing or too old in labkit's environment, which leaves nothing to copy."""
     try:
         installed()
     except ProviderUnavailable as error:
@@ -92,24 +93,24 @@ def _missing() -> ProviderUnavailable | None:
 
 
 def find(user: Account) -> Interpreter:
-    """What runs Patroni as `user`. Raises ProviderUnavailable if it is not installed, or saying what was tried."""
+    """Return an interpreter that runs Patroni as `user`. Raises ProviderUnavailable, listing the candidates tried."""
     return _find(user, os.environ.get(VARIABLE, ""))
 
 
 @functools.cache
-def _find(user: Account, asked: str) -> Interpreter:
-    tried, missing = [], _missing()
-    for program in _candidates(asked):
-        said = _ask(program, user)
-        if said.version:
-            return Interpreter(program, said.version)
-        if said.python == sys.version_info[:2] and missing is None:
-            packages = _copied()
-            said = _ask(program, user, packages)
-            if said.version:
-                return Interpreter(program, said.version, packages)
-        tried.append(f"{program}: {said.problem}")
-    if missing is not None and not asked:
+def _find(user: Account, requested: str) -> Interpreter:
+    tried, missing = [], _installation_error()
+    for program in _candidates(requested):
+        probe = _ask(program, user)
+        if probe.version:
+            return Interpreter(program, probe.version)
+        if probe.python == sys.version_info[:2] and missing is None:
+            packages = _copy_packages()
+            probe = _ask(program, user, packages)
+            if probe.version:
+                return Interpreter(program, probe.version, packages)
+        tried.append(f"{program}: {probe.problem}")
+    if missing is not None and not requested:
         raise missing
     minor = ".".join(map(str, sys.version_info[:2]))
     raise ProviderUnavailable(
@@ -124,7 +125,7 @@ def _find(user: Account, asked: str) -> Interpreter:
 
 @dataclass(frozen=True)
 class _Versions:
-    """What an interpreter reports: its minor version if it runs, Patroni's version if it has that."""
+    """The result of probing an interpreter: its Python version if it runs, and Patroni's version if it imports."""
 
     python: tuple[int, ...] = ()
     version: str = ""
@@ -134,77 +135,77 @@ class _Versions:
 def _ask(program: str, user: Account, packages: Path | None = None) -> _Versions:
     extra = {"PYTHONPATH": str(packages)} if packages else None
     try:
-        ran = processes.run([program, "-P", "-c", _ASK], user, Path("/"), extra, 60)
+        completed = processes.run([program, "-P", "-c", _PROBE_SCRIPT], user, Path("/"), extra, 60)
     except (OSError, subprocess.SubprocessError) as error:
         return _Versions(problem=getattr(error, "strerror", "") or str(error))
-    printed = str(ran.stdout).splitlines()
+    printed = str(completed.stdout).splitlines()
     python, version = [*printed, "", ""][:2]
-    problem = (ran.stderr.strip().splitlines() or [f"exit {ran.returncode}"])[-1]
-    if version and _numbers(version) < LEAST:
+    problem = (completed.stderr.strip().splitlines() or [f"exit {completed.returncode}"])[-1]
+    if version and _major_minor(version) < LEAST:
         version, problem = "", f"its Patroni {version} is too old"
     return _Versions(tuple(int(number) for number in python.split()), version, problem)
 
 
-def _candidates(asked: str) -> Iterator[str]:
-    if asked:
-        yield str(Path(asked).expanduser())
+def _candidates(requested: str) -> Iterator[str]:
+    if requested:
+        yield str(Path(requested).expanduser())
         return
     yield sys.executable
     minor = f"python3.{sys.version_info.minor}"
-    places = os.pathsep.join(["/usr/bin", "/usr/local/bin", "/opt/homebrew/bin", os.environ.get("PATH", "")])
-    folders = dict.fromkeys(places.split(os.pathsep))
-    yield from dict.fromkeys(found for folder in folders if (found := shutil.which(minor, path=folder)))
+    search_path = os.pathsep.join(["/usr/bin", "/usr/local/bin", "/opt/homebrew/bin", os.environ.get("PATH", "")])
+    folders = dict.fromkeys(search_path.split(os.pathsep))
+    yield from dict.fromkeys(program for folder in folders if (program := shutil.which(minor, path=folder)))
 
 
-def _copied() -> Path:
-    """Patroni and all that it imports, where every user can read it. Raises ProviderUnavailable."""
-    needed = _closure()
+def _copy_packages() -> Path:
+    """Copy Patroni and its dependencies to a world-readable folder, and return it. Raises ProviderUnavailable."""
+    needed = _required_distributions()
     key = hashlib.sha256(repr((sorted((d.name, d.version) for d in needed), sys.version_info[:2])).encode())
     copy = account.aside() / f"patroni-{metadata.version('patroni')}-{key.hexdigest()[:10]}"
     if copy.exists():
         return copy
-    fresh = copy.with_name(f"{copy.name}.{os.getpid()}")
+    staging = copy.with_name(f"{copy.name}.{os.getpid()}")
     for distribution in needed:
         for file in distribution.files or []:
-            if ".." in file.parts or "__pycache__" in file.parts:  # programs; bytecode that names another place
+            if ".." in file.parts or "__pycache__" in file.parts:  # scripts, and bytecode with the original paths
                 continue
-            target = fresh / file
+            target = staging / file
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(str(file.locate()), target)
-    # The user cannot write there: without bytecode each start would compile everything.
-    compileall.compile_dir(fresh, quiet=2)
-    for made in [fresh, *fresh.rglob("*")]:
-        made.chmod(0o755 if made.is_dir() else 0o644)
-    account.take_place(fresh, copy)
+    # Precompile: the servers' user cannot write bytecode there, and would recompile everything at each start.
+    compileall.compile_dir(staging, quiet=2)
+    for path in [staging, *staging.rglob("*")]:
+        path.chmod(0o755 if path.is_dir() else 0o644)
+    account.take_place(staging, copy)
     return copy
 
 
-def _closure() -> list[metadata.Distribution]:
-    """Patroni and whatever of its requirements, and of theirs, is installed. Raises ProviderUnavailable."""
-    found: dict[str, metadata.Distribution] = {}
+def _required_distributions() -> list[metadata.Distribution]:
+    """Return Patroni and its installed direct and indirect dependencies. Raises ProviderUnavailable."""
+    distributions: dict[str, metadata.Distribution] = {}
     todo = [("patroni", EXTRAS)]
     while todo:
         name, extras = todo.pop()
         try:
             distribution = metadata.distribution(name)
-        except metadata.PackageNotFoundError:  # for another system or version
+        except metadata.PackageNotFoundError:  # required only on another platform or Python version
             continue
         if distribution.files is None:
-            helps = setting(VARIABLE, "an interpreter that has Patroni")
-            raise ProviderUnavailable(f"the package {name} cannot be copied: it does not list its files", remedy=helps)
-        if name in found and not extras:
+            remedy = setting(VARIABLE, "an interpreter that has Patroni")
+            raise ProviderUnavailable(f"the package {name} cannot be copied: it does not list its files", remedy=remedy)
+        if name in distributions and not extras:
             continue
-        found[name] = distribution
+        distributions[name] = distribution
         for requirement in distribution.requires or []:
             only_for = re.findall(r"extra\s*==\s*[\"']([\w-]+)", requirement)
             if only_for and not set(only_for) & set(extras):
                 continue
             parsed = re.match(r"([\w.-]+)(?:\[([^\]]*)\])?", requirement)
             assert parsed is not None
-            more = tuple(parsed[2].split(",")) if parsed[2] else ()
-            todo.append((re.sub(r"[-_.]+", "-", parsed[1]).lower(), more))
-    return list(found.values())
+            its_extras = tuple(parsed[2].split(",")) if parsed[2] else ()
+            todo.append((re.sub(r"[-_.]+", "-", parsed[1]).lower(), its_extras))
+    return list(distributions.values())
 
 
-def _numbers(version: str) -> tuple[int, ...]:
+def _major_minor(version: str) -> tuple[int, ...]:
     return tuple(int(number) for number in re.findall(r"\d+", version)[:2])

@@ -1,9 +1,11 @@
-"""Has Patroni take clusters over, and finds them again.
+"""Takeover and restart of clusters under Patroni.
 
-    the embedded provider makes the cluster -> its servers are stopped -> etcd is told how they are to be run -> the
-    primary's Patroni starts, and leads -> the others' start, and follow
+1. The embedded provider creates the cluster, and its servers are stopped.
+2. The dynamic configuration is written to etcd.
+3. The primary's Patroni starts and becomes the leader.
+4. The other agents start, and their servers follow it.
 
-From the moment that etcd has been told, the cluster is Patroni's: if `up` is cut off, the next one goes on.
+After step 2 the cluster belongs to Patroni: if `up` is interrupted, the next one continues from there.
 """
 
 from __future__ import annotations
@@ -22,11 +24,11 @@ from labkit.ha.managers.patroni.cluster import PatroniCluster
 from labkit.ha.managers.patroni.parts import Parts
 from labkit.ha.managers.record import ManagerRecord
 
-_STORES = (1, 3)
+_ETCD_SIZES = (1, 3)
 
 
 class PatroniManager(EmbeddedManager[PatroniCluster]):
-    """A cluster that it gives back is stopped."""
+    """The Patroni HA manager. Undoing a takeover leaves the servers stopped."""
 
     declared = PATRONI
 
@@ -39,35 +41,35 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
         )
 
     def accepted(self, spec: ManagedSpec) -> ManagedSpec:
-        if spec.stores not in _STORES:
+        if spec.stores not in _ETCD_SIZES:
             raise BadInput(f"stores: etcd has 1 member or 3, not {spec.stores}", subject="cluster specification")
         return self.guarded(spec)
 
-    def planned(self, made: Cluster, spec: ManagedSpec) -> dict[str, object]:
-        state.more_passwords(paths.clusters(), made.name, parts.SECRETS)  # whoever finds the record needs them
-        ports = parts.ports([node.name for node in made.nodes], spec.stores, [node.port for node in made.nodes])
+    def planned(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:
+        state.more_passwords(paths.clusters(), cluster.name, parts.SECRETS)  # they must exist before the record does
+        ports = parts.ports([node.name for node in cluster.nodes], spec.stores, [node.port for node in cluster.nodes])
         return {"stores": spec.stores, "ports": ports}
 
-    def managed(self, found: Cluster, known: ManagerRecord) -> PatroniCluster:
-        return Parts(found, known).cluster
+    def managed(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster:
+        return Parts(cluster, stored).cluster
 
-    def take_over(self, made: Cluster, known: ManagerRecord) -> PatroniCluster:
-        begun = parts.begin(made, known)
-        begun.take_over()
-        return _started(begun)
+    def take_over(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster:
+        patroni = parts.begin(cluster, stored)
+        patroni.take_over()
+        return _start_cluster(patroni)
 
-    def resume(self, there: Cluster, known: ManagerRecord) -> PatroniCluster | None:
-        begun = parts.begin(there, known)
-        if known.ready or begun.is_told():
-            return _started(begun)
-        begun.give_back()  # the `up` that was cut off may have reset settings
+    def resume(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster | None:
+        patroni = parts.begin(cluster, stored)
+        if stored.ready or patroni.is_told():
+            return _start_cluster(patroni)
+        patroni.give_back()  # the interrupted `up` may have reset settings
         return None
 
-    def give_back(self, made: Cluster, known: ManagerRecord) -> None:
-        Parts(made, known).give_back()
+    def give_back(self, cluster: Cluster, stored: ManagerRecord) -> None:
+        Parts(cluster, stored).give_back()
 
 
-def _started(begun: Parts) -> PatroniCluster:
-    begun.start()
-    begun.cluster.retime(begun.known.all_timings)
-    return begun.cluster
+def _start_cluster(patroni: Parts) -> PatroniCluster:
+    patroni.start()
+    patroni.cluster.retime(patroni.known.all_timings)
+    return patroni.cluster

@@ -1,4 +1,4 @@
-"""What a cluster that Patroni runs is made of, and how that is started: etcd, relays, a Patroni for each node."""
+"""The processes of a Patroni cluster and their startup: etcd, the relays, and one Patroni per node."""
 
 from __future__ import annotations
 
@@ -24,47 +24,49 @@ from labkit.ha.managers.patroni.etcd import Etcd
 from labkit.ha.managers.record import ManagerRecord
 
 SECRETS = [configuration.REST_USER, "etcd"]
-_STARTING = {**PATRONI.presets[FASTEST].timings, "primary_start_timeout": 300}  # the leader may take its time
-_LEADS_S, _WHOLE_S = 60, 180.0
-# A Patroni sends its API's password with each question to another, and so to whoever listens on a dead one's port,
-# unless it has this other login for that. Questions need none.
-_ANONYMOUS = {"PATRONI_CTL_USERNAME": "anonymous", "PATRONI_CTL_PASSWORD": "none"}
+_STARTUP_TIMINGS = {**PATRONI.presets[FASTEST].timings, "primary_start_timeout": 300}  # let the leader start slowly
+_LEADER_KEY_TTL_S, _HEALTHY_TIMEOUT_S = 60, 180.0
+# Unless it has a separate ctl login, Patroni sends its REST API password with every request to another member, and so
+# to anyone who listens on a dead member's port. Those requests are read-only and need no password.
+_ANONYMOUS_CTL_LOGIN = {"PATRONI_CTL_USERNAME": "anonymous", "PATRONI_CTL_PASSWORD": "none"}
 
 
 def ports(nodes: list[str], stores: int, taken: list[int]) -> dict[str, int]:
-    """Free ports for all that listens beside the servers. Raises ClusterError."""
+    """Allocate free ports for the REST APIs and the etcd members. Raises ClusterError."""
     purposes = [f"{node}.rest" for node in nodes]
-    purposes += [f"etcd{n}.{whom}" for n in range(1, stores + 1) for whom in ("client", "peer")]
+    purposes += [f"etcd{n}.{role}" for n in range(1, stores + 1) for role in ("client", "peer")]
     return dict(zip(purposes, local_ports.free_ports(len(purposes), 0, purposes, taken), strict=True))
 
 
-def begin(found: Cluster, known: ManagerRecord) -> Parts:
-    """Start etcd, and relays if there are to be any, unless they run. Raises ClusterError, WaitTimeout."""
-    looked = Parts(found, known)
-    looked.check_ports()
-    if known.links:
-        links.up(looked.folder, {node.name: node.port for node in found.nodes}, looked.etcd.ports, looked.cluster.rest)
-    made = Parts(found, known)
-    made.etcd.start(etcd.installed()[0], account.choose())
-    return made
+def begin(cluster: Cluster, stored: ManagerRecord) -> Parts:
+    """Start etcd and any relays if necessary, and return the deployment. Raises ClusterError, WaitTimeout."""
+    direct = Parts(cluster, stored)
+    direct.check_ports()
+    if stored.links:
+        links.up(
+            direct.folder, {node.name: node.port for node in cluster.nodes}, direct.etcd.ports, direct.cluster.rest
+        )
+    deployment = Parts(cluster, stored)
+    deployment.etcd.start(etcd.installed()[0], account.choose())
+    return deployment
 
 
 class Parts:
-    """Everything of one cluster, running or not. `found` is the cluster as the embedded provider finds it."""
+    """All processes of one Patroni cluster, running or not. `cluster` comes from the embedded provider."""
 
-    def __init__(self, found: Cluster, known: ManagerRecord) -> None:
-        self.known, self.folder = known, record.servers(found.name).servers
-        self._passwords = state.read_passwords(paths.clusters(), found.name)
-        self._relays = links.find(self.folder) if known.links else None
-        rest = {node.name: known.ports[f"{node.name}.rest"] for node in found.nodes}
-        self.etcd = self._etcd()
+    def __init__(self, cluster: Cluster, stored: ManagerRecord) -> None:
+        self.known, self.folder = stored, record.servers(cluster.name).servers
+        self._passwords = state.read_passwords(paths.clusters(), cluster.name)
+        self._relays = links.find(self.folder) if stored.links else None
+        rest = {node.name: stored.ports[f"{node.name}.rest"] for node in cluster.nodes}
+        self.etcd = self._build_etcd()
         rest_password = self._passwords[configuration.REST_USER]
-        self.cluster = PatroniCluster(found, rest, self.etcd.agents, self._relays, rest_password)
+        self.cluster = PatroniCluster(cluster, rest, self.etcd.agents, self._relays, rest_password)
 
-    def _etcd(self) -> Etcd:
+    def _build_etcd(self) -> Etcd:
         members = range(1, self.known.stores + 1)
-        anybody = next(name.partition(".")[0] for name in self.known.ports if name.endswith(".rest"))
-        relays = [self._relays.store(anybody, n - 1) for n in members] if self._relays else []
+        any_node = next(name.partition(".")[0] for name in self.known.ports if name.endswith(".rest"))
+        relays = [self._relays.store(any_node, n - 1) for n in members] if self._relays else []
         return Etcd(
             self.folder,
             [self.known.ports[f"etcd{n}.client"] for n in members],
@@ -77,39 +79,39 @@ class Parts:
         return f"/service/{self.cluster.name}/{name}"
 
     def leader_lease(self) -> tuple[str | None, int]:
-        """The node that holds the leader's lease, and the whole seconds that are left of it. Raises ClusterError."""
+        """Return the holder of the leader lease and its remaining whole seconds. Raises ClusterError."""
         return self.etcd.leased(self._key("leader"))
 
     def has_synchronous(self) -> bool:
-        """Whether etcd names a replica that has every commit. Raises ClusterError."""
+        """Return whether the sync key in etcd names a synchronous standby. Raises ClusterError."""
         return bool(json.loads(self.etcd.get(self._key("sync")) or "{}").get("sync_standby"))
 
     def configure(self, changes: Mapping[str, object]) -> None:
-        """Change the cluster's configuration in etcd itself, which needs no Patroni to answer. Raises ClusterError."""
+        """Change the dynamic configuration directly in etcd, which works without any Patroni. Raises ClusterError."""
         config = json.loads(self.etcd.get(self._key("config")) or "{}")
         self.etcd.put(self._key("config"), json.dumps(configuration.merged(config, changes)))
 
-    # --- taken over, and given back ---------------------------------------------------------------------------------
+    # --- takeover and its undoing -----------------------------------------------------------------------------------
 
     def is_told(self) -> bool:
-        """Whether etcd has the cluster's configuration: from then on it is Patroni's."""
+        """Return whether etcd has the dynamic configuration, which marks the cluster as Patroni's."""
         return self.etcd.get(self._key("config")) is not None
 
     def take_over(self) -> None:
-        """Stop the servers, which run, and put into etcd how they are to be run. Commits go on waiting as they did."""
+        """Stop the servers and write their configuration to etcd, keeping the synchronous replication setting."""
         with self.cluster.primary().session() as connection:
             replication = synchronize.current(connection)
         parameters = self.cluster.primary().settings(configuration.PARAMETERS)
         for node in self.cluster.nodes:
             keep_settings(node, self.known.manager)
-            # What is set by ALTER SYSTEM overrides Patroni.
+            # Values set by ALTER SYSTEM would override Patroni's.
             node.configure({"synchronous_standby_names": None, "synchronous_commit": None})
         for node in sorted(self.cluster.nodes, key=lambda node: not server_of(node).is_primary_by_data):
             node.control.stop()
-        self.etcd.put(self._key("config"), json.dumps(configuration.of_all(_STARTING, parameters, replication)))
+        self.etcd.put(self._key("config"), json.dumps(configuration.of_all(_STARTUP_TIMINGS, parameters, replication)))
 
     def give_back(self) -> None:
-        """End all that is not the embedded provider's, and leave the servers stopped, as that can start them."""
+        """Stop Patroni, etcd and the relays, and leave the servers stopped and ready for the embedded provider."""
         agents.end_all(self.folder)
         for node in self.cluster.nodes:
             node.control.stop()
@@ -117,41 +119,42 @@ class Parts:
             owned_files.remove(agent.folder)
         restore(self.cluster.name, self.known.manager)
 
-    # --- started ----------------------------------------------------------------------------------------------------
+    # --- startup ----------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start each Patroni that does not run, and wait until the cluster is whole. Raises ClusterError, WaitTimeout.
+        """Start each Patroni that is not running, and wait until the cluster is healthy.
 
-        If none runs, and one node is primary by its data, that one is to lead again: among equals any might win. The
-        timings are then the fastest, so that the cluster is whole soon; `retime` sets those that are asked for.
+        If no agent is running and exactly one data directory is a primary's, that node is given the leader key, because
+        any node could win an election among equals. The fastest timings are then set to speed up the start;
+        `set_timings` applies the requested ones. Raises ClusterError, WaitTimeout.
         """
-        self._check_identifier()
+        self._check_system_identifier()
         idle = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
-        first = [node for node in idle if server_of(node).is_primary_by_data]
-        if len(idle) == len(self.cluster.nodes) and len(first) == 1:
-            self.configure(_STARTING)
-            self.etcd.put(self._key("leader"), first[0].name, _LEADS_S)
+        primaries = [node for node in idle if server_of(node).is_primary_by_data]
+        if len(idle) == len(self.cluster.nodes) and len(primaries) == 1:
+            self.configure(_STARTUP_TIMINGS)
+            self.etcd.put(self._key("leader"), primaries[0].name, _LEADER_KEY_TTL_S)
         for node in idle:
-            self._start(node)
+            self._start_agent(node)
         try:
-            self.cluster.wait_whole(_WHOLE_S)
+            self.cluster.wait_whole(_HEALTHY_TIMEOUT_S)
         except ClusterError:
-            ended = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
-            if not ended or any(node in idle for node in ended):
+            exited = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
+            if not exited or any(node in idle for node in exited):
                 raise
-            for node in ended:  # it was about to end when it was looked at
-                self._start(node)
-            self.cluster.wait_whole(_WHOLE_S)
+            for node in exited:  # these agents were already exiting when they were checked above
+                self._start_agent(node)
+            self.cluster.wait_whole(_HEALTHY_TIMEOUT_S)
 
-    def _start(self, node: Node) -> None:
+    def _start_agent(self, node: Node) -> None:
         user, server = account.choose(), server_of(node)
-        python, known = interpreter.find(user), server.state
+        python, node_state = interpreter.find(user), server.state
         if not server.running():
             server.write_settings()
         rest_port = self.known.ports[f"{node.name}.rest"]
         text = configuration.of_node(
             self.cluster.name,
-            known,
+            node_state,
             server.binaries,
             self._passwords,
             rest_port=rest_port,
@@ -162,21 +165,21 @@ class Parts:
             socket=server.socket,
             rest=self._relays.rest(node.name) if self._relays else (local_ports.HOST, rest_port),
         )
-        owned_files.write_secret(configuration.file(known.folder), text, user)
-        starter = configuration.wrapper(known.folder)
-        starter.write_text(configuration.wrapper_text(known, server.binaries), encoding="utf-8")
-        starter.chmod(0o700)
-        known.log.touch()
-        for file in (starter, known.log):
+        owned_files.write_secret(configuration.file(node_state.folder), text, user)
+        script = configuration.wrapper(node_state.folder)
+        script.write_text(configuration.wrapper_text(node_state, server.binaries), encoding="utf-8")
+        script.chmod(0o700)
+        node_state.log.touch()
+        for file in (script, node_state.log):
             user.give(file)
-        command = [*python.command, str(configuration.file(known.folder))]
-        # Its log is in local time: that of the server, which is in UTC, stands beside it.
-        self.cluster.agents[node.name].start(command, user, {**python.environment, **_ANONYMOUS})
+        command = [*python.command, str(configuration.file(node_state.folder))]
+        # Patroni logs in local time, and its log is read together with the server's, which is in UTC.
+        self.cluster.agents[node.name].start(command, user, {**python.environment, **_ANONYMOUS_CTL_LOGIN})
 
-    # --- looked at before -------------------------------------------------------------------------------------------
+    # --- preflight checks -------------------------------------------------------------------------------------------
 
     def check_ports(self) -> None:
-        """Raises ClusterError if something else listens where a part that does not run is to listen."""
+        """Raise ClusterError if another process listens on the port of a component that is not running."""
         for node in self.cluster.nodes:
             if not self.cluster.agents[node.name].running():
                 local_ports.check_port(node.name, self.known.ports[f"{node.name}.rest"])
@@ -184,18 +187,18 @@ class Parts:
                     local_ports.check_port(node.name, node.port)
         for agent in self.etcd.agents:
             if not agent.running():
-                for whom in ("client", "peer"):
-                    local_ports.check_port(agent.name, self.known.ports[f"{agent.name}.{whom}"])
+                for role in ("client", "peer"):
+                    local_ports.check_port(agent.name, self.known.ports[f"{agent.name}.{role}"])
 
-    def _check_identifier(self) -> None:
-        """Raises ClusterError if what etcd has under this name is another cluster's."""
-        there = self.etcd.get(self._key("initialize"))
+    def _check_system_identifier(self) -> None:
+        """Raise ClusterError if the system identifier that etcd has under this name belongs to another cluster."""
+        in_etcd = self.etcd.get(self._key("initialize"))
         node = self.cluster.nodes[0]
-        told = server_of(node).program("pg_controldata", "-D", server_of(node).data)
-        found = re.search(r"system identifier:\s+(\d+)", told)
-        if there and found and there != found[1]:
+        control_data = server_of(node).program("pg_controldata", "-D", server_of(node).data)
+        match = re.search(r"system identifier:\s+(\d+)", control_data)
+        if in_etcd and match and in_etcd != match[1]:
             raise ClusterError(
-                f"etcd has another cluster under the name {self.cluster.name}: its system identifier is {there}, that "
-                f"of these servers {found[1]}",
+                f"etcd has another cluster under the name {self.cluster.name}: its system identifier is {in_etcd}, "
+                f"that of these servers {match[1]}",
                 remedy=Remedy("recreate", "begins again, with an empty etcd", name=self.cluster.name),
             )

@@ -1,6 +1,6 @@
-"""What the monitor's log says about failovers. Pure.
+"""Parsing of failover phases from the log of pg_auto_failover's monitor. No I/O.
 
-It decides for all nodes and says so, with milliseconds; a node's own log has whole seconds, and no date.
+The monitor logs its decisions for all nodes with milliseconds; a node's own log has only whole seconds and no date.
 """
 
 from __future__ import annotations
@@ -17,21 +17,22 @@ _PROMOTED = re.compile(rf'New state is reported by {_NODE}: "(?:wait_primary|sin
 
 
 def told(lines: Iterable[str]) -> list[Said]:
-    """What lines in their order say of failovers and switchovers.
+    """Return the entries about failovers and switchovers in the monitor's log, in log order.
 
-    `detected` is the old primary's, `elected` and `promoted` the new one's. A node that fetches WAL from another first
-    is elected once. A node takes writes when it reports `wait_primary`: it is out of recovery before, and read-only.
+    `detected` names the old primary; `elected` and `promoted` name the new one. A node that first fetches WAL from
+    another node gets only one `elected` entry. `promoted` is the report of `wait_primary`: before that, the node is out
+    of recovery but read-only.
     """
-    found: list[Said] = []
+    entries: list[Said] = []
     chosen = ""
     for at_s, text in messages(lines):
-        if noticed := _DETECTED.search(text):
-            found.append(Said(at_s, noticed[1], "detected", text))
+        if detected := _DETECTED.search(text):
+            entries.append(Said(at_s, detected[1], "detected", text))
             chosen = ""
-        if (won := _ELECTED.search(text)) and won[1] != chosen:
-            found.append(Said(at_s, won[1], "elected", text))
-            chosen = won[1]
-        if (ready := _PROMOTED.search(text)) and ready[1] == chosen:
-            found.append(Said(at_s, ready[1], "promoted", text))
+        if (elected := _ELECTED.search(text)) and elected[1] != chosen:
+            entries.append(Said(at_s, elected[1], "elected", text))
+            chosen = elected[1]
+        if (promoted := _PROMOTED.search(text)) and promoted[1] == chosen:
+            entries.append(Said(at_s, promoted[1], "promoted", text))
             chosen = ""
-    return found
+    return entries

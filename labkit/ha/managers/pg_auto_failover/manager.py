@@ -1,9 +1,11 @@
-"""Has pg_auto_failover take clusters over, and finds them again.
+"""Takeover and restart of clusters under pg_auto_failover.
 
-    the embedded provider makes the cluster -> a monitor is made -> the servers are stopped -> the primary's pg_autoctl
-    registers it and starts it -> those of the replicas do the same, with the data that they have
+1. The embedded provider creates the cluster, and its servers are stopped.
+2. A monitor is created.
+3. The primary's pg_autoctl registers and starts its server.
+4. The replicas' pg_autoctl processes do the same, keeping the existing data.
 
-From the moment that the monitor says that the cluster is whole, it is pg_auto_failover's.
+The takeover is complete once the monitor reports a healthy cluster.
 """
 
 from __future__ import annotations
@@ -42,158 +44,168 @@ from labkit.ha.managers.pg_auto_failover.server import (
 from labkit.ha.managers.record import ManagerRecord
 
 MONITOR = "monitor"
-_LEAST = (2, 0)
-_WHOLE_S, _FIRST_S, _SERVES_S = 120.0, 60.0, 30.0
+_MIN_VERSION = (2, 0)
+_HEALTHY_TIMEOUT_S, _FIRST_NODE_TIMEOUT_S, _REPORT_TIMEOUT_S = 120.0, 60.0, 30.0
 
 
 class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
-    """A cluster that it gives back is stopped."""
+    """The pg_auto_failover HA manager. Undoing a takeover leaves the servers stopped."""
 
     declared = PG_AUTO_FAILOVER
     extension = EXTENSION
 
     def check(self) -> str:
-        return requirements.everything([_program, _postgresql])
+        return requirements.everything([_check_pg_autoctl, _check_postgresql])
 
     def accepted(self, spec: ManagedSpec) -> ManagedSpec:
         if spec.stores != 1:
             reason = f"stores: pg_auto_failover has one monitor, not {spec.stores}"
             raise BadInput(reason, subject="cluster specification")
         spec = self.guarded(spec)
-        _check_depth(spec)
+        _check_socket_path(spec)
         return spec
 
-    def planned(self, made: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
-        return {"ports": {MONITOR: local_ports.free_ports(1, 0, [MONITOR], [node.port for node in made.nodes])[0]}}
+    def planned(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
+        return {"ports": {MONITOR: local_ports.free_ports(1, 0, [MONITOR], [node.port for node in cluster.nodes])[0]}}
 
-    def managed(self, found: Cluster, known: ManagerRecord) -> PgAutoFailoverCluster:
-        recorded = record.servers(found.name)
-        user, there = account.choose(), links.find(recorded.servers) if known.links else None
+    def managed(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster:
+        cluster_state = record.servers(cluster.name)
+        user, relays = account.choose(), links.find(cluster_state.servers) if stored.links else None
         program = shutil.which(PROGRAM) or PROGRAM
-        for node in found.nodes:
-            keeper = Keeper(program, server_of(node).state, recorded.binaries, user)
-            node.control = WatchedServer(keeper, recorded.settings)
+        for node in cluster.nodes:
+            keeper = Keeper(program, server_of(node).state, cluster_state.binaries, user)
+            node.control = WatchedServer(keeper, cluster_state.settings)
             node.application_name = keeper.slot
-        password = state.read_passwords(paths.clusters(), found.name)[USERS["admin"]]
-        return PgAutoFailoverCluster(found, Monitor(recorded.servers, known.ports[MONITOR], password), there)
+        password = state.read_passwords(paths.clusters(), cluster.name)[USERS["admin"]]
+        return PgAutoFailoverCluster(cluster, Monitor(cluster_state.servers, stored.ports[MONITOR], password), relays)
 
-    def take_over(self, made: Cluster, known: ManagerRecord) -> PgAutoFailoverCluster:
-        """With a new monitor, and a pg_autoctl for each node; commits wait as they did.
+    def take_over(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster:
+        """Create a monitor and register every node with it, keeping the synchronous replication setting.
 
-        Raises BadInput if pg_auto_failover does not support how they wait, ClusterError, WaitTimeout.
+        Raises BadInput if pg_auto_failover does not support that setting, ClusterError, WaitTimeout.
         """
-        recorded, user = record.servers(made.name), account.choose()
-        primary = made.primary()
-        replicas = [node for node in made.nodes if node is not primary]
+        cluster_state, user = record.servers(cluster.name), account.choose()
+        primary = cluster.primary()
+        replicas = [node for node in cluster.nodes if node is not primary]
         with primary.session() as connection:
             replication = synchronize.current(connection)
-        if impossible := PG_AUTO_FAILOVER.waits(replication, len(replicas)):
-            raise BadInput(f"commits of cluster {made.name} wait for {replication}: {impossible}", subject="cluster")
-        there = _relays(made, known) if known.links else None
-        passwords = state.more_passwords(paths.clusters(), made.name, [NODE_USER, REPLICATION_USER])
+        if problem := PG_AUTO_FAILOVER.waits(replication, len(replicas)):
+            raise BadInput(f"commits of cluster {cluster.name} wait for {replication}: {problem}", subject="cluster")
+        relays = _start_relays(cluster, stored) if stored.links else None
+        passwords = state.more_passwords(paths.clusters(), cluster.name, [NODE_USER, REPLICATION_USER])
         with primary.session() as connection:
             sql.put_login(connection, REPLICATION_USER, passwords[REPLICATION_USER], "SUPERUSER REPLICATION")
-            # pg_autoctl would make it, with a password that everybody knows. Nobody needs to log in as this one.
+            # Create this role without LOGIN, which it does not need: pg_autoctl would give it a well-known password.
             connection.execute(
                 f"DO $$ BEGIN CREATE ROLE {HEALTH_USER}; EXCEPTION WHEN duplicate_object THEN NULL; END $$"
             )
-        made.wait_for_catchup()
-        for node in made.nodes:
-            keep_settings(node, known.manager)
-            # Set there, they would override what pg_autoctl sets.
+        cluster.wait_for_catchup()
+        for node in cluster.nodes:
+            keep_settings(node, stored.manager)
+            # Values set by ALTER SYSTEM would override pg_autoctl's.
             node.configure({"synchronous_standby_names": None, "primary_conninfo": None, "primary_slot_name": None})
         for node in [primary, *replicas]:
             node.control.stop()
-        result = self.managed(made, known)
-        monitor = result.monitor
-        chosen = binaries.Binaries(recorded.binaries, recorded.version, "")
-        monitor.create(chosen, user, passwords[NODE_USER], STARTING)
+        managed = self.managed(cluster, stored)
+        monitor = managed.monitor
+        postgres = binaries.Binaries(cluster_state.binaries, cluster_state.version, "")
+        monitor.create(postgres, user, passwords[NODE_USER], STARTING)
         logins = {name: passwords[name] for name in (USERS["admin"], REPLICATION_USER, NODE_USER)}
         for node in [primary, *replicas]:
-            server = result.server(node.name)
+            server = managed.server(node.name)
             server.adopt(logins)
-            store = there.store(node.name) if there else (HOST, monitor.port)
-            server.keeper.register(store, there.peer(node.name)[0] if there else HOST)
+            monitor_address = relays.store(node.name) if relays else (HOST, monitor.port)
+            server.keeper.register(monitor_address, relays.peer(node.name)[0] if relays else HOST)
             if node is primary:
                 server.wait_started()
                 what = f"{node.name} to be the monitor's first node"
-                wait_until(lambda: [row["reported"] for row in monitor.nodes()] == ["single"], _FIRST_S, what, node)
-        result.wait_whole(_WHOLE_S)
+                wait_until(
+                    lambda: [row["reported"] for row in monitor.nodes()] == ["single"],
+                    _FIRST_NODE_TIMEOUT_S,
+                    what,
+                    node,
+                )
+        managed.wait_whole(_HEALTHY_TIMEOUT_S)
         for row in monitor.nodes():
-            result.server(row["name"]).keeper.note_slot(row["slot"])
-            result.node(row["name"]).application_name = row["slot"]
+            managed.server(row["name"]).keeper.note_slot(row["slot"])
+            managed.node(row["name"]).application_name = row["slot"]
         with primary.session() as connection:
             for node in replicas:
                 sql.drop_slot(connection, node.name)
         if replication.mode != "off":
-            result.synchronous(replication.mode, replication.k, replication.level)
-        result.retime(known.all_timings)
-        return result
+            managed.synchronous(replication.mode, replication.k, replication.level)
+        managed.retime(stored.all_timings)
+        return managed
 
-    def resume(self, there: Cluster, known: ManagerRecord) -> PgAutoFailoverCluster | None:
-        if not known.ready:
-            self.give_back(there, known)
+    def resume(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster | None:
+        if not stored.ready:
+            self.give_back(cluster, stored)
             return None
-        if known.links:
-            _relays(there, known)
-        found = self.managed(there, known)
+        if stored.links:
+            _start_relays(cluster, stored)
+        managed = self.managed(cluster, stored)
         try:
-            if not all(agent.running() for agent in [*found.stores, *found.agents.values()]):
-                _start(found)
-            found.wait_whole(_WHOLE_S)
+            if not all(agent.running() for agent in [*managed.stores, *managed.agents.values()]):
+                _start_cluster(managed)
+            managed.wait_whole(_HEALTHY_TIMEOUT_S)
         finally:
-            found.retime(known.all_timings)
-        return found
+            managed.retime(stored.all_timings)
+        return managed
 
-    def give_back(self, made: Cluster, known: ManagerRecord) -> None:
-        """End all that is not the embedded provider's, and leave the servers stopped, as that can start them."""
-        agents.end_all(server_of(made.nodes[0]).state.folder.parent)
-        result = self.managed(made, known)
-        for node in made.nodes:
-            server = result.server(node.name)
+    def give_back(self, cluster: Cluster, stored: ManagerRecord) -> None:
+        """Remove pg_autoctl and the monitor, and leave the servers stopped and ready for the embedded provider."""
+        agents.end_all(server_of(cluster.nodes[0]).state.folder.parent)
+        managed = self.managed(cluster, stored)
+        for node in cluster.nodes:
+            server = managed.server(node.name)
             server.stop()
             server.release()
-        owned_files.remove(result.monitor.state.folder)
-        restore(made.name, known.manager)
+        owned_files.remove(managed.monitor.state.folder)
+        restore(cluster.name, stored.manager)
 
 
-def _relays(found: Cluster, known: ManagerRecord) -> Relays:
-    """Start the relays, unless they run. Raises ClusterError if nodes cannot be reached by their own ports there."""
-    servers = {node.name: node.port for node in found.nodes}
-    made = links.up(server_of(found.nodes[0]).state.folder.parent, servers, [known.ports[MONITOR]])
-    if any(made.peer(name)[1] != port for name, port in servers.items()):
+def _start_relays(cluster: Cluster, stored: ManagerRecord) -> Relays:
+    """Start the relays unless they are running. Raises ClusterError if a relay cannot use its node's port number."""
+    servers = {node.name: node.port for node in cluster.nodes}
+    relays = links.up(server_of(cluster.nodes[0]).state.folder.parent, servers, [stored.ports[MONITOR]])
+    if any(relays.peer(name)[1] != port for name, port in servers.items()):
         raise ClusterError("pg_auto_failover needs a loopback address for each node, and this system has only one")
-    return made
+    return relays
 
 
-def _start(found: PgAutoFailoverCluster) -> None:
-    """Start what does not run: the primary before the others, which would replace it if they came first.
+def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
+    """Start the stopped components, the primary first: replicas that came up before it would replace it.
 
-    Raises ClusterError, with nothing started, if a port is taken.
+    Raises ClusterError before starting anything if a port is taken.
     """
-    if not found.monitor.agent.running():
-        local_ports.check_port(MONITOR, found.monitor.port)
-    for node in found.nodes:
+    if not cluster.monitor.agent.running():
+        local_ports.check_port(MONITOR, cluster.monitor.port)
+    for node in cluster.nodes:
         if not node.control.running():
             local_ports.check_port(node.name, node.port)
-    found.monitor.configure(STARTING)
-    found.start_stores()
-    began_s, primary = time.time(), found.leader()
-    others = [node.name for node in found.nodes if node.name != primary]
+    cluster.monitor.configure(STARTING)
+    cluster.start_stores()
+    began_s, primary = time.time(), cluster.leader()
+    others = [node.name for node in cluster.nodes if node.name != primary]
     for group in ([primary] if primary else [], others):
         for name in group:
-            found.start_agent(name)
+            cluster.start_agent(name)
 
-        def serve(group: list[str] = group) -> bool:
-            heard = {row["name"] for row in found.monitor.nodes() if row["runs"] and row["heard_s"] > began_s}
-            return heard.issuperset(group)
+        def have_reported(group: list[str] = group) -> bool:
+            reported = {row["name"] for row in cluster.monitor.nodes() if row["runs"] and row["heard_s"] > began_s}
+            return reported.issuperset(group)
 
-        with contextlib.suppress(WaitTimeout):  # the monitor knows what to do without them
-            wait_until(serve, _SERVES_S, f"{', '.join(group)} to report that their servers run", interval_s=0.05)
+        with contextlib.suppress(WaitTimeout):  # the monitor handles nodes that do not come up
+            wait_until(
+                have_reported,
+                _REPORT_TIMEOUT_S,
+                f"{', '.join(group)} to report that their servers run",
+                interval_s=0.05,
+            )
 
 
-def _check_depth(spec: ManagedSpec) -> None:
-    """Raises BadInput if pg_autoctl could not reach a server through a socket in its folder."""
+def _check_socket_path(spec: ManagedSpec) -> None:
+    """Raise BadInput if the path of a server's Unix socket, which pg_autoctl uses, would be too long."""
     servers = account.server_folder(state.folder(paths.clusters(), spec.name) / "servers", account.choose())
     socket = f"{servers}/pg{spec.replicas + 1}/.s.PGSQL.65535"
     if len(socket.encode()) > SOCKET_BYTES:
@@ -205,13 +217,13 @@ def _check_depth(spec: ManagedSpec) -> None:
         )
 
 
-def _program() -> str:
-    """The version of pg_autoctl. Raises ProviderUnavailable if there is none, or one too old."""
-    found = requirements.version(shutil.which(PROGRAM), PROGRAM, _LEAST, "pg-auto-failover-cli")
-    return f"pg_auto_failover {found}"
+def _check_pg_autoctl() -> str:
+    """Return the version of pg_autoctl. Raises ProviderUnavailable if it is missing or too old."""
+    version = requirements.version(shutil.which(PROGRAM), PROGRAM, _MIN_VERSION, "pg-auto-failover-cli")
+    return f"pg_auto_failover {version}"
 
 
-def _postgresql() -> str:
-    """Raises ProviderUnavailable if no PostgreSQL has the extension."""
-    found = binaries.find(EXTENSION)
-    return f"PostgreSQL {found.version} in {found.folder}"
+def _check_postgresql() -> str:
+    """Describe the PostgreSQL installation that has the extension. Raises ProviderUnavailable if there is none."""
+    postgres = binaries.find(EXTENSION)
+    return f"PostgreSQL {postgres.version} in {postgres.folder}"

@@ -1,7 +1,8 @@
-"""The monitor: a PostgreSQL of its own with the extension pgautofailover, which watches the nodes and decides.
+"""pg_auto_failover's monitor: a separate PostgreSQL server whose pgautofailover extension decides on failovers.
 
-`pg_autoctl create monitor` makes the same (monitor_pg_init.c), with trust for this machine, and `pg_autoctl run` would
-start it again. Here it is an agent like any store, with passwords, and what kills it lasts.
+`pg_autoctl create monitor` builds the same server (monitor_pg_init.c), but with trust authentication for this machine,
+and `pg_autoctl run` would restart it after a crash. labkit runs it directly, so that it requires passwords and stays
+down when a fault kills it.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ from labkit.errors import ClusterError
 EXTENSION = "pgautofailover"
 DATABASE, NODE_USER = "pg_auto_failover", "autoctl_node"  # names that pg_autoctl insists on
 STARTING = {"health_check_period": 500, "startup_grace_period": 60_000}
-"""Timings while nodes are joining: it checks them often, and does not declare one dead before it has started."""
-_READY_S = 60.0
-_NODES = """
+"""Timings while nodes are joining: frequent health checks, and a grace period so that a starting node is not failed."""
+_READY_TIMEOUT_S = 60.0
+_NODES_SQL = """
 SELECT nodename AS name, reportedstate::text AS reported, goalstate::text AS goal,
        'pgautofailover_standby_' || nodeid AS slot, reportedtli AS timeline, (reportedlsn - '0/0')::bigint AS lsn,
        replicationquorum AS quorum, reportedpgisrunning AS runs, extract(epoch FROM reporttime)::float8 AS heard_s
@@ -43,7 +44,7 @@ FROM pgautofailover.node ORDER BY nodename
 
 @dataclass(frozen=True)
 class Monitor:
-    """One monitor; `servers` is the folder of the cluster's nodes, where it has one too."""
+    """The monitor of one cluster. `servers` is the folder that contains the nodes' folders and the monitor's."""
 
     servers: Path
     port: int
@@ -59,11 +60,11 @@ class Monitor:
 
     @property
     def timings(self) -> Path:
-        """The settings that it reads beside its own."""
+        """The path of the timings file that the monitor's postgresql.conf includes."""
         return self.state.folder / "timings.conf"
 
     def create(self, binaries: Binaries, user: Account, node_password: str, timings: Mapping[str, int]) -> None:
-        """Make it, start it, and wait until nodes can register. Raises ClusterError, WaitTimeout."""
+        """Create and start the monitor, and wait until nodes can register. Raises ClusterError, WaitTimeout."""
         owned_files.remove(self.state.folder)
         creation.initdb(self.state, binaries, user, USERS["admin"], self.password)
         with (self.state.data / "postgresql.conf").open("a", encoding="utf-8") as file:
@@ -78,7 +79,7 @@ class Monitor:
             connection.execute(f"CREATE EXTENSION {EXTENSION} CASCADE")
 
     def start(self, binaries: Path, user: Account) -> None:
-        """Start it, if it does not run, and wait until it answers. Raises ClusterError if its port is taken."""
+        """Start the monitor if necessary, and wait until it responds. Raises ClusterError if its port is taken."""
         if not self.agent.running():
             check_port(self.state.name, self.port)
             options = {
@@ -87,46 +88,46 @@ class Monitor:
                 "unix_socket_directories": "",
                 "shared_preload_libraries": EXTENSION,
                 "cluster_name": self.state.name,
-                # What it decides is read from its log, log.py; every decision would be followed by its statement.
+                # log.py parses the monitor's decisions from its log, so do not log the statement after each one.
                 "log_line_prefix": "%m [%p] %a %e ",
                 "log_timezone": "UTC",
                 "log_min_error_statement": "panic",
             }
             settings = [word for name, value in options.items() for word in ("-c", f"{name}={value}")]
             self.agent.start([str(binaries / "postgres"), "-D", str(self.state.data), *settings], user)
-        wait_until(self._answers, _READY_S, "the monitor to accept connections")
+        wait_until(self._accepts_connections, _READY_TIMEOUT_S, "the monitor to accept connections")
 
     def configure(self, timings: Mapping[str, int]) -> None:
-        """Have it act on these from now on, by their names without `pgautofailover.`; it may be stopped.
+        """Write the timings, named without `pgautofailover.`, and reload the monitor if it is running.
 
         Raises ClusterError.
         """
         text = "".join(f"{EXTENSION}.{name} = {value}\n" for name, value in timings.items())
         files.replace(self.timings, text)
-        self.timings.chmod(0o644)  # whatever the umask took away: the monitor may run as another user
+        self.timings.chmod(0o644)  # regardless of the umask: the monitor may run as another user
         if self.agent.running():
             self.ask("SELECT pg_reload_conf()")
 
     @contextlib.contextmanager
     def session(self, database: str = DATABASE) -> Iterator[sql.Connection]:
-        """An administrator's connection. What the monitor refuses in it becomes a ClusterError with its message."""
+        """Yield an admin connection to the monitor. A psycopg error becomes a ClusterError with the same message."""
         try:
             with self._connect(database) as connection:
                 yield connection
         except psycopg.Error as error:
-            said = [error.diag.message_primary, error.diag.message_detail]
-            reason = "; ".join(filter(None, said)) or str(error).strip()
+            messages = [error.diag.message_primary, error.diag.message_detail]
+            reason = "; ".join(filter(None, messages)) or str(error).strip()
             raise ClusterError(reason, node=self.state.name) from error
 
     def nodes(self) -> list[dict[str, Any]]:
-        """What it knows of every node, by name. Raises ClusterError if it does not answer."""
+        """Return the rows of pgautofailover.node, ordered by name. Raises ClusterError if the monitor is down."""
         with self.session() as connection, connection.cursor(row_factory=dict_row) as cursor:
-            return cursor.execute(_NODES).fetchall()
+            return cursor.execute(_NODES_SQL).fetchall()
 
-    def ask(self, question: str, *parameters: object) -> Any:
-        """The first value of a query's answer. Raises ClusterError with the monitor's message if it refuses."""
+    def ask(self, query: str, *parameters: object) -> Any:
+        """Run a query and return its first value. Raises ClusterError with the monitor's message if the query fails."""
         with self.session() as connection:
-            row = connection.execute(question, parameters).fetchone()
+            row = connection.execute(query, parameters).fetchone()
             return row[0] if row else None
 
     def _connect(self, database: str) -> sql.Connection:
@@ -143,9 +144,9 @@ class Monitor:
             autocommit=True,
         )
 
-    def _answers(self) -> bool:
+    def _accepts_connections(self) -> bool:
         if not self.agent.running():
-            raise ClusterError("it has ended", node=self.state.name, log_tail=self.agent.log_tail())
+            raise ClusterError("the server has exited", node=self.state.name, log_tail=self.agent.log_tail())
         with contextlib.suppress(psycopg.OperationalError), self._connect("postgres"):
             return True
         return False

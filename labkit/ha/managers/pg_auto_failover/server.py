@@ -1,7 +1,7 @@
-"""A node: its server, which pg_autoctl starts and stops, and the files that both read.
+"""A pg_auto_failover node: its pg_autoctl process (the keeper), its server, and their configuration files.
 
-pg_autoctl runs `postgres -D DATA -p PORT -h ADDRESS`, so the server finds its settings from its data directory. That is
-copied from node to node, by pg_rewind as well: what differs between nodes lies in server.conf, beside it.
+pg_autoctl runs `postgres -D DATA -p PORT -h ADDRESS`, so the server reads its settings from the data directory. Base
+backups and pg_rewind copy that directory between nodes, so node-specific settings are kept outside it, in server.conf.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from labkit.ha.managers.pg_auto_failover import monitor
 PROGRAM = "pg_autoctl"
 REPLICATION_USER, HEALTH_USER = "pgautofailover_replicator", "pgautofailover_monitor"
 SLOT = "pgautofailover_standby_"
-"""The prefix of its slots' names; the number of each slot's node follows."""
+"""The prefix of pg_auto_failover's slot names, which end with the node ID."""
 SOCKET_BYTES = 103
-"""The longest path of a socket that every system takes (sun_path: 108 bytes on Linux, 104 on macOS)."""
-_STARTED_S = 60.0
-_RULES = f"""\
-# What pg_auto_failover needs. Its health checks break off when they are asked for a password: that is an answer.
+"""The longest Unix socket path that every system accepts (sun_path: 108 bytes on Linux, 104 on macOS)."""
+_START_TIMEOUT_S = 60.0
+_HBA_RULES = f"""\
+# Rules for pg_auto_failover. Its health checks disconnect at the password request, which counts as a response.
 host    all          {REPLICATION_USER}  samehost   scram-sha-256
 host    replication  {REPLICATION_USER}  samehost   scram-sha-256
 host    postgres     {HEALTH_USER}     samehost   scram-sha-256
 """
-_MAIN = """\
+_POSTGRESQL_CONF = """\
 # pg_auto_failover puts its own settings above this line, so those below win.
 include '../server.conf'
 """
@@ -45,7 +45,7 @@ include '../server.conf'
 
 @dataclass(frozen=True)
 class Keeper:
-    """pg_autoctl at one node. `program` is its path."""
+    """The pg_autoctl process of one node. `program` is the path of pg_autoctl."""
 
     program: str
     state: NodeState
@@ -58,20 +58,21 @@ class Keeper:
 
     @property
     def passfile(self) -> Path:
-        """The passwords that pg_autoctl needs, and the server that it starts: both find them by PGPASSFILE."""
+        """The password file that pg_autoctl and its server find through PGPASSFILE."""
         return self.state.folder / "pg_autoctl.pgpass"
 
     @property
     def environment(self) -> Mapping[str, str]:
         folder = self.state.folder
-        # It keeps its state below HOME. As its own user, with no other named, it creates roles that are there already.
-        own = {"HOME": str(folder), "XDG_RUNTIME_DIR": str(folder / "run"), "PGUSER": REPLICATION_USER}
-        return own | {"PGPASSFILE": str(self.passfile)}
+        # pg_autoctl keeps its state below HOME. Without PGUSER it would connect as its operating-system user, and try
+        # to create roles that already exist.
+        variables = {"HOME": str(folder), "XDG_RUNTIME_DIR": str(folder / "run"), "PGUSER": REPLICATION_USER}
+        return variables | {"PGPASSFILE": str(self.passfile)}
 
-    def register(self, monitor_at: tuple[str, int], reached_at: str) -> None:
-        """Tell the monitor of a node whose server is stopped, and watch it from now on. The first one is the primary.
+    def register(self, monitor_address: tuple[str, int], hostname: str) -> None:
+        """Register a stopped node with the monitor, and keep pg_autoctl running. The first node becomes the primary.
 
-        Its data stays: of a replica, pg_autoctl changes only whom it follows.
+        The node keeps its data: on a replica, pg_autoctl changes only the upstream server.
         """
         options = {
             "pgctl": self.binaries / "pg_ctl",
@@ -82,8 +83,8 @@ class Keeper:
             "username": USERS["admin"],
             "dbname": DATABASE,
             "name": self.state.name,
-            "hostname": reached_at,
-            "monitor": f"postgres://{monitor.NODE_USER}@{monitor_at[0]}:{monitor_at[1]}/{monitor.DATABASE}",
+            "hostname": hostname,
+            "monitor": f"postgres://{monitor.NODE_USER}@{monitor_address[0]}:{monitor_address[1]}/{monitor.DATABASE}",
             "replication-quorum": "false",
         }
         arguments = [word for name, value in options.items() for word in (f"--{name}", str(value))]
@@ -91,39 +92,39 @@ class Keeper:
         self.agent.start(command, self.user, self.environment)
 
     def run(self) -> None:
-        """Watch a node that is registered. No error if that is done already."""
+        """Start `pg_autoctl run` for a registered node, unless it is already running."""
         self.agent.start([self.program, "run", "--pgdata", str(self.state.data)], self.user, self.environment)
 
     def configure(self, timings: Mapping[str, int]) -> None:
-        """Set pg_autoctl's own timeouts, in seconds; one that runs acts on them. Raises ClusterError."""
-        told = configparser.ConfigParser(interpolation=None)
-        told.read(self.state.folder / ".config" / PROGRAM / str(self.state.data)[1:] / f"{PROGRAM}.cfg")
+        """Set pg_autoctl's own timeouts, in seconds. A running pg_autoctl applies them. Raises ClusterError."""
+        config = configparser.ConfigParser(interpolation=None)
+        config.read(self.state.folder / ".config" / PROGRAM / str(self.state.data)[1:] / f"{PROGRAM}.cfg")
         for name, value in timings.items():
-            if told.get("timeout", name, fallback="") != str(value):
-                self._tell("config", "set", f"timeout.{name}", str(value))
+            if config.get("timeout", name, fallback="") != str(value):
+                self._run_command("config", "set", f"timeout.{name}", str(value))
 
     @property
     def slot(self) -> str | None:
-        """The node's slot, which is its application_name as a replica too; None before it was noted."""
+        """The node's slot name, which is also its application_name as a replica; None until it has been saved."""
         try:
-            return self._noted_slot.read_text(encoding="ascii")
+            return self._slot_file.read_text(encoding="ascii")
         except FileNotFoundError:
             return None
 
     def note_slot(self, name: str) -> None:
-        """The monitor numbers its nodes, and may be gone when somebody asks."""
-        self._noted_slot.write_text(name, encoding="ascii")
+        """Save the slot name in a file, because the monitor, which assigns it, may be down when it is needed."""
+        self._slot_file.write_text(name, encoding="ascii")
 
     @property
-    def _noted_slot(self) -> Path:
+    def _slot_file(self) -> Path:
         return self.state.folder / "slot"
 
-    def _tell(self, *words: str) -> None:
-        command = [self.program, *words, "--pgdata", str(self.state.data)]
-        ran = processes.run(command, self.user, self.state.folder, self.environment, 60)
-        if ran.returncode:
-            said = ran.stderr or ran.stdout
-            raise ClusterError(f"pg_autoctl {' '.join(words)} failed", node=self.state.name, log_tail=said)
+    def _run_command(self, *arguments: str) -> None:
+        command = [self.program, *arguments, "--pgdata", str(self.state.data)]
+        completed = processes.run(command, self.user, self.state.folder, self.environment, 60)
+        if completed.returncode:
+            output = completed.stderr or completed.stdout
+            raise ClusterError(f"pg_autoctl {' '.join(arguments)} failed", node=self.state.name, log_tail=output)
 
 
 class WatchedServer(EmbeddedServer):
@@ -134,12 +135,12 @@ class WatchedServer(EmbeddedServer):
         self.keeper = keeper
 
     def start(self) -> None:
-        """Have pg_autoctl watch the node, and wait until it has started the server, as whatever the monitor says.
+        """Start pg_autoctl, and wait until it has started the server in the role that the monitor assigns.
 
-        Raises ClusterError if the port is taken or pg_autoctl ends, WaitTimeout.
+        Raises ClusterError if the port is taken or pg_autoctl exits, WaitTimeout.
         """
         if self.running():
-            super().start()  # a paused one goes on
+            super().start()  # resumes a paused server
             self.keeper.run()
             return
         self.prepare()
@@ -147,78 +148,78 @@ class WatchedServer(EmbeddedServer):
         self.wait_started()
 
     def prepare(self) -> None:
-        """Put everything in place that a start needs."""
+        """Remove leftovers of a crash, check the port, and write the settings, so that the server can start."""
         self._clear_remains()
         check_port(self.state.name, self.state.port)
-        # A killed postmaster that nobody has collected yet counts as alive there, and pg_autoctl waits for minutes.
+        # A zombie postmaster named in the socket's lock file counts as alive, and pg_autoctl would wait for minutes.
         (self.state.folder / f".s.PGSQL.{self.state.port}.lock").unlink(missing_ok=True)
         self.write_settings()
 
     def wait_started(self) -> None:
-        """Until there is a server. Raises ClusterError if pg_autoctl ends, WaitTimeout."""
+        """Wait until the server process exists. Raises ClusterError if pg_autoctl exits, WaitTimeout."""
 
         def started() -> bool:
             if not self.keeper.agent.running():
                 tail = self.keeper.agent.log_tail()
-                raise ClusterError("pg_autoctl has ended", node=self.state.name, log_tail=tail)
+                raise ClusterError("pg_autoctl has exited", node=self.state.name, log_tail=tail)
             return self.running()
 
         try:
-            wait_until(started, _STARTED_S, "pg_autoctl to start the server")
+            wait_until(started, _START_TIMEOUT_S, "pg_autoctl to start the server")
         except WaitTimeout as error:
             error.node, error.log_tail = self.state.name, self.keeper.agent.log_tail()
             raise
 
     def stop(self, mode: StopMode = "fast") -> None:
-        """End pg_autoctl, which stops the server; it would start it again. Raises WaitTimeout."""
+        """Stop pg_autoctl, which would otherwise restart the server, and then the server. Raises WaitTimeout."""
         self.keeper.agent.stop()
         super().stop(mode)
 
     def _configuration(self) -> list[str]:
-        """pg_autoctl starts the server on the postgresql.conf in the data, which includes labkit's."""
+        """Use the postgresql.conf in the data directory, as pg_autoctl does. It includes labkit's."""
         return ["-D", self.data]
 
     def write_settings(self) -> None:
-        """The lab's own settings, and how the server that pg_autoctl starts finds them."""
+        """Write labkit's settings, pg_auto_failover's pg_hba.conf rules, and the server.conf that refers to both."""
         super().write_settings()
         folder = self.state.folder
-        rules = folder / "pg_hba.conf"
-        rules.write_text(rules.read_text(encoding="utf-8") + _RULES, encoding="utf-8")
-        told = {
+        hba_file = folder / "pg_hba.conf"
+        hba_file.write_text(hba_file.read_text(encoding="utf-8") + _HBA_RULES, encoding="utf-8")
+        settings = {
             # pg_autoctl asks for pg_stat_statements; no other manager's servers have it here.
             "shared_preload_libraries": "",
             "include": folder / "postgresql.conf",
-            "hba_file": rules,
+            "hba_file": hba_file,
             "cluster_name": self.state.name,
-            # After a crash pg_autoctl starts the server for itself alone, without a port.
+            # After a crash pg_autoctl starts the server without TCP, and connects through this socket.
             "unix_socket_directories": folder,
-            # pg_autoctl gives the server a file for its output, and empties that at every start.
+            # Use the logging collector, because pg_autoctl truncates the server's output file at every start.
             "logging_collector": "on",
             "log_directory": folder,
             "log_filename": self.state.log.name,
             "log_rotation_age": 0,
             "log_rotation_size": 0,
         }
-        (folder / "server.conf").write_text(conf_files.text(told), encoding="utf-8")
+        (folder / "server.conf").write_text(conf_files.text(settings), encoding="utf-8")
         self._own(folder / "server.conf")
         self.state.log.touch()
         self._own(self.state.log)
 
     def adopt(self, passwords: Mapping[str, str]) -> None:
-        """Prepare a stopped server of labkit's for pg_autoctl. `passwords`: of the roles that it logs in as."""
+        """Prepare a stopped embedded server for pg_autoctl. `passwords` are those of the roles that pg_autoctl uses."""
         self.prepare()
-        self.put("postgresql.conf", _MAIN)
+        self.put("postgresql.conf", _POSTGRESQL_CONF)
         self.keeper.passfile.unlink(missing_ok=True)
         lines = "\n".join(f"*:*:*:{name}:{password}" for name, password in passwords.items())
         owned_files.write_secret(self.keeper.passfile, lines, self.account)
-        run = self.state.folder / "run"  # pg_autoctl uses /tmp if this is not there
+        run = self.state.folder / "run"  # pg_autoctl falls back to /tmp if this folder is missing
         if not run.exists():
             run.mkdir(mode=0o700)
             self.account.give(run)
 
     def release(self) -> None:
-        """Remove what pg_autoctl has left of itself beside a stopped server's data, and its slots."""
+        """Remove pg_autoctl's state folders and replication slots from a stopped server."""
         slots = (self.state.data / "pg_replslot").glob(f"{SLOT}*")
-        for made in [*(self.state.folder / name for name in (".config", ".local", "run", "backup")), *slots]:
-            if made.exists():
-                shutil.rmtree(made)
+        for path in [*(self.state.folder / name for name in (".config", ".local", "run", "backup")), *slots]:
+            if path.exists():
+                shutil.rmtree(path)

@@ -1,7 +1,7 @@
-"""What the logs of repmgrd, and of the servers that it promotes, say about failovers. Pure.
+"""Parsing of failover phases from the logs of repmgrd and PostgreSQL. No I/O.
 
-repmgrd logs whole seconds, PostgreSQL milliseconds. So repmgrd's log is used only for what no server knows: when it
-took the primary for dead.
+repmgrd logs whole seconds and PostgreSQL milliseconds, so repmgrd's log is used only for the one event that no server
+logs: the moment when repmgrd declared the primary dead.
 """
 
 from __future__ import annotations
@@ -14,27 +14,30 @@ from labkit._internal import names
 from labkit.ha.managers.managed_cluster import Said, dated, messages
 
 _GAVE_UP = re.compile(r'unable to reconnect to node "([^"]+)" \(ID: \d+\) after \d+ attempts')
-_STEPS: Mapping[str, names.Phase] = {"received promote request": "elected", "archive recovery complete": "promoted"}
-_ORDER = get_args(names.Phase)
+_PHASE_BY_MESSAGE: Mapping[str, names.Phase] = {
+    "received promote request": "elected",
+    "archive recovery complete": "promoted",
+}
+_PHASE_ORDER = get_args(names.Phase)
 
 
-def told(watchers: Iterable[Iterable[str]], servers: Mapping[str, Iterable[str]]) -> list[Said]:
-    """What the lines say of failovers and switchovers, in order of time.
+def told(repmgrd_logs: Iterable[Iterable[str]], server_logs: Mapping[str, Iterable[str]]) -> list[Said]:
+    """Return the log entries about failovers and switchovers, in time order.
 
-    `watchers`: the log of each repmgrd, `servers`: node -> the log of its server. `detected` is the old primary's, once
-    for each node that gave it up; `elected` and `promoted` are the new one's. `detected` has the end of its second, or
-    the moment within it when a node was told to take over, which follows from it.
+    `server_logs` maps each node to its PostgreSQL log. A `detected` entry names the old primary, once for each repmgrd
+    that gave up on it; `elected` and `promoted` name the new primary. `detected` is dated at the end of its logged
+    second, or at a promote request within that second, because detection precedes the request.
     """
-    found = [
+    entries = [
         Said(at_s, node, phase, text.strip())
-        for node, lines in servers.items()
+        for node, lines in server_logs.items()
         for at_s, text in messages(lines)
-        if (phase := _STEPS.get(text.strip()))
+        if (phase := _PHASE_BY_MESSAGE.get(text.strip()))
     ]
-    elected = sorted(said.at_s for said in found if said.phase == "elected")
-    for lines in watchers:
+    elected = sorted(entry.at_s for entry in entries if entry.phase == "elected")
+    for lines in repmgrd_logs:
         for second_s, text in dated(lines):
             if lost := _GAVE_UP.search(text):
-                follows = (at_s for at_s in elected if second_s <= at_s < second_s + 1)
-                found.append(Said(next(follows, second_s + 1), lost[1], "detected", text.partition("] ")[2]))
-    return sorted(found, key=lambda said: (said.at_s, _ORDER.index(said.phase)))
+                requests = (at_s for at_s in elected if second_s <= at_s < second_s + 1)
+                entries.append(Said(next(requests, second_s + 1), lost[1], "detected", text.partition("] ")[2]))
+    return sorted(entries, key=lambda entry: (entry.at_s, _PHASE_ORDER.index(entry.phase)))

@@ -1,9 +1,11 @@
-"""Has repmgr take clusters over, and finds them again.
+"""Takeover and restart of clusters under repmgr.
 
-    the embedded provider makes the cluster, or starts it -> repmgr gets a database of its own, and its configuration at
-    every node -> nodes are registered, and replicas follow with repmgr's own settings -> one repmgrd per node starts
+1. The embedded provider creates or starts the cluster.
+2. repmgr gets its own database, and a configuration file on every node.
+3. The nodes are registered, and the replicas follow the primary with repmgr's settings.
+4. One repmgrd starts on each node.
 
-Whatever is so already is left alone: taking over, and `up` of a cluster that is repmgr's, are the same steps.
+Every step is idempotent, so a takeover and an `up` of an already managed cluster run the same steps.
 """
 
 from __future__ import annotations
@@ -30,146 +32,149 @@ from labkit.ha.managers.giving_back import newest_timeline
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.record import ManagerRecord
 from labkit.ha.managers.repmgr.cluster import RepmgrCluster
-from labkit.ha.managers.repmgr.programs import DATABASE, SENDER_TIMEOUT, Programs, slot
-from labkit.ha.managers.repmgr.server import SharedServer
+from labkit.ha.managers.repmgr.programs import DATABASE, SENDER_TIMEOUT, Programs, RepmgrServer, slot
 
 EXTENSION = "repmgr"
-_LEAST = (5, 3)
-_WHOLE_S = 60.0
+_MIN_VERSION = (5, 3)
+_HEALTHY_TIMEOUT_S = 60.0
 
 
 class RepmgrManager(EmbeddedManager[RepmgrCluster]):
-    """A cluster that it gives back goes on running."""
+    """The repmgr HA manager. Undoing a takeover leaves the servers running."""
 
     declared = REPMGR
     extension = EXTENSION
 
     def check(self) -> str:
-        chosen = account.reachable(binaries.find(EXTENSION), account.choose())
-        found = requirements.version(chosen.program("repmgr"), "repmgr", _LEAST, f"postgresql-{chosen.major}-repmgr")
-        return f"repmgr {found}, PostgreSQL {chosen.version} in {chosen.folder}"
+        postgres = account.reachable(binaries.find(EXTENSION), account.choose())
+        version = requirements.version(
+            postgres.program("repmgr"), "repmgr", _MIN_VERSION, f"postgresql-{postgres.major}-repmgr"
+        )
+        return f"repmgr {version}, PostgreSQL {postgres.version} in {postgres.folder}"
 
     def accepted(self, spec: ManagedSpec) -> ManagedSpec:
         if spec.stores != 1:
-            raise BadInput("stores: repmgr keeps what it knows in the database itself", subject="cluster specification")
-        return replace(self.guarded(spec), settings=_settings(spec, record.read(spec.name)))
+            raise BadInput("stores: repmgr keeps its state in the database itself", subject="cluster specification")
+        return replace(self.guarded(spec), settings=_server_settings(spec, record.read(spec.name)))
 
-    def managed(self, found: Cluster, known: ManagerRecord) -> RepmgrCluster:
-        recorded, user, programs = record.servers(found.name), account.choose(), {}
-        relays = links.find(recorded.servers) if known.links else None
-        for number, node in enumerate(found.nodes, 1):
-            node.control = SharedServer(server_of(node).state, recorded.binaries, user, recorded.settings)
+    def managed(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
+        cluster_state, user, programs = record.servers(cluster.name), account.choose(), {}
+        relays = links.find(cluster_state.servers) if stored.links else None
+        for number, node in enumerate(cluster.nodes, 1):
+            node.control = RepmgrServer(server_of(node).state, cluster_state.binaries, user, cluster_state.settings)
             programs[node.name] = Programs(number, node.control, relays.peer(node.name) if relays else node.peer)
-        return RepmgrCluster(found, programs, relays, known.all_timings["monitor_interval_secs"])
+        return RepmgrCluster(cluster, programs, relays, stored.all_timings["monitor_interval_secs"])
 
-    def take_over(self, made: Cluster, known: ManagerRecord) -> RepmgrCluster:
-        managed = self._linked(made, known)
-        _watch(managed, known.all_timings)
-        managed.wait_whole(_WHOLE_S)
+    def take_over(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
+        managed = self._start_relays(cluster, stored)
+        _register_nodes(managed, stored.all_timings)
+        managed.wait_whole(_HEALTHY_TIMEOUT_S)
         return managed
 
-    def resume(self, there: Cluster, known: ManagerRecord) -> None:
-        """Only the servers: the rest is the same as taking over."""
-        _start(self._linked(there, known))
+    def resume(self, cluster: Cluster, stored: ManagerRecord) -> None:
+        """Start only the servers, and return None so that `up` runs the remaining steps as a takeover."""
+        _start_servers(self._start_relays(cluster, stored))
 
-    def give_back(self, made: Cluster, known: ManagerRecord) -> None:  # noqa: ARG002
-        """Have the cluster run as it did before repmgr was there."""
-        agents.end_all(record.servers(made.name).servers)
-        there = EmbeddedProvider().find(made.name)
-        assert there is not None
+    def give_back(self, cluster: Cluster, stored: ManagerRecord) -> None:  # noqa: ARG002
+        """Remove repmgr's processes, database and slots, and restore labkit's own replication settings."""
+        agents.end_all(record.servers(cluster.name).servers)
+        unmanaged = EmbeddedProvider().find(cluster.name)
+        assert unmanaged is not None
         stopped = [
-            node for node in there.nodes if not node.control.running() and not server_of(node).is_primary_by_data
+            node for node in unmanaged.nodes if not node.control.running() and not server_of(node).is_primary_by_data
         ]
-        for node in stopped:  # it would go on looking for repmgr's slot, behind a relay that is gone
+        for node in stopped:  # start these replicas to repoint them: they still use repmgr's slot and a stopped relay
             node.control.start()
             node.wait_ready(READY_DEADLINE_S)
-        primary = there.primary()
-        for replica in there.replicas():
+        primary = unmanaged.primary()
+        for replica in unmanaged.replicas():
             replica.repoint(primary)
-        record.forget(made.name)  # not before: if this is cut off, the next `up` has to start the relays again
+        record.forget(cluster.name)  # not earlier: after an interruption, the next `up` must restart the relays
         with primary.session(dbname="postgres") as connection:
             connection.execute(f"DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE)")
-            for number in range(1, len(there.nodes) + 1):
+            for number in range(1, len(unmanaged.nodes) + 1):
                 sql.drop_slot(connection, slot(number))
 
-    def _linked(self, found: Cluster, known: ManagerRecord) -> RepmgrCluster:
-        """`managed`, with the relays between its nodes started, if it has any."""
-        if known.links:
-            recorded = record.servers(found.name)
-            links.up(recorded.servers, {node.name: node.port for node in recorded.nodes})
-        return self.managed(found, known)
+    def _start_relays(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
+        """Start the cluster's relays, if it has any, and return it as a RepmgrCluster."""
+        if stored.links:
+            cluster_state = record.servers(cluster.name)
+            links.up(cluster_state.servers, {node.name: node.port for node in cluster_state.nodes})
+        return self.managed(cluster, stored)
 
 
-def _settings(spec: ManagedSpec, known: ManagerRecord | None) -> dict[str, str]:
-    """Those asked for, with what repmgr and its fence need, and without what an earlier fence had set."""
-    settings = {**spec.settings, "shared_preload_libraries": ", ".join(_preloaded(spec.settings))}
-    before = known.all_timings.get(SENDER_TIMEOUT) if known else None
-    if before and settings.get(SENDER_TIMEOUT) == f"{before}ms":
+def _server_settings(spec: ManagedSpec, stored: ManagerRecord | None) -> dict[str, str]:
+    """Return the requested settings plus those for repmgr and its fencing, minus an outdated fencing timeout."""
+    settings = {**spec.settings, "shared_preload_libraries": ", ".join(_preload_libraries(spec.settings))}
+    old_timeout = stored.all_timings.get(SENDER_TIMEOUT) if stored else None
+    if old_timeout and settings.get(SENDER_TIMEOUT) == f"{old_timeout}ms":
         del settings[SENDER_TIMEOUT]
-    if now := REPMGR.timings(spec.preset, spec.timings).get(SENDER_TIMEOUT):
-        settings[SENDER_TIMEOUT] = f"{now}ms"
+    if new_timeout := REPMGR.timings(spec.preset, spec.timings).get(SENDER_TIMEOUT):
+        settings[SENDER_TIMEOUT] = f"{new_timeout}ms"
     return settings
 
 
-def _preloaded(settings: Mapping[str, str]) -> list[str]:
-    asked = [name.strip() for name in settings.get("shared_preload_libraries", "").split(",") if name.strip()]
-    return [*asked, *({EXTENSION} - set(asked))]
+def _preload_libraries(settings: Mapping[str, str]) -> list[str]:
+    requested = [name.strip() for name in settings.get("shared_preload_libraries", "").split(",") if name.strip()]
+    return [*requested, *({EXTENSION} - set(requested))]
 
 
-def _start(there: RepmgrCluster) -> None:
-    """Start the servers that do not run, and have all follow the newest primary: repmgr would let an old one be too."""
-    old = _old_primaries(there)
-    for node in there.nodes:
+def _start_servers(cluster: RepmgrCluster) -> None:
+    """Start the stopped servers and make all follow the newest primary: repmgr would let an old primary run too."""
+    old = _old_primaries(cluster)
+    for node in cluster.nodes:
         if node.name not in old:
             node.control.start()
-    for node in there.nodes:
+    for node in cluster.nodes:
         if node.name not in old:
             node.wait_ready(READY_DEADLINE_S)
-    for name in [*old, *there.diverged()]:
-        there.rejoin(name)
-    registered = _registered(there.primary())
-    for node in there.replicas():
+    for name in [*old, *cluster.diverged()]:
+        cluster.rejoin(name)
+    registered = _registered_nodes(cluster.primary())
+    for node in cluster.replicas():
         if node.name in registered:
-            _follow(there, node)  # it may have been stopped before repmgrd had it do so
+            _follow_primary(cluster, node)  # the node may have stopped before repmgrd repointed it
 
 
-def _old_primaries(there: RepmgrCluster) -> list[str]:
-    """The nodes that would be, or are, a primary beside one with a newer timeline."""
+def _old_primaries(cluster: RepmgrCluster) -> list[str]:
+    """Return the nodes whose data directory is a primary's, although another primary has a newer timeline."""
     timelines = {
-        name: newest_timeline(at.server) for name, at in there.programs.items() if at.server.is_primary_by_data
+        name: newest_timeline(programs.server)
+        for name, programs in cluster.programs.items()
+        if programs.server.is_primary_by_data
     }
     newest = max(timelines.values(), default=0)
     return [name for name, timeline in timelines.items() if timeline < newest]
 
 
-def _watch(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
-    """Have repmgr know every node, and watch it."""
+def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
+    """Configure and register every node with repmgr, and start its repmgrd."""
     passwords = state.read_passwords(paths.clusters(), managed.name)
     logins = {name: passwords[name] for name in (USERS["admin"], USERS["replication"])}
-    for at in managed.programs.values():
-        at.configure(timings, logins)
+    for programs in managed.programs.values():
+        programs.configure(timings, logins)
     primary = managed.primary()
     if not _has_database(primary):
         with primary.session(dbname="postgres") as connection:
             connection.execute(f"CREATE DATABASE {DATABASE}")
             connection.execute(f"REVOKE ALL ON DATABASE {DATABASE} FROM PUBLIC")
-    registered = _registered(primary)
-    new = [name for name, at in managed.programs.items() if registered.get(name) != at.conninfo]
+    registered = _registered_nodes(primary)
+    new = [name for name, programs in managed.programs.items() if registered.get(name) != programs.conninfo]
     if primary.name in new:
         managed.programs[primary.name].tell("primary", "register", "--force")
 
     def join(replica: Node) -> None:
         if replica.name in new:
             managed.programs[replica.name].tell("standby", "register", "--force", "--wait-sync=60")
-        _follow(managed, replica)
+        _follow_primary(managed, replica)
 
-    with ThreadPoolExecutor() as pool:  # repmgr looks once a second whether it is done
+    with ThreadPoolExecutor() as pool:  # in parallel, because repmgr polls for completion only once a second
         list(pool.map(join, managed.replicas()))
     with primary.session() as connection:
-        for node in managed.nodes:  # the slots that labkit's own replicas had
+        for node in managed.nodes:  # drop the slots that the replicas used before the takeover
             sql.drop_slot(connection, node.name)
-    for at in managed.programs.values():
-        at.watch()
+    for programs in managed.programs.values():
+        programs.watch()
 
 
 def _has_database(primary: Node) -> bool:
@@ -177,8 +182,8 @@ def _has_database(primary: Node) -> bool:
         return bool(connection.execute("SELECT 1 FROM pg_database WHERE datname = %s", (DATABASE,)).fetchone())
 
 
-def _registered(primary: Node) -> dict[str, str]:
-    """Node -> how repmgr reaches it; empty before it knows any."""
+def _registered_nodes(primary: Node) -> dict[str, str]:
+    """Return node -> conninfo from repmgr.nodes; empty before any node is registered."""
     if not _has_database(primary):
         return {}
     with primary.session(dbname=DATABASE) as connection:
@@ -187,10 +192,10 @@ def _registered(primary: Node) -> dict[str, str]:
         return dict(connection.execute("SELECT node_name, conninfo FROM repmgr.nodes").fetchall())
 
 
-def _follow(managed: RepmgrCluster, replica: Node) -> None:
-    """Have a replica follow the primary through repmgr's slot, if it does not."""
-    at, (host, port) = managed.programs[replica.name], managed.primary().peer
-    told = replica.settings(["primary_conninfo", "primary_slot_name"])
-    source = conninfo_to_dict(told["primary_conninfo"])
-    if (source.get("host"), source.get("port"), told["primary_slot_name"]) != (host, str(port), at.slot):
-        at.tell("standby", "follow")
+def _follow_primary(managed: RepmgrCluster, replica: Node) -> None:
+    """Run `repmgr standby follow` unless the replica already follows the primary through repmgr's slot."""
+    programs, (host, port) = managed.programs[replica.name], managed.primary().peer
+    settings = replica.settings(["primary_conninfo", "primary_slot_name"])
+    source = conninfo_to_dict(settings["primary_conninfo"])
+    if (source.get("host"), source.get("port"), settings["primary_slot_name"]) != (host, str(port), programs.slot):
+        programs.tell("standby", "follow")

@@ -1,4 +1,4 @@
-"""repmgr and repmgrd at one node: their configuration, and running them as the servers' user."""
+"""The programs on one repmgr node: configuring and running repmgr and repmgrd, and the server that repmgr can start."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from psycopg.conninfo import make_conninfo
 
 from labkit._internal import files
 from labkit.clusters.node import USERS
+from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.system import conf_files, processes
 from labkit.clusters.system.agents import Agent
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.managers.repmgr.server import SharedServer
 
 DATABASE = "repmgr"
 """repmgr keeps its state in a database of its own, so that the lab's rows and its tables stay apart."""
 SAYS_TROUBLE = 25
-"""The exit status of `repmgr cluster show` if a node is not what it should be (errcode.h: ERR_NODE_STATUS)."""
+"""The exit status of `repmgr cluster show` if a node is in an unexpected state (errcode.h: ERR_NODE_STATUS)."""
 SENDER_TIMEOUT = "wal_sender_timeout"
-"""The one timing of a fence that is PostgreSQL's, in ms."""
+"""The only fencing timing that is a PostgreSQL setting rather than a repmgr setting, in ms."""
 _ERROR = re.compile(r"^ERROR: (.*)", re.MULTILINE)
-# repmgr asks a node for its part in a switchover by ssh. All nodes are on this machine, so what ssh would run there is
-# run here: by a shell, from its words joined by blanks, as ssh does it.
-_SSH = """\
+# During a switchover repmgr runs commands on other nodes through ssh. All nodes are on this machine, so this stand-in
+# runs the command locally. Like ssh, it joins the arguments with spaces and passes them to a shell.
+_SSH_STAND_IN = """\
 #!/bin/sh
 while :; do
   case "$1" in
@@ -41,12 +41,37 @@ exec /bin/sh -c "$*"
 """
 
 
+class RepmgrServer(EmbeddedServer):
+    """An embedded server that repmgr can also start, through a script, when the node rejoins or changes its role."""
+
+    can_move = False
+
+    def script(self) -> str:
+        """Return a shell script that starts the server with labkit's settings, port and log file, and waits for it."""
+        _, _, data, *options = self._command()
+        command = [str(self.binaries / "pg_ctl"), "start", f"--pgdata={data}", f"--log={self.state.log}", "--wait"]
+        command.append(f"--options={shlex.join(options)}")
+        return f"#!/bin/sh\ncd {shlex.quote(str(self.state.folder))}\nexec {shlex.join(command)}\n"
+
+    def share_log(self) -> None:
+        """Let the servers' user write to the log file, which the user who runs labkit created."""
+        self._own(self.state.log)
+
+    def prepare(self) -> None:
+        """Remove leftovers of a crash that would keep the server from starting, and rewrite its settings."""
+        self._clear_remains()
+        self.write_settings()
+
+
 @dataclass(frozen=True)
 class Programs:
-    """The two programs at a node. `number` is the node's in repmgr, `reached_at` where the others reach its server."""
+    """The repmgr command and the repmgrd daemon of one node.
+
+    `number` is the node_id, and `reached_at` is the address at which other nodes reach the node's server.
+    """
 
     number: int
-    server: SharedServer
+    server: RepmgrServer
     reached_at: tuple[str, int]
 
     @property
@@ -63,12 +88,12 @@ class Programs:
 
     @property
     def slot(self) -> str:
-        """The node's replication slot on whatever primary it follows."""
+        """The name of the node's replication slot on its primary."""
         return slot(self.number)
 
     @property
     def conninfo(self) -> str:
-        """How repmgr reaches this node from any other; it goes into repmgr's table, so the password is elsewhere."""
+        """The node's conninfo for repmgr. It is stored in repmgr.nodes, so the password is kept in a passfile."""
         host, port = self.reached_at
         return make_conninfo(
             host=host,
@@ -81,21 +106,23 @@ class Programs:
         )
 
     def configure(self, timings: Mapping[str, int], passwords: Mapping[str, str]) -> None:
-        """Write everything that the programs read. repmgrd is ended if it runs with another configuration."""
-        self._put("repmgr.pgpass", "".join(f"*:*:*:{name}:{word}\n" for name, word in passwords.items()), 0o600)
+        """Write repmgr.conf, the passfile and the helper scripts. Stop repmgrd if its configuration has changed."""
+        self._write_file(
+            "repmgr.pgpass", "".join(f"*:*:*:{name}:{password}\n" for name, password in passwords.items()), 0o600
+        )
         self.server.share_log()
         (self.folder / "bin").mkdir(mode=0o700, exist_ok=True)
         self.server.account.give(self.folder / "bin")
-        self._put("bin/ssh", _SSH, 0o700)
-        self._put("bin/start-server", self.server.script(), 0o700)
-        told = self._configuration(timings)
-        if not self._has("repmgr.conf", told):
+        self._write_file("bin/ssh", _SSH_STAND_IN, 0o700)
+        self._write_file("bin/start-server", self.server.script(), 0o700)
+        text = self._render_config(timings)
+        if not self._has_content("repmgr.conf", text):
             self.agent.stop()
-            self._put("repmgr.conf", told, 0o600)
+            self._write_file("repmgr.conf", text, 0o600)
 
-    def _configuration(self, timings: Mapping[str, int]) -> str:
+    def _render_config(self, timings: Mapping[str, int]) -> str:
         repmgr, file = str(self.server.binaries / "repmgr"), str(self.folder / "repmgr.conf")
-        told = {
+        settings = {
             "node_id": self.number,
             "node_name": self.name,
             "conninfo": self.conninfo,
@@ -113,29 +140,33 @@ class Programs:
         }
         if "child_nodes_disconnect_timeout" in timings:
             stop = [str(self.server.binaries / "pg_ctl"), "stop", f"--pgdata={self.server.state.data}"]
-            told["child_nodes_disconnect_command"] = shlex.join([*stop, "--mode=immediate"])
-        return conf_files.text(told)
+            settings["child_nodes_disconnect_command"] = shlex.join([*stop, "--mode=immediate"])
+        return conf_files.text(settings)
 
     def watch(self) -> None:
-        """Start repmgrd. One that runs is left alone, and resumed if it is paused."""
+        """Start repmgrd unless it is running, and resume it if it is paused."""
         self.agent.resume()
         command = [str(self.server.binaries / "repmgrd"), "-f", str(self.folder / "repmgr.conf")]
         self.agent.start([*command, "--daemonize=false", "--no-pid-file"], self.server.account, self._environment)
 
-    def tell(self, *words: str, deadline_s: float = 120.0, accepted: tuple[int, ...] = (0,)) -> str:
-        """Run repmgr here; returns its output. Raises ClusterError with its message if it fails, WaitTimeout."""
-        command = [str(self.server.binaries / "repmgr"), "-f", str(self.folder / "repmgr.conf"), *words]
+    def tell(self, *arguments: str, deadline_s: float = 120.0, accepted: tuple[int, ...] = (0,)) -> str:
+        """Run repmgr on this node and return its output. Raises ClusterError with its message, WaitTimeout."""
+        command = [str(self.server.binaries / "repmgr"), "-f", str(self.folder / "repmgr.conf"), *arguments]
         path = f"{self.folder / 'bin'}:{processes.environment().get('PATH', '/usr/bin:/bin')}"
         extra = {**self._environment, "PATH": path}
         try:
-            ran = processes.run(command, self.server.account, self.folder, extra, deadline_s)
+            completed = processes.run(command, self.server.account, self.folder, extra, deadline_s)
         except subprocess.TimeoutExpired as error:
-            what = " ".join(words[:2])
-            raise WaitTimeout(f"timed out after {deadline_s:g} s waiting for repmgr {what}", node=self.name) from error
-        if ran.returncode not in accepted:
-            why = "; ".join(_ERROR.findall(ran.stderr)) or f"exit {ran.returncode}"
-            raise ClusterError(f"repmgr {' '.join(words[:2])} failed: {why}", node=self.name, log_tail=ran.stderr)
-        return ran.stdout
+            subcommand = " ".join(arguments[:2])
+            raise WaitTimeout(
+                f"timed out after {deadline_s:g} s waiting for repmgr {subcommand}", node=self.name
+            ) from error
+        if completed.returncode not in accepted:
+            reason = "; ".join(_ERROR.findall(completed.stderr)) or f"exit {completed.returncode}"
+            raise ClusterError(
+                f"repmgr {' '.join(arguments[:2])} failed: {reason}", node=self.name, log_tail=completed.stderr
+            )
+        return completed.stdout
 
     @property
     def _passfile(self) -> Path:
@@ -145,17 +176,17 @@ class Programs:
     def _environment(self) -> Mapping[str, str]:
         return {"PGPASSFILE": str(self._passfile)}
 
-    def _has(self, name: str, text: str) -> bool:
+    def _has_content(self, name: str, text: str) -> bool:
         file = self.folder / name
         return file.exists() and file.read_text(encoding="utf-8") == text
 
-    def _put(self, name: str, text: str, mode: int) -> None:
-        """Write a file of the servers' user."""
-        if not self._has(name, text):
+    def _write_file(self, name: str, text: str, mode: int) -> None:
+        """Write a file owned by the servers' user, unless it already has this content."""
+        if not self._has_content(name, text):
             files.replace(self.folder / name, text, mode=mode)
             self.server.account.give(self.folder / name)
 
 
 def slot(number: int) -> str:
-    """The replication slot that repmgr gives the node of that number."""
+    """Return the name of the replication slot that repmgr creates for a node_id."""
     return f"repmgr_slot_{number}"
