@@ -1,1 +1,5 @@
-"""The load generators: one event loop over libpq in each process, and what it records."""
+"""The load generator: one event loop per process that sends requests over libpq or HTTP and records each of them.
+
+This package holds arrival processes, connections, the engine and the worker processes that run it. The requests
+themselves are defined in `labkit.loadgen.workloads`, and the routing policies in `labkit.loadgen.routing`.
+"""

@@ -1,7 +1,8 @@
-"""When requests are asked for: a closed workload (users who wait for answers) or an open one (a rate).
+"""Arrival processes: closed-loop (users who wait for each response) and open-loop (a fixed request rate).
 
-Pure: no clock, no server. Times are seconds since the load began. A schedule is piecewise linear, as k6's
-stages are: each stage moves from the value before it to its own in the given time; 0 seconds is a step.
+This module uses no clock and no server. Times are seconds since the start of the load. A schedule is piecewise linear,
+like k6's stages: each stage ramps from the previous value to its own in the given time, and a stage of 0 seconds is a
+step.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ ArrivalKind = Literal["poisson", "constant"]
 
 
 class Stage(NamedTuple):
-    """A value to reach, and the seconds to take for it; written as 100:10."""
+    """A ramp to a target value (users or requests per second) over some seconds, written as 100:10."""
 
     value: float
     seconds: float
@@ -32,46 +33,46 @@ class Stage(NamedTuple):
 
 
 def parse_stages(text: str) -> tuple[Stage, ...]:
-    """From `value:seconds,…`. Raises BadInput with everything that is wrong."""
+    """Parse `value:seconds,…`. Raises BadInput, listing every invalid stage."""
     stages, problems = [], []
     for i, item in enumerate((item.strip() for item in text.split(",") if item.strip()), 1):
         value, _, seconds = item.partition(":")
         try:
-            stage = Stage(_finite(value), _finite(seconds))
+            stage = Stage(_parse_finite(value), _parse_finite(seconds))
         except ValueError:
             problems.append(f"stage {i}: {item!r} is not of the form value:seconds")
         else:
             stages.append(stage)
-            problems += _problems(i, stage)
+            problems += _validate_stage(i, stage)
     if problems:
         raise BadInput(problems, subject="stages")
     return tuple(stages)
 
 
-def _finite(text: str) -> float:
+def _parse_finite(text: str) -> float:
     number = float(text.replace("_", ""))
     if not math.isfinite(number):
         raise ValueError(text)
     return number
 
 
-def _problems(i: int, stage: Stage) -> list[str]:
+def _validate_stage(i: int, stage: Stage) -> list[str]:
     below = [] if stage.value >= 0 else [f"stage {i}: {stage.value:g} is below 0"]
     return below + ([] if stage.seconds >= 0 else [f"stage {i}: {stage.seconds:g} s goes back in time"])
 
 
 class Schedule:
-    """A value over time: `start` at 0, then through the stages, then the last value without end."""
+    """A piecewise linear function of time: it begins at `start`, follows the stages, then keeps the last value."""
 
     def __init__(self, start: float, stages: Sequence[Stage] = ()) -> None:
-        problems = [problem for i, stage in enumerate(stages, 1) for problem in _problems(i, Stage(*stage))]
+        problems = [problem for i, stage in enumerate(stages, 1) for problem in _validate_stage(i, Stage(*stage))]
         if problems:
             raise BadInput(problems, subject="stages")
         self._times = [0.0, *itertools.accumulate(seconds for _, seconds in stages)]
         self._values = [start, *(value for value, _ in stages)]
 
     def at(self, t: float) -> float:
-        """The value at time t; at a step, the value after it."""
+        """Return the value at time t. At a step, return the value after the step."""
         i = bisect.bisect_right(self._times, t)
         if i == len(self._times):
             return self._values[-1]
@@ -79,16 +80,16 @@ class Schedule:
         return v0 + (v1 - v0) * (t - t0) / (t1 - t0)
 
     def mean(self, begin: float, end: float) -> float:
-        """The mean value from `begin` to `end`; of a value that stays, exactly that."""
+        """Return the mean value from `begin` to `end`. A constant schedule gives its value without rounding error."""
         area = 0.0
         for t0, t1, _, _ in self.segments():
             a, b = max(t0, begin), min(t1, end)
             if a < b:
-                area += self.at((a + b) / 2) * (b - a)  # a line's mean is its value in the middle
+                area += self.at((a + b) / 2) * (b - a)  # a linear segment's mean is its midpoint value
         return min(max(area / (end - begin), min(self._values)), max(self._values))
 
     def segments(self) -> Iterator[tuple[float, float, float, float]]:
-        """(from, to, value at from, value at to) of each stage that takes time, then the endless rest."""
+        """Yield (start, end, start value, end value) for each stage longer than 0 s, then for the infinite tail."""
         for t0, t1, v0, v1 in zip(self._times, self._times[1:], self._values, self._values[1:], strict=False):
             if t1 > t0:
                 yield t0, t1, v0, v1
@@ -97,7 +98,7 @@ class Schedule:
 
 @dataclass(frozen=True)
 class Closed:
-    """`users` virtual users: each asks, waits for the answer, thinks for `think_s`, asks again.
+    """A closed-loop load: each of `users` virtual users sends a request, awaits the response and sleeps `think_s`.
 
     Throughput x mean iteration time = users (Little's law). `stages` change the number of users.
     """
@@ -110,7 +111,7 @@ class Closed:
         return Schedule(self.users, self.stages)
 
     def split(self, n: int) -> list[Closed]:
-        """n groups; together they are as many users at the start and at the end of every stage."""
+        """Split the users into n groups, whose sizes add up to the total at the start and at the end of every stage."""
         return [
             Closed(
                 share(self.users, i, n), self.think_s, tuple(Stage(share(round(v), i, n), s) for v, s in self.stages)
@@ -121,11 +122,11 @@ class Closed:
 
 @dataclass(frozen=True)
 class Open:
-    """Requests that arrive at `rate` a second whether or not earlier ones were answered.
+    """An open-loop load: requests arrive at `rate` per second, whether or not earlier ones have completed.
 
-    Latency counts from the scheduled arrival, so a stall of the server is seen in full. What would exceed
-    `max_in_flight` requests begun and not answered is dropped, and counted. `stages` change the rate.
-    `phase` is the share of one interval by which constant arrivals come earlier.
+    Latency is measured from the scheduled arrival, so a server stall shows in full. An arrival that would exceed
+    `max_in_flight` outstanding requests is dropped and counted. `stages` change the rate. `phase` shifts constant
+    arrivals earlier by that fraction of one interval.
     """
 
     rate: float
@@ -138,7 +139,7 @@ class Open:
         return Schedule(self.rate, self.stages)
 
     def split(self, n: int) -> list[Open]:
-        """n loads that together are this one: constant arrivals take turns, Poisson processes add up to one."""
+        """Split into n loads that add up to this one: constant arrivals are interleaved, Poisson ones superposed."""
         return [
             Open(
                 self.rate / n,
@@ -151,25 +152,25 @@ class Open:
         ]
 
     def times(self, rng: np.random.Generator) -> Iterator[float]:
-        """Ascending arrival times in seconds; ends only if the rate falls to 0 for good.
+        """Yield ascending arrival times in seconds. The sequence ends only if the rate falls to 0 and stays there.
 
-        Arrival k comes when the integral of the rate reaches k (constant), or the k-th point of a unit Poisson
-        process (time-rescaling theorem: the points of an inhomogeneous Poisson process are those of a unit one
-        seen through the integrated rate).
+        Arrival k occurs when the integral of the rate reaches k (constant arrivals) or the k-th point of a unit-rate
+        Poisson process. By the time-rescaling theorem, the latter gives an inhomogeneous Poisson process with that
+        rate.
         """
-        marks = self._marks(rng)
+        marks = self._unit_rate_arrivals(rng)
         mark = next(marks)
-        done = 0.0  # integral of the rate up to the segment's start
+        integral = 0.0  # integral of the rate up to the segment's start
         for t0, t1, v0, v1 in self.schedule().segments():
             endless = t1 == float("inf")
             area = (float("inf") if v0 > 0 else 0.0) if endless else (v0 + v1) / 2 * (t1 - t0)
             slope = 0.0 if endless else (v1 - v0) / (t1 - t0)
-            while mark <= done + area and area > 0:
-                yield t0 + _time_to_area(mark - done, v0, slope)
+            while mark <= integral + area and area > 0:
+                yield t0 + _time_to_area(mark - integral, v0, slope)
                 mark = next(marks)
-            done += area
+            integral += area
 
-    def _marks(self, rng: np.random.Generator) -> Iterator[float]:
+    def _unit_rate_arrivals(self, rng: np.random.Generator) -> Iterator[float]:
         if self.kind == "constant":
             yield from itertools.count(1.0 - self.phase)
         total = 0.0
@@ -183,5 +184,5 @@ Arrivals = Closed | Open
 
 
 def _time_to_area(area: float, v0: float, slope: float) -> float:
-    """The t at which v0 t + slope t²/2 reaches `area`, in the form that does not cancel for a small slope."""
+    """Solve v0 t + slope t²/2 = `area` for t, in a form that is numerically stable for a small slope."""
     return float(2 * area / (v0 + max(v0 * v0 + 2 * slope * area, 0.0) ** 0.5))

@@ -1,4 +1,4 @@
-"""A load that goes on while its caller does something else: it is followed to another node, and stopped."""
+"""A load that runs in a worker process while the caller continues, and can be rerouted or stopped."""
 
 from __future__ import annotations
 
@@ -14,74 +14,76 @@ from labkit.errors import ClusterError, LoadError
 from labkit.loadgen.generator import route
 from labkit.loadgen.generator.shards import Generators, S, T
 
-_PATIENCE_S = 1.0  # with a load whose trial has ended early; a notebook server waits for little more
+# Grace period for the load of an aborted trial. Jupyter waits only slightly longer for its kernel.
+_ABANDON_TIMEOUT_S = 1.0
 
 
 class Background(Generic[T]):
-    """`run(spec)` on one of the generators, from now on; as a context manager it is always stopped at the end.
+    """A call of `run(spec)` on a generator process. It starts at once, and stops on leaving the with-block.
 
-    `ending_s`: how long its last answers may take. `route`: the file that names the node that it follows, if any.
+    `drain_timeout_s` is how long `stop` waits for the last responses. `route` is the file that names the target node,
+    if the load has one.
     """
 
     def __init__(
-        self, generators: Generators, run: Callable[[S], T], spec: S, ending_s: float, route: Path | None = None
+        self, generators: Generators, run: Callable[[S], T], spec: S, drain_timeout_s: float, route: Path | None = None
     ) -> None:
         assert spec.stop_file is not None
         self.future, self.stop_file, self.route = generators.begin_other(run, spec), spec.stop_file, route
-        self._generators, self._ending_s = generators, ending_s
+        self._generators, self._drain_timeout_s = generators, drain_timeout_s
         self.result: T | None = None
-        """Is there after `stop`."""
+        """The result of the load, set by `stop`."""
 
     def follow(self, node: Node) -> None:
-        """Send the load to another node; it notices within 10 ms."""
+        """Route the load to another node. The generator notices within 10 ms."""
         assert self.route is not None
         route.point(self.route, node.name)
 
-    def wait_until(self, holds: Callable[[], bool], deadline_s: float, what: str) -> None:
-        """Raises LoadError if the load ends instead, WaitTimeout."""
+    def wait_until(self, condition: Callable[[], bool], deadline_s: float, what: str) -> None:
+        """Wait until `condition` is true. Raises LoadError if the load ends first, or WaitTimeout."""
 
-        def there() -> bool:
+        def is_met() -> bool:
             if self.future.done():
                 self.stop()
-                raise LoadError("the load ended before its time")
-            return holds()
+                raise LoadError("the load ended unexpectedly")
+            return condition()
 
-        wait_until(there, deadline_s, what)
+        wait_until(is_met, deadline_s, what)
 
     def stop(self) -> T:
-        """End the load and wait for the last answers. Raises LoadError."""
+        """Stop the load, wait for the last responses and return the result. Raises LoadError."""
         if self.result is None:
             self.stop_file.touch()
             try:
-                self.result = self.future.result(self._ending_s)
+                self.result = self.future.result(self._drain_timeout_s)
             except BrokenExecutor as error:
-                raise self._died() from error
+                raise self._crash_error() from error
             finally:
                 self.stop_file.unlink(missing_ok=True)
-            self._ended()
+            self._on_stopped()
         return self.result
 
     def abandon(self) -> None:
-        """End a load whose trial ends early. Commits that wait for a replica then end without an outcome."""
+        """Stop the load of an aborted trial. Commits that are waiting for a replica are left without an outcome."""
         if self.result is not None:
             return
         self.stop_file.touch()
-        if not wait([self.future], _PATIENCE_S).done:
+        if not wait([self.future], _ABANDON_TIMEOUT_S).done:
             self._generators.kill()
-        # What went wrong before must not be hidden by the load's own trouble, nor by what came of it.
+        # An error from stopping the load must not mask the error that aborted the trial.
         with contextlib.suppress(LoadError, ClusterError):
             self.stop()
 
-    def _died(self) -> LoadError:
+    def _crash_error(self) -> LoadError:
         return LoadError("the load generator died; its last operations are lost")
 
-    def _ended(self) -> None:
-        """What is left to do once the generator has written all that it had."""
+    def _on_stopped(self) -> None:
+        """Clean up after the generator has written its last record. Subclasses override this."""
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
-        # The load's own trouble must not hide what went wrong in the with-block.
+        # An error from stopping the load must not mask an exception raised in the with-block.
         with contextlib.suppress(*((LoadError, ClusterError, TimeoutError) if failure else ())):
             self.stop()

@@ -1,4 +1,4 @@
-"""Blocks: one load of one arm for some seconds, driven and noted in run.json with what came of it."""
+"""Running and recording blocks. A block is one timed load on one arm; its result is stored in run.json."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _KEYS_PER_BLOCK = 10**12
 
 
 class Serves(Protocol):
-    """Who serves a load: nodes, or a service."""
+    """Anything that provides the targets of a load: a set of nodes, or an HTTP service."""
 
     @property
     def targets(self) -> tuple[Target, ...]: ...
@@ -40,10 +40,10 @@ S = TypeVar("S", bound=Serves, covariant=True)
 
 @runtime_checkable
 class Sends(Protocol):
-    """For those that choose how a request finds its node. For all others, the nodes serve in turn."""
+    """A target provider that also decides how requests are routed. Without it, routing is round-robin."""
 
     def sends(self, load: LoadSpec) -> LoadSpec:
-        """The load, routed in that way."""
+        """Return a copy of the load spec that uses this routing."""
         ...
 
 
@@ -52,32 +52,34 @@ def block_spec(
     block: int,
     load: Workload,
     targets: tuple[Target, ...],
-    when: Arrivals,
+    arrivals: Arrivals,
     duration_s: float,
     timeout_s: float,
     seed: int,
 ) -> LoadSpec:
-    """A load without a warm-up that is recorded as a block of the run, and ends early at the run's stop file."""
+    """Build the spec of a load without warm-up that is recorded as a block and honours the run's stop file."""
     part, stop = run.tables.new("ops", block), layout.stop(run.path)
-    return LoadSpec(load, targets, when, duration_s, 0.0, timeout_s, seed, part, block, run.epoch_ns, stop_file=stop)
+    return LoadSpec(
+        load, targets, arrivals, duration_s, 0.0, timeout_s, seed, part, block, run.epoch_ns, stop_file=stop
+    )
 
 
 def latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
-    """The latencies of the right answers to what was due in a block's measured part, read back from its records."""
-    found = [np.empty(0)]
+    """Read the latencies of the successful requests that were scheduled in a block's measurement window."""
+    latencies = [np.empty(0)]
     for batch in run.batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
         latency_ns = batch["latency_ns"].to_numpy()
         due = block.asked_for(batch["start_ns"].to_numpy(), latency_ns) & (batch["outcome"] == "ok").to_numpy()
-        found.append(latency_ns[due] / 1e6)
-    return np.concatenate(found)
+        latencies.append(latency_ns[due] / 1e6)
+    return np.concatenate(latencies)
 
 
 @dataclass(frozen=True)
 class Planned(Generic[S]):
-    """A block to be driven: its place in the plan, what is asked and of whom, when, and for how long.
+    """A block that has not run yet: its cell in the plan, workload, targets, arrival process and duration.
 
-    `before` puts the servers into the state that the block needs. Of a service's answers `checked_share` are compared
-    in full.
+    `before` prepares the servers for the block. `checked_share` is the fraction of an HTTP service's responses that are
+    verified in full.
     """
 
     cell: Cell
@@ -91,7 +93,7 @@ class Planned(Generic[S]):
 
 @dataclass(frozen=True)
 class Blocks:
-    """The blocks of a run, one after the other; a copy by `dataclasses.replace` goes on with them on other terms."""
+    """Runs the blocks of a run in sequence. Use `dataclasses.replace` to continue with other settings."""
 
     run: Run
     generators: Generators
@@ -101,32 +103,32 @@ class Blocks:
     seed: int
     live: LiveView | None
     widened_by: float = field(default=1.0, kw_only=True)
-    """The factor that widens ranges over rounds that may end early. Each block records it: a run may be cut off."""
+    """Widening factor for confidence intervals under early stopping. Stored per block, in case of an interrupt."""
     stop_file: Path | None = field(default=None, kw_only=True)
-    """The file whose appearance ends a block early; by default a new one for each block."""
+    """A block ends early when this file appears. By default, each block gets a new one."""
 
     def on_measuring(self, from_ns: int, to_ns: int) -> None:
-        """React to the start of a block. The arguments are the boundaries of its measured part, in monotonic time."""
+        """Handle the start of a block. The arguments are the bounds of its measurement window, in monotonic time."""
 
     def drive(self, planned: Planned[Serves]) -> LoadBlock:
-        """Run one block and note it, also when it was interrupted.
+        """Run one block and record it in the run, even if it is interrupted.
 
-        For a service, the table `timings` says where the time of the compared answers went. For several scripts, the
-        table `scripts` says which of them each request was. Raises LoadError, LoadInterrupted.
+        For an HTTP service, the table `timings` gets a latency breakdown of the verified responses. For a mix of
+        scripts, the table `scripts` gets the script of each request. Raises LoadError, LoadInterrupted.
         """
         planned.before()
         run, cell, load, serving, number = self.run, planned.cell, planned.load, planned.serving, len(self.run.blocks)
-        beside: Table | None = "scripts" if isinstance(load, Scripted) and len(load.scripts) > 1 else None
+        extra_table: Table | None = "scripts" if isinstance(load, Scripted) and len(load.scripts) > 1 else None
         if planned.checked_share and over_http(serving.targets):
-            beside = "timings"
-        seed = self.seed + cell.round  # the arms of a round are asked the same at the same times
-        live = self.live if self.live and self.live.follows(planned.duration_s) else None
+            extra_table = "timings"
+        seed = self.seed + cell.round  # all arms of a round get the same requests and arrival times
+        live = self.live if self.live and self.live.shows_each_second(planned.duration_s) else None
         spec = replace(
             block_spec(run, number, load, serving.targets, planned.when, planned.duration_s, self.timeout_s, seed),
             warmup_s=self.warmup_s,
             live_file=live.file(number) if live else None,
             checked_share=planned.checked_share,
-            beside=run.tables.new(beside, number) if beside else None,
+            beside=run.tables.new(extra_table, number) if extra_table else None,
         )
         if self.stop_file is not None:
             spec = replace(spec, stop_file=self.stop_file)
@@ -138,11 +140,11 @@ class Blocks:
         files = [shard.live_file for shard in spec.split(self.generators.shards) if shard.live_file]
         if live:
             live.begin(cell, planned.when, files)
-        length_s, began, behind_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.done
-        more = {} if self.widened_by == 1 else {"widened_by": self.widened_by}
+        length_s, began, progress_before_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.done
+        extra = {} if self.widened_by == 1 else {"widened_by": self.widened_by}
 
-        def show() -> None:
-            self.bar.update(behind_s + min(time.monotonic() - began, length_s))
+        def show_progress() -> None:
+            self.bar.update(progress_before_s + min(time.monotonic() - began, length_s))
             if live:
                 live.update()
 
@@ -150,53 +152,53 @@ class Blocks:
             self.on_measuring(start_ns + int(spec.warmup_s * 1e9), start_ns + int(length_s * 1e9))
 
         try:
-            shards = self.generators.load(spec, show, on_start)
+            shards = self.generators.load(spec, show_progress, on_start)
         except LoadInterrupted as interrupt:
             if interrupt.results:
-                run.note_block(told(run, spec, cell, interrupt.results, **more))
+                run.note_block(told(run, spec, cell, interrupt.results, **extra))
             raise
         finally:
             if spec.stop_file is not None:
                 spec.stop_file.unlink(missing_ok=True)
             if live:
                 live.end(files)
-        self.bar.update(behind_s + length_s)
-        if spec.ledger is not None:  # after an interrupt the ledger stays a file, which is read just as well
+        self.bar.update(progress_before_s + length_s)
+        if spec.ledger is not None:  # an interrupt skips this: the ledger then stays a file, which is also readable
             ledger.settle_file(spec.ledger, run, number)
-        block = told(run, spec, cell, shards, **more)
+        block = told(run, spec, cell, shards, **extra)
         run.note_block(block)
         if self.live and not live:
             self.live.add(block)
         return block
 
 
-def told(run: Run, spec: LoadSpec, cell: Cell, shards: Sequence[LoadFigures], **more: Any) -> LoadBlock:
-    """A load and what came of it as a block, to be noted, with `more` facts that its experiment's blocks have."""
+def told(run: Run, spec: LoadSpec, cell: Cell, shards: Sequence[LoadFigures], **extra: Any) -> LoadBlock:
+    """Build a block record from a load and its shards' results. `extra` holds the experiment's own block fields."""
     merged = merge(shards)
     if spec.policy != "round-robin":
         cell = cell.changed(policy=spec.policy)
-    kind = BLOCKS.get(run.experiment, LoadBlock)
-    block = (kind if issubclass(kind, LoadBlock) else LoadBlock)(
+    block_class = BLOCKS.get(run.experiment, LoadBlock)
+    block = (block_class if issubclass(block_class, LoadBlock) else LoadBlock)(
         block=spec.block,
         nodes=list(dict.fromkeys(name for target in spec.targets for name in target.behind or (target.name,))),
-        connections=_connections(spec),
+        connections=_connection_counts(spec),
         **cell.as_json(),
-        **_asked(spec, merged).as_json(),
+        **_offered_load(spec, merged).as_json(),
         **vars(merged),
-        **more,
+        **extra,
     )
     if len(shards) > 1 or merged.clock_bound_ns:
         block = block.changed(shards=[vars(shard) for shard in shards])
     return block
 
 
-def _connections(spec: LoadSpec) -> dict[str, int]:
+def _connection_counts(spec: LoadSpec) -> dict[str, int]:
     if spec.clients:
         return {spec.clients.name: spec.clients.connections}
     return {target.name: target.connections for target in spec.targets}
 
 
-def _asked(spec: LoadSpec, result: LoadFigures) -> Asked:
+def _offered_load(spec: LoadSpec, result: LoadFigures) -> Asked:
     begin_s = (result.warm_until_ns - result.from_ns) / 1e9
     end_s = (result.to_ns - result.from_ns) / 1e9
     if end_s <= begin_s:  # interrupted in the warm-up

@@ -1,8 +1,8 @@
-"""Connections that find their node by themselves, as users' clients do.
+"""Connection pools for a load, including multi-host clients that find a suitable node as applications do.
 
-libpq takes several hosts in one connection string and tries one after the other. In a loop that never waits its own
-search is of no use: it knows no connect_timeout there, so a host that hangs would hold it for ever. So each host has an
-attempt of its own here, with a deadline, as in psycopg.
+libpq accepts several hosts in one connection string and tries them in sequence. But it ignores connect_timeout for
+nonblocking connections, so an unresponsive host would block the search forever. Like psycopg, this module therefore
+makes a separate attempt with its own deadline for each host.
 """
 
 from __future__ import annotations
@@ -27,26 +27,30 @@ from labkit.loadgen.workloads.script.workload import Scripted
 if TYPE_CHECKING:
     from labkit.loadgen.generator.transports import Protocol
 
-_PAUSE_NS = (100_000_000, 900_000_000)
-"""Shortest and longest pause of a client that has found no node. They differ at random, so that of ten clients one
-looks every twentieth of a second, and logging in to replicas leaves the servers time for more."""
+_RETRY_DELAY_NS = (100_000_000, 900_000_000)
+"""Minimum and maximum of the random delay before a client that found no node tries again.
 
-_WARM_AFTER = 8
-"""Runs of a script on a connection: PostgreSQL plans a prepared statement anew in the first six."""
+With ten clients, one retries about every 50 ms, and logins to the replicas do not saturate the servers.
+"""
 
-_PASSES = {"read-write": ("read-write",), "prefer-standby": ("standby", "any"), "primary": ("primary",)}
-"""What is asked of a host in each pass: libpq too looks at all hosts once more where none was a standby."""
+_WARMUP_EXECUTIONS = 8
+"""Executions after which a connection is warm: PostgreSQL replans a prepared statement in each of the first six."""
+
+_SESSION_ATTRS_BY_PASS = {"read-write": ("read-write",), "prefer-standby": ("standby", "any"), "primary": ("primary",)}
+"""The target_session_attrs of each pass over the hosts. Like libpq, make a second pass if no standby is found."""
 
 
-def pools(spec: LoadSpec, protocol: Protocol, poller: Poller) -> list[NodePool]:
-    """The connections of a load: some to each target, or its clients'. Raises BadInput."""
+def pools(spec: LoadSpec, transport: Protocol, poller: Poller) -> list[NodePool]:
+    """Build the connection pools of a load: one per target, or a single one for `spec.clients`. Raises BadInput."""
     if spec.clients is None:
-        made = [NodePool(i, t.name, protocol.slots(t), poller, spec.fails_fast) for i, t in enumerate(spec.targets)]
+        node_pools = [
+            NodePool(i, t.name, transport.slots(t), poller, spec.fails_fast) for i, t in enumerate(spec.targets)
+        ]
         if isinstance(spec.workload, Scripted) and isinstance(spec.arrivals, Open):
-            warming = spec.arrivals.rate * spec.warmup_s / len(made) / len(spec.workload.scripts)
-            for pool in made:
-                pool.idle = _InTurn(max(1, int(warming / _WARM_AFTER)))
-        return made
+            warmup_requests = spec.arrivals.rate * spec.warmup_s / len(node_pools) / len(spec.workload.scripts)
+            for pool in node_pools:
+                pool.idle = _RotatingIdleList(max(1, int(warmup_requests / _WARMUP_EXECUTIONS)))
+        return node_pools
     hosts: Hosts
     if spec.clients.through and spec.ledger is not None:
         hosts, servers = AnyHost([[spec.clients.through]], spec.clients.lifetime_s), StartTimes(spec.targets)
@@ -57,95 +61,98 @@ def pools(spec: LoadSpec, protocol: Protocol, poller: Poller) -> list[NodePool]:
     else:
         passes = [
             [make_conninfo(target.conninfo, target_session_attrs=wanted) for target in spec.targets]
-            for wanted in _PASSES[spec.clients.session]
+            for wanted in _SESSION_ATTRS_BY_PASS[spec.clients.session]
         ]
         hosts = AnyHost(passes, spec.clients.lifetime_s, in_order=spec.clients.session == "primary")
-    slots = protocol.slots(Target(spec.clients.name, "", spec.clients.connections), hosts)
+    slots = transport.slots(Target(spec.clients.name, "", spec.clients.connections), hosts)
     return [ClientPool(spec.clients, slots, poller)]
 
 
 class AnyHost(Hosts):
-    """All hosts, in random order or `in_order`, until one serves as it should.
+    """Tries all hosts, at random or `in_order`, until one accepts the connection with the required role.
 
-    `passes`: the connection strings for each pass over the hosts; the second is made if the first finds none.
+    `passes` holds the connection strings for each pass over the hosts. The second pass runs only if the first fails.
     """
 
     def __init__(self, passes: Sequence[Sequence[str]], lifetime_s: float, *, in_order: bool = False) -> None:
         self._passes, self._lifetime_ns, self._in_order = passes, int(lifetime_s * 1e9), in_order
 
-    def to_try(self) -> list[tuple[int | None, str]]:
+    def candidates(self) -> list[tuple[int | None, str]]:
         if self._in_order:
             return [host for hosts in self._passes[::-1] for host in reversed([*enumerate(hosts)])]
         return [host for hosts in self._passes[::-1] for host in random.sample([*enumerate(hosts)], len(hosts))]
 
-    def until_ns(self) -> int:
+    def expiry_ns(self) -> int:
         return time.monotonic_ns() + int(self._lifetime_ns * random.uniform(0.9, 1.0))
 
 
 class ThroughBalancer(Hosts):
-    """A balancer. Each connection asks once, when it is opened, which node it has reached."""
+    """Connects through a load balancer. Each new connection queries which node it has reached."""
 
-    question = b"SHOW port"
-    """On one machine each server has its own port."""
+    identity_query = b"SHOW port"
+    """The port identifies the node, because all servers run on one machine."""
 
     def __init__(self, conninfo: str, targets: Sequence[Target]) -> None:
         super().__init__(conninfo)
         self._ports = [conninfo_to_dict(target.conninfo)["port"] for target in targets]
 
-    def node(self, answer: pq.abc.PGresult) -> int:
-        port = (answer.get_value(0, 0) or b"").decode()
+    def identify_node(self, result: pq.abc.PGresult) -> int:
+        port = (result.get_value(0, 0) or b"").decode()
         if port not in self._ports:
-            raise OperationalError(f"it leads to the server at port {port}, which is not asked")
+            raise OperationalError(f"the balancer chose the server at port {port}, which is not a target")
         return self._ports.index(port)
 
 
-class _LongestFirst(list[Slot]):
-    """Idle connections, of which the one that has been idle for longest is used next, as in psycopg's pool.
+class _FifoIdleList(list[Slot]):
+    """A list of idle connections that hands out the longest-idle one first, like psycopg's pool.
 
-    Were it the last one, a light load would use one connection, and so one node, whatever the others lead to.
+    In LIFO order, a light load would use only one connection, and so only one node.
     """
 
     def pop(self, index: SupportsIndex = 0) -> Slot:
         return super().pop(index)
 
 
-class _InTurn(list[Slot]):
-    """Idle connections, of which so many take turns; the others are for when these are busy.
+class _RotatingIdleList(list[Slot]):
+    """A list of idle connections that rotates through `active` of them, and uses the rest only if those are busy.
 
-    pgbench uses all in turn, and one backend that is asked all the time is faster. But each block has new connections:
-    more of them than its warm-up can warm would have the first plans of their backends measured.
+    pgbench rotates through all connections, whereas reusing a single backend would be faster than that. But each block
+    opens new connections: rotating through more than the warm-up can warm would add the backends' initial planning to
+    the measurement.
     """
 
-    def __init__(self, turning: int) -> None:
+    def __init__(self, active: int) -> None:
         super().__init__()
-        self._turning = turning
+        self._active = active
 
     def pop(self, index: SupportsIndex | None = None) -> Slot:
-        return super().pop(max(len(self) - self._turning, 0) if index is None else index)
+        return super().pop(max(len(self) - self._active, 0) if index is None else index)
 
 
 class ClientPool(NodePool):
-    """The connections of clients that do not know of each other: each searches, waits and tries again by itself."""
+    """The connections of independent clients. Each searches for a node, backs off and retries separately."""
 
     def __init__(self, clients: Clients, slots: Sequence[Slot], poller: Poller) -> None:
         super().__init__(0, clients.name, slots, poller)
-        self.idle = _LongestFirst()
-        # Writers are a client each; one pool of many connections opens them as one with a single host does.
-        self._at_once = len(slots) if clients.session == "read-write" and not clients.through else slots[0].at_once
-        self.patience_ns = int(clients.connect_timeout_s * 1e9)
-        self._again_ns: dict[Slot, int] = {}
+        self.idle = _FifoIdleList()
+        # Each writer is a separate client. Other clients form one pool, which limits parallel connects as usual.
+        self._max_parallel_connects = (
+            len(slots) if clients.session == "read-write" and not clients.through else slots[0].max_parallel_connects
+        )
+        self.connect_timeout_ns = int(clients.connect_timeout_s * 1e9)
+        self._retry_at_ns: dict[Slot, int] = {}
 
-    def open_some(self, now: int, by_fd: dict[int, Slot]) -> bool:
-        """Let unconnected clients search again once they have waited long enough. True if one failed at once."""
+    def open_due_connections(self, now: int, by_fd: dict[int, Slot]) -> bool:
+        """Reconnect the clients whose retry delay has passed. Return True if an attempt failed immediately."""
         failed = False
-        allowed = self._at_once - sum(1 for _ in self.connecting)
-        for slot in [slot for slot in self.down if self._again_ns.get(slot, 0) <= now][: max(0, allowed)]:
+        allowed = self._max_parallel_connects - sum(1 for _ in self.connecting)
+        for slot in [slot for slot in self.down if self._retry_at_ns.get(slot, 0) <= now][: max(0, allowed)]:
             self.down.remove(slot)
-            failed |= not self._begin(slot, now, by_fd)
+            failed |= not self._start_connect(slot, now, by_fd)
         return failed
 
-    def _failed(self, slot: Slot, problem: str, by_fd: dict[int, Slot]) -> bool:
+    def _on_connect_failure(self, slot: Slot, problem: str, by_fd: dict[int, Slot]) -> bool:
         self.problem, self.index = problem, slot.node
-        self._again_ns[slot] = time.monotonic_ns() + random.randint(*_PAUSE_NS)
+        self._retry_at_ns[slot] = time.monotonic_ns() + random.randint(*_RETRY_DELAY_NS)
         self.close(slot, by_fd)
         return False

@@ -1,6 +1,6 @@
-"""Nonblocking connections to one node: opening, losing and opening again, whatever protocol they speak.
+"""Pools of nonblocking connections to a node: connecting, detecting failures and reconnecting, for any protocol.
 
-A protocol is a kind of `Slot`: postgres.py has libpq's, http.py has HTTP's.
+Each protocol subclasses `ConnectionSlot`: see postgres.py for libpq and http.py for HTTP.
 """
 
 from __future__ import annotations
@@ -24,35 +24,35 @@ from labkit.loadgen.generator.polling import IN, OUT, Poller
 
 OPENING, IDLE, BUSY, DOWN = range(4)
 CONNECT_TIMEOUT_NS = 5_000_000_000
-_BACKOFF_NS = (50_000_000, 1_000_000_000)  # first and longest pause between two attempts at a node that is away
-_PROBE_NS = 100_000_000  # longest pause while requests fail at once: they fail until a probe finds the node back
-_OPENED_WITHIN_S = 30.0
-_OTHER_FILES = 100  # of a process, besides its connections
+_BACKOFF_NS = (50_000_000, 1_000_000_000)  # initial and maximum delay between attempts to reach a node
+_MAX_PROBE_INTERVAL_NS = 100_000_000  # maximum delay while requests fail fast, which lasts until a probe succeeds
+_OPEN_ALL_TIMEOUT_S = 30.0
+_OTHER_FILES = 100  # file descriptors that a process needs besides its connections
 
 BROKEN = (OperationalError, OSError)
-"""What a connection raises when it is of no more use."""
+"""The exceptions that mean a connection is broken."""
 
 
 class Unsent(Exception):
-    """The server had ended the connection before the request left, so it goes to another one, and nothing failed."""
+    """The server closed the connection before the request was sent. The request is retried and is not a failure."""
 
 
 class Refusal(NamedTuple):
-    """Why an answer is not plainly right."""
+    """The reason why a request did not succeed."""
 
     sqlstate: str
     text: str
     rows: int = 0
     outcome: int = records.FAIL
     lost: bool = False
-    """Whether the connection is of no more use."""
+    """Whether the connection is broken."""
 
 
 class Slot(ABC):
-    """One place for a connection, and the request that it carries.
+    """A reconnectable connection in a pool, together with its current request.
 
-    The five calls of a request follow libpq's nonblocking interface, and are kept as attributes: looking up a bound
-    method is a measurable part of a request.
+    `send`, `flush`, `consume`, `busy` and `get` mirror libpq's nonblocking interface. They are stored as attributes,
+    because looking up a bound method is a measurable part of a request's cost.
     """
 
     __slots__ = (
@@ -78,75 +78,75 @@ class Slot(ABC):
     )
 
     consume: Callable[[], Any]
-    """Reads what has come. It may give the whole answer; if it gives None, `busy` and `get` tell."""
+    """Read the available input. Return the complete response, or None if the caller must use `busy` and `get`."""
     busy: Callable[[], int]
     get: Callable[[], Any]
     send: Callable[[Any], int]
-    """Sends a request; 1 if some of it is left for `flush`."""
+    """Send a request. Return 1 if part of it remains for `flush` to send."""
     flush: Callable[[], int]
     parameters: Sequence[Any]
 
-    at_once: ClassVar[int]
-    """How many connections are opened at the same time to a node that answers."""
+    max_parallel_connects: ClassVar[int]
+    """How many connections may be opening at the same time to a reachable node."""
 
     def __init__(self) -> None:
         self.pool: NodePool
         self.state = DOWN
         self.fd = -1
         self.node = 0
-        """Number of the target that it is connected to, or was last."""
+        """The index of the target that it is, or was last, connected to."""
         self.script = 0
-        """Which of a load's scripts the request is, counted from 1; 0: it is none."""
+        """The 1-based number of the script that the request runs, or 0 if the request is not a script."""
         self.start_ns = self.sent_ns = self.since_ns = 0
         self.until_ns = sys.maxsize
-        """When it is to take no more requests, on the monotonic clock."""
+        """The monotonic time after which the connection accepts no more requests."""
         self.direct = False
-        """Whether the request under way was sent past libpq (wire.py)."""
+        """Whether the request in flight bypassed libpq (see wire_protocol.py)."""
         self.unread = b""
-        """What has been taken from the socket for such a request, and is still to be judged."""
+        """Bytes that were read from the socket for such a request, but have not been processed yet."""
         self.result: Any = None
         self.warning = ""
-        """What the server warned of while it answered the request; writers reset it."""
+        """The WARNING that the server sent during the request, if any. Writers reset it before each request."""
 
     @property
-    def is_wired(self) -> bool:
-        """Whether its requests may go past libpq."""
+    def bypasses_libpq(self) -> bool:
+        """Whether requests on this connection may bypass libpq."""
         return False
 
     @abstractmethod
     def begin(self) -> None:
-        """Begin to open the connection: it is to be continued when the socket can be written. Raises BROKEN."""
+        """Start connecting. Call `poll_connect` once the socket is writable. Raises CONNECTION_ERRORS."""
 
     @abstractmethod
     def advance(self) -> int:
-        """Take the next step of opening: what to wait for on the socket then; 0: ready for requests. Raises BROKEN."""
+        """Continue connecting. Return the events to wait for next, or 0 once ready. Raises CONNECTION_ERRORS."""
 
-    def elsewhere(self, problem: str) -> None:
-        """Opening it takes too long: begin with another host, if it may lead to several. Raises BROKEN."""
+    def try_next_host(self, problem: str) -> None:
+        """Abandon the current host and start connecting to the next one, if any. Raises CONNECTION_ERRORS."""
         raise OperationalError(problem)
 
     @abstractmethod
     def fileno(self) -> int:
-        """The socket, which may be another one after each step of opening."""
+        """Return the socket's file descriptor, which may change after each step of connecting."""
 
     @abstractmethod
-    def lives(self) -> bool:
-        """Read what came without a request; False if the server has ended the connection."""
+    def is_alive(self) -> bool:
+        """Read any input on an idle connection, and return False if the server has closed it."""
 
     @abstractmethod
-    def refusal(self, result: Any, now: int) -> Refusal | None:
-        """Look closely at an answer that was read at `now` and is not plainly right. None: it is right after all."""
+    def diagnose(self, result: Any, now: int) -> Refusal | None:
+        """Examine a response, read at `now`, that failed the quick check. Return None if it is correct after all."""
 
     @abstractmethod
     def finish(self) -> None:
         """Close the connection, whatever state it is in."""
 
-    def wait_ended(self, until: float) -> None:  # noqa: B027
-        """Wait until the server has ended what was given up, at most until then, on the monotonic clock."""
+    def wait_for_cancellation(self, until: float) -> None:  # noqa: B027
+        """Wait until the server has cancelled the abandoned queries, at most until the monotonic time `until`."""
 
 
 class NodePool:
-    """The connections to one node and the requests that wait for one, first come first served."""
+    """The connections to one node, and the FIFO queue of requests that wait for a connection."""
 
     def __init__(self, index: int, name: str, slots: Sequence[Slot], poller: Poller, fails_fast: bool = False) -> None:
         self.index, self.name, self.slots = index, name, slots
@@ -155,60 +155,61 @@ class NodePool:
         self.down = list(slots)
         self.idle: list[Slot] = []
         self.waiting: deque[int] = deque()
-        """Start times, in ns."""
+        """The start times of the queued requests, in ns."""
         self.live = 0
         self.latency_ns = 0.0
-        """How long its answers took lately, where a policy has to know."""
+        """A moving average of the node's latency. Maintained only if the routing policy needs it."""
         self.problem = ""
         """Why the last attempt to connect failed."""
-        self.patience_ns = CONNECT_TIMEOUT_NS
-        """How long a host may take to let a connection in."""
+        self.connect_timeout_ns = CONNECT_TIMEOUT_NS
+        """The connect timeout for each host."""
         self._poller, self._fails_fast = poller, fails_fast
         self._failures = 0
         self._retry_ns = self._probe_ns = 0
 
     @property
-    def refuses(self) -> bool:
-        """Whether its requests fail at once: no connection is open, and the last attempt to open one failed."""
+    def is_refusing(self) -> bool:
+        """Whether requests fail immediately, because no connection is open and the last connection attempt failed."""
         return not self.live and self._failures > 0 and self._fails_fast
 
     @property
     def in_flight(self) -> int:
-        """Requests that wait for a connection, or for their answer. A node that `refuses` is never the least busy."""
-        return sys.maxsize if self.refuses else len(self.waiting) + self.live - len(self.idle)
+        """The number of queued and running requests. It is maximal for a refusing node, so that policies avoid it."""
+        return sys.maxsize if self.is_refusing else len(self.waiting) + self.live - len(self.idle)
 
     @property
     def connecting(self) -> Iterator[Slot]:
         return (slot for slot in self.slots if slot.state == OPENING)
 
-    def open_some(self, now: int, by_fd: dict[int, Slot]) -> bool:
-        """Begin to open connections that are down, if it is time. True if an attempt failed at once.
+    def open_due_connections(self, now: int, by_fd: dict[int, Slot]) -> bool:
+        """Start reopening closed connections once the backoff has passed. Return True if one failed immediately.
 
-        A node that is away is probed by one connection at a time, with exponential backoff and jitter.
+        An unreachable node is probed with one connection at a time, with exponential backoff and jitter.
         """
-        if not self.down or now < (self._probe_ns if self.refuses else self._retry_ns):
+        if not self.down or now < (self._probe_ns if self.is_refusing else self._retry_ns):
             return False
-        under_way = sum(1 for _ in self.connecting)
-        allowed = (self.down[0].at_once if self.live or not self._failures else 1) - under_way
+        opening = sum(1 for _ in self.connecting)
+        allowed = (self.down[0].max_parallel_connects if self.live or not self._failures else 1) - opening
         failed = False
         for _ in range(min(allowed, len(self.down))):
-            failed |= not self._begin(self.down.pop(), now, by_fd)
+            failed |= not self._start_connect(self.down.pop(), now, by_fd)
         return failed
 
-    def advance(self, slot: Slot, by_fd: dict[int, Slot]) -> bool | None:
-        """Activity on a connection that carries no request. True: ready for requests, False: opening it failed.
+    def handle_event(self, slot: Slot, by_fd: dict[int, Slot]) -> bool | None:
+        """Handle a socket event on a connection that is opening or idle.
 
-        None: it is not there yet; or it was open, and is down now if the server has closed it.
+        Return True if the connection has become ready, False if connecting failed, and None if it is still opening or
+        was idle. An idle connection that the server has closed is marked as down.
         """
         if slot.state == IDLE:
-            if not slot.lives():
+            if not slot.is_alive():
                 self.close(slot, by_fd)
             return None
         try:
             mask = slot.advance()
         except BROKEN as error:
-            return self._failed(slot, str(error), by_fd)
-        self._watch(slot, by_fd, mask or IN)
+            return self._on_connect_failure(slot, str(error), by_fd)
+        self._register_socket(slot, by_fd, mask or IN)
         if mask:
             return None
         slot.state = IDLE
@@ -217,31 +218,31 @@ class NodePool:
         self._failures = 0
         return True
 
-    def renew(self, slot: Slot, now: int, by_fd: dict[int, Slot]) -> None:
-        """Open a connection again that the server closed legitimately, between two requests."""
+    def reconnect(self, slot: Slot, now: int, by_fd: dict[int, Slot]) -> None:
+        """Reopen a connection that ended normally between two requests."""
         self.close(slot, by_fd)
         if not self._failures:
-            self._begin(self.down.pop(), now, by_fd)
+            self._start_connect(self.down.pop(), now, by_fd)
 
-    def expire(self, now: int, by_fd: dict[int, Slot]) -> bool:
-        """Give up on hosts that take too long to let a connection in. True if it could not be opened elsewhere."""
+    def expire_connect_attempts(self, now: int, by_fd: dict[int, Slot]) -> bool:
+        """Move timed-out connection attempts on to their next host. Return True if one of them has no host left."""
         if self.live + len(self.down) == len(self.slots):
             return False
         failed = False
-        for slot in [slot for slot in self.connecting if now - slot.since_ns > self.patience_ns]:
-            self._forget(slot, by_fd)  # its socket may stay open for a while
+        for slot in [slot for slot in self.connecting if now - slot.since_ns > self.connect_timeout_ns]:
+            self._unregister_socket(slot, by_fd)  # unregister now: the old socket may stay open for a while
             try:
-                slot.elsewhere(f"no answer within {self.patience_ns / 1e9:g} s")
-                self._watch(slot, by_fd, OUT)
+                slot.try_next_host(f"no answer within {self.connect_timeout_ns / 1e9:g} s")
+                self._register_socket(slot, by_fd, OUT)
             except BROKEN as error:
-                failed |= not self._failed(slot, str(error), by_fd)
+                failed |= not self._on_connect_failure(slot, str(error), by_fd)
         return failed
 
     def close(self, slot: Slot, by_fd: dict[int, Slot]) -> None:
-        """Close a connection and put its place among those that are down."""
+        """Close a connection and mark its slot as down."""
         if slot.state in (IDLE, BUSY):
             self.live -= 1
-        self._forget(slot, by_fd)
+        self._unregister_socket(slot, by_fd)
         slot.finish()
         if slot.state == IDLE:
             self.idle.remove(slot)
@@ -250,91 +251,93 @@ class NodePool:
         self.down.append(slot)
 
     def watch_writes(self, slot: Slot, wanted: bool) -> None:
-        """Whether to be told when the socket takes more: only while a request did not fit into its buffer."""
+        """Turn polling for writability on or off. It is needed only while a request is partly sent."""
         self._poller.modify(slot.fd, IN | OUT if wanted else IN)
 
-    def _begin(self, slot: Slot, now: int, by_fd: dict[int, Slot]) -> bool:
+    def _start_connect(self, slot: Slot, now: int, by_fd: dict[int, Slot]) -> bool:
         slot.since_ns, slot.state = now, OPENING
         try:
             slot.begin()
         except BROKEN as error:
-            return self._failed(slot, str(error), by_fd)
-        self._watch(slot, by_fd, OUT)
+            return self._on_connect_failure(slot, str(error), by_fd)
+        self._register_socket(slot, by_fd, OUT)
         return True
 
-    def _failed(self, slot: Slot, problem: str, by_fd: dict[int, Slot]) -> bool:
+    def _on_connect_failure(self, slot: Slot, problem: str, by_fd: dict[int, Slot]) -> bool:
         self.problem = problem.strip() or records.CANNOT_CONNECT
         first, longest = _BACKOFF_NS
         pause = min(first << min(self._failures, 10), longest)
         self._failures += 1
         self._retry_ns = slot.since_ns + int(pause * random.uniform(0.5, 1.0))
-        self._probe_ns = min(self._retry_ns, slot.since_ns + _PROBE_NS)
+        self._probe_ns = min(self._retry_ns, slot.since_ns + _MAX_PROBE_INTERVAL_NS)
         self.close(slot, by_fd)
         return False
 
-    def _watch(self, slot: Slot, by_fd: dict[int, Slot], mask: int) -> None:
-        """Follow the connection's socket, which libpq may have replaced."""
+    def _register_socket(self, slot: Slot, by_fd: dict[int, Slot], mask: int) -> None:
+        """Register the connection's current socket with the poller; libpq may have replaced the socket."""
         fd = slot.fileno()
         if fd == slot.fd:
-            # A new socket may have the old one's number: it is not registered then.
+            # A new socket may reuse the old one's descriptor, and is then not registered yet.
             with contextlib.suppress(FileNotFoundError):
                 self._poller.modify(fd, mask)
                 return
-        self._forget(slot, by_fd)
+        self._unregister_socket(slot, by_fd)
         slot.fd = fd
         by_fd[fd] = slot
         self._poller.register(fd, mask)
 
-    def _forget(self, slot: Slot, by_fd: dict[int, Slot]) -> None:
+    def _unregister_socket(self, slot: Slot, by_fd: dict[int, Slot]) -> None:
         if by_fd.get(slot.fd) is slot:
             del by_fd[slot.fd]
-            # Where libpq has closed the socket itself, epoll has forgotten it already; poll has not.
+            # If libpq closed the socket itself, epoll has already dropped it, but poll has not.
             with contextlib.suppress(OSError, KeyError):
                 self._poller.unregister(slot.fd)
 
 
 def open_all(pools: Sequence[NodePool], poller: Poller, by_fd: dict[int, Slot]) -> None:
     """Open every connection of every pool. Raises LoadError naming each node that cannot be reached, and why."""
-    _allow_files(sum(len(pool.slots) for pool in pools))
-    deadline = time.monotonic_ns() + int(_OPENED_WITHIN_S * 1e9)
+    _raise_open_file_limit(sum(len(pool.slots) for pool in pools))
+    deadline = time.monotonic_ns() + int(_OPEN_ALL_TIMEOUT_S * 1e9)
     while any(pool.down or pool.live < len(pool.slots) for pool in pools):
         now = time.monotonic_ns()
         for pool in pools:
-            pool.open_some(now, by_fd)
+            pool.open_due_connections(now, by_fd)
         for fd, _ in poller.wait(0.01):
             if fd in by_fd:
-                by_fd[fd].pool.advance(by_fd[fd], by_fd)
+                by_fd[fd].pool.handle_event(by_fd[fd], by_fd)
         for pool in pools:
-            pool.expire(now, by_fd)
+            pool.expire_connect_attempts(now, by_fd)
         refused = [pool for pool in pools if pool.problem]
         if refused or now > deadline:
-            named = refused or pools
-            raise LoadError("\n".join(map(_refusal, named)), remedy=_remedies(named))
+            failed_pools = refused or pools
+            raise LoadError(
+                "\n".join(map(_describe_connect_failure, failed_pools)), remedy=_connection_limit_remedies(failed_pools)
+            )
 
 
-def _allow_files(connections: int) -> None:
-    """Let this process have so many connections, as far as the system's hard limit goes. Raises LoadError."""
+def _raise_open_file_limit(connections: int) -> None:
+    """Raise RLIMIT_NOFILE, up to the hard limit, to fit this many connections. Raises LoadError if they do not fit."""
     needed = connections + _OTHER_FILES
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if resource.RLIM_INFINITY not in (soft, hard) and needed > hard:
         reason = f"{connections:,} connections are more than a process may open here ({hard:,} files)"
         raise LoadError(reason, remedy=[Remedy("open_files", number=needed), advice("use more load generators")])
-    wanted = needed + 3 * connections  # for those that are given up, and their cancel requests
+    wanted = needed + 3 * connections  # headroom for abandoned connections and their cancel requests
     if soft != resource.RLIM_INFINITY and wanted > soft:
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(needed, min(wanted, hard)), hard))
 
 
-def _refusal(pool: NodePool) -> str:
-    why = pool.problem or f"no answer within {_OPENED_WITHIN_S:g} s"
-    name = f"{pool.name} is down" if "Connection refused" in why and pool.name != "service" else pool.name
-    return f"{name}: connection {pool.live + 1} of {len(pool.slots)} could not be opened: {why}"
+def _describe_connect_failure(pool: NodePool) -> str:
+    reason = pool.problem or f"no answer within {_OPEN_ALL_TIMEOUT_S:g} s"
+    name = f"{pool.name} is down" if "Connection refused" in reason and pool.name != "service" else pool.name
+    return f"{name}: connection {pool.live + 1} of {len(pool.slots)} could not be opened: {reason}"
 
 
-def _remedies(pools: Sequence[NodePool]) -> list[Remedy]:
+def _connection_limit_remedies(pools: Sequence[NodePool]) -> list[Remedy]:
     if any("too many connections for" in pool.problem for pool in pools):
         return [advice("use fewer connections"), advice("have the server's owner raise that CONNECTION LIMIT")]
     full = [p for p in pools if "too many clients" in p.problem or "connection slots are reserved" in p.problem]
     if not full:
         return []
-    most = max(len(pool.slots) for pool in full) + 20
-    return [advice(f"set max_connections to at least {most} there"), advice("use fewer connections")]
+    needed = max(len(pool.slots) for pool in full) + 20
+    return [advice(f"set max_connections to at least {needed} there"), advice("use fewer connections")]

@@ -1,9 +1,9 @@
-"""The load generator: one thread, nonblocking connections, one event loop.
+"""The load engine: a single-threaded event loop over nonblocking connections.
 
-Every user, connection and timer lives in this loop, so nothing is locked and a request costs little more than its
-two system calls. What one request does on its way: it is asked for (`start`), waits for a connection of the node that
-the router picked, is sent, answered and checked, becomes a record; then its user asks again. Trouble never raises
-out of the loop: it becomes a record with outcome `fail` or `unknown` and the connection is opened again.
+All users, connections and timers live in this loop, so there are no locks and a request costs little more than its two
+system calls. A request is issued (`start`), waits for a connection to the node that the routing policy picked, is sent,
+and has its response checked and recorded. In a closed-loop load, its user then issues the next one. Errors never escape
+the loop: each becomes a record with outcome `fail` or `unknown`, and a broken connection is reopened.
 """
 
 from __future__ import annotations
@@ -35,28 +35,38 @@ from labkit.loadgen.generator.transports import protocol
 from labkit.results.schema import LoadFigures
 
 _TICK_NS = 10_000_000
-_LONG_NS = 5_000_000_000  # a deadline that 100 ms more do not change
-_STOPPING_NS, _SETTLING_NS = 400_000_000, 1_000_000_000  # for the last answers when told to stop: reads, writes
-_PAUSE_NS = (100_000_000, 1_000_000_000)  # shortest and longest, of a user whose requests are only refused
-_MAX_FREE_REFUSALS = 100  # in a row without that pause: more than a random policy gives by chance
-_RIGHT = int(pq.ExecStatus.TUPLES_OK)
+_LONG_TIMEOUT_NS = 5_000_000_000  # timeouts of at least this length are checked only every 100 ms
+# Grace periods for requests in flight after a stop: for reads, and for writes.
+_STOPPING_NS, _WRITE_GRACE_NS = 400_000_000, 1_000_000_000
+# Minimum and maximum backoff of a user whose requests are all refused.
+_REFUSAL_BACKOFF_NS = (100_000_000, 1_000_000_000)
+# Consecutive refusals allowed without backoff: more than a random policy causes by chance.
+_MAX_FREE_REFUSALS = 100
+_TUPLES_OK = int(pq.ExecStatus.TUPLES_OK)
 
 
-def run_load(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> LoadFigures:
-    """Run one load from connect to the last answer; once connected, `meet` says when to begin. Raises LoadError."""
+def run_load(spec: LoadSpec, wait_for_start: Callable[[], int] = lambda: 0) -> LoadFigures:
+    """Run one load in this thread and return its result. Raises LoadError.
+
+    `wait_for_start` is called once all connections are open, and returns the earliest start time in monotonic ns.
+    """
     parent = os.getppid()
     with recording(spec) as recorder, contextlib.closing(LoadEngine(spec, recorder)) as engine, records.uncollected():
-        return engine.run(meet, lambda: os.getppid() != parent or bool(spec.stop_file and spec.stop_file.exists()))
+        return engine.run(
+            wait_for_start, lambda: os.getppid() != parent or bool(spec.stop_file and spec.stop_file.exists())
+        )
 
 
 class LoadEngine:
+    """The event loop of one load, with its connection pools, virtual users and timers."""
+
     def __init__(self, spec: LoadSpec, recorder: Recorder) -> None:
         self._spec, self._recorder, self._live = spec, recorder, LiveWriter(spec.live_file, recorder)
         self._by_fd: dict[int, Slot] = {}
-        self._protocol = protocol(spec)
-        self._poller = self._protocol.poller()
+        self._transport = protocol(spec)
+        self._poller = self._transport.poller()
         self._names = [target.name for target in spec.targets]
-        self._pools = pools(spec, self._protocol, self._poller)
+        self._pools = pools(spec, self._transport, self._poller)
         choose = chooser(spec)
         self._route = RouteFile(spec.route, self._pools, choose) if spec.route else None
         self._pick = self._route.pick if self._route else choose(self._pools)
@@ -64,32 +74,33 @@ class LoadEngine:
             recorder.pack_into = timed(recorder.pack_into, self._pools)
         self._ledger = intents(spec)
         rng = np.random.default_rng(spec.seed)
-        self._parameters, self._check = self._protocol.requests(rng), self._protocol.checker()
+        self._parameters, self._check = self._transport.requests(rng), self._transport.checker()
         self._timeout_ns = int(spec.timeout_s * 1e9)
-        self._timers: list[int] = []  # when users who think will ask again
+        self._timers: list[int] = []  # heap of the times at which sleeping users send their next request
         self._refusing: list[NodePool] = []
         self._free_refusals, self._sent = _MAX_FREE_REFUSALS, 0
-        self._unanswered = 0
+        self._outstanding = 0
         self._sqlstates: Counter[str] = Counter()
         self._problems: dict[str, str] = {}
         self._stopped = False
         self._next_stop_check = 0
         self._late_ns = 0
         self._arrivals: Iterator[float] = iter(())
-        self._due = 0  # ns of the next open arrival, 0 if there is none
+        self._next_arrival_ns = 0  # ns of the next open arrival, 0 if there is none
         self._users = 0
         self._schedule = spec.arrivals.schedule()
         if isinstance(spec.arrivals, Open):
             self._arrivals = spec.arrivals.times(rng)
 
-    # -- the course of a load ---------------------------------------------------------------------------------
+    # -- lifecycle --------------------------------------------------------------------------------------------
 
     @punctual()
-    def run(self, meet: Callable[[], int], is_to_stop: Callable[[], bool]) -> LoadFigures:
+    def run(self, wait_for_start: Callable[[], int], should_stop: Callable[[], bool]) -> LoadFigures:
+        """Connect, warm up, measure and drain, then return the result. The load ends early if `should_stop()`."""
         open_all(self._pools, self._poller, self._by_fd)
-        spec, self._is_to_stop = self._spec, is_to_stop
-        next(self._parameters)  # whatever the workload prepares on first use is not part of the load
-        start_ns = max(spec.start_ns, meet())
+        spec, self._should_stop = self._spec, should_stop
+        next(self._parameters)  # keep the workload's lazy initialisation out of the measurement
+        start_ns = max(spec.start_ns, wait_for_start())
         while (early := start_ns - time.monotonic_ns()) > 0:
             time.sleep(early / 1e9)
         self._t0 = time.monotonic_ns()
@@ -97,7 +108,7 @@ class LoadEngine:
         self._to = warm + int(spec.duration_s * 1e9)
         epoch = spec.epoch_ns
         self._recorder.window = (warm - epoch, self._to - epoch)
-        self._begin()
+        self._start_arrivals()
         self._loop(until=warm)
         cpu, wall = time.process_time_ns(), time.monotonic_ns()
         self._loop(until=self._to)
@@ -106,15 +117,15 @@ class LoadEngine:
             self._recorder.window = (warm - epoch, self._to - epoch)
         span = max(time.monotonic_ns() - wall, 1)
         cpu_percent = 100 * (time.process_time_ns() - cpu) / span
-        self._timers, self._due = [], 0
+        self._timers, self._next_arrival_ns = [], 0
         interrupted = self._stopped
         self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
-        if self._stopped and self._unanswered:
-            interrupted, last = True, _STOPPING_NS if self._ledger is None else _SETTLING_NS
-            self._loop(until=time.monotonic_ns() + min(self._timeout_ns, last), drain=True, stopped=True)
-        self._give_up()
+        if self._stopped and self._outstanding:
+            interrupted, grace_ns = True, _STOPPING_NS if self._ledger is None else _WRITE_GRACE_NS
+            self._loop(until=time.monotonic_ns() + min(self._timeout_ns, grace_ns), drain=True, stopped=True)
+        self._time_out_remaining()
         self._recorder.flush()
-        places = sum(len(pool.slots) for pool in self._pools)
+        connections = sum(len(pool.slots) for pool in self._pools)
         return LoadFigures(
             from_ns=self._t0 - epoch,
             warm_until_ns=warm - epoch,
@@ -123,7 +134,7 @@ class LoadEngine:
             measured=self._recorder.measured,
             dropped=self._sqlstates[records.DROPPED],
             generator_cpu_percent=cpu_percent,
-            pool_busy_fraction=self._recorder.busy_ns / max(places * (self._to - warm), 1),
+            pool_busy_fraction=self._recorder.busy_ns / max(connections * (self._to - warm), 1),
             late_ns=self._late_ns,
             interrupted=interrupted,
             sqlstates=self._sqlstates,
@@ -135,54 +146,59 @@ class LoadEngine:
         for slot in slots:
             slot.pool.close(slot, self._by_fd)
         for slot in slots:
-            slot.wait_ended(until)
+            slot.wait_for_cancellation(until)
         self._poller.close()
-        self._protocol.close()
+        self._transport.close()
         if self._ledger is not None:
             self._ledger.close()
 
-    def _begin(self) -> None:
+    def _start_arrivals(self) -> None:
         if isinstance(self._spec.arrivals, Closed):
             self._set_users(round(self._schedule.at(0.0)), self._t0)
         else:
-            self._next_arrival()
+            self._advance_arrival()
 
-    def _give_up(self) -> None:
-        """Record what is still unanswered when the time for the last answers is over."""
+    def _time_out_remaining(self) -> None:
+        """Record every request that is still outstanding after the drain period as timed out."""
         now = time.monotonic_ns()
         for pool in self._pools:
             for start in pool.waiting:
-                self._record(start, now - start, now, pool.index, records.DEADLINE)
+                self._record_failure(start, now - start, now, pool.index, records.DEADLINE)
             pool.waiting.clear()
             for slot in pool.slots:
                 if slot.state == BUSY:
-                    self._lose(slot, records.DEADLINE, records.CLIENT_STATES[records.DEADLINE], now)
+                    self._drop_connection(slot, records.DEADLINE, records.CLIENT_STATES[records.DEADLINE], now)
 
-    # -- the loop ---------------------------------------------------------------------------------------------
+    # -- event loop -------------------------------------------------------------------------------------------
 
     def _loop(self, until: int, drain: bool = False, stopped: bool = False) -> None:
-        """Go on until then, or until told to stop; `drain`: only for the last answers; `stopped`: beyond that order."""
+        """Process events until the monotonic time `until`, or until a stop is requested.
+
+        With `drain`, issue no new requests and return once none is outstanding. With `stopped`, ignore a stop request.
+        """
         clock, wait, by_fd, pools = time.monotonic_ns, self._poller.wait, self._by_fd, self._pools
         recorder, check, pick, send, ledger = self._recorder, self._check, self._pick, self._send, self._ledger
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.size, recorder.limit
         epoch = self._spec.epoch_ns
-        # Users ask again at once only in the plain closed workload; all else goes through _again.
+        # Only without think time and stages do users resend inline. Other loads use _schedule_user.
         plain = not drain and isinstance(self._spec.arrivals, Closed) and not self._spec.arrivals.think_s
         plain = plain and not self._spec.arrivals.stages
-        if plain and any(slot.is_wired for slot in by_fd.values()):
-            wait = Straight(by_fd, pools, pick, self._parameters, check, recorder, epoch, send, self._dispatch).on(wait)
+        if plain and any(slot.bypasses_libpq for slot in by_fd.values()):
+            wait = Straight(
+                by_fd, pools, pick, self._parameters, check, recorder, epoch, send, self._dispatch
+            ).wrap_wait(wait)
         now = clock()
         tick = now + _TICK_NS
-        while now < until and not (drain and not self._unanswered) and (stopped or not self._stopped):
-            moment = min(until, self._due or until, self._timers[0] if self._timers else until)
-            exact = moment < tick + ROUNDED_NS  # else the wait for the tick might end after that moment
+        while now < until and not (drain and not self._outstanding) and (stopped or not self._stopped):
+            moment = min(until, self._next_arrival_ns or until, self._timers[0] if self._timers else until)
+            exact = moment < tick + ROUNDED_NS  # an inexact wait for the tick could overshoot that moment
             for fd, mask in wait(max((moment if exact else tick) - now, 0) / 1e9, exact):
                 slot = by_fd.get(fd)
                 if slot is None:
                     continue
                 pool = slot.pool
                 if slot.state != BUSY:
-                    self._attend(slot, clock())
+                    self._handle_connection_event(slot, clock())
                     continue
                 try:
                     if mask & OUT and not slot.flush():
@@ -194,22 +210,22 @@ class LoadEngine:
                             got = get()
                             if got is None:
                                 break
-                            if slot.result is None or slot.result.status <= _RIGHT:  # the commit may fail after it
+                            if slot.result is None or slot.result.status <= _TUPLES_OK:  # a later commit error must win
                                 slot.result = got
                         else:
                             continue
                         result, slot.result = slot.result, None
                 except BROKEN as error:
-                    self._lose(slot, records.CONNECTION_LOST, str(error), clock())
+                    self._drop_connection(slot, records.CONNECTION_LOST, str(error), clock())
                     continue
                 now = clock()
-                doubtful = result is None or result.status > _RIGHT or not check(result, slot.parameters)
-                if doubtful and self._refused(slot, result, now):
+                is_suspect = result is None or result.status > _TUPLES_OK or not check(result, slot.parameters)
+                if is_suspect and self._handle_suspect_response(slot, result, now):
                     continue
                 if ledger is not None:
-                    if slot.warning and self._refused(slot, result, now):
+                    if slot.warning and self._handle_suspect_response(slot, result, now):
                         continue
-                    ledger.acknowledged(slot, now)
+                    ledger.record_acknowledged(slot, now)
                 start, sent, at = slot.start_ns, slot.sent_ns, recorder.offset
                 pack(buffer, at, start - epoch, sent - start, now - start, result.ntuples, 0, slot.node, slot.script)
                 recorder.offset += size
@@ -220,8 +236,8 @@ class LoadEngine:
                     target.waiting.append(now)
                 else:
                     target = pool
-                    self._unanswered -= 1
-                    self._again(now)
+                    self._outstanding -= 1
+                    self._schedule_user(now)
                 if pool.waiting:
                     send(slot, pool.waiting.popleft(), now)
                 else:
@@ -230,36 +246,36 @@ class LoadEngine:
                 if target.idle and target.waiting:
                     self._dispatch(target, now)
             now = clock()
-            if self._due and now >= self._due:
-                self._arrive(now)
+            if self._next_arrival_ns and now >= self._next_arrival_ns:
+                self._issue_due_arrivals(now)
             while self._timers and self._timers[0] <= now:
-                self._ask(heapq.heappop(self._timers), now)
+                self._issue_request(heapq.heappop(self._timers), now)
             for pool in self._refusing:
-                self._turn_away(pool, now)
+                self._fail_queued_requests(pool, now)
             if now >= tick:
-                self._housekeep(now, drain)
+                self._run_periodic_tasks(now, drain)
                 tick = now + _TICK_NS
 
-    def _send(self, slot: Slot, start: int, now: int, drawn: Any = None) -> None:
+    def _send(self, slot: Slot, start: int, now: int, request: Any = None) -> None:
         slot.start_ns, slot.sent_ns, slot.state = start, now, BUSY
         if now > slot.until_ns:
-            self._put_off(slot, start, now)
+            self._requeue_and_reconnect(slot, start, now)
             return
-        slot.parameters = parameters = drawn or next(self._parameters)
+        slot.parameters = parameters = request or next(self._parameters)
         if self._ledger is not None:
-            self._ledger.intend(slot, now)
+            self._ledger.record_intent(slot, now)
         try:
             if slot.send(parameters):
                 slot.pool.watch_writes(slot, True)
         except Unsent:
-            self._put_off(slot, start, now)
+            self._requeue_and_reconnect(slot, start, now)
         except BROKEN as error:
-            self._lose(slot, records.CONNECTION_LOST, str(error), now)
+            self._drop_connection(slot, records.CONNECTION_LOST, str(error), now)
 
-    def _put_off(self, slot: Slot, start: int, now: int) -> None:
-        """The connection takes no more requests: another one is opened, and this request is the next that is sent."""
+    def _requeue_and_reconnect(self, slot: Slot, start: int, now: int) -> None:
+        """Requeue the request at the front, and reopen a connection that accepts no more requests."""
         slot.pool.waiting.appendleft(start)
-        slot.pool.renew(slot, now, self._by_fd)
+        slot.pool.reconnect(slot, now, self._by_fd)
 
     def _dispatch(self, pool: NodePool, now: int) -> None:
         while pool.idle and pool.waiting:
@@ -267,79 +283,79 @@ class LoadEngine:
 
     # -- users and arrivals -----------------------------------------------------------------------------------
 
-    def _ask(self, start: int, now: int) -> None:
-        """A request is wanted since `start`."""
-        self._unanswered += 1
+    def _issue_request(self, start: int, now: int) -> None:
+        """Route and queue a request whose latency counts from `start`."""
+        self._outstanding += 1
         pool = self._pools[self._pick()]
         pool.waiting.append(start)
         if pool.idle:
             self._dispatch(pool, now)
 
-    def _again(self, now: int, pause_ns: int = 0) -> None:
-        """The user of an answered request goes on, in the next turn of the loop at the earliest, or leaves."""
+    def _schedule_user(self, now: int, pause_ns: int = 0) -> None:
+        """Schedule a user's next request, for the next loop iteration at the earliest, or retire a surplus user."""
         arrivals = self._spec.arrivals
         if isinstance(arrivals, Open) or now >= self._to or self._stopped:
             return
-        if self._users > self._wanted_users(now):
+        if self._users > self._target_users(now):
             self._users -= 1
         else:
             heapq.heappush(self._timers, now + max(int(arrivals.think_s * 1e9), pause_ns))
 
-    def _wanted_users(self, now: int) -> int:
+    def _target_users(self, now: int) -> int:
         return round(self._schedule.at((now - self._t0) / 1e9))
 
     def _set_users(self, wanted: int, now: int) -> None:
         while self._users < wanted:
             self._users += 1
-            self._ask(now, now)
+            self._issue_request(now, now)
 
-    def _next_arrival(self) -> None:
+    def _advance_arrival(self) -> None:
         at = next(self._arrivals, None)
-        self._due = 0 if at is None else self._t0 + int(at * 1e9)
+        self._next_arrival_ns = 0 if at is None else self._t0 + int(at * 1e9)
 
-    def _arrive(self, now: int) -> None:
-        """Begin every arrival that is due; measured from when it was due, not from when it was noticed."""
+    def _issue_due_arrivals(self, now: int) -> None:
+        """Issue all open-loop arrivals that are due. Latency counts from the scheduled time, not from `now`."""
         assert isinstance(self._spec.arrivals, Open)
-        most = self._spec.arrivals.max_in_flight
-        while self._due and self._due <= now:
-            due = self._due
+        max_in_flight = self._spec.arrivals.max_in_flight
+        while self._next_arrival_ns and self._next_arrival_ns <= now:
+            due = self._next_arrival_ns
             if due >= self._to or self._stopped:
-                self._due = 0
+                self._next_arrival_ns = 0
                 return
             self._late_ns = max(self._late_ns, now - due)
-            if self._unanswered < most:
-                self._ask(due, now)
+            if self._outstanding < max_in_flight:
+                self._issue_request(due, now)
             else:
                 pool = self._pools[self._pick()]
-                self._unanswered += 1
-                self._record(due, now - due, now, pool.index, records.DROPPED)
-            self._next_arrival()
+                self._outstanding += 1
+                self._record_failure(due, now - due, now, pool.index, records.DROPPED)
+            self._advance_arrival()
 
-    # -- what goes wrong --------------------------------------------------------------------------------------
+    # -- failure handling -------------------------------------------------------------------------------------
 
-    def _attend(self, slot: Slot, now: int) -> None:
-        """Activity on a connection that carries no request: it is being opened, or the server has closed it."""
+    def _handle_connection_event(self, slot: Slot, now: int) -> None:
+        """Handle an event on a connection without a request: it is still opening, or the server has closed it."""
         pool = slot.pool
-        ready = pool.advance(slot, self._by_fd)
+        ready = pool.handle_event(slot, self._by_fd)
         if ready:
             self._dispatch(pool, now)
         elif ready is False:
-            self._turn_away(pool, now)
+            self._fail_queued_requests(pool, now)
 
-    def _turn_away(self, pool: NodePool, now: int) -> None:
-        """Fail the requests that wait for a node to which no connection is open or can be opened."""
+    def _fail_queued_requests(self, pool: NodePool, now: int) -> None:
+        """Fail the queued requests of a node that has no open connection and cannot be reached."""
         if pool.live:
             return
         if records.CANNOT_CONNECT not in self._problems:
             self._problems[records.CANNOT_CONNECT] = f"{pool.name}: {pool.problem}"
         for start in [pool.waiting.popleft() for _ in range(len(pool.waiting))]:
-            self._record(start, now - start, now, pool.index, records.CANNOT_CONNECT)
+            self._record_failure(start, now - start, now, pool.index, records.CANNOT_CONNECT)
 
-    def _pause_after_refusal(self) -> int:
-        """Return the ns for which a user pauses after a refused request, so that instant failures cannot spin.
+    def _refusal_backoff_ns(self) -> int:
+        """Return a user's backoff in ns after a refused request, so that instant failures cannot spin the loop.
 
-        Each request that reached a node pays for a few refusals without a pause: where other nodes serve, they set the
-        pace. Beyond that, users pause for a millisecond per user, within `_PAUSE_NS`.
+        Each request that reached a node earns a few refusals without backoff, so that healthy nodes set the pace.
+        Beyond that, the backoff is one millisecond per user, clamped to `_REFUSAL_BACKOFF_NS`.
         """
         sent = self._recorder.count - self._sqlstates[records.CANNOT_CONNECT]
         earned, self._sent = 2 * len(self._pools) * (sent - self._sent), sent
@@ -347,78 +363,86 @@ class LoadEngine:
         if self._free_refusals:
             self._free_refusals -= 1
             return 0
-        shortest, longest = _PAUSE_NS
+        shortest, longest = _REFUSAL_BACKOFF_NS
         return min(max(self._users * 1_000_000, shortest), longest)
 
-    def _refused(self, slot: Slot, result: Any, now: int) -> bool:
-        """Record an answer that is not plainly right; False if a closer look finds that it is right after all."""
-        refusal = slot.refusal(result, now)
-        if refusal is None:
+    def _handle_suspect_response(self, slot: Slot, result: Any, now: int) -> bool:
+        """Record a response that failed the quick check. Return False if it turns out to be correct after all."""
+        failure = slot.diagnose(result, now)
+        if failure is None:
             return False
-        sqlstate, text, rows, outcome, lost = refusal
+        sqlstate, text, rows, outcome, lost = failure
         if lost:
-            self._lose(slot, sqlstate, text, now)
+            self._drop_connection(slot, sqlstate, text, now)
             return True
         self._problems.setdefault(sqlstate, f"{self._names[slot.node]}: {text}")
         slot.state = IDLE
         slot.pool.idle.append(slot)
-        self._ended(slot, now, sqlstate, rows, outcome)
+        self._fail_request(slot, now, sqlstate, rows, outcome)
         self._dispatch(slot.pool, now)
         return True
 
-    def _lose(self, slot: Slot, sqlstate: str, text: str, now: int) -> None:
-        """The connection died, or is given up, under a request: whether a write took place is not known."""
+    def _drop_connection(self, slot: Slot, sqlstate: str, text: str, now: int) -> None:
+        """Close a broken or abandoned connection and fail its request. The outcome of a write is unknown."""
         self._problems.setdefault(sqlstate, f"{self._names[slot.node]}: {text.strip()}")
         slot.pool.close(slot, self._by_fd)
-        self._ended(slot, now, sqlstate, 0, records.UNKNOWN if self._spec.workload.writes else records.FAIL)
+        self._fail_request(slot, now, sqlstate, 0, records.UNKNOWN if self._spec.workload.writes else records.FAIL)
 
-    def _ended(self, slot: Slot, now: int, sqlstate: str, rows: int, outcome: int) -> None:
+    def _fail_request(self, slot: Slot, now: int, sqlstate: str, rows: int, outcome: int) -> None:
         if self._ledger is not None:
-            self._ledger.ended(slot, now, outcome, sqlstate)
-        self._record(slot.start_ns, slot.sent_ns - slot.start_ns, now, slot.node, sqlstate, rows, outcome, slot.script)
+            self._ledger.record_failure(slot, now, outcome, sqlstate)
+        self._record_failure(
+            slot.start_ns, slot.sent_ns - slot.start_ns, now, slot.node, sqlstate, rows, outcome, slot.script
+        )
 
-    def _record(self, start: int, wait: int, now: int, node: int, sqlstate: str, *sent: int) -> None:
-        """Record what was not answered rightly; `sent`: its rows, outcome and script, unless it never left."""
+    def _record_failure(self, start: int, wait: int, now: int, node: int, sqlstate: str, *sent: int) -> None:
+        """Record a failed request. `sent` holds its rows, outcome and script, and is empty if it was never sent."""
         rows, outcome, script = sent or (0, records.FAIL, 0)
         self._sqlstates[sqlstate] += 1
         if sqlstate == records.DEADLINE:
             self._problems.setdefault(sqlstate, f"{self._names[node]}: {records.CLIENT_STATES[sqlstate]}")
         self._recorder.add(start - self._spec.epoch_ns, wait, now - start, rows, sqlstate, node, outcome, script)
-        self._unanswered -= 1
+        self._outstanding -= 1
         is_refused = sqlstate == records.CANNOT_CONNECT and self._spec.fails_fast
-        self._again(now, self._pause_after_refusal() if is_refused else 0)
+        self._schedule_user(now, self._refusal_backoff_ns() if is_refused else 0)
 
-    def _follow(self, serving: Container[int], now: int) -> None:
-        """Other nodes serve now: ask them what waited elsewhere, and give up what writers have under way there."""
+    def _reroute(self, serving: Container[int], now: int) -> None:
+        """Apply a route change: requeue the requests for nodes that no longer serve, and abandon writes there."""
         for pool in [pool for pool in self._pools if pool.index not in serving]:
             while pool.waiting:
                 self._pools[self._pick()].waiting.append(pool.waiting.popleft())
             for slot in pool.slots if self._spec.workload.writes else ():
                 if slot.state == BUSY:
-                    self._lose(slot, records.ROUTED_AWAY, records.CLIENT_STATES[records.ROUTED_AWAY], now)
+                    self._drop_connection(slot, records.ROUTED_AWAY, records.CLIENT_STATES[records.ROUTED_AWAY], now)
         for pool in self._pools:
             self._dispatch(pool, now)
 
-    def _housekeep(self, now: int, drain: bool) -> None:
-        """Every 10 ms: route, connections to open, number of users. Every 100 ms, as a look at a thousand connections
-        costs ten requests: long deadlines, connections that take too long to open, the order to stop."""
-        seldom = now >= self._next_stop_check
-        if self._route is not None and self._route.changed():
-            self._follow(self._route.serving, now)
+    def _run_periodic_tasks(self, now: int, drain: bool) -> None:
+        """Do the periodic work of the loop.
+
+        Every 10 ms: reload the route, reopen connections and adjust the number of users. Only every 100 ms, because
+        scanning a thousand connections costs as much as ten requests: check long request timeouts, connect timeouts and
+        the stop request.
+        """
+        is_slow_tick = now >= self._next_stop_check
+        if self._route is not None and self._route.reload():
+            self._reroute(self._route.serving, now)
         for pool in self._pools:
             oldest = now - self._timeout_ns
-            for slot in pool.slots if seldom or self._timeout_ns < _LONG_NS else ():
+            for slot in pool.slots if is_slow_tick or self._timeout_ns < _LONG_TIMEOUT_NS else ():
                 if slot.state == BUSY and slot.start_ns < oldest:
-                    self._lose(slot, records.DEADLINE, records.CLIENT_STATES[records.DEADLINE], now)
+                    self._drop_connection(slot, records.DEADLINE, records.CLIENT_STATES[records.DEADLINE], now)
             while pool.waiting and pool.waiting[0] < oldest:
                 start = pool.waiting.popleft()
-                self._record(start, now - start, now, pool.index, records.DEADLINE)
-            if (seldom and pool.expire(now, self._by_fd)) | pool.open_some(now, self._by_fd):
-                self._turn_away(pool, now)
-        self._refusing = [pool for pool in self._pools if pool.refuses]
+                self._record_failure(start, now - start, now, pool.index, records.DEADLINE)
+            if (is_slow_tick and pool.expire_connect_attempts(now, self._by_fd)) | pool.open_due_connections(
+                now, self._by_fd
+            ):
+                self._fail_queued_requests(pool, now)
+        self._refusing = [pool for pool in self._pools if pool.is_refusing]
         if isinstance(self._spec.arrivals, Closed) and not drain and self._spec.arrivals.stages:
-            self._set_users(self._wanted_users(now), now)
-        if seldom:
+            self._set_users(self._target_users(now), now)
+        if is_slow_tick:
             self._next_stop_check = now + 100_000_000
             self._live.tick(now)
-            self._stopped |= self._is_to_stop()
+            self._stopped |= self._should_stop()

@@ -1,8 +1,8 @@
-"""HTTP/1.1 for the load generator: one request at a time on connections that are kept alive.
+"""The HTTP/1.1 transport of the load generator: keep-alive connections with one request at a time.
 
-A connection answers to the names of libpq's nonblocking calls, so the engine's loop has one way for both protocols. A
-request costs one `send` and, if the answer comes in one piece, one `recv`; llhttp reads it, through httptools, and
-only of the share that is looked at closely the headers too.
+A connection mimics libpq's nonblocking calls, so the engine has one loop for both protocols. A request costs one `send`
+and, if the response arrives in one piece, one `recv`. Responses are parsed by llhttp, through httptools. Headers are
+collected only for the sample of responses that is verified in full.
 """
 
 from __future__ import annotations
@@ -10,9 +10,11 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import re
 import socket
 from collections.abc import Callable
 from errno import EINPROGRESS
+from pathlib import Path
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
@@ -26,36 +28,40 @@ from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import Refusal, Slot, Unsent
 from labkit.loadgen.generator.polling import OUT, Poller, poller
 from labkit.loadgen.generator.postgres import Hosts
+from labkit.loadgen.generator.records import PackedRows
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.generator.timings import Timings
 from labkit.loadgen.workloads.base import HttpAnswer, HttpRequest, OverHttp
+from labkit.results.parts import PartWriter
 
-_RECEIVE = 1 << 16
-_RESTED_NS = 1_000_000_000  # after so long without a request a look at the connection costs nothing
-_GOOD, _ELSE = int(pq.ExecStatus.TUPLES_OK), int(pq.ExecStatus.FATAL_ERROR)
-_DRAWN = 1 << 16
-_SHOWN = 200  # characters of a refusal's body
+_RECV_BYTES = 1 << 16
+_IDLE_CHECK_NS = 1_000_000_000  # check a connection that was idle this long before reusing it; the cost is negligible
+_TUPLES_OK, _FATAL_ERROR = int(pq.ExecStatus.TUPLES_OK), int(pq.ExecStatus.FATAL_ERROR)
+_SAMPLE_CYCLE_LENGTH = 1 << 16
+_MAX_BODY_CHARS = 200  # characters of an error response's body to report
+
+_TIMING_COLUMNS = ("start_ns", "latency_ns", "wait_ns", "way_in_ns", "handler_ns", "pool_ns", "query_ns", "way_out_ns")
+_SERVER_TIMING = re.compile(rb"([\w-]+)\s*;\s*dur=([\d.]+)")
 
 
 class Http:
-    """A load of requests to services, and what its connections share.
+    """The transport for a load on HTTP services. It holds the state that all connections share.
 
-    Of `spec.checked_share` of the requests the answer's JSON is compared, and what the service says of its time noted.
+    For the fraction `spec.checked_share` of the requests, it verifies the JSON body and records the timing headers.
     """
 
     def __init__(self, spec: LoadSpec, workload: OverHttp) -> None:
         self.requests, self.checker = workload.http_requests, workload.http_checker
-        drawn = np.random.default_rng([spec.seed, 1]).random(_DRAWN) < spec.checked_share
-        self.chosen: Callable[[], bool] = itertools.cycle(drawn.tolist()).__next__
-        """Whether the next request is one of the share."""
+        sampled = np.random.default_rng([spec.seed, 1]).random(_SAMPLE_CYCLE_LENGTH) < spec.checked_share
+        self.is_next_sampled: Callable[[], bool] = itertools.cycle(sampled.tolist()).__next__
+        """Return whether the next response is to be verified in full."""
         self.check = workload.http_checker()
         self.judge = workload.http_judge() if spec.checked_share else None
         self.timings = Timings(spec.beside, spec.block, spec.epoch_ns) if spec.beside else None
 
     def slots(self, target: Target, hosts: Hosts | None = None) -> list[Slot]:
-        """Raises BadInput if the address is none, LoadError if its host is unknown."""
+        """Create the connections to a service. Raises BadInput for an invalid URL, LoadError for an unknown host."""
         if hosts is not None:
-            raise BadInput("a service finds the nodes for its clients: they have no hosts to choose from")
+            raise BadInput("an HTTP service picks the node itself, so its clients cannot use a list of hosts")
         url = urlsplit(target.conninfo)
         try:
             port = url.port or 80
@@ -66,14 +72,14 @@ class Http:
                 f"{target.name}: {target.conninfo!r} is not the address of a service, like http://127.0.0.1:8000"
             )
         try:
-            found = socket.getaddrinfo(url.hostname, port, type=socket.SOCK_STREAM)
+            addresses = socket.getaddrinfo(url.hostname, port, type=socket.SOCK_STREAM)
         except OSError as error:
-            known = advice("check its name")
-            raise LoadError(f"{target.name}: host {url.hostname} is unknown: {error}", remedy=known) from error
-        family, _, _, _, address = found[0]
-        before = f"GET {url.path.rstrip('/')}".encode()
-        after = f" HTTP/1.1\r\nHost: {url.netloc}\r\n\r\n".encode()
-        return [HttpSlot(self, family, address, before, after) for _ in range(target.connections)]
+            remedy = advice("check its name")
+            raise LoadError(f"{target.name}: host {url.hostname} is unknown: {error}", remedy=remedy) from error
+        family, _, _, _, address = addresses[0]
+        prefix = f"GET {url.path.rstrip('/')}".encode()
+        suffix = f" HTTP/1.1\r\nHost: {url.netloc}\r\n\r\n".encode()
+        return [HttpSlot(self, family, address, prefix, suffix) for _ in range(target.connections)]
 
     def poller(self) -> Poller:
         return poller()
@@ -83,8 +89,38 @@ class Http:
             self.timings.close()
 
 
-class _ParserCalls:
-    """The calls that a parser makes: only those for which there is an attribute."""
+class Timings:
+    """Writes the table `timings`: a latency breakdown of HTTP requests, from the service's response headers.
+
+    `X-Monotonic-Ns: BEGAN ENDED` gives the handler's start and end on this machine's monotonic clock. `Server-Timing`
+    gives `pool` (the wait for a database connection) and `query`, in ms. A response that has no timestamps, or comes
+    from a machine with another clock, is skipped.
+    """
+
+    def __init__(self, part: Path, block: int, epoch_ns: int) -> None:
+        self._writer = PartWriter(part, "timings")
+        self._rows, self._epoch_ns = PackedRows(self._writer, block, dict.fromkeys(_TIMING_COLUMNS, "i8")), epoch_ns
+
+    def record(self, headers: dict[bytes, bytes], start: int, sent: int, now: int) -> None:
+        """Record a request that was issued at `start`, was sent at `sent` and got its response at `now`."""
+        timestamps = headers.get(b"x-monotonic-ns", b"").split()
+        if len(timestamps) != 2 or not all(timestamp.isdigit() for timestamp in timestamps):
+            return
+        began, ended = map(int, timestamps)
+        if not sent <= began <= ended <= now:
+            return
+        parts = {name: int(float(ms) * 1e6) for name, ms in _SERVER_TIMING.findall(headers.get(b"server-timing", b""))}
+        pool, query = parts.get(b"pool", 0), parts.get(b"query", 0)
+        breakdown = sent - start, began - sent, ended - began - pool - query, pool, query, now - ended
+        self._rows.add(start - self._epoch_ns, now - start, *breakdown)
+
+    def close(self) -> None:
+        self._rows.flush()
+        self._writer.close()
+
+
+class _ParserCallbacks:
+    """Callbacks for httptools' parser, which calls only the ones that are set."""
 
     __slots__ = ("on_body", "on_header", "on_message_complete")
 
@@ -94,69 +130,69 @@ class _ParserCalls:
 
 
 class HttpSlot(Slot):
-    """A connection to a service."""
+    """A keep-alive connection to an HTTP service."""
 
     __slots__ = (
         "_address",
-        "_after",
-        "_answer",
-        "_before",
+        "_body_chunks",
+        "_body_parser",
         "_family",
         "_feed",
         "_headers",
         "_http",
-        "_last",
         "_parser",
-        "_pieces",
-        "_plain",
+        "_prefix",
         "_receive",
-        "_rest",
+        "_response",
+        "_server_closes",
         "_socket",
+        "_suffix",
+        "_unsent",
         "_used_ns",
         "_write",
     )
 
-    at_once: ClassVar[int] = 64
+    max_parallel_connects: ClassVar[int] = 64
 
-    def __init__(self, http: Http, family: int, address: Any, before: bytes, after: bytes) -> None:
+    def __init__(self, http: Http, family: int, address: Any, prefix: bytes, suffix: bytes) -> None:
         super().__init__()
-        self._http, self._family, self._address, self._before, self._after = http, family, address, before, after
+        self._http, self._family, self._address, self._prefix, self._suffix = http, family, address, prefix, suffix
         self._socket: socket.socket | None = None
-        self._answer = HttpAnswer()
-        self._pieces: list[bytes] = []
+        self._response = HttpAnswer()
+        self._body_chunks: list[bytes] = []
         self.consume, self.busy, self.get = self._consume, self._busy, self._get
         self.send, self.flush = self._send, self._flush
 
     # -- opening and closing ----------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        self._socket = opened = socket.socket(self._family, socket.SOCK_STREAM)
-        opened.setblocking(False)
-        opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._receive, self._write = opened.recv, opened.send
-        self._plain = self._parser = self._reading()
+        self._socket = sock = socket.socket(self._family, socket.SOCK_STREAM)
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._receive, self._write = sock.recv, sock.send
+        self._body_parser = self._parser = self._create_parser()
         self._feed = self._parser.feed_data
         self._headers: dict[bytes, bytes] | None = None
-        self._rest = b""
-        self._last = False  # whether the server closes the connection after this answer
+        self._unsent = b""
+        self._server_closes = False  # whether the server closes the connection after this response
         self._used_ns = self.since_ns
-        _raise(opened.connect_ex(self._address))
+        _check_errno(sock.connect_ex(self._address))
 
     def advance(self) -> int:
         assert self._socket is not None
-        _raise(self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+        _check_errno(self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
         try:
             self._socket.getpeername()
         except OSError:
-            return OUT  # the news were of an older socket with the same number
+            return OUT  # the event was for an earlier socket with the same descriptor
         return 0
 
     def fileno(self) -> int:
         assert self._socket is not None
         return self._socket.fileno()
 
-    def lives(self) -> bool:
-        """Data that arrives without a request means that the server is closing the connection."""
+    def is_alive(self) -> bool:
+        """Return whether an idle connection is still open. Unsolicited data means that the server is closing it."""
         try:
             self._receive(1, socket.MSG_PEEK)
         except BlockingIOError:
@@ -170,15 +206,15 @@ class HttpSlot(Slot):
             self._socket.close()
         self._socket = None
 
-    # -- a request, in libpq's words --------------------------------------------------------------------------
+    # -- libpq-style request interface ------------------------------------------------------------------------
 
     def _send(self, request: HttpRequest) -> int:
         now = self.sent_ns
-        if self._last or (now - self._used_ns > _RESTED_NS and not self.lives()):
+        if self._server_closes or (now - self._used_ns > _IDLE_CHECK_NS and not self.is_alive()):
             raise Unsent
-        if self._http.chosen():
-            self._look_closely()
-        data = self._before + request[0] + self._after
+        if self._http.is_next_sampled():
+            self._collect_headers()
+        data = self._prefix + request[0] + self._suffix
         try:
             sent = self._write(data)
         except BlockingIOError:
@@ -186,99 +222,99 @@ class HttpSlot(Slot):
         except OSError:
             if self._used_ns > self.since_ns:
                 raise Unsent from None
-            raise  # a server that hangs up on a new connection does not serve
+            raise  # a failure on a new connection is a real error, not an expired keep-alive
         self._used_ns = now
         if sent < len(data):
-            self._rest = data[sent:]
+            self._unsent = data[sent:]
             return 1
         return 0
 
     def _flush(self) -> int:
-        """Send what did not fit into the socket's buffer; 1 if it still does not."""
-        if not self._rest:
+        """Send the rest of a partly sent request. Return 1 if some of it still remains."""
+        if not self._unsent:
             return 0
         try:
-            self._rest = self._rest[self._write(self._rest) :]
+            self._unsent = self._unsent[self._write(self._unsent) :]
         except BlockingIOError:
             return 1
-        return int(bool(self._rest))
+        return int(bool(self._unsent))
 
     def _consume(self) -> None:
         try:
-            data = self._receive(_RECEIVE)
+            data = self._receive(_RECV_BYTES)
         except BlockingIOError:
             return
         if not data:
-            began = " in the middle of its answer" if self._pieces else ""
-            raise ConnectionResetError(f"the server closed the connection{began}")
+            detail = " in the middle of its response" if self._body_chunks else ""
+            raise ConnectionResetError(f"the server closed the connection{detail}")
         try:
             self._feed(data)
         except (HttpParserError, HttpParserUpgrade) as error:
-            raise ConnectionError(f"the answer is not HTTP: {error.__context__ or error}") from error
+            raise ConnectionError(f"the response is not HTTP: {error.__context__ or error}") from error
 
     def _busy(self) -> int:
         return self.result is None
 
     def _get(self) -> None:
-        """The answer is the slot's result already; there is no other."""
+        """Return None: the only response is already stored in `self.result`."""
 
-    # -- an answer --------------------------------------------------------------------------------------------
+    # -- response parsing -------------------------------------------------------------------------------------
 
-    def _reading(self, on_header: Callable[[bytes, bytes], None] | None = None) -> HttpResponseParser:
-        reader = _ParserCalls()
-        reader.on_body, reader.on_message_complete = self._pieces.append, self._complete
+    def _create_parser(self, on_header: Callable[[bytes, bytes], None] | None = None) -> HttpResponseParser:
+        callbacks = _ParserCallbacks()
+        callbacks.on_body, callbacks.on_message_complete = self._body_chunks.append, self._on_message_complete
         if on_header is not None:
-            reader.on_header = on_header
-        self._pieces.clear()
-        return HttpResponseParser(reader)
+            callbacks.on_header = on_header
+        self._body_chunks.clear()
+        return HttpResponseParser(callbacks)
 
-    def _complete(self) -> None:
-        parser, pieces, answer = self._parser, self._pieces, self._answer
-        answer.code = code = parser.get_status_code()
+    def _on_message_complete(self) -> None:
+        parser, chunks, response = self._parser, self._body_chunks, self._response
+        response.code = code = parser.get_status_code()
         if code < 200:
-            return  # a hint; the answer follows
+            return  # an informational 1xx response; the final one follows
         if self.result is not None:
-            raise ValueError("more data arrived than was asked for")
-        answer.body = pieces[0] if len(pieces) == 1 else b"".join(pieces)
-        pieces.clear()
-        self._last = not parser.should_keep_alive()
-        answer.status = _GOOD if code < 300 and self._headers is None else _ELSE
-        self.result = answer
+            raise ValueError("the server sent more than one response")
+        response.body = chunks[0] if len(chunks) == 1 else b"".join(chunks)
+        chunks.clear()
+        self._server_closes = not parser.should_keep_alive()
+        response.status = _TUPLES_OK if code < 300 and self._headers is None else _FATAL_ERROR
+        self.result = response
 
-    def _look_closely(self) -> None:
-        """Read the headers of the next answer too."""
+    def _collect_headers(self) -> None:
+        """Switch to a parser that also collects the headers of the next response."""
         self._headers = headers = {}
 
-        def noted(name: bytes, value: bytes) -> None:
+        def on_header(name: bytes, value: bytes) -> None:
             headers[name.lower()] = value
 
-        self._parser = self._reading(noted)
+        self._parser = self._create_parser(on_header)
         self._feed = self._parser.feed_data
 
-    def refusal(self, result: HttpAnswer | None, now: int) -> Refusal | None:
-        """The service refused, or answered wrongly; or the answer is one to look at closely."""
+    def diagnose(self, result: HttpAnswer | None, now: int) -> Refusal | None:
+        """Report an error status or a wrong body. Verify a sampled response in full, and record its timings."""
         headers, self._headers = self._headers, None
         if headers is not None:
-            self._parser, self._feed = self._plain, self._plain.feed_data
-        assert result is not None  # a connection that ends without an answer raises
+            self._parser, self._feed = self._body_parser, self._body_parser.feed_data
+        assert result is not None  # a connection that closes without a response has already raised
         if result.code >= 300:
-            said = result.body[: 4 * _SHOWN].decode(errors="replace")[:_SHOWN]
-            return Refusal(f"LK{result.code}", f"HTTP status {result.code}: {said}")
-        if headers is None or not self._http.check(result, self.parameters) or not self._holds(result):
+            body = result.body[: 4 * _MAX_BODY_CHARS].decode(errors="replace")[:_MAX_BODY_CHARS]
+            return Refusal(f"LK{result.code}", f"HTTP status {result.code}: {body}")
+        if headers is None or not self._http.check(result, self.parameters) or not self._is_json_correct(result):
             return Refusal(records.WRONG_ANSWER, self.parameters[0].decode(), result.ntuples)
         if self._http.timings is not None:
-            self._http.timings.note(headers, self.start_ns, self.sent_ns, now)
+            self._http.timings.record(headers, self.start_ns, self.sent_ns, now)
         return None
 
-    def _holds(self, answer: HttpAnswer) -> bool:
+    def _is_json_correct(self, response: HttpAnswer) -> bool:
         assert self._http.judge is not None
         try:
-            return self._http.judge(json.loads(answer.body), self.parameters)
+            return self._http.judge(json.loads(response.body), self.parameters)
         except ValueError:
             return False
 
 
-def _raise(code: int) -> None:
-    """Raises ConnectionError with the system's words for an error."""
+def _check_errno(code: int) -> None:
+    """Raise ConnectionError for an errno other than 0 and EINPROGRESS."""
     if code not in (0, EINPROGRESS):
         raise ConnectionError(os.strerror(code))

@@ -30,16 +30,16 @@ BATCHES = 10
 """Turns are summed into this many batches. Neighbouring turns are correlated; batches are nearly independent."""
 MIN_TURN_S, MAX_TURN_S = 0.02, 0.2
 _REQUESTS_PER_TURN = 8
-"""A turn lasts at least this many service times, so that its start and end are a small part of it."""
+"""A turn lasts at least this many service times, so that ramp-up and drain are a small part of it."""
 _MIN_WARMUP_S = 0.2
 _WARMUP_TURNS = 4
 
 
 @dataclass(frozen=True)
 class InterleavedSpec:
-    """Closed loads without think time, by arm. The arms get `duration_s` each, and nothing is written to their parts.
+    """One closed-loop load without think time per arm. Each arm runs for `duration_s`; no requests are stored.
 
-    `node_cpus` is the CPU quota that the nodes have meanwhile, if any.
+    `node_cpus` is the nodes' CPU quota during the comparison, if they have one.
     """
 
     workload: str
@@ -51,12 +51,12 @@ class InterleavedSpec:
 
 
 class _PausableEngine(LoadEngine):
-    """A closed load that runs only during its turns. Queued requests keep their node from one turn to the next."""
+    """A closed-loop load that runs only during its turns. Queued requests keep their node between turns."""
 
-    def __init__(self, spec: LoadSpec, is_to_stop: Callable[[], bool]) -> None:
+    def __init__(self, spec: LoadSpec, should_stop: Callable[[], bool]) -> None:
         super().__init__(spec, records.Recorder(None, spec.block, [target.name for target in spec.targets]))
         assert isinstance(spec.arrivals, Closed)
-        self._is_to_stop, self._vus = is_to_stop, spec.arrivals.users
+        self._should_stop, self._vus = should_stop, spec.arrivals.users
         self._queued = [0] * len(self._pools)
         self._t0 = self._to = time.monotonic_ns()
 
@@ -69,9 +69,9 @@ class _PausableEngine(LoadEngine):
         next(self._parameters)  # a workload prepares its data on first use
 
     def warm_up(self) -> float:
-        """Warm the connections up, and return the seconds for which a request occupies one (Little's law).
+        """Warm up the connections, and return the mean service time in seconds, by Little's law.
 
-        The fastest part of the warm-up counts, as the first parts are cold.
+        The fastest part of the warm-up is used, because the first parts are cold.
         """
         length_s, busy = max(self._spec.warmup_s, _MIN_WARMUP_S) / _WARMUP_TURNS, min(self._vus, self._spec.connections)
         service_s, until = math.inf, time.monotonic() + 2 * length_s * _WARMUP_TURNS
@@ -88,23 +88,25 @@ class _PausableEngine(LoadEngine):
 
         After a lead-in, only `length_s` is counted: neither the lead-in nor the final wait.
         """
-        responses, began_ns = self._responses(), time.monotonic_ns()
+        responses, began_ns = self._count_successes(), time.monotonic_ns()
         self._to = began_ns + int((lead_in_s + length_s) * 1e9)
         self._resume(began_ns)
         if lead_in_s:
             self._loop(until=began_ns + int(lead_in_s * 1e9))
-            responses, began_ns = self._responses(), time.monotonic_ns()
+            responses, began_ns = self._count_successes(), time.monotonic_ns()
         self._loop(until=self._to)
-        at_end = self._responses(), time.monotonic_ns()
+        at_end = self._count_successes(), time.monotonic_ns()
         self._pause()
-        total, ended_ns = at_end if lead_in_s else (self._responses(), time.monotonic_ns())
+        total, ended_ns = at_end if lead_in_s else (self._count_successes(), time.monotonic_ns())
         self._recorder.flush()
         return total - responses, (ended_ns - began_ns) / 1e9
 
     def result(self, turns: list[tuple[int, float]]) -> ArmTurns:
         batches = np.array_split(np.array(turns), min(BATCHES, len(turns)))
         return ArmTurns(
-            nodes=list(dict.fromkeys(name for each in self._spec.targets for name in each.behind or (each.name,))),
+            nodes=list(
+                dict.fromkeys(name for target in self._spec.targets for name in target.behind or (target.name,))
+            ),
             connections=self._spec.connections,
             responses=[int(batch[:, 0].sum()) for batch in batches],
             seconds=[float(batch[:, 1].sum()) for batch in batches],
@@ -112,11 +114,11 @@ class _PausableEngine(LoadEngine):
             problems=self._problems,
         )
 
-    def _responses(self) -> int:
+    def _count_successes(self) -> int:
         return self._recorder.count - self._sqlstates.total()
 
     def _resume(self, now: int) -> None:
-        self._users = self._unanswered = sum(self._queued)
+        self._users = self._outstanding = sum(self._queued)
         for pool, queued in zip(self._pools, self._queued, strict=True):
             pool.waiting.extend([now] * queued)
             self._dispatch(pool, now)
@@ -126,11 +128,11 @@ class _PausableEngine(LoadEngine):
         self._queued = [len(pool.waiting) for pool in self._pools]
         for pool in self._pools:
             pool.waiting.clear()
-        self._unanswered -= sum(self._queued)
+        self._outstanding -= sum(self._queued)
         self._timers = []
         self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
         if not self._stopped:
-            self._give_up()
+            self._time_out_remaining()
 
 
 def run_interleaved(spec: InterleavedSpec) -> Interleaved:
@@ -138,12 +140,12 @@ def run_interleaved(spec: InterleavedSpec) -> Interleaved:
     parent = os.getppid()
     result = Interleaved(workload=spec.workload, node_cpus=spec.node_cpus)
 
-    def is_to_stop() -> bool:
+    def should_stop() -> bool:
         return os.getppid() != parent or bool(spec.stop_file and spec.stop_file.exists())
 
     with contextlib.ExitStack() as stack:
         engines = {
-            arm: stack.enter_context(contextlib.closing(_PausableEngine(load, is_to_stop)))
+            arm: stack.enter_context(contextlib.closing(_PausableEngine(load, should_stop)))
             for arm, load in spec.arms.items()
         }
         for engine in engines.values():
@@ -154,8 +156,8 @@ def run_interleaved(spec: InterleavedSpec) -> Interleaved:
         if turn_s > min(MAX_TURN_S, spec.duration_s / BATCHES):
             return result.changed(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for short turns")
         if spec.node_cpus is not None:
-            # A server that was idle starts its turn with a full budget, which the lead-in uses up. Whole periods then
-            # hold the same number of budgets, whenever they begin.
+            # A server that was idle starts its turn with a full CPU budget, which the lead-in uses up. A turn of whole
+            # quota periods then gets the same CPU time, whenever it starts.
             turn_s, lead_in_s = math.ceil(turn_s / PERIOD_S) * PERIOD_S, PERIOD_S
         turns: dict[str, list[tuple[int, float]]] = {arm: [] for arm in engines}
         order, until = random.Random(spec.seed), time.monotonic() + spec.duration_s * len(engines)

@@ -1,7 +1,7 @@
-"""k6 as the load generator: the scripts of configs/k6, driven by the program that is on PATH.
+"""k6 as an alternative load generator: runs the scripts in configs/k6 with the k6 executable on PATH.
 
-It keeps no record of each request, so a block has what its summary says: `Reported` in place of rows in `ops`. Requests
-count that were sent after the warm-up; k6 waits for the answer to the last ones.
+k6 keeps no per-request records, so a block stores k6's summary (`reported`) instead of rows in `ops`. Requests sent
+after the warm-up are counted, and k6 waits for the last responses.
 """
 
 from __future__ import annotations
@@ -38,119 +38,122 @@ from labkit.loadgen.workloads.base import OverHttp, Read
 from labkit.results import k6 as summaries
 from labkit.results.schema import UNEXPLAINED, LoadFigures
 
-_FOLDER = "labkit-k6-"
-_BEGINS = b"the users begin to ask"  # what the scripts log then: k6 prepares its users first, for seconds
-_PREPARING_S = 60.0
-_ENDING_S = 15.0  # for the summary of many requests
-_EVERY_S = 0.05
-_INTERRUPTED = 105  # k6's exit code after SIGINT
-_PATHS = 10_000
-_PERCENTS = (*range(100), *(99 + tenth / 10 for tenth in range(1, 10)), 99.99, 100)
-"""Enough percentiles that those of several rounds together can be derived from them."""
-_STATISTICS = ",".join(["avg", *(f"p({percent:g})" for percent in _PERCENTS)])
-_REASON = re.compile(rb'msg="Request Failed" error="((?:[^"\\]|\\.)*)"')
+_TEMP_PREFIX = "labkit-k6-"
+# The scripts log this when the load starts, after k6 has spent seconds initialising its users.
+_START_MARKER = b"the users begin to ask"
+_STARTUP_TIMEOUT_S = 60.0
+_SHUTDOWN_TIMEOUT_S = 15.0  # k6 needs this long to summarise many requests
+_POLL_INTERVAL_S = 0.05
+_EXIT_INTERRUPTED = 105  # k6's exit code after SIGINT
+_PATH_SAMPLE_SIZE = 10_000
+_PERCENTILES = (*range(100), *(99 + tenth / 10 for tenth in range(1, 10)), 99.99, 100)
+"""Enough percentiles to derive the pooled percentiles of several rounds."""
+_STATISTICS = ",".join(["avg", *(f"p({percent:g})" for percent in _PERCENTILES)])
+_REQUEST_ERROR = re.compile(rb'msg="Request Failed" error="((?:[^"\\]|\\.)*)"')
 
 
 def generators() -> Generators:
-    """A worker that drives k6. It is alone: k6 uses all cores by itself."""
+    """Create a pool with one worker that runs k6. One is enough, because k6 uses all cores."""
     return Generators(run=run_load)
 
 
 def run_load(spec: LoadSpec) -> LoadFigures:
-    """Run one load with k6, to the last answer. Raises LoadError, and BadInput for a load that it cannot be asked."""
-    program, (script, words) = k6_program.found(), _script(spec)
+    """Run one load with k6. Raises LoadError, or BadInput if k6 does not support the load."""
+    program, (script, env) = k6_program.found(), _choose_script(spec)
     if program is None:
         raise LoadError("there is no k6 on PATH", remedy=k6_program.GET_IT)
     while (early_s := spec.start_ns / 1e9 - time.monotonic()) > 0:
         time.sleep(early_s)
-    _remove_left()
-    with tempfile.TemporaryDirectory(prefix=f"{_FOLDER}{os.getpid()}-") as folder:
-        summary, asked = Path(folder) / "summary.json", Path(folder) / "paths.json"
+    _remove_stale_folders()
+    with tempfile.TemporaryDirectory(prefix=f"{_TEMP_PREFIX}{os.getpid()}-") as folder:
+        summary, paths_file = Path(folder) / "summary.json", Path(folder) / "paths.json"
         if script == Read.k6_script:
-            asked.write_text(json.dumps(_paths(spec)), encoding="utf-8")
-            words["PATHS"] = str(asked)
-        line = [program, "run", "--no-usage-report", "--summary-export", str(summary)]
-        line += ["--summary-trend-stats", _STATISTICS]
-        line += [part for name, value in words.items() for part in ("-e", f"{name}={value}")]
-        with _Test([*line, str(paths.configs() / "k6" / script)]) as test:
+            paths_file.write_text(json.dumps(_sample_paths(spec)), encoding="utf-8")
+            env["PATHS"] = str(paths_file)
+        command = [program, "run", "--no-usage-report", "--summary-export", str(summary)]
+        command += ["--summary-trend-stats", _STATISTICS]
+        command += [part for name, value in env.items() for part in ("-e", f"{name}={value}")]
+        with _K6Process([*command, str(paths.configs() / "k6" / script)]) as test:
             return _drive(test, spec, summary)
 
 
-def _remove_left() -> None:
-    """Folders of processes that were killed."""
-    for folder in Path(tempfile.gettempdir()).glob(f"{_FOLDER}*-*"):
-        pid = folder.name.removeprefix(_FOLDER).split("-")[0]
+def _remove_stale_folders() -> None:
+    """Remove the temporary folders that killed processes left behind."""
+    for folder in Path(tempfile.gettempdir()).glob(f"{_TEMP_PREFIX}*-*"):
+        pid = folder.name.removeprefix(_TEMP_PREFIX).split("-")[0]
         if pid.isdecimal() and not psutil.pid_exists(int(pid)):
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _script(spec: LoadSpec) -> tuple[str, dict[str, object]]:
-    """The script of a load, and what it takes from the environment."""
-    load, when, targets = spec.workload, spec.arrivals, spec.targets
+def _choose_script(spec: LoadSpec) -> tuple[str, dict[str, object]]:
+    """Return the name of the k6 script for a load, and its environment variables. Raises BadInput."""
+    load, arrivals, targets = spec.workload, spec.arrivals, spec.targets
     problems = []
     if load.name not in SERVED:
         problems.append(f"k6 has no script for {load.name}, only for {', '.join(SERVED)}")
     if len(targets) != 1 or urlsplit(targets[0].conninfo).scheme not in ("http", "https"):
-        problems.append("k6 asks one HTTP service")
-    if not isinstance(when, Closed) or when.stages:
-        problems.append("k6 is driven with a fixed number of users here")
-    if problems or not isinstance(when, Closed) or not isinstance(load, Read):
+        problems.append("k6 needs exactly one HTTP service as its target")
+    if not isinstance(arrivals, Closed) or arrivals.stages:
+        problems.append("labkit runs k6 only with a fixed number of users")
+    if problems or not isinstance(arrivals, Closed) or not isinstance(load, Read):
         raise BadInput(problems, subject="load")
-    words: dict[str, object] = {"URL": targets[0].conninfo, "VUS": when.users, "THINK_S": when.think_s}
-    words |= {"WARMUP_S": spec.warmup_s, "DURATION_S": spec.duration_s, "TIMEOUT_S": spec.timeout_s}
-    return load.k6_script, words | {"WORKLOAD": load.name, "USERS": load.data.users, "SEED": load.data.seed}
+    env: dict[str, object] = {"URL": targets[0].conninfo, "VUS": arrivals.users, "THINK_S": arrivals.think_s}
+    env |= {"WARMUP_S": spec.warmup_s, "DURATION_S": spec.duration_s, "TIMEOUT_S": spec.timeout_s}
+    return load.k6_script, env | {"WORKLOAD": load.name, "USERS": load.data.users, "SEED": load.data.seed}
 
 
-def _paths(spec: LoadSpec) -> list[str]:
-    """Some of the paths that the lab's own generator would ask for."""
+def _sample_paths(spec: LoadSpec) -> list[str]:
+    """Return a sample of the URL paths that labkit's own generator would request."""
     assert isinstance(spec.workload, OverHttp)
     requests = spec.workload.http_requests(np.random.default_rng(spec.seed))
-    return [request[0].decode() for request in itertools.islice(requests, _PATHS)]
+    return [request[0].decode() for request in itertools.islice(requests, _PATH_SAMPLE_SIZE)]
 
 
-class _Test:
-    """k6 at work; a context manager. It ends with this process, however that ends: k6 writes every second how far it
-    is, into a pipe that is no longer read."""
+class _K6Process:
+    """A running k6 process, as a context manager.
 
-    def __init__(self, line: list[str]) -> None:
+    k6 exits even if this process is killed, because it writes its progress to a pipe every second and the pipe breaks.
+    """
+
+    def __init__(self, command: list[str]) -> None:
         self._process = subprocess.Popen(
-            line,
+            command,
             env=programs.environment(),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            start_new_session=True,  # Ctrl-C is the lab's alone
+            start_new_session=True,  # only labkit receives Ctrl-C
         )
         self.tail: deque[bytes] = deque(maxlen=20)
         self.began_ns = 0
         self.reason = ""
-        """Why the first request failed that got no answer."""
-        self._reader = threading.Thread(target=self._read, name="labkit-k6", daemon=True)
+        """The error of the first request that got no response."""
+        self._reader = threading.Thread(target=self._read_output, name="labkit-k6", daemon=True)
         self._reader.start()
         self._usage = psutil.Process(self._process.pid)
 
-    def _read(self) -> None:
+    def _read_output(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
             self.tail.append(line)
-            if not self.began_ns and _BEGINS in line:
+            if not self.began_ns and _START_MARKER in line:
                 self.began_ns = time.monotonic_ns()
-            if not self.reason and (found := _REASON.search(line)):
-                self.reason = found[1].decode(errors="replace").replace('\\"', '"')
+            if not self.reason and (match := _REQUEST_ERROR.search(line)):
+                self.reason = match[1].decode(errors="replace").replace('\\"', '"')
 
     def wait(self, until: Callable[[], bool], deadline_s: float, what: str) -> bool:
-        """Whether the condition came true before k6 ended. Raises LoadError at the deadline."""
-        give_up = time.monotonic() + deadline_s
+        """Wait for `until()`, and return False if k6 exits first. Raises LoadError at the deadline."""
+        deadline = time.monotonic() + deadline_s
         while self._process.poll() is None:
             if until():
                 return True
-            if time.monotonic() > give_up:
-                raise self.failed(f"timed out after {deadline_s:g} s waiting for k6 to {what}")
-            time.sleep(_EVERY_S)
+            if time.monotonic() > deadline:
+                raise self.build_error(f"timed out after {deadline_s:g} s waiting for k6 to {what}")
+            time.sleep(_POLL_INTERVAL_S)
         return until()
 
     def cpu_s(self) -> float:
-        """CPU that it has used so far; 0 once it has ended."""
+        """Return the CPU seconds that k6 has used, or 0 once it has exited."""
         try:
             times = self._usage.cpu_times()
         except psutil.NoSuchProcess:
@@ -158,48 +161,50 @@ class _Test:
         return float(times.user + times.system)
 
     def stop(self) -> None:
-        """Have it end now, with its summary."""
+        """Send SIGINT, which makes k6 write its summary and exit."""
         self._process.send_signal(signal.SIGINT)
 
-    def end(self) -> int:
-        """Its exit code, once it has ended."""
+    def wait_for_exit(self) -> int:
+        """Wait for k6 to exit, and return its exit code."""
         code = self._process.wait()
         self._reader.join()
         return code
 
-    def failed(self, reason: str) -> LoadError:
-        said = b"".join(self.tail).decode(errors="replace")
-        return LoadError(reason, log_tail=said, remedy=advice("see what k6 says"))
+    def build_error(self, reason: str) -> LoadError:
+        output = b"".join(self.tail).decode(errors="replace")
+        return LoadError(reason, log_tail=output, remedy=advice("see k6's output"))
 
-    def __enter__(self) -> _Test:
+    def __enter__(self) -> _K6Process:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._process.kill()
-        self.end()
+        self.wait_for_exit()
 
 
-def _drive(test: _Test, spec: LoadSpec, summary: Path) -> LoadFigures:
+def _drive(test: _K6Process, spec: LoadSpec, summary: Path) -> LoadFigures:
+    """Follow a k6 process through warm-up and measurement, and build the result from its summary."""
+
     def stopped() -> bool:
         return spec.stop_file is not None and spec.stop_file.exists()
 
-    def over(at_ns: int) -> Callable[[], bool]:
+    def reached(at_ns: int) -> Callable[[], bool]:
         return lambda: time.monotonic_ns() >= at_ns or stopped()
 
-    test.wait(lambda: test.began_ns > 0 or stopped(), _PREPARING_S, "begin")
+    test.wait(lambda: test.began_ns > 0 or stopped(), _STARTUP_TIMEOUT_S, "begin")
     from_ns = test.began_ns or time.monotonic_ns()
     warm_ns = from_ns + int(1e9 * spec.warmup_s)
     to_ns = warm_ns + int(1e9 * spec.duration_s)
-    test.wait(over(warm_ns), spec.warmup_s + _ENDING_S, "warm up")
+    test.wait(reached(warm_ns), spec.warmup_s + _SHUTDOWN_TIMEOUT_S, "warm up")
     since_ns, used_s = time.monotonic_ns(), test.cpu_s()
-    test.wait(over(to_ns - int(2e9 * _EVERY_S)), spec.duration_s + _ENDING_S, "measure")
+    test.wait(reached(to_ns - int(2e9 * _POLL_INTERVAL_S)), spec.duration_s + _SHUTDOWN_TIMEOUT_S, "measure")
     used_s, span_s = test.cpu_s() - used_s, (time.monotonic_ns() - since_ns) / 1e9
     if interrupted := stopped():
         to_ns = time.monotonic_ns()
         test.stop()
-    test.wait(lambda: False, spec.timeout_s + _ENDING_S, "end")
-    if (code := test.end()) != (_INTERRUPTED if interrupted else 0):
-        raise test.failed(f"k6 ended with {code}")
+    test.wait(lambda: False, spec.timeout_s + _SHUTDOWN_TIMEOUT_S, "end")
+    if (code := test.wait_for_exit()) != (_EXIT_INTERRUPTED if interrupted else 0):
+        raise test.build_error(f"k6 exited with code {code}")
     result = LoadFigures(
         from_ns=from_ns - spec.epoch_ns,
         warm_until_ns=warm_ns - spec.epoch_ns,
@@ -213,6 +218,6 @@ def _drive(test: _Test, spec: LoadSpec, summary: Path) -> LoadFigures:
         return result
     reported = summaries.read(summary, "phase:measured", (to_ns - warm_ns) / 1e9)
     if reported.errors:
-        problem = test.reason or "k6 counts answers with a status other than 200 as failed"
+        problem = test.reason or "k6 counts responses with a status other than 200 as failed"
         result = result.changed(sqlstates={UNEXPLAINED: reported.errors}, problems={UNEXPLAINED: problem})
     return result.changed(reported=reported, measured=reported.requests, requests=summaries.read(summary).requests)

@@ -1,4 +1,4 @@
-"""The program k6, if this machine has it. It is installed separately: labkit does not include it."""
+"""Finding the k6 executable. labkit does not include k6; users install it separately."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ GET_IT = advice("install k6 (https://grafana.com/docs/k6/latest/set-up/install-k
 
 
 def found() -> str | None:
-    """Its path; None if there is none on PATH."""
+    """Return the path of k6, or None if it is not on PATH."""
     return shutil.which("k6")

@@ -1,4 +1,7 @@
-"""What the load tells the ledger: each connection carries at most one transaction, whose key is its first parameter."""
+"""Writes the intent and the outcome of each write transaction to the ledger.
+
+A connection has at most one transaction in flight, and the transaction's key is the request's first parameter.
+"""
 
 from __future__ import annotations
 
@@ -14,42 +17,42 @@ _OUTCOMES = {records.OK: OK, records.FAIL: FAIL, records.UNKNOWN: UNKNOWN}
 
 
 class Intents:
-    """The ledger of one load."""
+    """Records the transactions of one load in its ledger."""
 
     def __init__(self, ledger: Ledger, rows: int) -> None:
         self._ledger, self._rows = ledger, rows
 
-    def intend(self, slot: Slot, now: int) -> None:
-        """Call just before the slot's parameters are sent."""
+    def record_intent(self, slot: Slot, now: int) -> None:
+        """Record that the slot's transaction is about to be sent. Call this just before sending it."""
         slot.warning = ""
-        self._ledger.intend(_key(slot), self._rows, slot.node, now)
+        self._ledger.intend(_transaction_key(slot), self._rows, slot.node, now)
 
-    def acknowledged(self, slot: Slot, now: int) -> None:
-        self._ledger.settle(_key(slot), self._rows, slot.node, now, OK)
+    def record_acknowledged(self, slot: Slot, now: int) -> None:
+        self._ledger.settle(_transaction_key(slot), self._rows, slot.node, now, OK)
 
-    def ended(self, slot: Slot, now: int, outcome: int, sqlstate: str) -> None:
-        """It did not end well: `outcome` as in records, WARNED if it was acknowledged with a warning."""
-        said = WARNED if sqlstate == records.WARNED else _OUTCOMES[outcome]
-        self._ledger.settle(_key(slot), self._rows, slot.node, now, said, sqlstate)
+    def record_failure(self, slot: Slot, now: int, outcome: int, sqlstate: str) -> None:
+        """Record a failure. `outcome` is a code from `records`; a commit acknowledged with a warning is WARNED."""
+        ledger_outcome = WARNED if sqlstate == records.WARNED else _OUTCOMES[outcome]
+        self._ledger.settle(_transaction_key(slot), self._rows, slot.node, now, ledger_outcome, sqlstate)
 
     def close(self) -> None:
         self._ledger.close()
 
 
 class IntentsThrough(Intents):
-    """Of writers who learn only from an answer which server gave it."""
+    """A ledger writer for writers behind a proxy, which learn only from the response which server they reached."""
 
     _servers: StartTimes | None = None
 
-    def intend(self, slot: Slot, now: int) -> None:
+    def record_intent(self, slot: Slot, now: int) -> None:
         assert isinstance(slot, ThroughSlot)
         self._servers, slot.node = slot.servers, slot.servers.unknown
-        super().intend(slot, now)
+        super().record_intent(slot, now)
 
-    def acknowledged(self, slot: Slot, now: int) -> None:
+    def record_acknowledged(self, slot: Slot, now: int) -> None:
         assert isinstance(slot, ThroughSlot)
-        key = _key(slot)
-        slot.servers.tell(slot.started, lambda node: self._ledger.settle(key, self._rows, node, now, OK))
+        key = _transaction_key(slot)
+        slot.servers.identify(slot.started, lambda node: self._ledger.settle(key, self._rows, node, now, OK))
 
     def close(self) -> None:
         if self._servers is not None:
@@ -58,15 +61,15 @@ class IntentsThrough(Intents):
 
 
 def intents(spec: LoadSpec) -> Intents | None:
-    """The ledger that a load asks for; None if it asks for none. Raises BadInput."""
+    """Open the ledger of a load, or return None if it has none. Raises BadInput."""
     if spec.ledger is None:
         return None
     if not isinstance(spec.workload, AppendRows):
-        raise BadInput(f"a ledger needs rows whose keys the client makes; workload {spec.workload.name} has none")
+        raise BadInput(f"a ledger needs rows with client-generated keys; workload {spec.workload.name} has none")
     ledger = Ledger(spec.ledger, [t.name for t in spec.targets], spec.epoch_ns, spec.ledger_transactions)
-    kind = IntentsThrough if spec.clients and spec.clients.through else Intents
-    return kind(ledger, spec.workload.rows_per_tx)
+    writer_class = IntentsThrough if spec.clients and spec.clients.through else Intents
+    return writer_class(ledger, spec.workload.rows_per_tx)
 
 
-def _key(slot: Slot) -> int:
+def _transaction_key(slot: Slot) -> int:
     return int.from_bytes(slot.parameters[0], "big")

@@ -1,4 +1,4 @@
-"""What a server allows the role of a load. Where it is stricter than labkit would be, it wins."""
+"""The connection limits and timeouts that a server imposes on the load's role. They override looser labkit values."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 
-_MS = "SELECT setting::int FROM pg_settings WHERE name = %s"
-# The limits of roles and databases do not bind a superuser. Version 16 added reserved_connections.
-_FREE = """
+_SETTING_SQL = "SELECT setting::int FROM pg_settings WHERE name = %s"
+# Role and database limits do not apply to superusers. PostgreSQL 16 added reserved_connections.
+_FREE_CONNECTIONS_SQL = """
 WITH others AS (SELECT * FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid())
 SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
        - coalesce(current_setting('reserved_connections', true)::int, 0) - (SELECT count(*) FROM others),
@@ -26,37 +26,39 @@ ORDER BY 1 LIMIT 1"""
 
 
 def free_connections(node: Node) -> tuple[int, str]:
-    """How many more the role may open there, and the limit that says so. Raises ClusterError."""
+    """Return how many more connections the role may open, and the name of the tightest limit. Raises ClusterError."""
     with node.session(user="app") as connection:
-        ((free, limit),) = connection.execute(_FREE)
+        ((free, limit),) = connection.execute(_FREE_CONNECTIONS_SQL)
     return max(0, int(free)), str(limit)
 
 
 def statement_timeout_ms(nodes: Iterable[Node], timeout_s: float) -> int:
-    """The shortest of `timeout_s` and what the role has on any of the nodes. Raises ClusterError."""
-    found = [int(1000 * timeout_s)]
+    """Return the minimum of `timeout_s` and the role's statement_timeout on the nodes, in ms. Raises ClusterError."""
+    timeouts_ms = [int(1000 * timeout_s)]
     for node in nodes:
         with node.session(user="app") as connection:
-            found.append(_ms(connection, "statement_timeout"))
-    return min(filter(None, found))
+            timeouts_ms.append(_read_timeout_ms(connection, "statement_timeout"))
+    return min(filter(None, timeouts_ms))
 
 
 def stricter(nodes: Iterable[Node], timeout_s: float) -> list[str]:
-    """The timeouts of the role that a load may run into, one sentence each. Raises ClusterError."""
-    found: dict[tuple[str, str], list[str]] = {}
+    """Return a warning for each statement_timeout or idle_session_timeout that a load may hit. Raises ClusterError."""
+    nodes_by_warning: dict[tuple[str, str], list[str]] = {}
     for node in nodes:
         with node.session(user="app") as connection:
-            statement_s, idle_s = (_ms(connection, f"{name}_timeout") / 1000 for name in ("statement", "idle_session"))
+            statement_s, idle_s = (
+                _read_timeout_ms(connection, f"{name}_timeout") / 1000 for name in ("statement", "idle_session")
+            )
         if 0 < statement_s < timeout_s:
-            does = f"it is shorter than timeout_s, {timeout_s:g} s, so a statement that takes longer fails"
-            found.setdefault((f"statement_timeout is {statement_s:g} s", does), []).append(node.name)
+            effect = f"it is shorter than timeout_s, {timeout_s:g} s, so a statement that takes longer fails"
+            nodes_by_warning.setdefault((f"statement_timeout is {statement_s:g} s", effect), []).append(node.name)
         if idle_s:
-            does = "a connection that is idle for longer is opened again, and a request may wait for that"
-            found.setdefault((f"idle_session_timeout is {idle_s:g} s", does), []).append(node.name)
-    return [f"{limit} on {', '.join(names)}: {does}" for (limit, does), names in found.items()]
+            effect = "a connection that is idle for longer is opened again, and a request may wait for that"
+            nodes_by_warning.setdefault((f"idle_session_timeout is {idle_s:g} s", effect), []).append(node.name)
+    return [f"{limit} on {', '.join(names)}: {effect}" for (limit, effect), names in nodes_by_warning.items()]
 
 
-def _ms(connection: sql.Connection, name: str) -> int:
-    """A timeout of this session; 0: there is none."""
-    ((setting,),) = connection.execute(_MS, [name])
+def _read_timeout_ms(connection: sql.Connection, name: str) -> int:
+    """Return a timeout setting of this session in ms; 0 means that it is disabled."""
+    ((setting,),) = connection.execute(_SETTING_SQL, [name])
     return int(setting)

@@ -1,6 +1,6 @@
-"""Figures of a load while it runs: the engine writes a line about every second, a notebook's kernel reads them.
+"""Per-second statistics of a running load: the engine appends them to a file, and a notebook's kernel reads them.
 
-Latencies travel as counts in classes 2 % wide, so that shards can be pooled and no percentile is ever averaged.
+Latencies are sent as histograms with buckets 2 % wide, so that shards can be pooled without averaging percentiles.
 """
 
 from __future__ import annotations
@@ -20,30 +20,30 @@ _CLASS = np.log(1.02)
 
 
 class LiveWriter:
-    """Writes a line for each second, with the fields of `Second`."""
+    """Appends one JSON line per second to a file, with the fields of `SecondStats`."""
 
     def __init__(self, path: Path | None, recorder: Recorder) -> None:
         self._path, self._recorder = path, recorder
         self._next_ns = 0
 
     def tick(self, now: int) -> None:
-        """Write a line if it is time; `now` is this machine's monotonic clock."""
+        """Write a line if a new second has begun. `now` is this machine's monotonic time in ns."""
         if self._path is None or now < self._next_ns:
             return
-        fresh = self._recorder.fresh()
+        new_records = self._recorder.fresh()
         if self._next_ns:
-            answers = fresh[fresh["ended"] == RIGHTLY]
-            right = answers["latency_ns"]
-            number = (np.log(np.maximum(right, 1)) / _CLASS).astype(np.int64)
-            classes, counts = np.unique(number, return_counts=True)
+            successes = new_records[new_records["ended"] == RIGHTLY]
+            latencies = successes["latency_ns"]
+            bucket = (np.log(np.maximum(latencies, 1)) / _CLASS).astype(np.int64)
+            classes, counts = np.unique(bucket, return_counts=True)
             line = {
                 "second": now // _SECOND_NS,
-                "ok": len(right),
-                "errors": len(fresh) - len(right),
+                "ok": len(latencies),
+                "errors": len(new_records) - len(latencies),
                 "classes": dict(zip(map(str, classes.tolist()), counts.tolist(), strict=True)),
-                "latency_ns": int(right.sum()),
-                "wait_ns": int(answers["wait_ns"].sum()),
-                "nodes": np.bincount(answers["node"]).tolist(),
+                "latency_ns": int(latencies.sum()),
+                "wait_ns": int(successes["wait_ns"].sum()),
+                "nodes": np.bincount(successes["node"]).tolist(),
             }
             with self._path.open("a", encoding="utf-8") as file:
                 file.write(json.dumps(line) + "\n")
@@ -52,55 +52,55 @@ class LiveWriter:
 
 @dataclass
 class Second:
-    """One second of a load, all shards together."""
+    """The statistics of one second of a load, summed over all shards."""
 
     ok: int = 0
     errors: int = 0
     classes: Counter[int] = field(default_factory=Counter)
     latency_ns: int = 0
-    """Of all right answers together; `wait_ns` of it went into waiting for a connection."""
+    """The total latency of the successful requests. `wait_ns` is the part spent waiting for a connection."""
     wait_ns: int = 0
     nodes: Counter[int] = field(default_factory=Counter)
-    """Right answers by the number of the target that gave them."""
+    """The number of successful requests by target index."""
 
     def slower_than(self, latency_ms: float) -> int:
-        """How many right answers took longer."""
-        return sum(count for number, count in self.classes.items() if np.exp(_CLASS * number) > 1e6 * latency_ms)
+        """Return how many successful requests took longer than `latency_ms`."""
+        return sum(count for bucket, count in self.classes.items() if np.exp(_CLASS * bucket) > 1e6 * latency_ms)
 
     def percentile_ms(self, q: float) -> float:
-        """The latency that the share q of the right answers did not exceed; NaN if there was none."""
-        wanted, seen = q * self.ok, 0
-        for number, count in sorted(self.classes.items()):
+        """Return the q-quantile (0 to 1) of the successful requests' latency, or NaN if there were none."""
+        rank, seen = q * self.ok, 0
+        for bucket, count in sorted(self.classes.items()):
             seen += count
-            if seen >= wanted:
-                return float(np.exp(_CLASS * (number + 0.5)) / 1e6)
+            if seen >= rank:
+                return float(np.exp(_CLASS * (bucket + 0.5)) / 1e6)
         return float("nan")
 
 
 class LiveReader:
-    """Reads what the writers of one load have added."""
+    """Incrementally reads the statistics files of a load's shards."""
 
     def __init__(self, paths: Iterable[Path]) -> None:
-        self._at = dict.fromkeys(paths, 0)
+        self._offsets = dict.fromkeys(paths, 0)
         self._seconds: defaultdict[int, Second] = defaultdict(Second)
 
     def seconds(self) -> dict[int, Second]:
-        """All whole seconds so far, in order: second of the monotonic clock -> what was answered in it."""
-        for path, at in self._at.items():
+        """Return the statistics of all completed seconds in order, keyed by the second of the monotonic clock."""
+        for path, offset in self._offsets.items():
             if not path.exists():
                 continue
             with path.open("rb") as file:
-                file.seek(at)
+                file.seek(offset)
                 added = file.read()
-            whole = added[: added.rfind(b"\n") + 1]
-            self._at[path] = at + len(whole)
-            for line in whole.splitlines():
-                figures = json.loads(line)
-                second = self._seconds[figures["second"]]
-                second.ok += figures["ok"]
-                second.errors += figures["errors"]
-                second.classes.update({int(number): count for number, count in figures["classes"].items()})
-                second.latency_ns += figures["latency_ns"]
-                second.wait_ns += figures["wait_ns"]
-                second.nodes.update(dict(enumerate(figures["nodes"])))
+            complete_lines = added[: added.rfind(b"\n") + 1]
+            self._offsets[path] = offset + len(complete_lines)
+            for line in complete_lines.splitlines():
+                stats = json.loads(line)
+                second = self._seconds[stats["second"]]
+                second.ok += stats["ok"]
+                second.errors += stats["errors"]
+                second.classes.update({int(bucket): count for bucket, count in stats["classes"].items()})
+                second.latency_ns += stats["latency_ns"]
+                second.wait_ns += stats["wait_ns"]
+                second.nodes.update(dict(enumerate(stats["nodes"])))
         return dict(sorted(self._seconds.items()))

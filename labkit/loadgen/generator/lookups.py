@@ -1,7 +1,7 @@
-"""Scripts that do nothing but choose values for one statement, as most do that read.
+"""A fast path for lookups: scripts that only choose values and run one statement, as most read scripts do.
 
-The engine reads their answers by itself, so a request costs little more than one of labkit's own workloads. Where each
-value is a number picked at random from a range, they are drawn for many requests at a time.
+The engine reads a lookup's response directly, so it costs little more than a built-in workload's request. If every
+value is a random integer from a fixed range, the values are sampled in batches.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from labkit.loadgen.workloads.script.workload import Scripted
 
 
 def is_lookup(script: Script) -> bool:
-    """Whether it does nothing but choose values for its only statement."""
+    """Return whether a script only sets variables and then runs a single statement."""
     *before, last = script.steps
     return (
         all(isinstance(step, Set | ValuesFrom) for step in before)
@@ -40,96 +40,96 @@ def is_lookup(script: Script) -> bool:
 
 
 class LookupSlot(ScriptSlot):
-    """A connection for lookups, with variables of its own."""
+    """A connection that runs lookup scripts with its own variables."""
 
     __slots__ = ()
 
-    def _take_requests(self, pgconn: pq.abc.PGconn) -> None:
+    def _bind_request_calls(self, pgconn: pq.abc.PGconn) -> None:
         del pgconn
-        self.send = self._send_one
+        self.send = self._send_lookup
 
-    def _send_one(self, _request: tuple[()]) -> int:
-        self._course = course = self.next_course()
-        self.script = course.number + 1
-        steps, at = course.steps, 0
+    def _send_lookup(self, _request: tuple[()]) -> int:
+        self._compiled = compiled = self.next_script()
+        self.script = compiled.number + 1
+        steps, at = compiled.steps, 0
         try:
-            while (after := steps[at].take(self)) >= 0:
+            while (after := steps[at].execute(self)) >= 0:
                 at = after
-            self.parameters = (self.asked,)
+            self.parameters = (self.pending,)
         except ScriptError as error:
-            self._refused = Refusal(records.SCRIPT, f"{course.place(at)}: {error}")
+            self._failure = Refusal(records.SCRIPT, f"{compiled.location(at)}: {error}")
             self.sleep(0)
         return self.flush()
 
-    def refusal(self, result: pq.abc.PGresult | None, now: int) -> Refusal | None:
+    def diagnose(self, result: pq.abc.PGresult | None, now: int) -> Refusal | None:
         del now
-        if self._refused is not None:
-            refused, self._refused = self._refused, None
-            return refused
-        asked: Ask = self.parameters[0]
+        if self._failure is not None:
+            failure, self._failure = self._failure, None
+            return failure
+        step: Ask = self.parameters[0]
         if result is None or result.status > RIGHT:
-            return self._explained(result, asked)
-        return Refusal(records.WRONG_ANSWER, f"{asked.where}: {asked.problem(result, {})}")
+            return self._describe_error(result, step)
+        return Refusal(records.WRONG_ANSWER, f"{step.where}: {step.check_result(result, {})}")
 
 
 Request = tuple[Ask, Sequence[bytes] | None, int]
-"""A statement, the values that are sent with it, and which script it is, counted from 1."""
+"""A statement, its parameter values, and the 1-based number of its script."""
 
 
 class DrawnSlot(LookupSlot):
-    """A connection for lookups whose values are drawn in advance: it has no variables."""
+    """A connection for lookups whose values are sampled in advance, so that it needs no variables."""
 
     __slots__ = ()
 
-    def _take_requests(self, pgconn: pq.abc.PGconn) -> None:
-        PostgresSlot._take_requests(self, pgconn)
+    def _bind_request_calls(self, pgconn: pq.abc.PGconn) -> None:
+        PostgresSlot._bind_request_calls(self, pgconn)
 
     def _connect(self, conninfo: str) -> None:
-        self._brief = True
+        self._pre_encoded = True
         super()._connect(conninfo)
 
 
-def made_ready(some: list[Request]) -> list[Ready]:
-    """Requests as connections take them."""
+def made_ready(batch: list[Request]) -> list[Ready]:
+    """Encode a batch of lookup requests as wire protocol messages."""
     by_script: dict[Ask, list[Sequence[bytes] | None]] = {}
-    for asked, values, _ in some:
-        by_script.setdefault(asked, []).append(values)
-    message = {asked: iter(asked.prepared.messages(values)) for asked, values in by_script.items()}
-    return [(asked, values, script, asked.prepared, next(message[asked]), b"") for asked, values, script in some]
+    for step, values, _ in batch:
+        by_script.setdefault(step, []).append(values)
+    message = {step: iter(step.prepared.messages(values)) for step, values in by_script.items()}
+    return [(step, values, script, step.prepared, next(message[step]), b"") for step, values, script in batch]
 
 
 @dataclass(frozen=True)
 class Drawn:
-    """Lookups, each with the first and last number that every variable can have."""
+    """A workload of lookups whose values can be sampled in advance. `limits` has each variable's inclusive range."""
 
     workload: Scripted
     limits: Sequence[Mapping[str, tuple[int, int]]]
 
     def requests(self, rng: np.random.Generator) -> Iterator[Request]:
-        """Endless requests, each of a script as often as its weight says."""
-        streams = [self._stream(i, rng) for i in range(len(self.limits))]
+        """Yield requests forever, choosing among the scripts by their weights."""
+        streams = [self._script_requests(i, rng) for i in range(len(self.limits))]
         return streams[0] if len(streams) == 1 else (next(streams[i]) for i in self.workload.chosen(rng, ""))
 
-    def _stream(self, number: int, rng: np.random.Generator) -> Iterator[Request]:
+    def _script_requests(self, number: int, rng: np.random.Generator) -> Iterator[Request]:
         script = self.workload.scripts[number]
         at, (statement,) = len(script.steps) - 1, script.statements
-        asked = Ask(statement, statement_name(number, at), 0, in_pipeline=False, script=script.name)
-        # What is written is libpq's business, and it finds a value in every row faster.
-        if self.workload.writes or not all(isinstance(each, ExpectedRows) for each in statement.expects):
-            asked.prepared.pause = sys.maxsize
+        step = Ask(statement, statement_name(number, at), 0, in_pipeline=False, script=script.name)
+        # Leave writes to libpq. It is also faster at checking a column in every row.
+        if self.workload.writes or not all(isinstance(expectation, ExpectedRows) for expectation in statement.expects):
+            step.prepared.libpq_countdown = sys.maxsize
         while not statement.variables:
-            yield asked, None, number + 1
+            yield step, None, number + 1
         while True:
-            drawn = {
+            sampled = {
                 name: [b"%d" % value for value in rng.integers(low, high, CHUNK, endpoint=True).tolist()]
                 for name, (low, high) in self.limits[number].items()
             }
-            for values in zip(*(drawn[name] for name in statement.variables), strict=True):
-                yield asked, values, number + 1
+            for values in zip(*(sampled[name] for name in statement.variables), strict=True):
+                yield step, values, number + 1
 
 
 def drawn(workload: Scripted) -> Drawn | None:
-    """Its lookups, if the values of all of them can be drawn before, and any connection may be sent any of them."""
+    """Return the workload as presampled lookups, or None if it needs per-connection values or a separate writer."""
     if workload.writer:
         return None
     evaluator, limits = Evaluator(Random(), workload.unchanged), []
@@ -137,12 +137,12 @@ def drawn(workload: Scripted) -> Drawn | None:
         if not is_lookup(script):
             return None
         sets = {step.name: evaluator.limits(step.value) for step in script.steps if isinstance(step, Set)}
-        known = {name: found for name, found in sets.items() if found is not None}
+        ranges = {name: bounds for name, bounds in sets.items() if bounds is not None}
         (statement,) = script.statements
-        if len(known) + 1 < len(script.steps) or not known.keys() >= {*statement.variables}:
+        if len(ranges) + 1 < len(script.steps) or not ranges.keys() >= {*statement.variables}:
             return None
-        ends = ([b"%d" % known[name][end] for name in statement.variables] for end in (0, 1))
-        if statement.types and any(types_for(statement.types, values) != statement.types for values in ends):
+        extremes = ([b"%d" % ranges[name][end] for name in statement.variables] for end in (0, 1))
+        if statement.types and any(types_for(statement.types, values) != statement.types for values in extremes):
             return None
-        limits.append(known)
+        limits.append(ranges)
     return Drawn(workload, limits)

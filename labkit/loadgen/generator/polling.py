@@ -1,4 +1,4 @@
-"""Waiting for sockets: epoll where there is one (Linux), else poll (macOS), behind the same four calls."""
+"""A common interface for waiting on sockets: epoll on Linux, and poll elsewhere (macOS)."""
 
 from __future__ import annotations
 
@@ -11,16 +11,18 @@ from collections.abc import Iterator
 from typing import Protocol
 
 IN, OUT = 1, 4
-"""The masks of both epoll and poll (POSIX leaves them open; Linux, macOS and the BSDs agree)."""
+"""Event masks for both epoll and poll. POSIX does not fix the values, but Linux, macOS and the BSDs agree."""
 
 ROUNDED_NS = 1_000_000
-"""By so much a wait that is not exact may be longer."""
+"""The most by which a wait without `exact` can overshoot its timeout."""
 
-_NAP_S = 0.00005
+_SLEEP_STEP_S = 0.00005
 _SET_TIMERSLACK, _GET_TIMERSLACK = 29, 30
 
 
 class Poller(Protocol):
+    """Waits for events on a set of sockets."""
+
     def register(self, fd: int, mask: int) -> None: ...
 
     def modify(self, fd: int, mask: int) -> None: ...
@@ -28,7 +30,7 @@ class Poller(Protocol):
     def unregister(self, fd: int) -> None: ...
 
     def wait(self, timeout_s: float, exact: bool = False) -> list[tuple[int, int]]:
-        """Ready (fd, mask) pairs; empty after `timeout_s`, or, unless `exact`, a millisecond later."""
+        """Return the ready (fd, mask) pairs, or none after `timeout_s`. Without `exact`, it may take 1 ms longer."""
         ...
 
     def close(self) -> None: ...
@@ -57,21 +59,21 @@ class Poll:
     def wait(self, timeout_s: float, exact: bool = False) -> list[tuple[int, int]]:
         if not exact:
             return self._poll.poll(timeout_s * 1000)
-        # poll counts in whole milliseconds: the last ones are spent in short naps, with a look after each.
+        # poll has millisecond resolution, so spend the last milliseconds in short sleeps and poll after each.
         due = time.monotonic() + timeout_s
         ready = self._poll.poll(max(0, int(timeout_s * 1000) - 1))
         while not ready and (left_s := due - time.monotonic()) > 0:
-            time.sleep(min(left_s, _NAP_S))
+            time.sleep(min(left_s, _SLEEP_STEP_S))
             ready = self._poll.poll(0)
         return ready
 
     def close(self) -> None:
-        """Nothing to close: poll has no descriptor of its own."""
+        """Do nothing: poll has no descriptor to close."""
 
 
 @contextlib.contextmanager
 def punctual() -> Iterator[None]:
-    """Meanwhile Linux wakes this thread on time. Else it takes 50 µs more, which count as latency of what was due."""
+    """Minimise this thread's timer slack on Linux. The default 50 µs would add to the latency of timed requests."""
     if sys.platform != "linux":
         yield
         return
@@ -86,5 +88,5 @@ def punctual() -> Iterator[None]:
 
 
 def poller() -> Poller:
-    """The best poller that this system has."""
+    """Create the best poller available on this system."""
     return Epoll() if hasattr(select, "epoll") else Poll()

@@ -1,7 +1,7 @@
-"""PostgreSQL's protocol for the load generator: one prepared statement on nonblocking connections.
+"""The PostgreSQL transport of the load generator: one prepared statement on nonblocking connections.
 
-Built on `psycopg.pq`, the thin layer over libpq: a request costs no more than libpq's own work, the system calls
-and a few function calls. Short reads cost less than that: wire.py.
+It uses `psycopg.pq`, the thin wrapper around libpq, so a request costs only libpq's own work, the system calls and a
+few function calls. Short reads bypass libpq and cost even less: see wire_protocol.py.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from labkit.loadgen.workloads.base import Keys, Parameters, Workload, keys_of
 
 STATEMENT = b"labkit"
 BINARY = 1
-_MOST_OPEN = 2
-"""Connections of one slot to one host: its own, and one that was given up and is about to end."""
+_MAX_CONNECTIONS_PER_HOST = 2
+"""The limit on one slot's connections to one host: the current one, and an abandoned one that is being cancelled."""
 
 
 class Postgres:
-    """A load of statements."""
+    """The transport for a workload that consists of one prepared statement."""
 
     def __init__(self, workload: Workload) -> None:
         self._workload, self._keys = workload, keys_of(workload)
@@ -39,210 +39,209 @@ class Postgres:
 
     def requests(self, rng: np.random.Generator) -> Iterator[Sequence[Any]]:
         requests, keys = self._workload.requests(rng), self._keys
-        return requests if keys is None else ahead(requests, lambda some: self._made(some, keys))
+        return requests if keys is None else ahead(requests, lambda batch: self._encode_batch(batch, keys))
 
-    def _made(self, some: list[Parameters], keys: Keys) -> Iterable[Ready]:
+    def _encode_batch(self, batch: list[Parameters], keys: Keys) -> Iterable[Ready]:
         prepared = self._prepared
-        return zip(some, some, itertools.repeat(0), itertools.repeat(prepared), prepared.messages(some), keys(some))
+        return zip(batch, batch, itertools.repeat(0), itertools.repeat(prepared), prepared.messages(batch), keys(batch))
 
     def checker(self) -> Callable[[Any, Any], bool]:
         check = self._workload.checker()
-        return check if self._keys is None else lambda answer, request: check(answer, request[0])
+        return check if self._keys is None else lambda result, request: check(result, request[0])
 
     def slots(self, target: Target, hosts: Hosts | None = None) -> list[Slot]:
-        there = hosts or Hosts(target.conninfo)
-        return [PostgresSlot(there, self._workload) for _ in range(target.connections)]
+        selector = hosts or Hosts(target.conninfo)
+        return [PostgresSlot(selector, self._workload) for _ in range(target.connections)]
 
     def poller(self) -> Poller:
         return poller()
 
     def close(self) -> None:
-        """Nothing to close."""
+        """Do nothing: this transport holds no resources."""
 
 
 class Hosts:
-    """Where connections may lead: here to one server, which is known."""
+    """Chooses the hosts that a connection tries. This base class always uses one known server."""
 
-    question: ClassVar[bytes | None] = None
-    """What a new connection asks to learn where it leads; `node` reads the answer."""
+    identity_query: ClassVar[bytes | None] = None
+    """A query that each new connection runs to learn which node it has reached. `identify_node` reads the result."""
 
     def __init__(self, conninfo: str) -> None:
         self._conninfo = conninfo
 
-    def to_try(self) -> list[tuple[int | None, str]]:
-        """What a new connection tries, the last one first: the target's number, None if it has one anyway, and how to
-        connect."""
+    def candidates(self) -> list[tuple[int | None, str]]:
+        """Return (target index, conninfo) for each host, last attempt first. Index None keeps the slot's target."""
         return [(None, self._conninfo)]
 
-    def until_ns(self) -> int:
-        """When a connection that is open now is to take no more requests, on the monotonic clock."""
+    def expiry_ns(self) -> int:
+        """Return the monotonic time after which a connection opened now accepts no more requests."""
         return sys.maxsize
 
-    def node(self, answer: pq.abc.PGresult) -> int:
-        """The target's number. Raises OperationalError if it is none."""
+    def identify_node(self, result: pq.abc.PGresult) -> int:
+        """Return the target index for a result of `identity_query`. Raises OperationalError for an unknown server."""
         raise NotImplementedError
 
 
 class PostgresSlot(Slot):
-    """A connection that is ready when the workload's statement is prepared on it.
+    """A libpq connection that is ready once the workload's statement is prepared.
 
-    Whenever it is opened, it tries its hosts until one serves as it should.
+    On every connect, it tries its candidate hosts until one accepts it.
     """
 
     __slots__ = (
-        "_brief",
-        "_clear",
+        "_cancellers",
+        "_connect_errors",
         "_conninfo",
-        "_given_up",
+        "_direct_socket",
         "_hosts",
-        "_left",
         "_pgconn",
-        "_problems",
+        "_pre_encoded",
+        "_remaining_hosts",
         "_statement",
         "_step",
         "_types",
-        "_wire",
+        "_unencrypted",
     )
 
-    at_once: ClassVar[int] = 8
+    max_parallel_connects: ClassVar[int] = 8
 
     def __init__(self, hosts: Hosts, workload: Workload) -> None:
         super().__init__()
         self._hosts, self._statement, self._types = hosts, workload.statement.encode(), workload.types
-        self._brief = keys_of(workload) is not None
-        """Whether its requests are `Ready`, and may go past libpq."""
+        self._pre_encoded = keys_of(workload) is not None
+        """Whether its requests are of the type `EncodedRequest`, and so may bypass libpq."""
         self._pgconn: pq.abc.PGconn | None = None
-        self._wire: Wire | None = None
+        self._direct_socket: Wire | None = None
         self._step: Callable[[], int]
-        self._left: list[tuple[int | None, str]] = []
-        self._problems: list[str] = []
-        self._given_up: list[GivenUp] = []
+        self._remaining_hosts: list[tuple[int | None, str]] = []
+        self._connect_errors: list[str] = []
+        self._cancellers: list[GivenUp] = []
 
     def begin(self) -> None:
-        self._left, self._problems = self._hosts.to_try(), []
-        self._next_host()
+        self._remaining_hosts, self._connect_errors = self._hosts.candidates(), []
+        self._connect_to_next_host()
 
     def advance(self) -> int:
         try:
             mask = self._step()
         except BROKEN as error:
-            self.elsewhere(str(error))
+            self.try_next_host(str(error))
             return OUT
         if not mask:
-            self.until_ns = self._hosts.until_ns()
+            self.until_ns = self._hosts.expiry_ns()
         return mask
 
-    def elsewhere(self, problem: str) -> None:
-        self._problems.append(problem.strip())
+    def try_next_host(self, problem: str) -> None:
+        self._connect_errors.append(problem.strip())
         self.finish()
-        self._next_host()
+        self._connect_to_next_host()
 
-    def _next_host(self) -> None:
-        """Raises OperationalError with what every host said, if none is left."""
-        while self._left:
-            node, conninfo = self._left.pop()
+    def _connect_to_next_host(self) -> None:
+        """Start connecting to the next host. Raises OperationalError with every host's error if none is left."""
+        while self._remaining_hosts:
+            node, conninfo = self._remaining_hosts.pop()
             self.node = self.node if node is None else node
             self.since_ns = time.monotonic_ns()
             try:
                 self._connect(conninfo)
                 return
             except BROKEN as error:
-                self._problems.append(str(error).strip())
+                self._connect_errors.append(str(error).strip())
                 self.finish()
-        raise OperationalError("; ".join(self._problems))
+        raise OperationalError("; ".join(self._connect_errors))
 
     def _connect(self, conninfo: str) -> None:
-        self._given_up = [each for each in self._given_up if each.is_alive()]
-        if sum(each.conninfo == conninfo for each in self._given_up) >= _MOST_OPEN:
-            raise OperationalError("the server has not ended the statements that were given up and cancelled")
-        self._conninfo, self._clear = conninfo, False
+        self._cancellers = [canceller for canceller in self._cancellers if canceller.is_alive()]
+        if sum(canceller.conninfo == conninfo for canceller in self._cancellers) >= _MAX_CONNECTIONS_PER_HOST:
+            raise OperationalError("the server is still running statements that were abandoned and cancelled")
+        self._conninfo, self._unencrypted = conninfo, False
         self._pgconn = pgconn = pq.PGconn.connect_start(conninfo.encode())
         if pgconn.status == pq.ConnStatus.BAD:
-            raise OperationalError(_said(pgconn))
-        pgconn.notice_handler = self._noticed
-        self._step = self._connected
+            raise OperationalError(_error_message(pgconn))
+        pgconn.notice_handler = self._on_notice
+        self._step = self._poll_login
 
-    # -- the steps of opening: what to wait for then; 0 after the last one ------------------------------------
+    # -- connection steps: each returns the events to wait for, or 0 when ready -------------------------------
 
-    def _connected(self) -> int:
+    def _poll_login(self) -> int:
         assert self._pgconn is not None
         step = self._pgconn.connect_poll()
         if step == pq.PollingStatus.FAILED:
-            raise OperationalError(_said(self._pgconn))
+            raise OperationalError(_error_message(self._pgconn))
         if step != pq.PollingStatus.OK:
             return OUT if step == pq.PollingStatus.WRITING else IN
         self._pgconn.nonblocking = 1
         self.consume, self.busy, self.get = self._pgconn.consume_input, self._pgconn.is_busy, self._pgconn.get_result
         self.flush = self._pgconn.flush
-        if self._hosts.question is None:
+        if self._hosts.identity_query is None:
             return self._prepare()
-        self._step = self._told
-        self._pgconn.send_query_params(self._hosts.question, None)
+        self._step = self._poll_identity
+        self._pgconn.send_query_params(self._hosts.identity_query, None)
         return IN | OUT if self.flush() else IN
 
-    def _told(self) -> int:
-        mask, answer = self._answered(pq.ExecStatus.TUPLES_OK)
-        if answer is None:
+    def _poll_identity(self) -> int:
+        mask, result = self._poll_result(pq.ExecStatus.TUPLES_OK)
+        if result is None:
             return mask
-        self.node = self._hosts.node(answer)
+        self.node = self._hosts.identify_node(result)
         return self._prepare()
 
     def _prepare(self) -> int:
         assert self._pgconn is not None
-        self._step = self._prepared
+        self._step = self._poll_prepare
         self._pgconn.send_prepare(STATEMENT, self._statement, self._types)
         return IN | OUT if self.flush() else IN
 
-    def _prepared(self) -> int:
-        if self._brief and not self._clear:
-            self._clear = is_in_the_clear(self.fileno())
-        mask, _ = self._answered(pq.ExecStatus.COMMAND_OK)
-        return mask or self._prepare_more() or self._opened()
+    def _poll_prepare(self) -> int:
+        if self._pre_encoded and not self._unencrypted:
+            self._unencrypted = is_in_the_clear(self.fileno())
+        mask, _ = self._poll_result(pq.ExecStatus.COMMAND_OK)
+        return mask or self._send_next_setup() or self._on_ready()
 
-    def _prepare_more(self) -> int:
+    def _send_next_setup(self) -> int:
         return 0
 
-    def _opened(self) -> int:
+    def _on_ready(self) -> int:
         assert self._pgconn is not None
-        self.warning = ""  # one at login, as of a password that expires, is about no request
-        self._take_requests(self._pgconn)
-        if self._clear:
-            self._wire = Wire(self, self._pgconn)
-            self.send, self.consume = self._wire.send, self._wire.consume
+        self.warning = ""  # a warning at login, such as password expiry, belongs to no request
+        self._bind_request_calls(self._pgconn)
+        if self._unencrypted:
+            self._direct_socket = Wire(self, self._pgconn)
+            self.send, self.consume = self._direct_socket.send, self._direct_socket.consume
         return 0
 
-    def _take_requests(self, pgconn: pq.abc.PGconn) -> None:
+    def _bind_request_calls(self, pgconn: pq.abc.PGconn) -> None:
         send_prepared, flush = pgconn.send_query_prepared, pgconn.flush
 
         def send(parameters: Parameters) -> int:
             send_prepared(STATEMENT, parameters, [BINARY] * len(parameters), BINARY)
             return flush()
 
-        def send_ready(request: Ready) -> int:
+        def send_encoded(request: Ready) -> int:
             _, values, self.script, statement, _, _ = request
             send_prepared(statement.name, values, statement.formats, statement.result_format)
             return flush()
 
-        self.send = send_ready if self._brief else send
+        self.send = send_encoded if self._pre_encoded else send
 
     # ----------------------------------------------------------------------------------------------------------
 
     @property
-    def is_wired(self) -> bool:
-        return self._wire is not None
+    def bypasses_libpq(self) -> bool:
+        return self._direct_socket is not None
 
     def fileno(self) -> int:
         assert self._pgconn is not None
         return self._pgconn.socket
 
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
         with contextlib.suppress(OperationalError):
             self.consume()
-            return not self.busy() and self._usable  # it was a notice or a changed setting
+            return not self.busy() and self._is_usable  # the input was a notice or a ParameterStatus
         return False
 
-    def refusal(self, result: pq.abc.PGresult | None, now: int) -> Refusal | None:
-        """The server answered with an error, wrongly, or with a warning: a commit that may be lost yet."""
+    def diagnose(self, result: pq.abc.PGresult | None, now: int) -> Refusal | None:
+        """Classify an error, a wrong result, or a warning that the commit is not replicated and may still be lost."""
         del now
         if result is None:
             return Refusal(records.CONNECTION_LOST, "the server closed the connection", lost=True)
@@ -250,36 +249,36 @@ class PostgresSlot(Slot):
             if self.warning:
                 return Refusal(records.WARNED, self.warning, result.ntuples, records.UNKNOWN)
             return Refusal(
-                records.WRONG_ANSWER, repr(self.parameters[0] if self._brief else self.parameters), result.ntuples
+                records.WRONG_ANSWER, repr(self.parameters[0] if self._pre_encoded else self.parameters), result.ntuples
             )
         sqlstate = (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").decode() or records.CONNECTION_LOST
         severity = result.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED)
-        # Without the detail, which may quote a row.
-        said = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY)
-        text = said.decode(errors="replace") if said else _said(result)
-        return Refusal(sqlstate, text, lost=severity != b"ERROR" or not self._usable)
+        # Omit the DETAIL field, which may quote a row.
+        message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY)
+        text = message.decode(errors="replace") if message else _error_message(result)
+        return Refusal(sqlstate, text, lost=severity != b"ERROR" or not self._is_usable)
 
     def finish(self) -> None:
         pgconn, self._pgconn = self._pgconn, None
-        wire, self._wire = self._wire, None
+        wire, self._direct_socket = self._direct_socket, None
         if wire is not None:
             with contextlib.suppress(*BROKEN):
-                wire.hand_back()  # libpq cancels only what it knows of
+                wire.hand_back()  # libpq can cancel only a request that it has sent itself
         if pgconn is not None and is_under_way(pgconn):
-            self._given_up.append(GivenUp(pgconn, self._conninfo))
+            self._cancellers.append(GivenUp(pgconn, self._conninfo))
         elif pgconn is not None:
             pgconn.finish()
 
-    def wait_ended(self, until: float) -> None:
-        for each in self._given_up:
-            each.wait(until)
+    def wait_for_cancellation(self, until: float) -> None:
+        for canceller in self._cancellers:
+            canceller.wait(until)
 
     @property
-    def _usable(self) -> bool:
+    def _is_usable(self) -> bool:
         return self._pgconn is not None and self._pgconn.status == pq.ConnStatus.OK
 
-    def _answered(self, status: pq.ExecStatus) -> tuple[int, pq.abc.PGresult | None]:
-        """What to wait for, or 0 and the answer. Raises OperationalError if it has another status."""
+    def _poll_result(self, status: pq.ExecStatus) -> tuple[int, pq.abc.PGresult | None]:
+        """Return (events to wait for, None), or (0, result) when done. Raises OperationalError on another status."""
         unsent = self.flush()
         self.consume()
         while not self.busy():
@@ -291,16 +290,16 @@ class PostgresSlot(Slot):
             return IN | OUT if unsent else IN, None
         result, self.result = self.result, None
         if result is None or result.status != status:
-            raise OperationalError(_said(result) if result else "the server closed the connection")
+            raise OperationalError(_error_message(result) if result else "the server closed the connection")
         return 0, result
 
-    def _noticed(self, notice: pq.abc.PGresult) -> None:
+    def _on_notice(self, notice: pq.abc.PGresult) -> None:
         severity = notice.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED)
         if severity == b"WARNING":
             self.warning = notice.error_message.decode(errors="replace").strip()
-        elif severity == b"FATAL":  # to an idle connection, as of idle_session_timeout: its socket closes later
+        elif severity == b"FATAL":  # sent to an idle connection, as by idle_session_timeout, before it closes
             self.until_ns = 0
 
 
-def _said(of: pq.abc.PGconn | pq.abc.PGresult) -> str:
-    return of.error_message.decode(errors="replace").strip()
+def _error_message(source: pq.abc.PGconn | pq.abc.PGresult) -> str:
+    return source.error_message.decode(errors="replace").strip()

@@ -1,11 +1,11 @@
-"""What the load remembers: one fixed-size record per request, flushed to Parquet as the buffer fills."""
+"""Per-request records and their outcome codes, and buffers of fixed-size rows that are flushed to Parquet."""
 
 from __future__ import annotations
 
 import contextlib
 import gc
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -37,7 +37,7 @@ CLIENT_STATES = {
 
 OK, FAIL, UNKNOWN = range(len(OUTCOMES))
 RIGHTLY = 0
-"""The code in records for a request that succeeded. Other numbers stand for an SQLSTATE with an outcome."""
+"""The `ended` code of a successful request. Every other code stands for a pair of SQLSTATE and outcome."""
 
 _FORMAT = struct.Struct("<qqqihBB")
 DTYPE = np.dtype(
@@ -53,12 +53,15 @@ DTYPE = np.dtype(
 )
 _CAPACITY = 1 << 16
 
+_ROW_GROUP_SIZE = 1 << 14  # writing a row group blocks the event loop for a few ms
+_STRUCT_CODES = {1: "B", 4: "i", 8: "q"}
+
 
 class Recorder:
-    """A buffer of records in front of a `PartWriter`.
+    """A buffer of request records in front of a `PartWriter`.
 
-    The hot path packs straight into `buffer` at `offset` (see `add` for the fields), and calls `flush` when
-    `offset` reaches `limit`; nothing is allocated for a request.
+    The hot path packs directly into `buffer` at `offset` (see `add` for the fields) and calls `flush` when `offset`
+    reaches `limit`, so that a request allocates nothing.
     """
 
     size = _FORMAT.size
@@ -73,8 +76,10 @@ class Recorder:
         keep_fresh: bool = False,
         scripts: tuple[PartWriter, Sequence[str]] | None = None,
     ) -> None:
-        """Without a `writer` the records are thrown away. `scripts`: the names of a load's scripts, and what writes
-        which of them each request was."""
+        """Create the buffer. Without a `writer`, the records are discarded.
+
+        `scripts` holds the writer of the table `scripts` and the names of the load's scripts.
+        """
         self.buffer = bytearray(_CAPACITY * self.size)
         self.limit = len(self.buffer)
         self.offset = 0
@@ -82,13 +87,13 @@ class Recorder:
         self._writer, self._block, self._nodes = writer, block, list(nodes)
         self._scripts = scripts
         self._codes = {("", OK): RIGHTLY}
-        self._seen = 0  # rows of the buffer that `fresh` has handed out
+        self._seen = 0  # buffer rows that `take_new_records` has already returned
         self._keep_fresh = keep_fresh
         self._unseen: list[np.ndarray[Any, Any]] = []
         self.rows = 0
-        self.window = (0, 0)  # from, to: the measured part, in ns like start_ns
-        self.measured = 0  # requests answered in the window
-        self.busy_ns = 0  # connection time used within the window, by requests that reach beyond it too
+        self.window = (0, 0)  # start and end of the measurement window, in ns like start_ns
+        self.measured = 0  # requests completed in the window
+        self.busy_ns = 0  # connection time within the window, including requests that overlap its ends
 
     @property
     def count(self) -> int:
@@ -106,7 +111,7 @@ class Recorder:
         outcome: int,
         script: int = 0,
     ) -> None:
-        """Record one request; the slow path, for anything but a right answer."""
+        """Record one request. This is the slow path, used for failures."""
         ended = self._codes.setdefault((sqlstate, outcome), len(self._codes))
         self.pack_into(self.buffer, self.offset, start_ns, wait_ns, latency_ns, rows, ended, node, script)
         self.offset += self.size
@@ -114,7 +119,7 @@ class Recorder:
             self.flush()
 
     def fresh(self) -> np.ndarray[Any, Any]:
-        """Copies of the records added since the last call: a structured array. Only with `keep_fresh`."""
+        """Return a structured array with copies of the records added since the last call. Requires `keep_fresh`."""
         end = self.offset // self.size
         parts = [*self._unseen, self._view[self._seen : end].copy()]
         self._unseen, self._seen = [], end
@@ -128,8 +133,8 @@ class Recorder:
         view = self._view[:end]
         if self._keep_fresh:
             self._unseen.append(view[self._seen :].copy())
-        words = list(dict.fromkeys(state for state, _ in self._codes))
-        states, outcomes = np.array([(words.index(state), outcome) for state, outcome in self._codes], np.int32).T
+        sqlstates = list(dict.fromkeys(state for state, _ in self._codes))
+        states, outcomes = np.array([(sqlstates.index(state), outcome) for state, outcome in self._codes], np.int32).T
         ended = view["ended"].astype(np.intp)
         columns = {
             "block": np.full(end, self._block, dtype=np.int32),
@@ -138,7 +143,7 @@ class Recorder:
             "wait_ns": view["wait_ns"],
             "latency_ns": view["latency_ns"],
             "outcome": (outcomes[ended], OUTCOMES),
-            "sqlstate": (states[ended], words),
+            "sqlstate": (states[ended], sqlstates),
             "rows": view["rows"],
         }
         if self._writer is not None:
@@ -149,15 +154,53 @@ class Recorder:
         begin, end_ns = self.window
         done = view["start_ns"] + view["latency_ns"]
         self.measured += int(((done >= begin) & (done < end_ns)).sum())
-        held = np.minimum(done, end_ns) - np.maximum(view["start_ns"] + view["wait_ns"], begin)
-        self.busy_ns += int(held.clip(min=0).sum())
+        busy_ns = np.minimum(done, end_ns) - np.maximum(view["start_ns"] + view["wait_ns"], begin)
+        self.busy_ns += int(busy_ns.clip(min=0).sum())
         self.rows += end
         self.offset = self._seen = 0
 
 
+class PackedRows:
+    """A buffer of fixed-size rows for one block, written as a Parquet row group whenever it is full.
+
+    `columns` maps each column to its numpy type. For a column named in `categories`, a row holds an index into that
+    column's list of strings.
+    """
+
+    def __init__(self, writer: PartWriter, block: int, columns: Mapping[str, str], **categories: Sequence[str]) -> None:
+        self._writer, self._block, self._categories, self.rows = writer, block, categories, 0
+        self._types = {name: np.dtype(dtype) for name, dtype in columns.items()}
+        packed = (
+            _STRUCT_CODES[dtype.base.itemsize] * (dtype.itemsize // dtype.base.itemsize)
+            for dtype in self._types.values()
+        )
+        self._row = struct.Struct("=" + "".join(packed))
+        self._buffer = bytearray(_ROW_GROUP_SIZE * self._row.size)
+
+    def add(self, *numbers: int) -> None:
+        """Append one row, with its values in column order."""
+        self._row.pack_into(self._buffer, self.rows % _ROW_GROUP_SIZE * self._row.size, *numbers)
+        self.rows += 1
+        if self.rows % _ROW_GROUP_SIZE == 0:
+            self._write(_ROW_GROUP_SIZE)
+
+    def flush(self) -> None:
+        """Write the remaining rows. No row may be added afterwards."""
+        if remaining := self.rows % _ROW_GROUP_SIZE:
+            self._write(remaining)
+
+    def _write(self, count: int) -> None:
+        rows = np.frombuffer(self._buffer, np.dtype([*self._types.items()]), count)
+        self._writer.write(
+            {"block": np.full(count, self._block, np.int32)}
+            | {name: rows[name] for name in self._types}
+            | {name: (rows[name].astype(np.int32), labels) for name, labels in self._categories.items()}
+        )
+
+
 @contextlib.contextmanager
 def uncollected() -> Iterator[None]:
-    """No garbage is collected meanwhile: a load makes no cycles, and a collection would be a stall of every user."""
+    """Disable the garbage collector. A load creates no reference cycles, and a collection would stall every user."""
     collecting = gc.isenabled()
     gc.collect()
     gc.disable()
@@ -170,7 +213,7 @@ def uncollected() -> Iterator[None]:
 
 @contextlib.contextmanager
 def recording(spec: LoadSpec) -> Iterator[Recorder]:
-    """The recorder of a load, whose parts are whole when this ends."""
+    """Yield the recorder of a load, and flush and close its Parquet files on exit."""
     with contextlib.ExitStack() as parts:
         writer, scripts = parts.enter_context(PartWriter(spec.part, "ops")), None
         if spec.beside is not None and isinstance(spec.workload, Scripted):

@@ -1,4 +1,4 @@
-"""Which of its nodes serve a load: all, or those that a file names, which may change while it runs."""
+"""Choosing the target of each request, among all nodes or among those named in a route file that may change."""
 
 from __future__ import annotations
 
@@ -15,62 +15,62 @@ from labkit.loadgen.workloads.script.workload import Scripted
 
 
 class RouteFile:
-    """What a generator reads. `pick` gives the index of the node that serves next: a policy's choice among those that
-    the file names now."""
+    """Reads the route file, which names the nodes that currently serve a load."""
 
     def __init__(self, path: Path, pools: Sequence[NodePool], choose: Callable[[Sequence[NodePool]], Pick]) -> None:
         self._path, self._pools, self._choose = path, pools, choose
-        self._seen = (0, 0)
+        self._file_version = (0, 0)
         self.serving: list[int] = []
-        self.changed()
+        self.reload()
 
     def pick(self) -> int:
+        """Return the index of the node for the next request, chosen by the policy among the serving nodes."""
         return self.serving[self._pick()]
 
-    def changed(self) -> bool:
-        """Look at the file; whether other nodes serve since the last look."""
-        found = self._path.stat()
-        seen = (found.st_mtime_ns, found.st_ino)
-        if seen == self._seen:
+    def reload(self) -> bool:
+        """Reread the file if it was modified, and return whether the set of serving nodes has changed."""
+        stat = self._path.stat()
+        version = (stat.st_mtime_ns, stat.st_ino)
+        if version == self._file_version:
             return False
         named = self._path.read_text(encoding="utf-8").splitlines()
-        self._seen, before = seen, self.serving
+        self._file_version, before = version, self.serving
         self.serving = [pool.index for pool in self._pools if pool.name in named]
         self._pick = self._choose([self._pools[index] for index in self.serving])
         return self.serving != before
 
 
 def point(path: Path, *names: str) -> None:
-    """Send the load to the nodes of these names from its next look on, within 10 ms."""
+    """Route the load to the named nodes. The generator notices within 10 ms."""
     files.replace(path, "\n".join(names) + "\n", durable=False)
 
 
 def chooser(spec: LoadSpec) -> Callable[[Sequence[NodePool]], Pick]:
-    """How a load's policy picks among some pools; what it leaves to chance is the same for the same seed.
+    """Return a function that applies the load's routing policy to a list of pools, seeded for reproducibility.
 
-    Scripts that write go to the one node that takes writes, and the policy picks where all others go.
+    Scripts that write go to the writer node, and the policy routes all other scripts.
     """
     rng, load = random.Random(spec.seed), spec.workload
     if not isinstance(load, Scripted) or not load.writer:
         return lambda pools: policy(spec.policy, pools, rng)
 
-    def apart(pools: Sequence[NodePool]) -> Pick:
+    def split_reads_and_writes(pools: Sequence[NodePool]) -> Pick:
         readers = [i for i, pool in enumerate(pools) if pool.name in load.readers]
         (writer,) = (i for i, pool in enumerate(pools) if pool.name == load.writer)
-        pick, written = policy(spec.policy, [pools[i] for i in readers], rng), load.written
-        return lambda: writer if rng.random() < written else readers[pick()]
+        pick, write_share = policy(spec.policy, [pools[i] for i in readers], rng), load.written
+        return lambda: writer if rng.random() < write_share else readers[pick()]
 
-    return apart
+    return split_reads_and_writes
 
 
 def timed(pack: Callable[..., None], pools: Sequence[NodePool]) -> Callable[..., None]:
-    """A recorder's `pack` that also notes each node's latency, for a policy that needs it."""
+    """Wrap a recorder's `pack_into` to update each node's average latency, for the latency-weighted policy."""
 
-    def pack_and_note(
+    def pack_and_track(
         buffer: bytearray, at: int, start: int, wait: int, latency: int, rows: int, ended: int, node: int, script: int
     ) -> None:
         pack(buffer, at, start, wait, latency, rows, ended, node, script)
-        if ended == RIGHTLY:  # who refuses quickly is not fast
+        if ended == RIGHTLY:  # a fast error must not make a node look fast
             pools[node].latency_ns = lately(pools[node].latency_ns, latency)
 
-    return pack_and_note
+    return pack_and_track

@@ -1,7 +1,7 @@
-"""A connection that runs one script at a time, and that is one request.
+"""A connection that runs pgbench-style scripts, one script per request.
 
-To the engine a script is a request whose answer takes several turns: until its last statement has been answered the
-connection is busy. The engine's loop has one way for both.
+To the engine, a script is a request that takes several round trips. The connection stays busy until the last statement
+completes, so the engine uses the same loop for scripts and for single statements.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ from labkit.loadgen.workloads.script.workload import Scripted
 
 _SYNC: Final = int(pq.ExecStatus.PIPELINE_SYNC)
 RIGHT: Final = int(pq.ExecStatus.TUPLES_OK)
-_ELSE: Final = int(pq.ExecStatus.FATAL_ERROR)
-# What the engine asks of a connection with every answer: calls that cost next to nothing.
+_FATAL_ERROR: Final = int(pq.ExecStatus.FATAL_ERROR)
+# The engine calls `busy` and `get` for every response, so these are C-level callables that cost almost nothing.
 _BUSY: Final = itertools.repeat(1).__next__
 _DONE: Final = itertools.repeat(0).__next__
-_NOTHING_MORE: Final = itertools.repeat(None).__next__
+_NO_MORE_RESULTS: Final = itertools.repeat(None).__next__
 _ROLLBACK: Final = Ask(Statement("ROLLBACK", (), 0), b"", 0, in_pipeline=False)
 _NO_TRANSACTION: Final = int(pq.TransactionStatus.IDLE)
 
 First = tuple[bytes | None, bytes, *tuple[int, ...]]
-"""What a new connection runs; with a name, what it prepares, and the types of the parameters."""
+"""A statement for each new connection: (name, SQL, *parameter types). It is prepared if named, and else executed."""
 
 
 class Alarms:
-    """A poller that also wakes the connections whose scripts sleep, as if their sockets had news."""
+    """A poller that also reports a connection as readable when its script's sleep is over."""
 
     def __init__(self, inner: Poller) -> None:
         self.register, self.modify, self.unregister = inner.register, inner.modify, inner.unregister
@@ -57,17 +57,17 @@ class Alarms:
         if not due:
             return self._wait(timeout_s, exact)
         alarm_s = max(0.0, (due[0][0] - time.monotonic_ns()) / 1e9)
-        found = self._wait(min(timeout_s, alarm_s), exact or alarm_s < timeout_s)
+        events = self._wait(min(timeout_s, alarm_s), exact or alarm_s < timeout_s)
         now = time.monotonic_ns()
         while due and due[0][0] <= now:
             wakes_ns, _, slot = heapq.heappop(due)
-            if slot.wakes_ns == wakes_ns:  # else its connection was given up meanwhile
-                found.append((slot.fd, IN))
-        return found
+            if slot.wakes_ns == wakes_ns:  # otherwise the connection was abandoned during the sleep
+                events.append((slot.fd, IN))
+        return events
 
 
-class _Answer:
-    """What the engine is given when a script has ended: its rows in all, and whether all went well."""
+class _ScriptResult:
+    """The result of a finished script, as the engine sees it: the total row count and a status."""
 
     __slots__ = ("ntuples", "status")
 
@@ -76,21 +76,21 @@ class _Answer:
 
 
 class ScriptSlot(PostgresSlot):
-    """A connection that runs scripts. Its variables are its own, and keep their values from one script to the next."""
+    """A connection that runs scripts. It has its own variables, which keep their values between scripts."""
 
     __slots__ = (
-        "_answer",
-        "_at",
-        "_course",
-        "_got",
-        "_open",
-        "_refused",
-        "_statements",
-        "_syncs",
-        "_unprepared",
+        "_compiled",
+        "_failure",
+        "_last_result",
+        "_pending_syncs",
+        "_ready_pgconn",
+        "_remaining_setup",
+        "_script_result",
+        "_setup_statements",
+        "_step_index",
         "alarms",
-        "asked",
-        "next_course",
+        "next_script",
+        "pending",
         "queued",
         "send_prepared",
         "send_unprepared",
@@ -107,186 +107,188 @@ class ScriptSlot(PostgresSlot):
     ) -> None:
         super().__init__(hosts, workload)
         self.alarms: Alarms
-        self._statements, self.variables = statements, variables
-        self._unprepared: list[First] = []
-        self._answer = _Answer()
-        self._course: ScriptSteps
-        self.next_course: Callable[[], ScriptSteps]
-        self._open: pq.abc.PGconn
+        self._setup_statements, self.variables = statements, variables
+        self._remaining_setup: list[First] = []
+        self._script_result = _ScriptResult()
+        self._compiled: ScriptSteps
+        self.next_script: Callable[[], ScriptSteps]
+        self._ready_pgconn: pq.abc.PGconn
 
     def _connect(self, conninfo: str) -> None:
-        self._at = self._syncs = self.wakes_ns = 0
-        self.asked: Ask | None = None
+        self._step_index = self._pending_syncs = self.wakes_ns = 0
+        self.pending: Ask | None = None
         self.queued: deque[Ask] = deque()
-        self._got: pq.abc.PGresult | None = None
-        self._refused: Refusal | None = None
-        self._unprepared = list(self._statements)
+        self._last_result: pq.abc.PGresult | None = None
+        self._failure: Refusal | None = None
+        self._remaining_setup = list(self._setup_statements)
         super()._connect(conninfo)
 
-    def _prepare_more(self) -> int:
+    def _send_next_setup(self) -> int:
         assert self._pgconn is not None
-        if not self._unprepared:
+        if not self._remaining_setup:
             return 0
-        name, sql, *types = self._unprepared.pop(0)
+        name, sql, *types = self._remaining_setup.pop(0)
         if name is None:
             self._pgconn.send_query(sql)
         else:
             self._pgconn.send_prepare(name, sql, types)
         return IN | OUT if self.flush() else IN
 
-    def _opened(self) -> int:
+    def _on_ready(self) -> int:
         assert self._pgconn is not None
-        self._open, self.send_prepared = self._pgconn, self._pgconn.send_query_prepared
+        self._ready_pgconn, self.send_prepared = self._pgconn, self._pgconn.send_query_prepared
         self.send_unprepared = self._pgconn.send_query_params
-        return super()._opened()
+        return super()._on_ready()
 
-    def _take_requests(self, pgconn: pq.abc.PGconn) -> None:
+    def _bind_request_calls(self, pgconn: pq.abc.PGconn) -> None:
         del pgconn
-        self.send, self.consume, self.get = self._run, self._news, _NOTHING_MORE
+        self.send, self.consume, self.get = self._start_script, self._consume, _NO_MORE_RESULTS
 
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
         with contextlib.suppress(OperationalError):
-            self._open.consume_input()
-            return not self._open.is_busy() and self._usable
+            self._ready_pgconn.consume_input()
+            return not self._ready_pgconn.is_busy() and self._is_usable
         return False
 
-    # -- what the engine calls --------------------------------------------------------------------------------
+    # -- called by the engine ---------------------------------------------------------------------------------
 
-    def _run(self, _request: tuple[()]) -> int:
-        self._course = course = self.next_course()
-        self.script = course.number + 1
-        self._at = self._answer.ntuples = self._answer.status = 0
-        self._refused = None
+    def _start_script(self, _request: tuple[()]) -> int:
+        self._compiled = compiled = self.next_script()
+        self.script = compiled.number + 1
+        self._step_index = self._script_result.ntuples = self._script_result.status = 0
+        self._failure = None
         self.busy = _BUSY
-        self._go_on()
+        self._run_steps()
         if self.result is not None:
-            self.sleep(0)  # nothing was sent, so no answer will bring the engine back
+            self.sleep(0)  # nothing was sent, so only an alarm will wake the engine
         return 0
 
-    def _news(self) -> None:
-        """Read what has come, and go on with the script."""
-        pgconn = self._open
+    def _consume(self) -> None:
+        """Read the available results, and continue the script."""
+        pgconn = self._ready_pgconn
         pgconn.consume_input()
-        if self.wakes_ns and not self._awake():
-            return  # it was a notice
-        while (asked := self.asked) is not None and not pgconn.is_busy():
-            if (got := pgconn.get_result()) is not None:
-                self._got = got
-            elif self._got is None:
+        if self.wakes_ns and not self._resume_if_due():
+            return  # still sleeping; the input was only a notice
+        while (step := self.pending) is not None and not pgconn.is_busy():
+            if (result := pgconn.get_result()) is not None:
+                self._last_result = result
+            elif self._last_result is None:
                 raise OperationalError("the server closed the connection")
             else:
-                got, self._got, self.asked = self._got, None, None
-                if got.status <= RIGHT and asked.is_plain:
-                    self._answer.ntuples += got.ntuples
-                    self._go_on()
-                    if self.asked is not None:
-                        return  # what has just been sent has no answer yet
-                elif (refused := self._judged(got, asked)) is not None:
-                    self._refuse(refused)
+                result, self._last_result, self.pending = self._last_result, None, None
+                if result.status <= RIGHT and step.is_plain:
+                    self._script_result.ntuples += result.ntuples
+                    self._run_steps()
+                    if self.pending is not None:
+                        return  # the statement just sent cannot have a result yet
+                elif (failure := self._check_result(result, step)) is not None:
+                    self._fail_script(failure)
                 else:
-                    self._go_on()
-        if self._syncs:
-            self._news_of_pipeline()
+                    self._run_steps()
+        if self._pending_syncs:
+            self._consume_pipeline()
 
-    def _awake(self) -> bool:
-        """Go on where the script slept, if it is time."""
+    def _resume_if_due(self) -> bool:
+        """Resume the script if its sleep is over, and return whether it is."""
         if time.monotonic_ns() < self.wakes_ns:
             return False
         self.wakes_ns = 0
         if self.result is None:
-            self._go_on()
+            self._run_steps()
         return True
 
-    def _news_of_pipeline(self) -> None:
-        pgconn = self._open
-        while self._syncs and not pgconn.is_busy():
-            got = pgconn.get_result()
-            if got is None:
-                if self._got is None:
-                    return  # between two answers
-                got, self._got = self._got, None
-                refused = self._judged(got, self.queued.popleft())
-                self._refused = self._refused or refused  # what follows the first error was not done
-            elif got.status != _SYNC:
-                self._got = got
+    def _consume_pipeline(self) -> None:
+        pgconn = self._ready_pgconn
+        while self._pending_syncs and not pgconn.is_busy():
+            result = pgconn.get_result()
+            if result is None:
+                if self._last_result is None:
+                    return  # between two results
+                result, self._last_result = self._last_result, None
+                failure = self._check_result(result, self.queued.popleft())
+                self._failure = self._failure or failure  # the server skips the statements after the first error
+            elif result.status != _SYNC:
+                self._last_result = result
             else:
-                self._syncs -= 1
-        if not self._syncs:
+                self._pending_syncs -= 1
+        if not self._pending_syncs:
             pgconn.exit_pipeline_mode()
-            if self._refused is not None:
-                self._refuse(self._refused)
+            if self._failure is not None:
+                self._fail_script(self._failure)
             else:
-                self._go_on()
+                self._run_steps()
 
-    def refusal(self, result: Any, now: int) -> Refusal | None:
+    def diagnose(self, result: Any, now: int) -> Refusal | None:
         del result, now
-        return self._refused
+        return self._failure
 
-    def unsent(self) -> None:
-        """The socket did not take all: be told when it takes more."""
+    def on_partial_send(self) -> None:
+        """Ask the poller to report when the socket can take the rest of a partly sent statement."""
         self.pool.watch_writes(self, True)
 
-    # -- what a step calls ------------------------------------------------------------------------------------
+    # -- called by script steps -------------------------------------------------------------------------------
 
     def sleep(self, seconds: float) -> None:
         self.wakes_ns = time.monotonic_ns() + int(seconds * 1e9)
         self.alarms.set(self)
 
-    def pipeline(self, does: str) -> bool:
-        if does == "start":
-            self._open.enter_pipeline_mode()
+    def run_pipeline_command(self, action: str) -> bool:
+        if action == "start":
+            self._ready_pgconn.enter_pipeline_mode()
             return False
-        self._open.pipeline_sync()
-        self._syncs += 1
-        return does == "end"
+        self._ready_pgconn.pipeline_sync()
+        self._pending_syncs += 1
+        return action == "end"
 
-    def end(self) -> None:
-        if self._open.transaction_status != _NO_TRANSACTION:
-            self._refuse(Refusal(records.SCRIPT, f"{self._course.name} ends within a transaction; end it with END"))
+    def end_script(self) -> None:
+        if self._ready_pgconn.transaction_status != _NO_TRANSACTION:
+            self._fail_script(
+                Refusal(records.SCRIPT, f"{self._compiled.name} ends within a transaction; end it with END")
+            )
         else:
-            self._finish()
+            self._finish_script()
 
-    # -- the course of a script -------------------------------------------------------------------------------
+    # -- script execution -------------------------------------------------------------------------------------
 
-    def _go_on(self) -> None:
-        """Take steps up to the next that has to wait."""
-        steps, at = self._course.steps, self._at
+    def _run_steps(self) -> None:
+        """Execute steps until one has to wait."""
+        steps, at = self._compiled.steps, self._step_index
         try:
-            while (after := steps[at].take(self)) >= 0:
+            while (after := steps[at].execute(self)) >= 0:
                 at = after
         except ScriptError as error:
-            self._refuse(Refusal(records.SCRIPT, f"{self._course.place(at)}: {error}"))
+            self._fail_script(Refusal(records.SCRIPT, f"{self._compiled.location(at)}: {error}"))
         else:
-            self._at = ~after
+            self._step_index = ~after
         if self.flush():
-            self.unsent()
+            self.on_partial_send()
 
-    def _judged(self, got: pq.abc.PGresult, asked: Ask) -> Refusal | None:
-        """What is wrong with an answer, if anything is."""
-        if got.status > RIGHT:
-            return self._explained(got, asked)
-        self._answer.ntuples += got.ntuples
-        if problem := asked.problem(got, self.variables):
-            return Refusal(records.WRONG_ANSWER, f"{asked.where}: {problem}")
+    def _check_result(self, result: pq.abc.PGresult, step: Ask) -> Refusal | None:
+        """Check a statement's result. Return the failure, or None if the result is correct."""
+        if result.status > RIGHT:
+            return self._describe_error(result, step)
+        self._script_result.ntuples += result.ntuples
+        if problem := step.check_result(result, self.variables):
+            return Refusal(records.WRONG_ANSWER, f"{step.where}: {problem}")
         return None
 
-    def _explained(self, got: pq.abc.PGresult | None, asked: Ask) -> Refusal | None:
-        refusal = super().refusal(got, 0)
-        return refusal and refusal._replace(text=f"{asked.where}: {refusal.text}")
+    def _describe_error(self, result: pq.abc.PGresult | None, step: Ask) -> Refusal | None:
+        failure = super().diagnose(result, 0)
+        return failure and failure._replace(text=f"{step.where}: {failure.text}")
 
-    def _refuse(self, why: Refusal) -> None:
-        """End the script as failed, and its transaction with it."""
-        self._refused = why
-        if self._open.pipeline_status:
-            self._open.pipeline_sync()
-            self._syncs += 1
-        elif not why.lost and self._open.transaction_status != _NO_TRANSACTION:
-            self._open.send_query(b"ROLLBACK")
-            self.asked, self._at = _ROLLBACK, len(self._course.steps) - 1
+    def _fail_script(self, failure: Refusal) -> None:
+        """Fail the script, and roll back its open transaction."""
+        self._failure = failure
+        if self._ready_pgconn.pipeline_status:
+            self._ready_pgconn.pipeline_sync()
+            self._pending_syncs += 1
+        elif not failure.lost and self._ready_pgconn.transaction_status != _NO_TRANSACTION:
+            self._ready_pgconn.send_query(b"ROLLBACK")
+            self.pending, self._step_index = _ROLLBACK, len(self._compiled.steps) - 1
         else:
-            self._finish()
+            self._finish_script()
 
-    def _finish(self) -> None:
-        if self._refused is not None:
-            self._answer.status = _ELSE
-        self.result, self.busy = self._answer, _DONE
+    def _finish_script(self) -> None:
+        if self._failure is not None:
+            self._script_result.status = _FATAL_ERROR
+        self.result, self.busy = self._script_result, _DONE

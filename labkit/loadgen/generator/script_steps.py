@@ -1,4 +1,4 @@
-"""The steps of a script as connections take them: made once for a load, and shared by its connections."""
+"""Scripts compiled into executable steps. A load compiles each script once, and all its connections share it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from labkit.loadgen.workloads.script.constants import types_for
 from labkit.loadgen.workloads.script.evaluation import Evaluated, Evaluator, Variables
 from labkit.loadgen.workloads.script.values import ScriptError, Value, as_text, decoded, double, truth
 
-_COMPARED: Final[dict[Comparison, Callable[[int, int], bool]]] = {
+_COMPARISONS: Final[dict[Comparison, Callable[[int, int], bool]]] = {
     "=": operator.eq,
     "<>": operator.ne,
     "<": operator.lt,
@@ -36,46 +36,48 @@ _COMPARED: Final[dict[Comparison, Callable[[int, int], bool]]] = {
 
 
 class Client(Protocol):
-    """What steps need of the connection that takes them."""
+    """The interface that script steps need from the connection that executes them."""
 
     variables: Variables
     send_prepared: Callable[..., None]
-    """libpq's own call: a statement passes no other."""
+    """libpq's PQsendQueryPrepared, called without a wrapper for speed."""
     send_unprepared: Callable[..., None]
-    asked: Ask | None
-    """The statement whose answer is to come."""
+    pending: Ask | None
+    """The statement whose result is awaited."""
     queued: deque[Ask]
-    """The statements whose answers are to come in a pipeline, where there are several."""
+    """In pipeline mode, the statements whose results are awaited."""
 
     def sleep(self, seconds: float) -> None: ...
 
-    def pipeline(self, does: str) -> bool:
-        """Begin a pipeline, divide or end it; whether to wait for its answers."""
+    def run_pipeline_command(self, action: str) -> bool:
+        """Start, sync or end a pipeline. Return whether the script must wait for the results."""
         ...
 
-    def end(self) -> None:
-        """The script is over."""
+    def end_script(self) -> None:
+        """Finish the script."""
         ...
 
 
 class ScriptStep(Protocol):
-    def take(self, client: Client) -> int:
-        """Do it; gives the number of the next step, or ~number if something must be waited for first."""
+    """One compiled command of a script."""
+
+    def execute(self, client: Client) -> int:
+        """Execute the step. Return the index of the next step, or ~index if the script must wait before it."""
         ...
 
 
 def statement_name(script: int, step: int) -> bytes:
-    """The name under which every connection prepares a statement."""
+    """Return the name under which every connection prepares a script's statement."""
     return b"labkit_%d_%d" % (script, step)
 
 
 class ScriptSteps:
-    """A script as connections run it: its steps, made once for a load and shared by all of them."""
+    """A script compiled into steps, shared by all connections of a load."""
 
     __slots__ = ("_lines", "name", "number", "steps")
 
     def __init__(self, script: Script, number: int, rng: Random, known: Mapping[str, Value]) -> None:
-        """`number`: which of the load's scripts it is. `known`: variables that no script changes."""
+        """Compile the script. `number` is its index in the load; `known` holds the variables that never change."""
         self.name, self.number, self._lines = script.name, number, [step.line for step in script.steps]
         evaluator = Evaluator(rng, known)
         self.steps: list[ScriptStep] = []
@@ -86,38 +88,38 @@ class ScriptSteps:
                     Ask(step, statement_name(number, i), i + 1, in_pipeline=in_pipeline, script=self.name)
                 )
             elif isinstance(step, Set):
-                self.steps.append(_Assign(step.name, evaluator.function(step.value), i + 1))
+                self.steps.append(_SetStep(step.name, evaluator.function(step.value), i + 1))
             elif isinstance(step, Sleep):
-                self.steps.append(_Rest(evaluator.function(step.time), step.unit_s, i + 1))
+                self.steps.append(_SleepStep(evaluator.function(step.time), step.unit_s, i + 1))
             elif isinstance(step, Jump):
-                holds = _never if step.unless is None else evaluator.function(step.unless)
-                self.steps.append(_Branch(holds, step.to, i + 1))
+                condition = _always_false if step.unless is None else evaluator.function(step.unless)
+                self.steps.append(_BranchStep(condition, step.to, i + 1))
             elif isinstance(step, Pipeline):
                 in_pipeline = step.does != "end"
-                self.steps.append(_Pipe(step.does, i + 1))
+                self.steps.append(_PipelineStep(step.does, i + 1))
             else:
-                self.steps.append(_Draw(step.names, step.rows, rng, i + 1))
-        self.steps.append(_End(len(self.steps)))
+                self.steps.append(_RandomRowStep(step.names, step.rows, rng, i + 1))
+        self.steps.append(_EndStep(len(self.steps)))
 
-    def place(self, step: int) -> str:
-        """File and line of a step."""
+    def location(self, step: int) -> str:
+        """Return the file name and line number of a step."""
         return f"{self.name}:{self._lines[step]}"
 
 
-def _never(_: Variables) -> Value:
+def _always_false(_: Variables) -> Value:
     return False
 
 
 class Ask:
-    """Send a statement; later, look at its answer."""
+    """A step that sends an SQL statement and later checks its result."""
 
     __slots__ = (
-        "_after",
         "_columns",
         "_expects",
         "_in_pipeline",
         "_into",
         "_names",
+        "_next_step",
         "_one_row",
         "_sql",
         "_types",
@@ -128,24 +130,26 @@ class Ask:
         "where",
     )
 
-    def __init__(self, statement: Statement, name: bytes, after: int, *, in_pipeline: bool, script: str = "") -> None:
+    def __init__(
+        self, statement: Statement, name: bytes, next_step: int, *, in_pipeline: bool, script: str = ""
+    ) -> None:
         self.name, self.where, self.result_format = name, f"{script}:{statement.line}", int(statement.binary)
         self._names, self._in_pipeline = statement.variables, in_pipeline
         self._sql, self._types = statement.sql.encode(), statement.types
-        self._after = after if in_pipeline else ~after
+        self._next_step = next_step if in_pipeline else ~next_step
         self._expects, self._into, self._one_row = statement.expects, statement.into, statement.one_row
         self.is_plain = not statement.expects and statement.into is None
-        """Whether every answer other than an error counts as right."""
+        """Whether any result other than an error counts as correct."""
         self._columns: dict[str, int] = {}
         self.prepared = PreparedStatement(name, None, self.result_format)
 
-    def take(self, client: Client) -> int:
+    def execute(self, client: Client) -> int:
         parameters = None
         if self._names:
             variables = client.variables
             try:
                 parameters = [
-                    # Nearly all are integers, and a call for each is a measurable part of a statement.
+                    # Inline the common integer case: a function call per value has a measurable cost.
                     b"%d" % value if type(value := variables[name]) is int else as_text(value)
                     for name in self._names
                 ]
@@ -158,100 +162,100 @@ class Ask:
         if self._in_pipeline:
             client.queued.append(self)
         else:
-            client.asked = self
-        return self._after
+            client.pending = self
+        return self._next_step
 
-    def problem(self, answer: pq.abc.PGresult, variables: Variables) -> str:
-        """What is wrong with an answer, or nothing; what \\gset takes from it becomes variables."""
-        rows = answer.ntuples if answer.nfields else answer.command_tuples or 0
+    def check_result(self, result: pq.abc.PGresult, variables: Variables) -> str:
+        """Return what is wrong with a result, or an empty string. Also store the values for \\gset in `variables`."""
+        rows = result.ntuples if result.nfields else result.command_tuples or 0
         for expected in self._expects:
             if isinstance(expected, ExpectedRows):
-                if not _COMPARED[expected.comparison](rows, expected.number):
+                if not _COMPARISONS[expected.comparison](rows, expected.number):
                     return f"rows {expected.comparison} {expected.number} is expected, there are {rows}"
             else:
-                column = self._column(answer, expected.column)
-                if any(answer.get_value(row, column) is None for row in range(answer.ntuples)):
+                column = self._column_index(result, expected.column)
+                if any(result.get_value(row, column) is None for row in range(result.ntuples)):
                     return f"column {expected.column} is null"
         if self._into is None:
             return ""
-        if self._one_row and answer.ntuples != 1:
-            return f"\\gset needs one row, there are {answer.ntuples}"
-        for column in range(answer.nfields) if answer.ntuples else ():
-            value, name = answer.get_value(answer.ntuples - 1, column), answer.fname(column) or b""
+        if self._one_row and result.ntuples != 1:
+            return f"\\gset needs one row, there are {result.ntuples}"
+        for column in range(result.nfields) if result.ntuples else ():
+            value, name = result.get_value(result.ntuples - 1, column), result.fname(column) or b""
             variables[self._into + decoded(name)] = None if value is None else decoded(value)
         return ""
 
-    def _column(self, answer: pq.abc.PGresult, name: str) -> int:
-        """Its number; a server was asked before the load whether there is one."""
+    def _column_index(self, result: pq.abc.PGresult, name: str) -> int:
+        """Return the index of a result column. Its existence was checked on a server before the load."""
         if name not in self._columns:
-            self._columns = {decoded(answer.fname(i) or b""): i for i in range(answer.nfields)}
+            self._columns = {decoded(result.fname(i) or b""): i for i in range(result.nfields)}
         return self._columns[name]
 
 
-class _Assign:
-    __slots__ = ("_after", "_name", "_value")
+class _SetStep:
+    __slots__ = ("_name", "_next_step", "_value")
 
-    def __init__(self, name: str, value: Evaluated, after: int) -> None:
-        self._name, self._value, self._after = name, value, after
+    def __init__(self, name: str, value: Evaluated, next_step: int) -> None:
+        self._name, self._value, self._next_step = name, value, next_step
 
-    def take(self, client: Client) -> int:
+    def execute(self, client: Client) -> int:
         client.variables[self._name] = self._value(client.variables)
-        return self._after
+        return self._next_step
 
 
-class _Draw:
-    """Take a row of values that a query gave."""
+class _RandomRowStep:
+    """A step that assigns variables from a random row of a query's result."""
 
-    __slots__ = ("_after", "_names", "_random", "_rows")
+    __slots__ = ("_names", "_next_step", "_random", "_rows")
 
-    def __init__(self, names: Sequence[str], rows: Sequence[Sequence[Value]], rng: Random, after: int) -> None:
-        self._names, self._rows, self._random, self._after = names, rows, rng.random, after
+    def __init__(self, names: Sequence[str], rows: Sequence[Sequence[Value]], rng: Random, next_step: int) -> None:
+        self._names, self._rows, self._random, self._next_step = names, rows, rng.random, next_step
 
-    def take(self, client: Client) -> int:
+    def execute(self, client: Client) -> int:
         row = self._rows[int(self._random() * len(self._rows))]
         client.variables.update(zip(self._names, row, strict=True))
-        return self._after
+        return self._next_step
 
 
-class _Branch:
-    __slots__ = ("_after", "_else", "_holds")
+class _BranchStep:
+    __slots__ = ("_condition", "_else_step", "_next_step")
 
-    def __init__(self, holds: Evaluated, otherwise: int, after: int) -> None:
-        self._holds, self._else, self._after = holds, otherwise, after
+    def __init__(self, condition: Evaluated, otherwise: int, next_step: int) -> None:
+        self._condition, self._else_step, self._next_step = condition, otherwise, next_step
 
-    def take(self, client: Client) -> int:
-        return self._after if truth(self._holds(client.variables)) else self._else
+    def execute(self, client: Client) -> int:
+        return self._next_step if truth(self._condition(client.variables)) else self._else_step
 
 
-class _Rest:
-    __slots__ = ("_after", "_time", "_unit_s")
+class _SleepStep:
+    __slots__ = ("_next_step", "_time", "_unit_s")
 
-    def __init__(self, time: Evaluated, unit_s: float, after: int) -> None:
-        self._time, self._unit_s, self._after = time, unit_s, after
+    def __init__(self, time: Evaluated, unit_s: float, next_step: int) -> None:
+        self._time, self._unit_s, self._next_step = time, unit_s, next_step
 
-    def take(self, client: Client) -> int:
+    def execute(self, client: Client) -> int:
         client.sleep(double(self._time(client.variables)) * self._unit_s)
-        return ~self._after
+        return ~self._next_step
 
 
-class _Pipe:
-    __slots__ = ("_after", "_does")
+class _PipelineStep:
+    __slots__ = ("_action", "_next_step")
 
-    def __init__(self, does: str, after: int) -> None:
-        self._does, self._after = does, after
+    def __init__(self, action: str, next_step: int) -> None:
+        self._action, self._next_step = action, next_step
 
-    def take(self, client: Client) -> int:
-        return ~self._after if client.pipeline(self._does) else self._after
+    def execute(self, client: Client) -> int:
+        return ~self._next_step if client.run_pipeline_command(self._action) else self._next_step
 
 
-class _End:
-    """Taken once more after a transaction that the script had left open."""
+class _EndStep:
+    """The last step of a script. It runs a second time after an open transaction has been rolled back."""
 
     __slots__ = ("_number",)
 
     def __init__(self, number: int) -> None:
         self._number = number
 
-    def take(self, client: Client) -> int:
-        client.end()
+    def execute(self, client: Client) -> int:
+        client.end_script()
         return ~self._number

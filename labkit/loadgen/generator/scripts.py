@@ -1,4 +1,4 @@
-"""Scripts for the load generator: what the engine asks for before a load of them."""
+"""The transport for script workloads: it compiles the scripts and creates the connections that run them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from labkit.loadgen.workloads.script.workload import Scripted
 
 
 def statements(workload: Scripted) -> list[First]:
-    """What every connection runs before its first script, then the statements that it prepares, with their names."""
+    """Return the statements that each new connection executes first, followed by the ones that it prepares."""
     first: list[First] = [(None, sql.encode()) for sql in workload.first]
     return first + [
         (statement_name(number, i), step.sql.encode(), *step.types)
@@ -31,54 +31,59 @@ def statements(workload: Scripted) -> list[First]:
     ]
 
 
-def courses(workload: Scripted, chance: Random) -> list[ScriptSteps]:
-    """The scripts as connections run them."""
+def courses(workload: Scripted, rng: Random) -> list[ScriptSteps]:
+    """Compile the scripts of a workload into steps."""
     unchanged = workload.unchanged
-    return [ScriptSteps(script, number, chance, unchanged) for number, script in enumerate(workload.scripts)]
+    return [ScriptSteps(script, number, rng, unchanged) for number, script in enumerate(workload.scripts)]
 
 
 class Scripts:
-    """A load of scripts."""
+    """The transport for a workload of pgbench-style scripts."""
 
     def __init__(self, workload: Scripted) -> None:
         self._workload = workload
         self._alarms = Alarms(poller())
         self._client_ids = itertools.count()
         self._slots: dict[str, list[ScriptSlot]] = {}
-        self._drawn = lookups.drawn(workload)
+        self._presampled = lookups.drawn(workload)
         lookups_only = all(map(lookups.is_lookup, workload.scripts))
-        self._kind = lookups.DrawnSlot if self._drawn else lookups.LookupSlot if lookups_only else ScriptSlot
+        self._connection_class = (
+            lookups.DrawnSlot if self._presampled else lookups.LookupSlot if lookups_only else ScriptSlot
+        )
         self._statements = statements(workload)
 
     def poller(self) -> Poller:
         return self._alarms
 
     def slots(self, target: Target, hosts: Hosts | None = None) -> list[ScriptSlot]:
-        first, made, there = dict(self._workload.variables), [], hosts or Hosts(target.conninfo)
+        initial_variables, slots, selector = dict(self._workload.variables), [], hosts or Hosts(target.conninfo)
         for _ in range(target.connections):
-            variables = {**first, "client_id": next(self._client_ids)}
-            made.append(self._kind(there, self._workload, self._statements, variables))
-            made[-1].alarms = self._alarms
-        self._slots[target.name] = made
-        return made
+            variables = {**initial_variables, "client_id": next(self._client_ids)}
+            slots.append(self._connection_class(selector, self._workload, self._statements, variables))
+            slots[-1].alarms = self._alarms
+        self._slots[target.name] = slots
+        return slots
 
     def requests(self, rng: np.random.Generator) -> Iterator[tuple[Any, ...]]:
-        """Endless requests. Which script it is depends on the connection, as replicas are not asked to write; but for
-        lookups whose values are drawn, which all connections are sent alike."""
-        if self._drawn:
-            return ahead(self._drawn.requests(rng), lookups.made_ready)
-        made = courses(self._workload, Random(int(rng.integers(2**62))))
+        """Return an endless iterator of requests.
+
+        Presampled lookups can go to any connection. All other requests are empty placeholders: the connection chooses
+        the script, because replicas must not be sent scripts that write.
+        """
+        if self._presampled:
+            return ahead(self._presampled.requests(rng), lookups.made_ready)
+        compiled = courses(self._workload, Random(int(rng.integers(2**62))))
         for name, slots in self._slots.items():
-            next_course = map(made.__getitem__, self._workload.chosen(rng, name)).__next__
+            next_script = map(compiled.__getitem__, self._workload.chosen(rng, name)).__next__
             for slot in slots:
-                slot.next_course = next_course
+                slot.next_script = next_script
         return itertools.repeat(())
 
     def checker(self) -> Callable[[Any, Any], bool]:
-        """All but lookups look at their answers themselves."""
-        if self._kind is ScriptSlot:
-            return lambda _answer, _request: True
-        return lambda answer, request: request[0].is_plain or not request[0].problem(answer, {})
+        """Return the result check for lookups. Other scripts check their own results, so their check always passes."""
+        if self._connection_class is ScriptSlot:
+            return lambda _result, _request: True
+        return lambda result, request: request[0].is_plain or not request[0].check_result(result, {})
 
     def close(self) -> None:
-        """Nothing to close."""
+        """Do nothing: this transport holds no resources."""

@@ -1,7 +1,7 @@
-"""Loads outside of this process, so that drawing, sampling and a notebook's kernel take nothing from them.
+"""Worker processes that run loads, so that plotting, sampling and a notebook's kernel do not slow the generator.
 
-A load is divided into shards: picklable specs that run in any `concurrent.futures.Executor`. By default that is a
-pool of processes on this machine; an executor of a distributed engine runs them on other machines.
+A load is split into shards: picklable specs that run in any `concurrent.futures.Executor`. The default is a process
+pool on this machine. A distributed executor runs the shards on other machines.
 """
 
 from __future__ import annotations
@@ -39,13 +39,22 @@ from labkit.loadgen.generator.targets import over_http
 from labkit.loadgen.workloads.base import OverHttp, Workload
 from labkit.results.schema import LoadFigures
 
-_STOPPING_S = 10.0
-_LEAD_NS = 800_000_000  # for a shard to arrive at its worker
-_CONNECT_NS = 4_000_000  # and to open one connection, where several shards do so at once
+_STOP_TIMEOUT_S = 10.0
+_LEAD_NS = 800_000_000  # time for a shard to reach its remote worker
+_DELAY_PER_CONNECTION_NS = 4_000_000  # extra time per connection, while several shards connect at once
+
+_MAX_SPARES = 2
+"""The number of idle generators kept: one for a background load and one for a foreground load."""
+_spares: list[tuple[Generators, dict[str, str]]] = []
+"""Idle generators, kept between load tests because starting one takes about a second. They exit with this process.
+
+Each is stored with the environment that it was started in, since libpq reads PGOPTIONS and the like from there.
+"""
+os.register_at_fork(after_in_child=_spares.clear)
 
 
 class Stoppable(Protocol):
-    """The spec of any load that runs in the background."""
+    """The spec of any load that can be stopped through a stop file."""
 
     @property
     def stop_file(self) -> Path | None: ...
@@ -56,7 +65,7 @@ T = TypeVar("T")
 
 
 class LoadInterrupted(KeyboardInterrupt):
-    """Ctrl-C or SIGTERM under a load. `results` hold what was measured until then."""
+    """Ctrl-C or SIGTERM during a load. `results` holds the shards' measurements up to that point."""
 
     def __init__(self, results: Sequence[LoadFigures]) -> None:
         self.results = list(results)
@@ -64,16 +73,16 @@ class LoadInterrupted(KeyboardInterrupt):
 
 
 class Generators:
-    """Workers that run loads, a shard of each load on every one; a context manager.
+    """A pool of workers, each of which runs one shard of a load. It is a context manager.
 
-    `processes` are started on this machine. With an `executor`, that many shards go to its workers instead, their
-    records come back as bytes, and their times are translated to this machine's clock; the executor stays open.
-    `run` drives a whole load on one process here, where another program than labkit's own generates it.
-    Without `wait` the caller does something else while the workers start, and then calls `wait_ready`.
+    By default, `processes` workers are started on this machine. With an `executor`, that many shards go to its workers
+    instead: their records come back as bytes, their timestamps are converted to this machine's clock, and the executor
+    is left open. `run` replaces labkit's engine with an external generator such as k6, which runs the whole load in one
+    local process. With `wait=False`, the constructor returns while the workers start; call `wait_ready` later.
 
-    Ctrl-C and SIGTERM are for this process alone, even where every process is sent them: it tells the generators to
-    stop through the specs' stop file, and what they had measured is kept. Workers on other machines do not see that
-    file: theirs is kept if they end within ten seconds.
+    Only this process handles Ctrl-C and SIGTERM, even if the whole process group gets them. It stops the workers
+    through the specs' stop file and keeps their measurements. Remote workers cannot see that file, so their results are
+    kept only if they finish within ten seconds.
     """
 
     def __init__(
@@ -94,18 +103,19 @@ class Generators:
         self.clocks: Mapping[str, Clock] = {}
         self.pids: list[int] = []
         self.own = executor is None
+        """Whether the workers are local processes that this pool started."""
         self.alone = run is not run_load
-        """Whether one process has to generate a whole load."""
+        """Whether an external generator is used, which cannot be sharded."""
         self._run_load = run
         self._closing = False
         self._starting: list[Future[int]] = []
-        self._begun: list[tuple[Future[Any], Stoppable]] = []
-        self._prepared: list[tuple[Workload, bool]] = []
-        self._together = CONTEXT.Barrier(processes, _agree)
-        self._start = CONTEXT.Value("q")
-        self._executor = executor or Workers(processes, _begin, self._together, self._start)
+        self._background_jobs: list[tuple[Future[Any], Stoppable]] = []
+        self._initialised: list[tuple[Workload, bool]] = []
+        self._barrier = CONTEXT.Barrier(processes, _set_start_time)
+        self._start_ns = CONTEXT.Value("q")
+        self._executor = executor or Workers(processes, _init_worker, self._barrier, self._start_ns)
         if self.own:
-            with _interrupts_waiting():
+            with _sigint_blocked():
                 self._starting = [self._executor.submit(_warm_up) for _ in range(processes)]
             if wait:
                 self.wait_ready()
@@ -113,7 +123,7 @@ class Generators:
             self.clocks = exchange(self._executor, processes)
 
     def wait_ready(self) -> None:
-        """Until the workers of this machine have started, and their `pids` are known."""
+        """Wait until the local workers have started, and set `pids`."""
         self.pids = sorted({future.result() for future in self._starting})
 
     def are_alive(self) -> bool:
@@ -130,22 +140,22 @@ class Generators:
         while_waiting: Callable[[], None] = lambda: None,
         on_start: Callable[[int], None] | None = None,
     ) -> list[LoadFigures]:
-        """Run one load, divided among all workers, who begin together. Raises as `run` does."""
+        """Split a load among all workers, start the shards together and return their results. Raises like `run`."""
         if self.shards > 1 or not self.own:
-            self._prepare(spec)
-        if not self.own:  # workers here meet when all of them have their connections
-            lead_ns = _LEAD_NS + _CONNECT_NS * spec.connections
+            self._initialise_on_workers(spec)
+        if not self.own:  # local workers synchronise at a barrier instead, once all are connected
+            lead_ns = _LEAD_NS + _DELAY_PER_CONNECTION_NS * spec.connections
             spec = replace(spec, start_ns=max(spec.start_ns, time.monotonic_ns() + lead_ns))
         return self.run(spec.split(self.shards), while_waiting, on_start)
 
-    def _prepare(self, spec: LoadSpec) -> None:
-        """Let every worker make what a workload makes on first use, a second's work for a million users."""
-        use = (spec.workload, over_http(spec.targets))
-        if use in self._prepared:
+    def _initialise_on_workers(self, spec: LoadSpec) -> None:
+        """Run the workload's lazy initialisation on every worker. For a million users it takes about a second."""
+        key = (spec.workload, over_http(spec.targets))
+        if key in self._initialised:
             return
-        self._prepared.append(use)
-        asked = [self._executor.submit(_first_use, *use, time.monotonic_ns()) for _ in range(self.shards)]
-        for future in asked:
+        self._initialised.append(key)
+        futures = [self._executor.submit(_initialise_workload, *key, time.monotonic_ns()) for _ in range(self.shards)]
+        for future in futures:
             future.result()
 
     def run(
@@ -163,87 +173,95 @@ class Generators:
         SIGTERM, after the generators have finished early and written what they have.
         """
         futures: list[Future[Any]]
-        meets = self.own and not self.alone and len(specs) == self.shards and (self.shards > 1 or on_start is not None)
+        uses_barrier = (
+            self.own and not self.alone and len(specs) == self.shards and (self.shards > 1 or on_start is not None)
+        )
         if self.own:
-            self._start.value = 0
-            futures = [self._executor.submit(_run_together if meets else self._run_load, spec) for spec in specs]
+            self._start_ns.value = 0
+            futures = [
+                self._executor.submit(_run_local_shard if uses_barrier else self._run_load, spec) for spec in specs
+            ]
         else:
-            futures = [self._executor.submit(run_elsewhere, _portable(spec), self.clocks) for spec in specs]
+            futures = [self._executor.submit(run_elsewhere, _without_local_paths(spec), self.clocks) for spec in specs]
         try:
-            if on_start and (meets or not self.own):
-                while meets and not self._start.value and concurrent.futures.wait(futures, timeout=0.005).not_done:
+            if on_start and (uses_barrier or not self.own):
+                while (
+                    uses_barrier
+                    and not self._start_ns.value
+                    and concurrent.futures.wait(futures, timeout=0.005).not_done
+                ):
                     pass  # the generators are opening their connections
-                if start_ns := max(self._start.value, specs[0].start_ns):
+                if start_ns := max(self._start_ns.value, specs[0].start_ns):
                     on_start(start_ns)
             while concurrent.futures.wait(futures, timeout=0.25).not_done:
                 while_waiting()
-            _raise_the_reason(futures)
-            return [_kept(future.result(), spec) for future, spec in zip(futures, specs, strict=True)]
+            _raise_root_cause(futures)
+            return [_store_result(future.result(), spec) for future, spec in zip(futures, specs, strict=True)]
         except (BrokenExecutor, concurrent.futures.CancelledError) as error:
-            raise self._died() from error
+            raise self._handle_worker_death() from error
         except KeyboardInterrupt as interrupt:
             for stop_file in {spec.stop_file for spec in specs}:
                 if stop_file is not None:
                     stop_file.touch()
-            done = concurrent.futures.wait(futures, timeout=_STOPPING_S).done
-            whole = [
+            done = concurrent.futures.wait(futures, timeout=_STOP_TIMEOUT_S).done
+            finished = [
                 (future, spec)
                 for future, spec in zip(futures, specs, strict=True)
                 if future in done and not future.cancelled() and future.exception() is None
             ]
-            raise LoadInterrupted([_kept(future.result(), spec) for future, spec in whole]) from interrupt
+            raise LoadInterrupted([_store_result(future.result(), spec) for future, spec in finished]) from interrupt
         finally:
-            if self._together.broken:
-                self._together.reset()
+            if self._barrier.broken:
+                self._barrier.reset()
 
     def begin(self, spec: LoadSpec) -> Future[LoadFigures]:
-        """Run one load in the background; its stop file, or `close`, ends it."""
+        """Start one load in the background. Its stop file or `close` ends it."""
         return self.begin_other(self._run_load, spec)
 
     def begin_other(self, run: Callable[[S], T], spec: S) -> Future[T]:
-        """The same with a load of any kind, which `run` drives."""
+        """Start `run(spec)` on a worker in the background. The spec's stop file or `close` ends it."""
         future = self._executor.submit(run, spec)
-        self._begun.append((future, spec))
+        self._background_jobs.append((future, spec))
         return future
 
     def run_other(self, run: Callable[[S], T], spec: S, while_waiting: Callable[[], None]) -> T:
-        """Run a load of any kind on one worker, and return its result. Raises LoadError, KeyboardInterrupt."""
+        """Run `run(spec)` on one worker, and return its result. Raises LoadError, KeyboardInterrupt."""
         future = self.begin_other(run, spec)
         try:
             while concurrent.futures.wait([future], timeout=0.25).not_done:
                 while_waiting()
             return future.result()
         except BrokenExecutor as error:
-            raise self._died() from error
+            raise self._handle_worker_death() from error
         except KeyboardInterrupt:
             if spec.stop_file is not None:
                 spec.stop_file.touch()
-                if concurrent.futures.wait([future], timeout=_STOPPING_S).done:
+                if concurrent.futures.wait([future], timeout=_STOP_TIMEOUT_S).done:
                     spec.stop_file.unlink()
             raise
 
-    def _died(self) -> LoadError:
-        """End the remaining workers after one has died, and return the error to raise."""
+    def _handle_worker_death(self) -> LoadError:
+        """Kill the remaining workers after one has died, and return the error to raise."""
         self.kill()
         reason = "a load generator process died; its last requests are lost"
         return LoadError(reason, remedy=advice("check that there is enough memory"))
 
     def kill(self) -> None:
-        """End the workers of this object in the middle of what they do; their loads then raise LoadError."""
+        """Kill the local workers with SIGKILL. Their loads then raise LoadError."""
         for pid in self.pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
     def close(self) -> None:
-        """End what still runs in the background, and the workers that belong to this object."""
-        for future, spec in self._begun:
+        """Stop the background loads, and shut down the workers if this pool started them."""
+        for future, spec in self._background_jobs:
             if not future.done() and spec.stop_file is not None:
                 spec.stop_file.touch()
         if self.own:
             if not self._closing:
                 self._closing = True
                 if not self.are_alive():
-                    self.kill()  # where one has died, the executor ends the others by SIGTERM, and they ignore it
+                    self.kill()  # after a worker dies, the executor sends the others SIGTERM, which they ignore
             self._executor.shutdown(wait=True, cancel_futures=True)
 
     def __enter__(self) -> Self:
@@ -253,54 +271,86 @@ class Generators:
         self.close()
 
 
-class _NotTogether(LoadError):
-    """Another shard of the load could not begin; that one says why."""
+def start_spares() -> None:
+    """Start the spare generator processes, without waiting for them."""
+    while len(_spares) < _MAX_SPARES:
+        _spares.append((Generators(wait=False), dict(os.environ)))
 
 
-def _run_together(spec: LoadSpec) -> LoadFigures:
-    """Run one shard on this machine. All shards begin when the last of them has its connections."""
-    assert _together is not None
+@contextlib.contextmanager
+def borrowed(processes: int, executor: Executor | None) -> Iterator[Generators]:
+    """Yield a generator pool, which may still be starting.
+
+    A single local process is kept as a spare afterwards, unless the with-block raises.
+    """
+    is_reusable = processes == 1 and executor is None
+    spare = _take_spare() if is_reusable else None
+    generators, environment = spare or (Generators(processes, executor, wait=False), dict(os.environ))
+    with contextlib.ExitStack() as closing:
+        yield closing.enter_context(generators)
+        if is_reusable and len(_spares) < _MAX_SPARES:
+            _spares.append((generators, environment))
+            closing.pop_all()
+
+
+def _take_spare() -> tuple[Generators, dict[str, str]] | None:
+    with contextlib.suppress(IndexError):
+        while True:
+            generators, environment = _spares.pop()
+            if environment == os.environ and generators.are_alive():
+                return generators, environment
+            generators.close()
+    return None
+
+
+class _OtherShardFailed(LoadError):
+    """Another shard of the load failed to start. That shard's error gives the cause."""
+
+
+def _run_local_shard(spec: LoadSpec) -> LoadFigures:
+    """Run one shard on this machine. All shards start once the last one has connected."""
+    assert _barrier is not None
     try:
-        return run_load(spec, _meet)
+        return run_load(spec, _wait_at_barrier)
     except threading.BrokenBarrierError:
-        raise _NotTogether("another shard of the load could not begin") from None
+        raise _OtherShardFailed("another shard of the load could not start") from None
     except BaseException:
-        _together.abort()  # else the others would wait for this one
+        _barrier.abort()  # release the other shards from the barrier
         raise
 
 
-def _raise_the_reason(futures: Sequence[Future[Any]]) -> None:
-    """Raise what kept a shard from running, if something did, and not that another waited for it."""
+def _raise_root_cause(futures: Sequence[Future[Any]]) -> None:
+    """Raise a failed shard's error, preferring the root cause to the errors of shards that only waited for it."""
     errors = [error for future in futures if (error := future.exception()) is not None]
-    for error in sorted(errors, key=lambda error: isinstance(error, _NotTogether)):
+    for error in sorted(errors, key=lambda error: isinstance(error, _OtherShardFailed)):
         raise error
 
 
 def run_elsewhere(spec: LoadSpec, clocks: Mapping[str, Clock]) -> tuple[LoadFigures, bytes]:
-    """Run one shard on a machine that shares no files with the driving one; gives its records as a Parquet part.
+    """Run one shard on a machine without a shared file system. Return its result and its records as Parquet bytes.
 
-    Raises LoadError, also if this machine's clock was not compared.
+    Raises LoadError, also if this machine's clock offset was not measured.
     """
     host = host_id()
     if host not in clocks:
-        reason = f"a shard came to a worker whose clock was not compared ({platform.node()})"
+        reason = f"a shard was sent to a worker whose clock offset was not measured ({platform.node()})"
         raise LoadError(reason, remedy=advice("run it again"))
     clock = clocks[host]
     with tempfile.TemporaryDirectory(prefix="labkit-shard-") as folder:
         part = Path(folder) / spec.part.name
-        here = replace(
+        local_spec = replace(
             spec, part=part, epoch_ns=spec.epoch_ns + clock.offset_ns, start_ns=spec.start_ns + clock.offset_ns
         )
-        where = {"host": platform.node(), "clock_offset_ns": clock.offset_ns, "clock_bound_ns": clock.bound_ns}
-        return run_load(here).changed(**where), part.read_bytes()
+        origin = {"host": platform.node(), "clock_offset_ns": clock.offset_ns, "clock_bound_ns": clock.bound_ns}
+        return run_load(local_spec).changed(**origin), part.read_bytes()
 
 
-def _portable(spec: LoadSpec) -> LoadSpec:
+def _without_local_paths(spec: LoadSpec) -> LoadSpec:
     return replace(spec, stop_file=None, live_file=None, beside=None, part=Path(spec.part.name))
 
 
-def _kept(outcome: LoadFigures | tuple[LoadFigures, bytes], spec: LoadSpec) -> LoadFigures:
-    """The result of a shard; records that came as bytes are written where they belong."""
+def _store_result(outcome: LoadFigures | tuple[LoadFigures, bytes], spec: LoadSpec) -> LoadFigures:
+    """Return a shard's result, after writing the records of a remote shard to `spec.part`."""
     if isinstance(outcome, LoadFigures):
         return outcome
     result, part = outcome
@@ -309,16 +359,16 @@ def _kept(outcome: LoadFigures | tuple[LoadFigures, bytes], spec: LoadSpec) -> L
     return result
 
 
-# Of the processes of one pool on this machine: where they meet, and when what they then do together is to begin.
-_together: Barrier | None = None
-_start: Synchronized[int] | None = None
-_TOGETHER_S = 60.0
-_SOON_NS = 20_000_000  # for all of them to wake up
+# Set in each local worker: the pool's barrier, and the start time that all workers share.
+_barrier: Barrier | None = None
+_start_ns: Synchronized[int] | None = None
+_BARRIER_TIMEOUT_S = 60.0
+_START_DELAY_NS = 20_000_000  # time for all workers to wake up from the barrier
 
 
 @contextlib.contextmanager
-def _interrupts_waiting() -> Iterator[None]:
-    """Ctrl-C waits, in processes that are started here too, until `_begin` has told them that it is not for them."""
+def _sigint_blocked() -> Iterator[None]:
+    """Block SIGINT. Workers started meanwhile inherit the mask until `_init_worker` makes them ignore the signal."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield
@@ -326,50 +376,50 @@ def _interrupts_waiting() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _begin(barrier: Barrier, start: Synchronized[int]) -> None:
-    """Interrupts are the parent's, and its end is the end of this process."""
-    global _together, _start
-    _together, _start = barrier, start
-    gc.freeze()  # what was imported stays: no load, and not the end of this process, looks for garbage in it
+def _init_worker(barrier: Barrier, start: Synchronized[int]) -> None:
+    """Set up a worker process: leave SIGINT and SIGTERM to the parent, and exit when the parent does."""
+    global _barrier, _start_ns
+    _barrier, _start_ns = barrier, start
+    gc.freeze()  # exclude imported objects from the collections before each load and at exit
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-    threading.Thread(target=_end_with_parent, name="labkit-parent", daemon=True).start()
+    threading.Thread(target=_exit_with_parent, name="labkit-parent", daemon=True).start()
 
 
-def _end_with_parent() -> None:
-    """A parent that was killed cannot say so, and a worker that waits for it would wait without end."""
+def _exit_with_parent() -> None:
+    """Exit when the parent dies. A killed parent cannot shut its workers down, so they would wait forever."""
     parent = multiprocessing.parent_process()
     assert parent is not None
     parent.join()
     os._exit(1)
 
 
-def _agree() -> None:
-    """Set when all begin; the last worker to reach the barrier does this."""
-    assert _start is not None
-    _start.value = time.monotonic_ns() + _SOON_NS
+def _set_start_time() -> None:
+    """Set the common start time. The last worker to reach the barrier calls this."""
+    assert _start_ns is not None
+    _start_ns.value = time.monotonic_ns() + _START_DELAY_NS
 
 
-def _meet() -> int:
-    """Wait until every worker has come here, so that none takes two tasks; returns when they are to begin."""
-    if _together is None or _start is None:
-        time.sleep(0.05)  # workers elsewhere have nothing to meet at
+def _wait_at_barrier() -> int:
+    """Wait for all workers and return the common start time. This also keeps one worker from taking two tasks."""
+    if _barrier is None or _start_ns is None:
+        time.sleep(0.05)  # remote workers have no barrier
         return 0
-    _together.wait(_TOGETHER_S)
-    return _start.value
+    _barrier.wait(_BARRIER_TIMEOUT_S)
+    return _start_ns.value
 
 
-def _first_use(workload: Workload, by_http: bool, nonce: int) -> None:
-    del nonce  # it keeps an executor from answering out of a cache
+def _initialise_workload(workload: Workload, by_http: bool, nonce: int) -> None:
+    del nonce  # it only keeps an executor from caching the result
     if by_http and isinstance(workload, OverHttp):
         workload.http_judge()
     next(workload.requests(np.random.default_rng(0)))
     workload.checker()
-    _meet()
+    _wait_at_barrier()
 
 
 def _warm_up() -> int:
-    """Importing this module in the new process is the warm-up."""
-    _meet()
+    """Return the worker's PID once all workers are up. Importing this module in the worker is the warm-up."""
+    _wait_at_barrier()
     return os.getpid()

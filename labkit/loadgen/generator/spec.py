@@ -1,4 +1,4 @@
-"""What a load generator is told: plain data that travels between processes, in shards whose figures are merged."""
+"""The specification of a load: picklable data that can be split into shards, whose results are then merged."""
 
 from __future__ import annotations
 
@@ -25,16 +25,17 @@ from labkit.results.schema import LoadFigures
 
 @dataclass(frozen=True)
 class Clients:
-    """Users' clients: each connection finds its node by itself, and may find another one each time.
+    """Application-style clients: each connection finds a node itself, and may find another when it reconnects.
 
-    That is what libpq does with all hosts in one connection string and load_balance_hosts=random.
+    This mimics libpq with all hosts in one connection string and load_balance_hosts=random.
 
     Attributes:
-        connections: in all, whichever nodes they lead to.
-        lifetime_s: a connection is closed and opened again when it is this old, as pools do; up to a tenth earlier.
-        connect_timeout_s: for each host; by default the least that psycopg takes, so users' clients wait as long.
-        session: what target_session_attrs asks for. With `primary` the hosts are tried in order, else at random.
-        through: the connection string of a balancer, which finds the node in their place.
+        connections: the total number, across all nodes.
+        lifetime_s: a connection is reopened at this age, or up to 10 % earlier, as in a connection pool.
+        connect_timeout_s: the timeout per host. The default is psycopg's minimum, so real clients wait at least as
+            long.
+        session: the value of target_session_attrs. With `primary` the hosts are tried in order, otherwise at random.
+        through: the connection string of a load balancer, which then chooses the node.
     """
 
     connections: int
@@ -43,30 +44,30 @@ class Clients:
     session: Literal["read-write", "prefer-standby", "primary"] = "read-write"
     through: str = ""
     name: str = "primary"
-    """The name used in the error message when none of them finds a node."""
+    """The name used in the error message when no client finds a node."""
 
 
 @dataclass(frozen=True)
 class LoadSpec:
-    """All that one generator needs to know; picklable, so that it can run in another process.
+    """Everything that a generator needs to run one load. It is picklable, so it can be sent to another process.
 
     Attributes:
-        targets: nodes that serve the load, in turn, each over connections of its own.
-        part: the file that the records go to.
-        block: the number under which they are recorded.
-        epoch_ns: the run's epoch on the monotonic clock; recorded times count from it.
-        start_ns: do not begin before this time of the monotonic clock.
+        targets: the nodes that serve the load, each with its own connections.
+        part: the Parquet file for the request records.
+        block: the block number stored with each record.
+        epoch_ns: the run's epoch on the monotonic clock. Recorded times are relative to it.
+        start_ns: the earliest start time, on the monotonic clock.
         stop_file: the load ends early when this file appears.
-        live_file: gets a line about every second, see `labkit.loadgen.generator.live`.
-        ledger: for writes: the file that holds each transaction's intent before it is sent, and its outcome after.
-        ledger_transactions: after so many the ledger begins again; None: never.
-        checked_share: over HTTP: the share of the answers whose JSON is parsed and compared; others are judged by their
-            status and their look.
-        beside: the file of what is recorded beside `part`, if anything is. Over HTTP: where the time of those requests
-            went, the table `timings`. Of several scripts: which of them each request was, the table `scripts`.
-        policy: how the target that serves a request is picked.
-        route: the file that names the targets that serve; the load follows it. Without it, all serve.
-        clients: the load's connections belong to none of the targets, which have none of their own.
+        live_file: the file for per-second statistics, see `labkit.loadgen.generator.live`.
+        ledger: for writes, the file that records each transaction's intent before sending and its outcome afterwards.
+        ledger_transactions: the ledger restarts after this many transactions, or never if None.
+        checked_share: for HTTP, the fraction of responses whose JSON is parsed and verified. The others get only a
+            quick check of status and body.
+        beside: the Parquet file for an additional table, if any: `timings` (the latency breakdown) for HTTP, or
+            `scripts` (the script of each request) for a mix of scripts.
+        policy: the routing policy that picks each request's target.
+        route: a file that names the serving targets and may change during the load. Without it, all targets serve.
+        clients: clients that choose their own nodes. If set, the targets have no connections of their own.
     """
 
     workload: Workload
@@ -105,7 +106,7 @@ class LoadSpec:
         return sum(target.connections for target in self.targets) + (self.clients.connections if self.clients else 0)
 
     def split(self, n: int) -> list[LoadSpec]:
-        """n shards that together are this load, each with random choices and a part of its own."""
+        """Split the load into n shards that add up to it, each with its own seed and output files."""
         if n == 1:
             return [self]
         shards: Sequence[Arrivals] = self.arrivals.split(n)
@@ -113,7 +114,7 @@ class LoadSpec:
         return [
             replace(
                 self,
-                targets=self._targets(i, n),
+                targets=self._shard_targets(i, n),
                 arrivals=arrivals,
                 seed=int(seeds[i]),
                 part=layout.shard(self.part, i),
@@ -125,11 +126,11 @@ class LoadSpec:
             for i, arrivals in enumerate(shards)
         ]
 
-    def _targets(self, i: int, n: int) -> tuple[Target, ...]:
-        """The targets with the connections that the i-th of n shards opens.
+    def _shard_targets(self, i: int, n: int) -> tuple[Target, ...]:
+        """Return the targets with the connection counts for the i-th of n shards.
 
-        All connections, one target's after the other's, go to the shards in turn: each shard has as many of each
-        target, and as many in all, as the others have, or one more.
+        Connections are dealt to the shards round-robin, target after target. The shards' counts therefore differ by at
+        most one, both per target and in total.
         """
         ends = itertools.accumulate(target.connections for target in self.targets)
         return tuple(
@@ -139,10 +140,10 @@ class LoadSpec:
 
 
 def merge(shards: Sequence[LoadFigures]) -> LoadFigures:
-    """One load's result from those of its shards; its measured part is that in which all of them were measuring.
+    """Merge the results of a load's shards. The measurement window is the overlap of the shards' windows.
 
-    Its CPU is that of the busiest, since a generator at its limit spoils the whole. Raises LoadError if a shard
-    began so late that less than nine tenths of the time are common to all.
+    CPU usage is that of the busiest shard, because one saturated generator invalidates the measurement. Raises
+    LoadError if a shard started so late that the overlap is less than 90 % of the window.
     """
     first, last = max(shards, key=lambda s: s.warm_until_ns), min(shards, key=lambda s: s.to_ns)
     longest = max(shard.to_ns - shard.warm_until_ns for shard in shards)
@@ -166,7 +167,7 @@ def merge(shards: Sequence[LoadFigures]) -> LoadFigures:
         sqlstates=dict(sum((Counter(shard.sqlstates) for shard in shards), Counter[str]())),
         problems={state: text for shard in reversed(shards) for state, text in shard.problems.items()},
         clock_bound_ns=max(shard.clock_bound_ns for shard in shards),
-        reported=first.reported,  # only of a load that one program generates alone
+        reported=first.reported,  # set only by an external generator, which has a single shard
     )
 
 

@@ -1,8 +1,8 @@
-"""The turn that nearly every request of a closed load of short reads takes: answered plainly, recorded, the next sent.
+"""The engine's fast path for closed-loop loads of short reads: read a response, record it, send the next request.
 
-It does what the engine's loop does, in one piece. A request that is sent wakes a server, which pushes the interpreter
-out of the processor's caches. So all answers that have come are read first, then their connections' next requests are
-sent, and no Python function is called in between. Whatever is not that turn is left to the engine.
+It duplicates the engine's loop, fully inlined. Sending a request wakes a backend, which evicts the interpreter from the
+CPU caches. So all available responses are read first, and then the next requests are sent with no Python function call
+in between. Any other event is left to the engine.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Events = list[tuple[int, int]]
 
 @dataclass(frozen=True)
 class Straight:
-    """The engine's parts; `send` and `dispatch` are its own ways to send a request."""
+    """The engine state that the fast path uses. `send` and `dispatch` are the engine's methods, used as fallbacks."""
 
     by_fd: Mapping[int, Slot]
     pools: Sequence[NodePool]
@@ -34,18 +34,18 @@ class Straight:
     send: Callable[[Slot, int, int, Any], None]
     dispatch: Callable[[NodePool, int], None]
 
-    def on(self, wait: Callable[[float, bool], Events]) -> Callable[..., Events]:
-        """A poller's `wait` that takes these turns itself, and gives the events that are left."""
+    def wrap_wait(self, wait: Callable[[float, bool], Events]) -> Callable[..., Events]:
+        """Wrap a poller's `wait` so that it handles simple responses itself and returns only the other events."""
         find, pools, pick, requests, recorder = self.by_fd.get, self.pools, self.pick, self.requests, self.recorder
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.size, recorder.limit
-        read, write, clock, epoch, answer = os.read, os.write, time.monotonic_ns, self.epoch_ns, PlainAnswer()
+        read, write, clock, epoch, response = os.read, os.write, time.monotonic_ns, self.epoch_ns, PlainAnswer()
 
-        def turns(timeout_s: float, exact: bool) -> Events:
-            left, due = [], []
+        def fast_wait(timeout_s: float, exact: bool) -> Events:
+            unhandled, to_send = [], []
             for fd, mask in wait(timeout_s, exact):
                 slot = find(fd)
                 if slot is None or not slot.direct:
-                    left.append((fd, mask))
+                    unhandled.append((fd, mask))
                     continue
                 try:
                     data = read(fd, MOST_READ)
@@ -53,16 +53,16 @@ class Straight:
                     data = b""
                 now = clock()
                 _, _, script, statement, _, key = request = slot.parameters
-                frame = statement.frames.get(len(data))
-                if frame and data.startswith(frame + key) and data.endswith(AFTER_ONE_ROW):
+                prefix = statement.row_prefixes.get(len(data))
+                if prefix and data.startswith(prefix + key) and data.endswith(AFTER_ONE_ROW):
                     rows = 1
-                elif answer.read(data) and self.check(answer, request):
-                    rows = answer.ntuples
+                elif response.read(data) and self.check(response, request):
+                    rows = response.ntuples
                     if rows == 1:
-                        statement.frames[len(data)] = answer.frame(key)
+                        statement.row_prefixes[len(data)] = response.frame(key)
                 else:
                     slot.unread = data
-                    left.append((fd, mask))
+                    unhandled.append((fd, mask))
                     continue
                 start, at = slot.start_ns, recorder.offset
                 pack(buffer, at, start - epoch, slot.sent_ns - start, now - start, rows, 0, slot.node, script)
@@ -75,26 +75,26 @@ class Straight:
                     start, request = pool.waiting.popleft(), next(requests)
                     _, _, slot.script, statement, message, _ = request
                     slot.start_ns, slot.sent_ns, slot.parameters = start, now, request
-                    if message and not statement.pause and now <= slot.until_ns:
-                        due.append((fd, message, slot))
+                    if message and not statement.libpq_countdown and now <= slot.until_ns:
+                        to_send.append((fd, message, slot))
                     else:
-                        self._by_engine(slot)
+                        self._send_via_engine(slot)
                 else:
                     slot.state, slot.direct = IDLE, False
                     pool.idle.append(slot)
                 if target.idle and target.waiting:
                     self.dispatch(target, now)
-            for fd, message, slot in due:
+            for fd, message, slot in to_send:
                 try:
                     if write(fd, message) < len(message):
                         cut_short(fd)
                 except OSError:
-                    self._by_engine(slot)
-            return left
+                    self._send_via_engine(slot)
+            return unhandled
 
-        return turns
+        return fast_wait
 
-    def _by_engine(self, slot: Slot) -> None:
-        """Have the engine send the slot's request, or say why it cannot."""
+    def _send_via_engine(self, slot: Slot) -> None:
+        """Pass the slot's request to the engine, which sends it or records the failure."""
         slot.direct = False
         self.send(slot, slot.start_ns, slot.sent_ns, slot.parameters)

@@ -1,4 +1,4 @@
-"""The targets of a load, and their connections. Imports next to nothing, as the service imports it too."""
+"""The targets of a load. Keep the imports minimal, because the HTTP service imports this module too."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from labkit.errors import BadInput
 
 @dataclass(frozen=True)
 class Target:
-    """A node to load, over so many connections; or a service, whose `conninfo` is its address, http://…
+    """A node or an HTTP service that receives load, and the number of connections to open to it.
 
-    `behind` are the names of the nodes that a service asks.
+    For a service, `conninfo` is its http:// URL, and `behind` names the nodes that it queries.
     """
 
     name: str
@@ -22,16 +22,16 @@ class Target:
 
 
 def over_http(targets: Sequence[Target]) -> bool:
-    """Whether these speak HTTP. Raises BadInput if only some of them do: a load speaks one protocol."""
+    """Return whether the targets are HTTP services. Raises BadInput if only some are: a load uses one protocol."""
     services = [target.name for target in targets if target.conninfo.startswith("http://")]
     if services and len(services) < len(targets):
-        raise BadInput(f"a load speaks one protocol, and of its targets only {', '.join(services)} speaks HTTP")
+        raise BadInput(f"a load must use one protocol, but of its targets only {', '.join(services)} uses HTTP")
     return bool(services)
 
 
 def share(total: int, i: int, n: int) -> int:
-    """What the i-th of n gets of a total, as evenly as whole numbers can be: the first get the rest.
+    """Return the i-th of n nearly equal integer shares of `total`. The first shares get the remainder.
 
-    One for every number below the total whose remainder after a division by n is i, so the shares add up.
+    The result counts the numbers below `total` that equal i modulo n, so the shares add up to `total`.
     """
     return (total + n - 1 - i) // n

@@ -1,7 +1,7 @@
-"""Writers behind a pooler, a proxy or a virtual address, where each transaction may reach another server.
+"""Writers behind a pooler, a proxy or a virtual IP, where each transaction may reach a different server.
 
-They prepare nothing and set nothing for their session. Each INSERT returns when its server was started: that tells
-servers apart where addresses and ports do not, as behind a pooler on each server's own machine, and needs no right.
+They use no prepared statements and no session settings. Each INSERT returns pg_postmaster_start_time(). That needs no
+privilege, and identifies a server even where address and port do not, as with a pooler on each server's machine.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.workloads.base import Workload
 
 UNKNOWN_SERVER = Target("unknown", "", 0)
-"""The last target of such writers. It stands for the server where none answered, or one that is not named."""
+"""The last target of proxied writers: a placeholder for when no server responded, or an unlisted one did."""
 STARTED = "timestamptz_send(pg_postmaster_start_time())"
-# Only a warning tells of a commit whose wait for a replica was cancelled. The setting lasts until after that wait.
+# A WARNING is the only sign that a commit's wait for a replica was cancelled. This setting outlasts that wait.
 _RETURNING = f" RETURNING {STARTED}, set_config('client_min_messages', 'warning', true)"
-_REFUSED = ("25", "42")
-"""Classes of errors that come before a commit: the server only reads, or lacks the table or the right."""
-_ASKED_S = 3.0
+_PRE_COMMIT_ERROR_CLASSES = ("25", "42")
+"""SQLSTATE classes of errors that precede the commit: a read-only server, a missing table or a missing privilege."""
+_LOOKUP_TIMEOUT_S = 3.0
 
 
 class StartTimes:
-    """Which target was started when. The servers are asked, each directly, whenever a new time turns up."""
+    """Maps postmaster start times to targets. It queries every server directly whenever an unknown time appears."""
 
     def __init__(self, targets: Sequence[Target]) -> None:
         self._targets = targets[:-1]
@@ -40,61 +40,63 @@ class StartTimes:
         self._known: dict[bytes, int] = {}
         self._waiting: list[tuple[bytes, Callable[[int], None]]] = []
         self._lock = threading.Lock()
-        self._asking: threading.Thread | None = None
+        self._lookup_thread: threading.Thread | None = None
 
-    def now(self, started: bytes) -> int:
-        """The target's number, as far as it is known at once."""
+    def cached_index(self, started: bytes) -> int:
+        """Return the target index for a start time if it is already known, and otherwise `unknown`."""
         return self._known.get(started, self.unknown)
 
-    def tell(self, started: bytes, take: Callable[[int], None]) -> None:
-        """Have `take` called once with the target's number: at once, or by another thread, as the load cannot wait."""
+    def identify(self, started: bytes, callback: Callable[[int], None]) -> None:
+        """Call `callback` once with the target index: at once if known, else from a thread, so as not to block."""
         with self._lock:
             if started in self._known:
-                take(self._known[started])
+                callback(self._known[started])
                 return
-            self._waiting.append((started, take))
-            if self._asking is None:
-                self._asking = threading.Thread(target=self._ask_all, name="labkit-start-times", daemon=True)
-                self._asking.start()
+            self._waiting.append((started, callback))
+            if self._lookup_thread is None:
+                self._lookup_thread = threading.Thread(
+                    target=self._resolve_pending, name="labkit-start-times", daemon=True
+                )
+                self._lookup_thread.start()
 
     def close(self) -> None:
-        """Afterwards nobody is waiting, and nothing is called."""
-        if (asking := self._asking) is not None:
-            asking.join()
+        """Wait for the pending lookups. No callback is called afterwards."""
+        if (thread := self._lookup_thread) is not None:
+            thread.join()
 
-    def _ask_all(self) -> None:
+    def _resolve_pending(self) -> None:
         while True:
             with self._lock:
-                if not (sought := {started for started, _ in self._waiting}):
-                    self._asking = None
+                if not (pending := {started for started, _ in self._waiting}):
+                    self._lookup_thread = None
                     return
-            answered = threading.Barrier(len(self._targets) + 1)
-            for number in range(len(self._targets)):
-                threading.Thread(target=self._ask, args=[number, answered], daemon=True).start()
-            with contextlib.suppress(threading.BrokenBarrierError):  # a server hangs
-                answered.wait(_ASKED_S)
+            barrier = threading.Barrier(len(self._targets) + 1)
+            for index in range(len(self._targets)):
+                threading.Thread(target=self._query_start_time, args=[index, barrier], daemon=True).start()
+            with contextlib.suppress(threading.BrokenBarrierError):  # a server is unresponsive
+                barrier.wait(_LOOKUP_TIMEOUT_S)
             with self._lock:
-                for started in sought:
-                    self._release(started, self.unknown)
-            time.sleep(0.1)  # a server that is not named would have the others asked without a pause
+                for started in pending:
+                    self._run_callbacks(started, self.unknown)
+            time.sleep(0.1)  # an unlisted server would otherwise cause nonstop queries to the others
 
-    def _ask(self, number: int, answered: threading.Barrier) -> None:
-        with contextlib.suppress(psycopg.Error), psycopg.connect(self._targets[number].conninfo) as connection:
+    def _query_start_time(self, index: int, barrier: threading.Barrier) -> None:
+        with contextlib.suppress(psycopg.Error), psycopg.connect(self._targets[index].conninfo) as connection:
             for (started,) in connection.execute(f"SELECT {STARTED}"):
                 with self._lock:
-                    self._known[started] = number
-                    self._release(started, number)
+                    self._known[started] = index
+                    self._run_callbacks(started, index)
         with contextlib.suppress(threading.BrokenBarrierError):
-            answered.wait()
+            barrier.wait()
 
-    def _release(self, started: bytes, number: int) -> None:
-        for take in [take for each, take in self._waiting if each == started]:
-            take(number)
-        self._waiting = [each for each in self._waiting if each[0] != started]
+    def _run_callbacks(self, started: bytes, index: int) -> None:
+        for callback in [callback for entry, callback in self._waiting if entry == started]:
+            callback(index)
+        self._waiting = [entry for entry in self._waiting if entry[0] != started]
 
 
 class ThroughSlot(PostgresSlot):
-    """A writer's connection to what stands in front of the servers. `started`: of the server that answered last."""
+    """A writer's connection to a pooler or proxy. `started` is the start time of the server that responded last."""
 
     __slots__ = ("servers", "started")
 
@@ -108,10 +110,10 @@ class ThroughSlot(PostgresSlot):
         super()._connect(conninfo)
 
     def _prepare(self) -> int:
-        self.send, self.get = self._send_whole, self._get
+        self.send, self.get = self._send_unprepared, self._get
         return 0
 
-    def _send_whole(self, values: Sequence[Any]) -> int:
+    def _send_unprepared(self, values: Sequence[Any]) -> int:
         assert self._pgconn is not None
         self._pgconn.send_query_params(self._statement, values, self._types, [BINARY] * len(values), BINARY)
         return self.flush()
@@ -121,12 +123,15 @@ class ThroughSlot(PostgresSlot):
         result = self._pgconn.get_result()
         if result is not None and result.ntuples:
             self.started = bytes(result.get_value(0, 0) or b"")
-            self.node = self.servers.now(self.started)
+            self.node = self.servers.cached_index(self.started)
         return result
 
-    def refusal(self, result: pq.abc.PGresult | None, now: int) -> Refusal | None:
-        """A pooler that loses its server answers with an error of its own, though the commit may have succeeded."""
-        found = super().refusal(result, now)
-        if found is None or found.lost or found.sqlstate.startswith(_REFUSED):
-            return found
-        return found._replace(outcome=records.UNKNOWN)
+    def diagnose(self, result: pq.abc.PGresult | None, now: int) -> Refusal | None:
+        """Treat an error as an unknown outcome, unless it must have preceded the commit.
+
+        A pooler that loses its server returns an error of its own, although the commit may have succeeded.
+        """
+        failure = super().diagnose(result, now)
+        if failure is None or failure.lost or failure.sqlstate.startswith(_PRE_COMMIT_ERROR_CLASSES):
+            return failure
+        return failure._replace(outcome=records.UNKNOWN)

@@ -1,4 +1,4 @@
-"""The engine's one seam: how the requests of a load travel."""
+"""The interface between the engine and a protocol, and the choice of its implementation for a load."""
 
 from __future__ import annotations
 
@@ -21,38 +21,35 @@ from labkit.loadgen.workloads.script.workload import Scripted
 
 
 class Protocol(typing.Protocol):
-    """What the engine asks for, once each before a load."""
+    """A way to send a load's requests: as a prepared statement, as scripts or over HTTP."""
 
     def slots(self, target: Target, hosts: Hosts | None = None) -> Sequence[Slot]:
-        """The places for the connections to one target, or to whatever node of some hosts each finds.
-
-        Raises BadInput.
-        """
+        """Create the unopened connections to one target, or to the nodes that `hosts` selects. Raises BadInput."""
         ...
 
     def poller(self) -> Poller:
-        """The poller that waits for activity on its sockets."""
+        """Return the poller for this transport's sockets."""
         ...
 
     @property
     def requests(self) -> Callable[[np.random.Generator], Iterator[Sequence[Any]]]:
-        """Gives endless requests, each as a connection's `send` takes it."""
+        """A function that returns an endless iterator of requests, in the form that a connection's `send` takes."""
         ...
 
     @property
     def checker(self) -> Callable[[], Callable[[Any, Any], bool]]:
-        """Gives a function that says whether an answer to a request is right."""
+        """A factory for the function that checks whether a response to a request is correct."""
         ...
 
     def close(self) -> None:
-        """Write what it has recorded."""
+        """Flush anything that the transport has recorded."""
         ...
 
 
 def protocol(spec: LoadSpec) -> Protocol:
-    """The protocol that a load's targets speak. Raises BadInput."""
+    """Create the transport that fits a load's targets and workload. Raises BadInput."""
     if not over_http(spec.targets):
         return Scripts(spec.workload) if isinstance(spec.workload, Scripted) else Postgres(spec.workload)
     if not isinstance(spec.workload, OverHttp):
-        raise BadInput(f"workload {spec.workload.name} cannot be asked for over HTTP")
+        raise BadInput(f"workload {spec.workload.name} is not available over HTTP")
     return Http(spec, spec.workload)

@@ -1,8 +1,8 @@
-"""Short reads without libpq: the request is written to its socket, and a plain answer is read from there.
+"""Short reads that bypass libpq: the request is written to libpq's socket, and a simple response is read from it.
 
-A plain answer comes in one piece and holds nothing but a few rows. Everything else is libpq's work: an error, a notice,
-an answer in several pieces, a server that has gone, a request that is given up. For that, libpq is made to catch up
-(`Wire.hand_back`), so no other message of the protocol is understood here.
+A simple response arrives in one piece and holds only a few rows. libpq handles everything else: errors, notices,
+fragmented responses, lost connections and abandoned requests. `DirectSocket.hand_back` first brings libpq up to date,
+so this module needs to parse no other protocol messages.
 """
 
 from __future__ import annotations
@@ -20,45 +20,51 @@ from psycopg import pq
 from labkit.loadgen.generator.connections import Slot
 
 MOST_ROWS: Final = 24
-"""With about 20 rows both ways cost the same; libpq counts more rows faster than Python does."""
-_MOST_SENT: Final = 1024  # bytes of a request: the empty buffer of any socket takes so many at once
-MOST_READ: Final = 8000  # the server sends 8 KiB at a time, and a pair of sockets holds no more on macOS
-_MOST_SHAPES: Final = 4096
-_AHEAD: Final = 128  # requests that are made at a time, in a tenth of a millisecond
-_PAUSE: Final = 100  # requests that go by libpq after an answer that was not plain: catching up costs as much as five
+"""The row limit of a simple response. At about 20 rows the costs are equal, and beyond that libpq is faster."""
+_MAX_REQUEST_BYTES: Final = 1024  # any empty socket buffer takes a request of this size in one write
+MOST_READ: Final = 8000  # the server sends 8 KiB at a time, and a socketpair holds no more on macOS
+_MAX_TEMPLATES: Final = 4096
+_ENCODE_BATCH_SIZE: Final = 128  # requests encoded at a time, which takes about 0.1 ms
+# Requests sent through libpq after a response that was not simple: a hand-back costs as much as five requests.
+_PAUSE: Final = 100
 
 
-def _message(kind: bytes, body: bytes = b"") -> bytes:
+def _encode_message(kind: bytes, body: bytes = b"") -> bytes:
     return kind + struct.pack(">I", 4 + len(body)) + body
 
 
-_PARSED: Final = _message(b"1")
-_AFTER_BIND: Final = _message(b"D", b"P\0") + _message(b"E", bytes(5)) + _message(b"S")
-_BOUND: Final = _message(b"2") + b"T"
-_ENDS: Final = tuple((n, _message(b"C", b"SELECT %d\0" % n) + _message(b"Z", b"I")) for n in range(MOST_ROWS + 1))
-AFTER_ONE_ROW: Final = _ENDS[1][1]
+_PARSE_COMPLETE: Final = _encode_message(b"1")
+_DESCRIBE_EXECUTE_SYNC: Final = _encode_message(b"D", b"P\0") + _encode_message(b"E", bytes(5)) + _encode_message(b"S")
+_RESPONSE_START: Final = _encode_message(b"2") + b"T"
+_SUFFIX_BY_ROW_COUNT: Final = tuple(
+    (n, _encode_message(b"C", b"SELECT %d\0" % n) + _encode_message(b"Z", b"I")) for n in range(MOST_ROWS + 1)
+)
+AFTER_ONE_ROW: Final = _SUFFIX_BY_ROW_COUNT[1][1]
 _DATA_ROW: Final = ord("D")
-_head: Final = struct.Struct(">6sIH").unpack_from
-_row: Final = struct.Struct(">BIH").unpack_from
-_length: Final = struct.Struct(">i").unpack_from
+_unpack_header: Final = struct.Struct(">6sIH").unpack_from
+_unpack_row: Final = struct.Struct(">BIH").unpack_from
+_unpack_length: Final = struct.Struct(">i").unpack_from
 
 
 class PreparedStatement(dict[Any, bytes]):
-    """A statement that every connection has prepared, and its requests: by the lengths of their values, the bytes that
-    libpq would send, with `%b` for each value."""
+    """A statement that is prepared on every connection, with a cache of its message templates.
 
-    __slots__ = ("formats", "frames", "name", "pause", "result_format")
+    The dictionary maps the lengths of the parameter values to the bytes that libpq would send, with `%b` for each
+    value.
+    """
+
+    __slots__ = ("formats", "libpq_countdown", "name", "result_format", "row_prefixes")
 
     def __init__(self, name: bytes, formats: Sequence[int] | None, result_format: int) -> None:
         super().__init__()
         self.name, self.formats, self.result_format = name, formats, result_format
-        self.pause = 0
-        """How many of the next requests go by libpq."""
-        self.frames: dict[int, bytes] = {}
-        """By their length, the `frame` of answers of one row that were found right."""
+        self.libpq_countdown = 0
+        """How many of the next requests must go through libpq."""
+        self.row_prefixes: dict[int, bytes] = {}
+        """The `row_prefix` of verified single-row responses, by response length."""
 
     def messages(self, requests: Sequence[Any]) -> list[bytes]:
-        """The bytes of requests, each given by its values or None; empty for one that is too long."""
+        """Encode requests, each given as its parameter values or None. A request that is too long becomes b""."""
         if {*map(len, filter(None, requests))} == {1} and all(requests):
             return [(shape := self[len(value)]) and shape % value for (value,) in requests]
         return [(shape := self[tuple(map(len, values or ()))]) and shape % tuple(values or ()) for values in requests]
@@ -69,94 +75,99 @@ class PreparedStatement(dict[Any, bytes]):
         before = b"\0%b\0" % self.name + struct.pack(f">H{len(formats)}HH", len(formats), *formats, len(lengths))
         after = struct.pack(">HH", 1, self.result_format)
         size = 4 + len(before) + 4 * len(lengths) + sum(lengths) + len(after)
-        if size > _MOST_SENT:
+        if size > _MAX_REQUEST_BYTES:
             return b""
         pieces = [b"B" + struct.pack(">I", size) + before, *(struct.pack(">I", n) for n in lengths)]
         first, *others = (piece.replace(b"%", b"%%") for piece in pieces)
-        if len(self) >= _MOST_SHAPES:
+        if len(self) >= _MAX_TEMPLATES:
             self.clear()
-        self[key] = shape = first + b"".join(piece + b"%b" for piece in others) + after + _AFTER_BIND
+        self[key] = shape = first + b"".join(piece + b"%b" for piece in others) + after + _DESCRIBE_EXECUTE_SYNC
         return shape
 
 
 Ready = tuple[Any, Sequence[bytes] | None, int, PreparedStatement, bytes, bytes]
-"""A request that is made beforehand: what its check needs, its values, which script it is, its statement, its bytes,
-and its key. If an answer of one row is right, so is every other of one row whose first value is its request's key, or,
-where keys are empty, every other of one row."""
+"""A request encoded in advance: (input of its check, values, script number, statement, message, key).
+
+Once a single-row response has been verified, any other single-row response counts as correct if its first value equals
+its request's key, or if the keys are empty.
+"""
 
 
-def ahead(requests: Iterator[Any], made: Callable[[list[Any]], Iterable[Ready]]) -> Iterator[Ready]:
-    """The requests, some of which are `made` ready at a time."""
-    return itertools.chain.from_iterable(map(made, iter(lambda: list(itertools.islice(requests, _AHEAD)), [])))
+def ahead(requests: Iterator[Any], encode: Callable[[list[Any]], Iterable[Ready]]) -> Iterator[Ready]:
+    """Return an iterator that encodes the requests in batches with `encode`."""
+    return itertools.chain.from_iterable(
+        map(encode, iter(lambda: list(itertools.islice(requests, _ENCODE_BATCH_SIZE)), []))
+    )
 
 
 class PlainAnswer:
-    """The last plain answer of a connection, under the names that libpq's results have."""
+    """A parser for simple responses. It exposes the latest one through the attributes of libpq's PGresult."""
 
-    __slots__ = ("_data", "_first", "nfields", "ntuples", "status")
+    __slots__ = ("_data", "_first_row_offset", "nfields", "ntuples", "status")
 
     def __init__(self) -> None:
         self._data, self.status = b"", int(pq.ExecStatus.TUPLES_OK)
-        self._first = self.nfields = self.ntuples = 0
+        self._first_row_offset = self.nfields = self.ntuples = 0
 
     def read(self, data: bytes) -> bool:
-        """Whether these bytes are one whole plain answer, outside a transaction, and nothing more.
+        """Parse `data`, and return whether it is exactly one complete simple response, outside a transaction.
 
-        It goes from message to message by their lengths: a value may hold any bytes, also those that end an answer.
+        Messages are skipped by their length fields, because a value may contain the bytes that end a response.
         """
         try:
-            begins, at, columns = _head(data)
-            self._first = at = at + 6
-            for rows, end in _ENDS:
-                kind, length, values = _row(data, at)
+            begins, at, columns = _unpack_header(data)
+            self._first_row_offset = at = at + 6
+            for rows, end in _SUFFIX_BY_ROW_COUNT:
+                kind, length, values = _unpack_row(data, at)
                 if kind != _DATA_ROW or values != columns:
                     self._data, self.ntuples, self.nfields = data, rows, columns
-                    return data[at:] == end and begins == _BOUND and columns > 0
+                    return data[at:] == end and begins == _RESPONSE_START and columns > 0
                 at += length + 1
         except struct.error:
             pass
         return False
 
     def frame(self, key: bytes) -> bytes:
-        """Of an answer of one row, all before the key, with the lengths of row and key; empty if it has another key.
+        """Return a single-row response's bytes before the key, or b"" if its first value is not `key`.
 
-        Whatever is as long, begins with it and ends with AFTER_ONE_ROW is a plain answer of one row too.
+        The prefix includes the lengths of the row and the key. So any data of the same length that starts with it and
+        ends with ONE_ROW_SUFFIX is also a simple single-row response.
         """
         if not key:
-            return self._data[: self._first + 7]
-        return self._data[: self._first + 11] if self.get_value(0, 0) == key else b""
+            return self._data[: self._first_row_offset + 7]
+        return self._data[: self._first_row_offset + 11] if self.get_value(0, 0) == key else b""
 
     def get_value(self, row: int, column: int) -> bytes | None:
-        """None if it is null, or there is no such value."""
+        """Return a value, or None if it is NULL or the indexes are out of range."""
         if not (0 <= row < self.ntuples and 0 <= column < self.nfields):
             return None
-        data, at = self._data, self._first
+        data, at = self._data, self._first_row_offset
         while row:
-            at, row = at + 1 + _length(data, at + 1)[0], row - 1
+            at, row = at + 1 + _unpack_length(data, at + 1)[0], row - 1
         while column:
-            at, column = at + 4 + max(_length(data, at + 7)[0], 0), column - 1
-        (length,) = _length(data, at + 7)
+            at, column = at + 4 + max(_unpack_length(data, at + 7)[0], 0), column - 1
+        (length,) = _unpack_length(data, at + 7)
         return data[at + 11 : at + 11 + length] if length >= 0 else None
 
 
 class Wire:
-    """The socket of an open connection that is not encrypted. libpq takes the connection for idle meanwhile."""
+    """Direct access to the socket of an unencrypted connection. libpq considers the connection idle meanwhile."""
 
-    __slots__ = ("_answer", "_fd", "_pgconn", "_slot")
+    __slots__ = ("_fd", "_pgconn", "_response", "_slot")
 
     def __init__(self, slot: Slot, pgconn: pq.abc.PGconn) -> None:
-        self._slot, self._pgconn, self._fd, self._answer = slot, pgconn, pgconn.socket, PlainAnswer()
+        self._slot, self._pgconn, self._fd, self._response = slot, pgconn, pgconn.socket, PlainAnswer()
 
     def send(self, request: Ready) -> int:
-        """Send the slot's request; 1 if libpq has some of it left to send. Raises OperationalError."""
+        """Send a request, directly if possible. Return 1 if libpq has data left to flush. Raises OperationalError."""
         _, values, self._slot.script, statement, message, _ = request
-        if statement.pause:
-            statement.pause -= 1
+        if statement.libpq_countdown:
+            statement.libpq_countdown -= 1
         elif message:
             try:
                 sent = os.write(self._fd, message)
             except OSError:
-                pass  # libpq will say what is wrong
+                pass  # libpq will report the error
             else:
                 if sent < len(message):
                     cut_short(self._fd)
@@ -166,7 +177,7 @@ class Wire:
         return self._pgconn.flush()
 
     def consume(self) -> PlainAnswer | None:
-        """Read what has come: a plain answer, or None, and libpq has it. Raises OperationalError, OSError."""
+        """Return a simple response, or None after passing the input to libpq. Raises OperationalError, OSError."""
         slot = self._slot
         if not slot.direct:
             self._pgconn.consume_input()
@@ -174,11 +185,11 @@ class Wire:
         try:
             data, slot.unread = slot.unread or os.read(self._fd, MOST_READ), b""
         except OSError:
-            data = b""  # libpq will say what is wrong
-        if self._answer.read(data):
+            data = b""  # libpq will report the error
+        if self._response.read(data):
             slot.direct = False
-            return self._answer
-        slot.parameters[3].pause = _PAUSE
+            return self._response
+        slot.parameters[3].libpq_countdown = _PAUSE
         slot.unread = data
         self.hand_back()
         if not data:
@@ -186,9 +197,9 @@ class Wire:
         return None
 
     def hand_back(self) -> None:
-        """Bring libpq to where it would be had it sent the request that is under way, and read what is `unread`.
+        """Put libpq into the state it would have if it had sent the request in flight and received `slot.unread`.
 
-        It sends the request once more, to a stand-in for the server, which answers with those bytes. Raises OSError.
+        libpq sends the request again, to a fake server that replies with those bytes. Raises OSError.
         """
         slot = self._slot
         if not slot.direct:
@@ -199,12 +210,12 @@ class Wire:
             self._pgconn.send_query_prepared(statement.name, values, statement.formats, statement.result_format)
             if received:
                 server.sendall(received)
-                self._pgconn.consume_input()  # it reads 8 KiB or more at a time
+                self._pgconn.consume_input()  # one call suffices: libpq reads at least 8 KiB at a time
 
 
 @contextlib.contextmanager
 def _stand_in(fd: int) -> Iterator[socket.socket]:
-    """Meanwhile the number of a socket leads to the socket that this gives. The real one stays open, and in epoll."""
+    """Temporarily redirect `fd` to a socketpair, and yield the other end. The real socket stays open and in epoll."""
     near, far = socket.socketpair()
     with near, far:
         near.setblocking(False)
@@ -218,23 +229,23 @@ def _stand_in(fd: int) -> Iterator[socket.socket]:
 
 
 @contextlib.contextmanager
-def _borrowed(fd: int) -> Iterator[socket.socket]:
-    borrowed = socket.socket(fileno=fd)
+def _borrow_socket(fd: int) -> Iterator[socket.socket]:
+    sock = socket.socket(fileno=fd)
     try:
-        borrowed.setblocking(False)  # as libpq has it
-        yield borrowed
+        sock.setblocking(False)  # keep libpq's nonblocking mode
+        yield sock
     finally:
-        borrowed.detach()
+        sock.detach()
 
 
 def is_in_the_clear(fd: int) -> bool:
-    """Whether the answer to a Parse waits on this socket as the protocol has it: neither TLS nor GSSAPI is between."""
-    with contextlib.suppress(OSError), _borrowed(fd) as borrowed:
-        return borrowed.recv(len(_PARSED), socket.MSG_PEEK) == _PARSED
+    """Return whether a plaintext ParseComplete is waiting on the socket, which rules out TLS and GSSAPI encryption."""
+    with contextlib.suppress(OSError), _borrow_socket(fd) as sock:
+        return sock.recv(len(_PARSE_COMPLETE), socket.MSG_PEEK) == _PARSE_COMPLETE
     return False
 
 
 def cut_short(fd: int) -> None:
-    """A system without memory took only a part of a request. The connection ends, and the request is lost with it."""
-    with contextlib.suppress(OSError), _borrowed(fd) as borrowed:
-        borrowed.shutdown(socket.SHUT_RDWR)
+    """Shut the connection down after a partial write, caused by a kernel short of memory. The request is lost."""
+    with contextlib.suppress(OSError), _borrow_socket(fd) as sock:
+        sock.shutdown(socket.SHUT_RDWR)

@@ -1,6 +1,6 @@
-"""Write load in the background: writers append rows, and a ledger notes each.
+"""A background write load: writers append rows, and a ledger records every transaction.
 
-They write where a route sends them, or find the primary themselves as users' clients do.
+The writers either follow a route file, or find the primary themselves as an application's clients do.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ from labkit.results.store import Run
 
 LONGEST_S = 24 * 3600.0
 WARNINGS = "-c client_min_messages=warning"
-"""Only a warning tells of a commit whose wait for a replica was cancelled, and a role may be set to get none."""
-_ENDING_S = 15.0
+"""A WARNING is the only sign that a commit's wait for a replica was cancelled, and a role may have warnings off."""
+_STOP_MARGIN_S = 15.0
 
 
 class WriteLoad(Background[LoadFigures]):
-    """Writers, who begin at once; `stop` settles their ledger into the run."""
+    """Writers that start immediately and run in the background. `stop` moves their ledger into the run's tables."""
 
     def __init__(self, run: Run, generators: Generators, spec: LoadSpec, serving: str | None) -> None:
-        super().__init__(generators, run_load, spec, spec.timeout_s + _ENDING_S, spec.route)
+        super().__init__(generators, run_load, spec, spec.timeout_s + _STOP_MARGIN_S, spec.route)
         self.run, self.spec = run, spec
         self.serving = serving
-        """The node that writers are sent to; None where they look for the primary themselves."""
+        """The node that the writers are routed to, or None if they find the primary themselves."""
         self.cut_off = 0
-        """Transactions without an outcome in the ledger, because their generator was killed."""
+        """The number of transactions that have no outcome in the ledger because the generator was killed."""
         self._ledger = layout.ledger(run.path, spec.block)
 
     def follow(self, node: Node) -> None:
@@ -49,9 +49,9 @@ class WriteLoad(Background[LoadFigures]):
         self.serving = node.name
 
     def wait_acknowledged(self, transactions: int = 1, deadline_s: float = 40.0) -> None:
-        """Until the node that writers are sent to, or any if they look for one, has acknowledged this many more.
+        """Wait until the serving node, or any node if none is set, has acknowledged this many more transactions.
 
-        Raises LoadError if the load ended instead, WaitTimeout.
+        Raises LoadError if the load ends first, or WaitTimeout.
         """
         before = ledger.noted(self._ledger)
         what = count(transactions, "more acknowledged transaction") + f" on {self.serving}" * bool(self.serving)
@@ -59,18 +59,18 @@ class WriteLoad(Background[LoadFigures]):
             lambda: ledger.acknowledged(self._ledger, self.serving, before) >= transactions, deadline_s, what
         )
 
-    def _died(self) -> LoadError:
-        helps = Remedy("audit", "reads it", run=self.run.id)
-        return LoadError("the load generator died; its ledger is kept", remedy=helps)
+    def _crash_error(self) -> LoadError:
+        remedy = Remedy("audit", "reads it", run=self.run.id)
+        return LoadError("the load generator died; its ledger is kept", remedy=remedy)
 
-    def _ended(self) -> None:
+    def _on_stopped(self) -> None:
         if self.route is not None:
             self.route.unlink()
         self.cut_off = ledger.settle_file(self._ledger, self.run, self.spec.block)
 
 
 def prepare(cluster: Cluster, workload: AppendRows, deadline_s: float = 30.0) -> None:
-    """Make the empty table, and wait until every replica has it. Raises ClusterError, WaitTimeout."""
+    """Create the workload's empty table, and wait until every replica has it. Raises ClusterError, WaitTimeout."""
     with cluster.primary().session() as connection, connection.transaction():
         marks.check_replaceable(connection, workload.table)
         for statement in workload.schema:
@@ -104,23 +104,23 @@ def begin(
     block: int = 0,
     duration_s: float = LONGEST_S,
 ) -> WriteLoad:
-    """Begin to write: each writer waits for its answer, and then for `think_s`, before it writes again.
+    """Start a closed-loop write load, in which each writer sleeps `think_s` after each response.
 
-    A number of `writers` is sent to the primary; connections to every node are opened at once, so that a change of
-    route costs no connecting. Clients know all nodes and look for the primary, a writer for each of their connections.
-    The load ends with `stop`, or after `duration_s`. Raises ClusterError.
+    If `writers` is a number, that many writers are routed to the primary. They connect to every running node up front,
+    so that rerouting needs no new connections. If it is a `ClientSpec`, each connection is one writer that searches all
+    nodes for the primary. The load ends on `stop` or after `duration_s`. Raises ClusterError.
     """
-    clients = routed = serving = None
+    clients = route_file = serving = None
     if isinstance(writers, Clients):
         clients, writers = writers, writers.connections
         targets = tuple(Target(node.name, node.own_conninfo("app", options=WARNINGS), 0) for node in cluster.nodes)
         targets += (UNKNOWN_SERVER,) * bool(clients.through)
     else:
-        serving, routed = cluster.primary().name, layout.route(run.path, block)
+        serving, route_file = cluster.primary().name, layout.route(run.path, block)
         nodes = [node for node in cluster.nodes if node.control.running()]
         targets = tuple(Target(node.name, node.own_conninfo("app"), writers) for node in nodes)
-        routed.parent.mkdir(exist_ok=True)
-        route.point(routed, serving)
+        route_file.parent.mkdir(exist_ok=True)
+        route.point(route_file, serving)
     spec = block_spec(run, block, workload, targets, Closed(writers, think_s), duration_s, timeout_s, seed)
-    spec = replace(spec, ledger=layout.ledger(run.path, block), route=routed, clients=clients)
+    spec = replace(spec, ledger=layout.ledger(run.path, block), route=route_file, clients=clients)
     return WriteLoad(run, generators, spec, serving)

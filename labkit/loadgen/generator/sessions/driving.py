@@ -1,4 +1,4 @@
-"""Sessions in the background: begun on a cluster, sent to another primary, ended."""
+"""Starts sessions on a cluster as a background load, which the caller can reroute to a new primary."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from labkit.results import layout
 from labkit.results.schema import LoadFigures
 from labkit.results.store import Run
 
-_READY_S = 60.0
-_ENDING_S = 30.0
+_CONNECT_TIMEOUT_S = 60.0
+_DRAIN_TIMEOUT_S = 30.0
 
 
 @contextlib.contextmanager
@@ -32,10 +32,10 @@ def sessions(
     block: int,
     observed: Sequence[str],
 ) -> Iterator[Background[LoadFigures]]:
-    """Sessions that read by this policy while the with-block runs. Raises ClusterError, LoadError."""
+    """Run sessions with this read policy for the duration of the with-block. Raises ClusterError, LoadError."""
     primary = cluster.primary()
     nodes = [primary, *(node for node in cluster.replicas() if node is not primary)]
-    folder = run.path / f".{layout.of_block(block)}"  # where this process and the generator leave word for each other
+    folder = run.path / f".{layout.of_block(block)}"  # holds the files that coordinate with the generator
     folder.mkdir()
     spec = SessionsSpec(
         nodes=tuple(Target(node.name, node.own_conninfo("app"), asked.sessions) for node in nodes),
@@ -52,8 +52,8 @@ def sessions(
     )
     route.point(spec.route, primary.name)
     try:
-        with Background(generators, run_sessions, spec, _ENDING_S, spec.route) as load:
-            load.wait_until(spec.ready_file.exists, _READY_S, "the sessions to connect")
+        with Background(generators, run_sessions, spec, _DRAIN_TIMEOUT_S, spec.route) as load:
+            load.wait_until(spec.ready_file.exists, _CONNECT_TIMEOUT_S, "the sessions to connect")
             yield load
     finally:
         shutil.rmtree(folder, ignore_errors=True)

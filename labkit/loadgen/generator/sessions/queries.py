@@ -1,4 +1,4 @@
-"""Scripts that sessions run where they read and write: the engine's own connections, on the sessions' event loop."""
+"""Runs user scripts with each read and write of a session, using the engine's connections on an asyncio loop."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from labkit.loadgen.generator.sessions.nodes import CONNECT_S, KnownNodes, NotCo
 from labkit.loadgen.workloads.script.workload import Scripted
 
 Kind = Literal["reads", "writes"]
-_OVER = "the load is over"
+_LOAD_OVER_MESSAGE = "the load is over"
 
 
 class ScriptFailed(Exception):
-    """A script was not answered as it should be, or not at all."""
+    """A script got an error, a wrong result or no response."""
 
     def __init__(self, sqlstate: str, text: str) -> None:
         super().__init__(text)
@@ -35,41 +35,42 @@ class ScriptFailed(Exception):
 
 
 class Courses:
-    """The scripts as all sessions run them: those that only read with every read, those that write with every write."""
+    """The compiled scripts that all sessions share: read-only scripts for reads, and writing scripts for writes."""
 
     def __init__(self, workload: Scripted, seed: int) -> None:
         self.workload, self.statements = workload, scripts.statements(workload)
-        made, rng = scripts.courses(workload, Random(seed)), np.random.default_rng(seed)
-        apart = dataclasses.replace(workload, writer="writes", readers=("reads",))
+        compiled, rng = scripts.courses(workload, Random(seed)), np.random.default_rng(seed)
+        split = dataclasses.replace(workload, writer="writes", readers=("reads",))
         kinds: tuple[Kind, ...] = ("reads", "writes") if workload.writes else ("reads",)
         self.next: dict[Kind, Callable[[], ScriptSteps]] = {
-            kind: map(made.__getitem__, apart.chosen(rng, kind)).__next__ for kind in kinds
+            kind: map(compiled.__getitem__, split.chosen(rng, kind)).__next__ for kind in kinds
         }
 
 
 class Queries:
-    """The scripts of one session, over a connection of its own to each node that it asks; commits wait for `level`."""
+    """Runs the scripts of one session, with one connection per node and synchronous_commit set to `level`."""
 
-    def __init__(self, courses: Courses, nodes: KnownNodes, session: int, level: Level) -> None:
-        self._courses, self._nodes = courses, nodes
-        variables = {**dict(courses.workload.variables), "client_id": session}
-        statements = [(None, f"SET synchronous_commit = {level}".encode()), *courses.statements]
+    def __init__(self, session_scripts: Courses, nodes: KnownNodes, session: int, level: Level) -> None:
+        self._scripts, self._nodes = session_scripts, nodes
+        variables = {**dict(session_scripts.workload.variables), "client_id": session}
+        statements = [(None, f"SET synchronous_commit = {level}".encode()), *session_scripts.statements]
         self._slots = [
-            _Slot(Hosts(conninfo), courses.workload, statements, dict(variables)) for conninfo in nodes.conninfos
+            _AsyncScriptConnection(Hosts(conninfo), session_scripts.workload, statements, dict(variables))
+            for conninfo in nodes.conninfos
         ]
         self._is_open = [False] * len(self._slots)
-        self._used: int | None = None
-        """The node that is being asked."""
-        self._is_over = False
-        self._news: asyncio.Future[None] | None = None
+        self._busy_node: int | None = None
+        """The node on which a script is running."""
+        self._is_closed = False
+        self._wakeup: asyncio.Future[None] | None = None
 
     async def open(self, node: int, timeout_s: float = CONNECT_S) -> None:
-        """Make sure there is a connection to the node, with every statement prepared. Raises NotConnected."""
+        """Connect to the node and prepare every statement, unless already connected. Raises NotConnected."""
         slot = self._slots[node]
-        if self._is_open[node] and slot.lives() and slot.until_ns:
+        if self._is_open[node] and slot.is_alive() and slot.until_ns:
             return
-        self._finish(node)
-        if self._nodes.is_away(node):
+        self._disconnect(node)
+        if self._nodes.is_unreachable(node):
             raise NotConnected(self._nodes.names[node])
         try:
             async with asyncio.timeout(timeout_s):
@@ -79,30 +80,30 @@ class Queries:
                     await self._wait(slot, mask)
                     mask = slot.advance()
         except BROKEN as error:
-            self._finish(node)
-            if not self._is_over:
-                self._nodes.lost(node)
+            self._disconnect(node)
+            if not self._is_closed:
+                self._nodes.mark_unreachable(node)
             raise NotConnected(
                 f"{self._nodes.names[node]}: {str(error) or f'no answer within {timeout_s:g} s'}"
             ) from error
         self._is_open[node] = True
 
     async def run(self, node: int, kind: Kind) -> tuple[()]:
-        """Run the next script of that kind, if there is any. Raises NotConnected if nothing was sent, ScriptFailed."""
-        if kind in self._courses.next:
-            self._used = node
+        """Run the next script of this kind, if any. Raises NotConnected if nothing was sent, or ScriptFailed."""
+        if kind in self._scripts.next:
+            self._busy_node = node
             try:
                 await self.open(node)
                 await self._run(node, kind)
             finally:
-                self._used = None
-                if self._is_over:
-                    self._finish(node)
+                self._busy_node = None
+                if self._is_closed:
+                    self._disconnect(node)
         return ()
 
     async def _run(self, node: int, kind: Kind) -> None:
         slot = self._slots[node]
-        slot.next_course = self._courses.next[kind]
+        slot.next_script = self._scripts.next[kind]
         try:
             async with asyncio.timeout(self._nodes.timeout_s):
                 slot.send(())
@@ -110,52 +111,52 @@ class Queries:
                     await self._wait(slot, IN | OUT if slot.flush() else IN)
                     slot.consume()
         except BROKEN as error:
-            self._finish(node)
+            self._disconnect(node)
             state = records.DEADLINE if isinstance(error, TimeoutError) else records.CONNECTION_LOST
             raise ScriptFailed(state, str(error).strip() or records.CLIENT_STATES[state]) from error
         result, slot.result = slot.result, None
-        refusal: Refusal | None = slot.refusal(result, 0) if result.status else None
-        if refusal is not None:
-            if refusal.lost:
-                self._finish(node)
-            raise ScriptFailed(refusal.sqlstate, refusal.text)
+        failure: Refusal | None = slot.diagnose(result, 0) if result.status else None
+        if failure is not None:
+            if failure.lost:
+                self._disconnect(node)
+            raise ScriptFailed(failure.sqlstate, failure.text)
 
     def close(self) -> None:
-        """End every connection at once; a script that is under way fails, and then ends its own."""
-        self._is_over = True
-        if self._news is not None and not self._news.done():
-            self._news.set_exception(OperationalError(_OVER))
+        """Close all idle connections. A running script fails, and then closes its own connection."""
+        self._is_closed = True
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_exception(OperationalError(_LOAD_OVER_MESSAGE))
         for node in range(len(self._slots)):
-            if node != self._used:
-                self._finish(node)
+            if node != self._busy_node:
+                self._disconnect(node)
 
-    def wait_ended(self, until: float) -> None:
-        """Wait until the servers have ended the scripts that were given up, at most until then."""
+    def wait_for_cancellation(self, until: float) -> None:
+        """Wait until the servers have cancelled the abandoned scripts, at most until the monotonic time `until`."""
         for slot in self._slots:
-            slot.wait_ended(until)
+            slot.wait_for_cancellation(until)
 
-    def _finish(self, node: int) -> None:
+    def _disconnect(self, node: int) -> None:
         self._is_open[node] = False
         self._slots[node].finish()
 
     async def _wait(self, slot: ScriptSlot, mask: int) -> None:
-        """Until its socket has news, or the script has slept. Raises OperationalError once the load is over."""
-        if self._is_over:
-            raise OperationalError(_OVER)
+        """Wait for a socket event or the end of the script's sleep. Raises OperationalError once the load is over."""
+        if self._is_closed:
+            raise OperationalError(_LOAD_OVER_MESSAGE)
         loop, fd = asyncio.get_running_loop(), slot.fileno()
-        self._news = news = loop.create_future()
+        self._wakeup = wakeup = loop.create_future()
 
-        def tell() -> None:
-            if not news.done():
-                news.set_result(None)
+        def wake() -> None:
+            if not wakeup.done():
+                wakeup.set_result(None)
 
         if mask & IN:
-            loop.add_reader(fd, tell)
+            loop.add_reader(fd, wake)
         if mask & OUT:
-            loop.add_writer(fd, tell)
-        alarm = loop.call_later((slot.wakes_ns - time.monotonic_ns()) / 1e9, tell) if slot.wakes_ns else None
+            loop.add_writer(fd, wake)
+        alarm = loop.call_later((slot.wakes_ns - time.monotonic_ns()) / 1e9, wake) if slot.wakes_ns else None
         try:
-            await news
+            await wakeup
         finally:
             loop.remove_reader(fd)
             loop.remove_writer(fd)
@@ -163,13 +164,13 @@ class Queries:
                 alarm.cancel()
 
 
-class _Slot(ScriptSlot):
-    """A connection whose session waits for its socket, and knows when it wakes."""
+class _AsyncScriptConnection(ScriptSlot):
+    """A script connection for asyncio: the session, instead of a poller, waits for its socket and its sleeps."""
 
     __slots__ = ()
 
     def sleep(self, seconds: float) -> None:
         self.wakes_ns = time.monotonic_ns() + int(seconds * 1e9)
 
-    def unsent(self) -> None:
-        """Its session asks before it waits."""
+    def on_partial_send(self) -> None:
+        """Do nothing: the session checks for unsent data before each wait."""

@@ -1,4 +1,8 @@
-"""What one session does, over and over: it saves and reloads, answers what it has read, and reads what others wrote."""
+"""The clients of the read-consistency load, and the tables that they record.
+
+In a loop, a session writes its private register and rereads it, replies to another session's write, and reads shared
+registers. An observer takes snapshots of all shared registers on one node.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import contextlib
 import random
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,20 +20,46 @@ import asyncpg
 from labkit.clusters.wal import written_to
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.given_up import CANCEL_S
-from labkit.loadgen.generator.packed_rows import PackedRows
-from labkit.loadgen.generator.records import FAIL, OK, UNKNOWN
+from labkit.loadgen.generator.records import FAIL, OK, UNKNOWN, PackedRows
 from labkit.loadgen.generator.sessions import registers
 from labkit.loadgen.generator.sessions.nodes import KnownNodes, NodeConnections, NotConnected, within
 from labkit.loadgen.generator.sessions.queries import Courses, Queries, ScriptFailed
-from labkit.loadgen.generator.sessions.recording import READ, WRITE
 from labkit.loadgen.generator.sessions.spec import SessionsSpec
 from labkit.loadgen.routing import sessions as routing
 from labkit.loadgen.service.pool import CANNOT_CONNECT
+from labkit.results.parts import PartWriter
+from labkit.results.schema import OUTCOMES
+
+WRITE, READ = range(2)
+_OPERATION_COLUMNS = {"session": "i4", "key": "i4", "version": "i8", "start_ns": "i8", "end_ns": "i8", "reply_to": "i8"}
+_OPERATION_COLUMNS |= {"op": "u1", "node": "u1", "outcome": "u1"}
+_SNAPSHOT_COLUMNS = {"start_ns": "i8", "end_ns": "i8", "observer": "i4", "node": "i4"}
+
+
+@contextlib.contextmanager
+def recording(spec: SessionsSpec) -> Iterator[tuple[PackedRows, PackedRows]]:
+    """Yield row buffers for the tables `sessions` and `snapshots`, and flush and close their files on exit."""
+    names = [node.name for node in spec.nodes]
+    with (
+        PartWriter(spec.sessions_part, "sessions") as sessions_writer,
+        PartWriter(spec.snapshots_part, "snapshots") as snapshots_writer,
+    ):
+        operations = PackedRows(
+            sessions_writer, spec.block, _OPERATION_COLUMNS, op=("write", "read"), node=names, outcome=OUTCOMES
+        )
+        snapshots = PackedRows(
+            snapshots_writer, spec.block, _SNAPSHOT_COLUMNS | {"versions": f"({spec.registers},)i4"}, node=names
+        )
+        try:
+            yield operations, snapshots
+        finally:
+            operations.flush()
+            snapshots.flush()
 
 
 @dataclass
 class LoadState:
-    """How a load goes: `ended` ends it, and what went wrong is counted by SQLSTATE, with the first text of each."""
+    """The state that all sessions share: the stop event, and the count and first message of each SQLSTATE."""
 
     epoch_ns: int
     ended: asyncio.Event = field(default_factory=asyncio.Event)
@@ -37,30 +67,31 @@ class LoadState:
     problems: dict[str, str] = field(default_factory=dict)
 
     @property
-    def over(self) -> bool:
+    def is_over(self) -> bool:
         return self.ended.is_set()
 
     async def think(self, seconds: float) -> None:
-        """Wait this long, or until the load is over."""
+        """Sleep for this long, or until the load ends."""
         if seconds:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     await self.ended.wait()
 
-    def failed(self, error: BaseException, node: str) -> None:
-        """Note what went wrong; requests cut off by the end of the load do not count."""
-        if self.over:
+    def record_error(self, error: BaseException, node: str) -> None:
+        """Count an error, unless the load has already ended and so interrupted the request."""
+        if self.is_over:
             return
-        state = getattr(error, "sqlstate", None) or (
+        sqlstate = getattr(error, "sqlstate", None) or (
             records.DEADLINE if isinstance(error, TimeoutError) else records.CONNECTION_LOST
         )
-        self.sqlstates[state] += 1
-        own = "" if isinstance(error, asyncpg.InternalClientError) else str(error).strip()  # it speaks of asyncpg only
-        self.problems.setdefault(state, f"{node}: {own or records.CLIENT_STATES.get(state, state)}")
+        self.sqlstates[sqlstate] += 1
+        # The text of an InternalClientError describes only asyncpg's internal state.
+        message = "" if isinstance(error, asyncpg.InternalClientError) else str(error).strip()
+        self.problems.setdefault(sqlstate, f"{node}: {message or records.CLIENT_STATES.get(sqlstate, sqlstate)}")
 
 
 class Session:
-    """One user: what it writes goes to the primary, what it reads where the policy says."""
+    """One simulated user. Writes go to the primary, and reads go to the node that the read policy picks."""
 
     def __init__(
         self,
@@ -68,16 +99,16 @@ class Session:
         spec: SessionsSpec,
         nodes: KnownNodes,
         operations: PackedRows,
-        course: LoadState,
+        state: LoadState,
         scripts: Courses | None,
     ) -> None:
-        self._number, self._nodes, self._add, self._course = number, nodes, operations.add, course
+        self._number, self._nodes, self._add_row, self._state = number, nodes, operations.add, state
         level = "remote_apply" if spec.policy == "remote-apply" else spec.levels[number % len(spec.levels)]
-        self.links = NodeConnections(nodes, level)
-        self._queries = Queries(scripts, nodes, number, level) if scripts else None
+        self.connections = NodeConnections(nodes, level)
+        self._script_runner = Queries(scripts, nodes, number, level) if scripts else None
         self._memory = routing.Memory(turn=number)
         self._route = routing.route(
-            spec.policy, self.links, after_write_s=spec.after_write_s, wait_s=spec.wait_s, poll_s=spec.poll_s
+            spec.policy, self.connections, after_write_s=spec.after_write_s, wait_s=spec.wait_s, poll_s=spec.poll_s
         )
         self._carries_tokens = routing.carries_tokens(spec.policy)
         self._timeout_s, self._think_s = spec.timeout_s, spec.think_s
@@ -86,163 +117,176 @@ class Session:
         self._written: Counter[int] = Counter()  # register -> its last version
 
     async def open(self, node: int, timeout_s: float) -> None:
-        """Connect to a node that will be asked. Raises NotConnected."""
-        await self.links.open(node, timeout_s)
-        if self._queries:
-            await self._queries.open(node, timeout_s)
+        """Connect to a node that the session will query. Raises NotConnected."""
+        await self.connections.open(node, timeout_s)
+        if self._script_runner:
+            await self._script_runner.open(node, timeout_s)
 
-    def give_up(self) -> None:
-        """Ask no more; what is under way fails."""
-        self.links.give_up()
-        if self._queries:
-            self._queries.close()
+    def abandon(self) -> None:
+        """Stop sending, and fail the request in flight."""
+        self.connections.abandon()
+        if self._script_runner:
+            self._script_runner.close()
 
     async def close(self) -> None:
-        """End every connection, once the server has ended what was given up."""
+        """Close every connection, after the server has cancelled any abandoned statement."""
         until = time.monotonic() + CANCEL_S
-        await self.links.close()
-        if self._queries:
-            await asyncio.to_thread(self._queries.wait_ended, until)
+        await self.connections.close()
+        if self._script_runner:
+            await asyncio.to_thread(self._script_runner.wait_for_cancellation, until)
 
-    async def live(self) -> None:
-        """Until the load is over."""
-        own = self._shared + self._number
-        while not self._course.over:
-            await self.write(own)
+    async def run(self) -> None:
+        """Write and read registers until the load ends."""
+        private_key = self._shared + self._number
+        while not self._state.is_over:
+            await self.write(private_key)
             for _ in range(self._reloads):
-                await self.read(own)
+                await self.read(private_key)
             if self._number < self._shared:
                 await self._reply()
-            await self._read_thread(self._rng.randrange(self._shared))
+            await self._read_reply_and_original(self._rng.randrange(self._shared))
 
     async def _reply(self) -> None:
-        """Read the register before its own shared one, and answer that."""
+        """Read the preceding shared register, and write this session's shared register as a reply to that version."""
         key = self._number
         original = await self.read(key - 1) if key else 0
         await self.write(key, original or 0)
 
-    async def _read_thread(self, key: int) -> None:
-        """The reply first, then what it answers: who sees the one has to see the other."""
+    async def _read_reply_and_original(self, key: int) -> None:
+        """Read a reply, then the register that it replies to. Causal consistency requires seeing the original too."""
         await self.read(key)
         if key:
             await self.read(key - 1)
 
     async def write(self, key: int, reply_to: int = 0) -> None:
-        """Count a register up by one, after the next script that writes. The register comes last: whoever sees it may
-        see the script's rows too."""
-        if await self._is_over():
+        """Run the next writing script, if any, and then increment a register.
+
+        The register is written last, so a reader who sees the new version can also see the script's rows.
+        """
+        if await self._think_and_check_end():
             return
         self._written[key] += 1
         version, start_ns = self._written[key], time.monotonic_ns()
         node, outcome = self._nodes.primary, OK
-        if queries := self._queries:
-            node, _, outcome = await self._ask(self._to_primary, lambda node: queries.run(node, "writes"))
+        if runner := self._script_runner:
+            node, _, outcome = await self._query_with_retry(self._pick_primary, lambda node: runner.run(node, "writes"))
         if outcome == OK:
-            node, _, outcome = await self._ask(
-                self._to_primary, lambda node: self.links.ask(node, registers.WRITE, key, version), doubt=UNKNOWN
+            node, _, outcome = await self._query_with_retry(
+                self._pick_primary,
+                lambda node: self.connections.fetch_row(node, registers.WRITE, key, version),
+                no_response=UNKNOWN,
             )
-        end_ns, epoch_ns = time.monotonic_ns(), self._course.epoch_ns
-        self._add(self._number, key, version, start_ns - epoch_ns, end_ns - epoch_ns, reply_to, WRITE, node, outcome)
+        end_ns, epoch_ns = time.monotonic_ns(), self._state.epoch_ns
+        self._add_row(
+            self._number, key, version, start_ns - epoch_ns, end_ns - epoch_ns, reply_to, WRITE, node, outcome
+        )
         if outcome != OK:
             return
         if not self._carries_tokens:
             self._memory.wrote(0)
             return
-        _, position, _ = await self._ask(self._to_primary, lambda node: self.links.ask(node, registers.WRITTEN))
+        _, position, _ = await self._query_with_retry(
+            self._pick_primary, lambda node: self.connections.fetch_row(node, registers.WRITTEN)
+        )
         self._memory.wrote(written_to(position[0]) if position else routing.UNKNOWN)
 
     async def read(self, key: int) -> int | None:
-        """The version that the policy's node shows; None if it gave no answer.
+        """Read a register on the node that the policy picks. Return its version, or None if the read failed.
 
-        A script comes after the register, which so shows how old the data was that the script found, or older. The
-        position that covers both is then asked for by itself.
+        A read-only script runs after the register is read, so it sees data at least as new as the register. A separate
+        query then fetches the LSN that covers both.
         """
-        if await self._is_over():
+        if await self._think_and_check_end():
             return None
         start_ns = time.monotonic_ns()
-        asked = registers.READ_WITH_POSITION if self._carries_tokens and not self._queries else registers.READ
-        node, row, outcome = await self._ask(
-            lambda: self._route(self._memory), lambda node: self.links.ask(node, asked, key)
+        statement = registers.READ_WITH_POSITION if self._carries_tokens and not self._script_runner else registers.READ
+        node, row, outcome = await self._query_with_retry(
+            lambda: self._route(self._memory), lambda node: self.connections.fetch_row(node, statement, key)
         )
         position = row[1:]
-        if self._queries and outcome == OK:
-            position, outcome = await self._run_there(self._queries, node)
-        end_ns, epoch_ns = time.monotonic_ns(), self._course.epoch_ns
+        if self._script_runner and outcome == OK:
+            position, outcome = await self._run_read_script(self._script_runner, node)
+        end_ns, epoch_ns = time.monotonic_ns(), self._state.epoch_ns
         version = row[0] if row else 0
-        self._add(self._number, key, version, start_ns - epoch_ns, end_ns - epoch_ns, 0, READ, node, outcome)
+        self._add_row(self._number, key, version, start_ns - epoch_ns, end_ns - epoch_ns, 0, READ, node, outcome)
         if outcome != OK:
             return None
         on_primary = node == self._nodes.primary
         if self._carries_tokens and position and position[0]:
             if not on_primary:
-                self.links.came(node, position[0])
+                self.connections.record_replay_lsn(node, position[0])
             self._memory.read(node, written_to(position[0]) if on_primary else position[0], on_primary=on_primary)
         elif not self._carries_tokens:
             self._memory.read(node, 0, on_primary=on_primary)
         return version
 
-    async def _is_over(self) -> bool:
-        """Think, and then see whether there is time for more."""
-        await self._course.think(self._think_s)
-        return self._course.over
+    async def _think_and_check_end(self) -> bool:
+        """Sleep for the think time, and return whether the load has ended."""
+        await self._state.think(self._think_s)
+        return self._state.is_over
 
-    async def _run_there(self, queries: Queries, node: int) -> tuple[Sequence[Any], int]:
-        """The next script that only reads, on the node that has shown the register; then how far that has come, if the
-        policy has to know, and the outcome."""
+    async def _run_read_script(self, runner: Queries, node: int) -> tuple[Sequence[Any], int]:
+        """Run the next read-only script on `node`. Return its LSN row, if the policy needs it, and the outcome."""
         try:
-            await queries.run(node, "reads")
-            return await self.links.ask(node, registers.POSITION) if self._carries_tokens else (), OK
+            await runner.run(node, "reads")
+            return await self.connections.fetch_row(node, registers.POSITION) if self._carries_tokens else (), OK
         except (NotConnected, ScriptFailed, *CANNOT_CONNECT) as error:
-            self._course.failed(error, self._nodes.names[node])
+            self._state.record_error(error, self._nodes.names[node])
             return (), FAIL
 
-    async def _to_primary(self) -> int:
+    async def _pick_primary(self) -> int:
         return self._nodes.primary
 
-    async def _ask(
-        self, pick: Callable[[], Awaitable[int]], question: Callable[[int], Awaitable[Sequence[Any]]], doubt: int = FAIL
+    async def _query_with_retry(
+        self,
+        pick: Callable[[], Awaitable[int]],
+        query: Callable[[int], Awaitable[Sequence[Any]]],
+        no_response: int = FAIL,
     ) -> tuple[int, Sequence[Any], int]:
-        """The node that was asked, the row that it gave, and the outcome; `doubt` is that of a question which was sent
-        and not answered. What could not be sent is sent again, elsewhere if the policy says so."""
-        give_up = time.monotonic() + self._timeout_s
+        """Run `query` on the node that `pick` chooses, and return (node, row, outcome).
+
+        `no_response` is the outcome of a query that was sent but got no response. A query that could not be sent is
+        retried, on another node if the policy picks one.
+        """
+        deadline = time.monotonic() + self._timeout_s
         while True:
             node = await pick()
             try:
-                return node, await question(node), OK
+                return node, await query(node), OK
             except NotConnected as error:
-                if time.monotonic() >= give_up or self._course.over:
-                    self._course.failed(error, self._nodes.names[node])
+                if time.monotonic() >= deadline or self._state.is_over:
+                    self._state.record_error(error, self._nodes.names[node])
                     return node, (), FAIL
-                await within(lambda node=node: not self._nodes.is_away(node) or self._course.over, 0.05)  # type: ignore[misc]
+                await within(lambda node=node: not self._nodes.is_unreachable(node) or self._state.is_over, 0.05)  # type: ignore[misc]
             except ScriptFailed as error:
-                self._course.failed(error, self._nodes.names[node])
+                self._state.record_error(error, self._nodes.names[node])
                 return node, (), FAIL
             except CANNOT_CONNECT as error:
-                self._course.failed(error, self._nodes.names[node])
-                refused = isinstance(error, asyncpg.PostgresError) and not self.links.is_lost(node)
-                return node, (), FAIL if refused else doubt
+                self._state.record_error(error, self._nodes.names[node])
+                refused = isinstance(error, asyncpg.PostgresError) and not self.connections.is_lost(node)
+                return node, (), FAIL if refused else no_response
 
 
 class Observer:
-    """Reads all shared registers of one node in one statement, as fast as it answers, or with a session's pauses."""
+    """Repeatedly reads all shared registers on one node in a single statement, with the sessions' think time."""
 
     def __init__(
-        self, number: int, node: int, spec: SessionsSpec, nodes: KnownNodes, snapshots: PackedRows, course: LoadState
+        self, number: int, node: int, spec: SessionsSpec, nodes: KnownNodes, snapshots: PackedRows, state: LoadState
     ) -> None:
-        self._number, self.node, self._nodes, self._add, self._course = number, node, nodes, snapshots.add, course
+        self._number, self.node, self._nodes, self._add_row, self._state = number, node, nodes, snapshots.add, state
         self._registers, self._think_s = spec.registers, spec.think_s
-        self.links = NodeConnections(nodes)
-        self.open, self.give_up, self.close = self.links.open, self.links.give_up, self.links.close
+        self.connections = NodeConnections(nodes)
+        self.open, self.abandon, self.close = self.connections.open, self.connections.abandon, self.connections.close
 
-    async def live(self) -> None:
-        """Until the load is over. A node that gives no answer shows nothing."""
-        epoch_ns = self._course.epoch_ns
-        while not self._course.over:
-            await self._course.think(self._think_s)
+    async def run(self) -> None:
+        """Take snapshots until the load ends. A failed read is not recorded."""
+        epoch_ns = self._state.epoch_ns
+        while not self._state.is_over:
+            await self._state.think(self._think_s)
             start_ns = time.monotonic_ns()
             try:
-                (versions,) = await self.links.ask(self.node, registers.READ_SHARED, self._registers)
+                (versions,) = await self.connections.fetch_row(self.node, registers.READ_SHARED, self._registers)
             except (NotConnected, *CANNOT_CONNECT):
-                await within(lambda: not self._nodes.is_away(self.node) or self._course.over, 0.05)
+                await within(lambda: not self._nodes.is_unreachable(self.node) or self._state.is_over, 0.05)
                 continue
-            self._add(start_ns - epoch_ns, time.monotonic_ns() - epoch_ns, self._number, self.node, *versions)
+            self._add_row(start_ns - epoch_ns, time.monotonic_ns() - epoch_ns, self._number, self.node, *versions)

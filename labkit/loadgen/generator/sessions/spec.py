@@ -1,4 +1,4 @@
-"""What the sessions are told: plain data that travels to the process where they live."""
+"""The specification of a sessions load: picklable data that is sent to the worker process."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from labkit.loadgen.workloads.script.workload import Scripted
 
 @dataclass(frozen=True)
 class SessionWork:
-    """What sessions do, whatever the policy.
+    """The behaviour of the sessions, independent of the read policy.
 
     Attributes:
         think_s: how long a session waits before each read and write.
-        registers: how many are shared, at most as many as there are sessions.
-        reloads: how often a session reads what it has just written.
-        levels: synchronous_commit of the sessions, who take them in turn.
-        after_write_s, wait_s, poll_s: of the policy, see `labkit.loadgen.routing.sessions.route`.
-        timeout_s: deadline of one statement, and of one script.
-        scripts: what a session runs beside its registers, where these are: a script that only reads with every read,
-            one that writes with every write.
+        registers: the number of shared registers, at most the number of sessions.
+        reloads: how many times a session rereads the register that it has just written.
+        levels: the synchronous_commit levels, assigned to the sessions round-robin.
+        after_write_s, wait_s, poll_s: settings of the read policy, see `labkit.loadgen.routing.sessions.route`.
+        timeout_s: the timeout of one statement, and of one script.
+        scripts: scripts that run on the same node as each register access: a read-only script with each read, and a
+            writing script with each write.
     """
 
     sessions: int
@@ -42,22 +42,24 @@ class SessionWork:
 
     @staticmethod
     def of(parameters: object, seed: int, scripts: Scripted | None) -> SessionWork:
-        """Of parameters that have the same names."""
-        same = {each.name: getattr(parameters, each.name) for each in fields(SessionWork) if each.name != "scripts"}
-        return SessionWork(**same | {"seed": seed}, scripts=scripts)
+        """Build an instance from the attributes of `parameters` that have the same names as its fields."""
+        values = {
+            field.name: getattr(parameters, field.name) for field in fields(SessionWork) if field.name != "scripts"
+        }
+        return SessionWork(**values | {"seed": seed}, scripts=scripts)
 
 
 @dataclass(frozen=True, kw_only=True)
 class SessionsSpec(SessionWork):
-    """Sessions and observers on some nodes, until the stop file appears.
+    """A load of sessions and observers on a set of nodes. It runs until the stop file appears.
 
     Attributes:
-        nodes: all that take part, the primary first. A session has a connection of its own to each that it asks.
-        route: the file that names the primary; writes follow it.
-        observed: the names of the nodes that an observer reads, one each; a name that comes twice has two.
-        sessions_part, snapshots_part: the files that the records go to.
-        epoch_ns: the run's epoch on the monotonic clock; recorded times count from it.
-        ready_file: appears when every connection is open and the load begins.
+        nodes: all participating nodes, the primary first. A session has its own connection to each node that it uses.
+        route: the file that names the current primary, which receives the writes.
+        observed: the node of each observer. A node that is listed twice gets two observers.
+        sessions_part, snapshots_part: the Parquet files for the records.
+        epoch_ns: the run's epoch on the monotonic clock. Recorded times are relative to it.
+        ready_file: created when every connection is open and the load starts.
     """
 
     nodes: tuple[Target, ...]
