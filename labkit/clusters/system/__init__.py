@@ -1,1 +1,4 @@
-"""What providers, managers and balancers need of this machine: programs, processes, accounts, ports, memory."""
+"""Operating system facilities that providers, HA managers and load balancers need on this machine.
+
+The package covers binaries, processes, user accounts, ports and shared memory. It imports none of its users.
+"""

@@ -1,4 +1,4 @@
-"""How values are written in PostgreSQL's configuration files."""
+"""Formatting of settings for PostgreSQL's configuration files."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Mapping
 
 
 def quoted(settings: Mapping[str, object]) -> dict[str, str]:
-    """Values as they are written between quotes in a configuration file."""
+    """Escape each value for use between single quotes in a configuration file."""
     return {name: str(value).replace("\\", "\\\\").replace("'", "''") for name, value in settings.items()}
 
 
 def text(settings: Mapping[str, object]) -> str:
-    """A configuration file with these settings."""
+    """Return the text of a configuration file with these settings."""
     return "".join(f"{name} = '{value}'\n" for name, value in quoted(settings).items())

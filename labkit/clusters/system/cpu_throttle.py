@@ -26,7 +26,7 @@ _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 class _ResumeOnExit:
-    """Has the kernel send SIGCONT to a process when this program ends, even by SIGKILL.
+    """A guard that makes the kernel send SIGCONT to a process when this program ends, even by SIGKILL.
 
     When one end of a pipe is closed, the kernel signals the owner of the other end: see O_ASYNC, F_SETOWN and F_SETSIG
     in fcntl(2). Both ends are armed, because the order in which the files of a dying process are closed is unspecified.
@@ -123,7 +123,7 @@ def _read_pids(descriptor: int) -> set[int]:
     return set(map(int, text.split()))
 
 
-def _is_dismissed_within(seconds: float) -> bool:
+def _wait_for_stop_request(seconds: float) -> bool:
     """Sleep, and return early with True if standard input is written to or closed."""
     return bool(select.select([sys.stdin], [], [], max(seconds, 0.0))[0])
 
@@ -148,7 +148,7 @@ def _throttle(server: _ProcessTree, cpus: float, counter: int) -> None:
                 os.pwrite(counter, b"%20.6f" % throttled_s, 0)
             # The budget cannot be used up sooner than by all cores together.
             sleep_s = until_end_s if stopped else max((allowed_s - used_s) / cores, _MIN_SLEEP_S)
-            if _is_dismissed_within(min(sleep_s, until_end_s)):
+            if _wait_for_stop_request(min(sleep_s, until_end_s)):
                 return
             if sleep_s < until_end_s:
                 used_s = server.cpu_s()

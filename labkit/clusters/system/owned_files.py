@@ -1,4 +1,4 @@
-"""Folders and files that belong to the user that servers run as."""
+"""Folders and files that belong to the account that servers run as."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from labkit.clusters.system.account import Account
 
 
 def make_folder(folder: Path, account: Account) -> None:
-    """A folder for one node that belongs to the servers' user."""
-    # Any user may enter the folder above, so that the servers' user gets through; only its owner may list it.
+    """Create a node's folder, owned by `account` and private to it."""
+    # Any user may traverse the parent folder, so that the servers' account can; only its owner may list it.
     if not folder.parent.exists():
         folder.parent.mkdir(parents=True)
         folder.parent.chmod(0o711)
@@ -21,14 +21,14 @@ def make_folder(folder: Path, account: Account) -> None:
 
 
 def write_secret(file: Path, text: str, account: Account) -> None:
-    """A new file that only the servers' user can read."""
+    """Write a new file that only `account` can read."""
     file.touch(mode=0o600)
     file.write_text(text + "\n", encoding="utf-8")
     account.give(file)
 
 
 def remove(folder: Path) -> None:
-    """End agents and whatever of PostgreSQL still works in `folder`, of one server or of several, then delete it."""
+    """Kill all agents and PostgreSQL processes in `folder`, which may hold several servers, and then delete it."""
     if not folder.exists():
         return
     agents.end_all(folder)

@@ -1,17 +1,21 @@
-"""Server processes: find one again by its data directory, start it, signal its tree.
+"""Server processes: starting them, finding them again by their data directory, and signalling them.
 
-A process is taken for a server only if its command line names that data directory: pid numbers get reused. A zombie
-counts as dead, because it serves no client, even where its parent never collects it.
+A process counts as a server only if its command line names the data directory, because pids are reused. A zombie counts
+as dead, because it serves no client, even if its parent never reaps it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import signal
 import subprocess
 import time
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import repeat
 from pathlib import Path
 
 import psutil
@@ -19,7 +23,6 @@ import psutil
 from labkit.clusters.powers import Signalled
 from labkit.clusters.system import procfs, shared_memory
 from labkit.clusters.system.account import Account
-from labkit.clusters.system.one_moment import signal_together
 from labkit.clusters.system.programs import FIXED
 from labkit.errors import WaitTimeout
 
@@ -33,17 +36,19 @@ _PROGRAMS |= {
     # end of generated
 }
 COPY = ("cp", "-R", "-p", "-P", "--")
-"""How the data of a new cluster is copied, in words by which `within` knows it."""
+"""The command that copies a new cluster's data. `find_in_folder` recognizes it by these exact arguments."""
 _LAUNCHED: dict[int, subprocess.Popen[bytes]] = {}
-"""Servers that are children of this Python process, to be collected when they end."""
+"""Servers that are children of this Python process, to be reaped when they exit."""
+_SETTLING_S = 0.005
+"""The time that a server gets to catch up, after the preparations for a signal have taken CPU from it."""
 
 
 def launch(
     argv: Sequence[str], account: Account, log: Path, folder: Path, extra: Mapping[str, str] | None = None
 ) -> int:
-    """Start a program that outlives this process; its output is appended to `log`. Returns its pid.
+    """Start a program that outlives this process, with its output appended to `log`, and return its pid.
 
-    `extra`: variables of its environment, on top of `environment`.
+    `extra` adds variables to `server_environment()`.
     """
     with log.open("ab") as output:
         process = subprocess.Popen(
@@ -66,7 +71,7 @@ def run(
     extra: Mapping[str, str] | None = None,
     deadline_s: float | None = None,
 ) -> subprocess.CompletedProcess[str]:
-    """As `launch`, but wait for its end, whatever its exit status is. Raises OSError, TimeoutExpired."""
+    """Run a program like `launch`, but wait for it and accept any exit status. Raises OSError, TimeoutExpired."""
     return subprocess.run(
         **account.starting(argv),
         cwd=folder,
@@ -80,17 +85,20 @@ def run(
 
 
 def environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
-    """What PostgreSQL's programs get to see: none of the lab's own environment, which may hold secrets, or PG* names
-    that would change what they do."""
+    """Return a minimal environment for PostgreSQL's programs.
+
+    labkit's own environment may contain secrets, or PG* variables that would change the programs' behaviour.
+    """
     kept = ("PATH", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "DYLD_FALLBACK_LIBRARY_PATH", "TMPDIR")
-    # Without LC_ALL a macOS postmaster becomes multithreaded while it reads the locale, and gives up.
-    own = {name: os.environ[name] for name in kept if name in os.environ} | FIXED
-    # Replicas and tools give no password to whoever has taken a dead server's port. A libpq before 16 ignores this.
-    return own | {"PGREQUIREAUTH": "scram-sha-256"} | dict(extra or {})
+    # Without LC_ALL, a macOS postmaster becomes multithreaded while it reads the locale, and refuses to start.
+    variables = {name: os.environ[name] for name in kept if name in os.environ} | FIXED
+    # Replicas and tools must not send a password to a process that has taken a dead server's port. libpq before version
+    # 16 ignores PGREQUIREAUTH.
+    return variables | {"PGREQUIREAUTH": "scram-sha-256"} | dict(extra or {})
 
 
 def is_unguarded(data: Path) -> bool:
-    """Whether a server runs that was started without PGREQUIREAUTH, as far as the system tells."""
+    """Return whether a running server was started without PGREQUIREAUTH; False if that cannot be determined."""
     with contextlib.suppress(psutil.Error, OSError):
         process = postmaster(data)
         return process is not None and "PGREQUIREAUTH" not in process.environ()
@@ -98,11 +106,11 @@ def is_unguarded(data: Path) -> bool:
 
 
 def postmaster(data: Path) -> psutil.Process | None:
-    """The live server of a data directory; None if there is none, whatever postmaster.pid says."""
+    """Return the live postmaster of a data directory; None if there is none, even if postmaster.pid exists."""
     pid = recorded_pid(data)
     if pid is None:
         return None
-    process = _alive(pid)
+    process = _live_process(pid)
     with contextlib.suppress(psutil.Error):
         if process is not None and str(data) in process.cmdline():
             return process
@@ -110,7 +118,7 @@ def postmaster(data: Path) -> psutil.Process | None:
 
 
 def recorded_pid(data: Path) -> int | None:
-    """The pid in postmaster.pid, which may be stale; None without a readable one."""
+    """Return the pid in postmaster.pid, which may be stale; None if the file cannot be read."""
     try:
         return int((data / "postmaster.pid").read_text(encoding="utf-8").split("\n", 1)[0])
     except (OSError, ValueError):
@@ -118,82 +126,84 @@ def recorded_pid(data: Path) -> int | None:
 
 
 def tree(process: psutil.Process) -> list[psutil.Process]:
-    """The postmaster and its children as they are now, the postmaster first."""
+    """Return a process followed by all its current descendants."""
     with contextlib.suppress(psutil.NoSuchProcess):
         return [process, *process.children(recursive=True)]
     return []
 
 
 def signal_all(processes: Sequence[psutil.Process], number: signal.Signals) -> None:
-    """Send a signal to each that still exists."""
+    """Send a signal to each of the processes that still exists."""
     for process in processes:
         with contextlib.suppress(psutil.NoSuchProcess):
             process.send_signal(number)
 
 
 def signal_tree(process: psutil.Process, number: signal.Signals) -> tuple[list[psutil.Process], Signalled]:
-    """Signal a postmaster and all its children at one moment; who they are, and when it was.
+    """Signal a postmaster and all its children simultaneously; return the processes and the signals' timing.
 
-    The postmaster is stopped before, and makes no more children; until the signal the others work on.
+    The postmaster gets SIGSTOP first, so that it forks no more children. The children keep working until the signal.
     """
     signal_all([process], signal.SIGSTOP)
-    give_up = time.monotonic() + 1.0
-    while not _stands(process) and time.monotonic() < give_up:  # it may be making a child just now
+    deadline = time.monotonic() + 1.0
+    while not _is_stopped(process) and time.monotonic() < deadline:  # it may be in the middle of a fork
         time.sleep(0.0005)
     members = tree(process)
     return members, signal_together(members, number)
 
 
-def _stands(process: psutil.Process) -> bool:
+def _is_stopped(process: psutil.Process) -> bool:
     with contextlib.suppress(psutil.NoSuchProcess):
         return process.status() in (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE)
     return True
 
 
 def within(folder: Path) -> list[psutil.Process]:
-    """PostgreSQL's programs that work inside `folder`: servers, backends left by a dead postmaster, and whatever a
-    killed lab had started there."""
-    found = []
+    """Return the PostgreSQL-related processes whose working directory is inside `folder`.
+
+    These are servers, backends of a dead postmaster, and programs that a killed labkit process had started there.
+    """
+    matches = []
     for pid in psutil.pids():
         with contextlib.suppress(psutil.Error, OSError):
-            if procfs.HERE and not procfs.cwd(pid).startswith(str(folder)):  # most, at a tenth of psutil's cost
+            if procfs.HERE and not procfs.cwd(pid).startswith(str(folder)):  # cheap filter: psutil costs ten times more
                 continue
             process = psutil.Process(pid)
-            if not _is_ours(process) or process.status() == psutil.STATUS_ZOMBIE:
+            if not _is_labkit_program(process) or process.status() == psutil.STATUS_ZOMBIE:
                 continue
             if Path(process.cwd().removesuffix(" (deleted)")).is_relative_to(folder):
-                found.append(process)
-    return found
+                matches.append(process)
+    return matches
 
 
-def _is_ours(process: psutil.Process) -> bool:
-    """Of `cp` only the one that makes a new replica: a user may be copying a server's files."""
+def _is_labkit_program(process: psutil.Process) -> bool:
+    """Return whether labkit starts this program. `cp` counts only with labkit's arguments: a user may run it too."""
     if (name := process.name()) == COPY[0]:
         return process.cmdline()[: len(COPY)] == list(COPY)
     return name in _PROGRAMS
 
 
 def end_within(folder: Path, deadline_s: float = 10.0) -> bool:
-    """SIGKILL everything of PostgreSQL that works inside `folder`, until nothing does; whether anything did.
+    """Send SIGKILL to all PostgreSQL-related processes in `folder` until none is left; return whether there were any.
 
-    Free the shared memory of the dead servers there: `folder` is a data directory, a node's folder or a cluster's.
+    Also free the shared memory of the dead servers there. `folder` is a data directory, a node's folder or a cluster's.
     Raises WaitTimeout.
     """
-    give_up, found = time.monotonic() + deadline_s, False
-    # Again and again: one that is killed may have started another since the list was made.
-    while left := within(folder):
-        found = True
-        left += _freeze_children_of_initdb(left)
-        with shared_memory.released_after({process.pid for process in left}):
-            signal_all(left, signal.SIGKILL)
-            wait_gone(left, give_up - time.monotonic(), f"what works in {folder}")
+    deadline, killed_any = time.monotonic() + deadline_s, False
+    # Repeat: a process may have forked between being listed and being killed.
+    while remaining := within(folder):
+        killed_any = True
+        remaining += _freeze_children_of_initdb(remaining)
+        with shared_memory.released_after({process.pid for process in remaining}):
+            signal_all(remaining, signal.SIGKILL)
+            wait_gone(remaining, deadline - time.monotonic(), f"the processes in {folder}")
     for data in (folder, folder / "data", *folder.glob("*/data")):
         shared_memory.release(data)
-    return found
+    return killed_any
 
 
 def _freeze_children_of_initdb(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
-    """Stop and return initdb's children: it starts its servers through a shell, which `within` does not recognize."""
+    """Stop and return initdb's children: it starts its servers through a shell, which `find_in_folder` misses."""
     children = []
     for process in processes:
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -203,39 +213,125 @@ def _freeze_children_of_initdb(processes: Sequence[psutil.Process]) -> list[psut
 
 
 def wait_gone(processes: Sequence[psutil.Process], deadline_s: float, what: str) -> None:
-    """Until none of them is alive. Raises WaitTimeout."""
+    """Wait until all `processes` have exited. Raises WaitTimeout."""
     began = time.monotonic()
     for awaited in processes:
-        while not _gone(awaited):
+        while not _has_exited(awaited):
             if (waited_s := time.monotonic() - began) > deadline_s:
-                left = [process.pid for process in processes if not _gone(process)]
+                left = [process.pid for process in processes if not _has_exited(process)]
                 raise WaitTimeout(f"timed out after {deadline_s:g} s waiting for {what} to end; still there: {left}")
-            time.sleep(0.001 if waited_s < 0.05 else 0.005)  # the end of a killed server is part of an outage
+            # Poll fast at first: this wait is part of a measured outage.
+            time.sleep(0.001 if waited_s < 0.05 else 0.005)
 
 
-def _gone(process: psutil.Process) -> bool:
+def _has_exited(process: psutil.Process) -> bool:
     collect()
     with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
         if not process.is_running():
             return True
         if process.status() != psutil.STATUS_ZOMBIE:
             return False
-        # Linux calls a process a zombie when its first thread has ended; the others hold its ports until they have too.
+        # Linux reports a zombie once the main thread has exited, but other threads hold its ports until they exit too.
         return process.num_threads() <= 1
     return True
 
 
 def collect() -> None:
-    """Collect servers of this process that have ended."""
+    """Reap the servers that this process launched and that have exited."""
     for pid, process in list(_LAUNCHED.items()):
         if process.poll() is not None:
             _LAUNCHED.pop(pid, None)
 
 
-def _alive(pid: int) -> psutil.Process | None:
+def _live_process(pid: int) -> psutil.Process | None:
     collect()
     with contextlib.suppress(psutil.Error, ValueError):
         process = psutil.Process(pid)
         if process.status() != psutil.STATUS_ZOMBIE:
             return process
     return None
+
+
+def signal_together(processes: Sequence[psutil.Process], number: signal.Signals) -> Signalled:
+    """Send SIGKILL or SIGSTOP to all `processes` as simultaneously as privileges allow, and return when it happened.
+
+    A real crash is instantaneous. Between the first signal and the last, some processes keep working, which would
+    distort the result: backends without a WAL sender acknowledge rows that no replica receives. A program that signals
+    processes one by one loses its core to each one that it wakes. So Linux is made to send all signals in one system
+    call, which needs no privileges. PostgreSQL's processes share no process group, and a cgroup would need privileges.
+    """
+    pids = [process.pid for process in balanced(processes)]
+    with _signal_trigger(pids, number) as send, _realtime_priority():
+        time.sleep(_SETTLING_S)
+        first_ns = time.monotonic_ns()
+        send()
+        _in_turn(pids, number)  # the trigger reports no failures, and works only on Linux
+        return Signalled(first_ns, time.monotonic_ns())
+
+
+@contextlib.contextmanager
+def _signal_trigger(pids: Sequence[int], number: signal.Signals) -> Iterator[Callable[[], object]]:
+    """Yield a function that signals all `pids` in one system call; it does nothing where that is unsupported.
+
+    One pipe is opened once per process, and each descriptor signals its process when the pipe becomes readable: see
+    O_ASYNC, F_SETOWN and F_SETSIG in fcntl(2). The kernel signals the process that was registered last first.
+    """
+    with contextlib.ExitStack() as opened:
+        try:
+            reading, writing = os.pipe()
+            opened.callback(os.close, writing)  # closed last, because closing it also sends the signals
+            opened.callback(os.close, reading)
+            for pid in reversed(pids):
+                descriptor = os.open(f"/proc/self/fd/{reading}", os.O_RDONLY)
+                opened.callback(os.close, descriptor)
+                with contextlib.suppress(ProcessLookupError):
+                    fcntl.fcntl(descriptor, fcntl.F_SETOWN, pid)
+                    fcntl.fcntl(descriptor, fcntl.F_SETSIG, number)
+                    fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC)
+        except (AttributeError, OSError):  # not Linux, or too many open files
+            opened.close()
+            yield lambda: None
+        else:
+            yield partial(os.write, writing, b"!")
+
+
+def _in_turn(pids: Sequence[int], number: signal.Signals) -> None:
+    remaining = iter(pids)
+    while True:
+        # Loop in C: Python switches threads and collects garbage only between its own bytecode instructions.
+        with contextlib.suppress(ProcessLookupError):  # this process has exited; continue with the rest
+            deque(map(os.kill, remaining, repeat(number)), maxlen=0)
+            return
+
+
+def balanced(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
+    """Order processes so that signalling them does not bias data loss: WAL senders go in the middle.
+
+    Commits that a backend acknowledges after the WAL senders have died are lost, whereas those of a backend that dies
+    earlier have extra time to be sent. So half of the backends come before the WAL senders, and half after. Synchronous
+    commits are acknowledged only once a replica has them, whatever the order.
+    """
+    senders = [process for process in processes if sends_wal(process)]
+    others = [process for process in processes if process not in senders]
+    return [*others[1::2], *senders, *others[::2]]
+
+
+def sends_wal(process: psutil.Process) -> bool:
+    with contextlib.suppress(psutil.Error):
+        return "walsender" in " ".join(process.cmdline())
+    return False
+
+
+@contextlib.contextmanager
+def _realtime_priority() -> Iterator[None]:
+    """Run this thread under SCHED_FIFO in the with-block, if permitted, so that no other process preempts it."""
+    try:
+        policy, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+    except (AttributeError, OSError):  # not Linux, or not root
+        policy = None
+    try:
+        yield
+    finally:
+        if policy is not None:
+            os.sched_setscheduler(0, policy, parameters)

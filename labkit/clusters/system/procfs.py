@@ -1,5 +1,4 @@
-"""What the kernel says of processes, read from /proc: with a hundred of them psutil's own layers cost several times
-as much (proc(5))."""
+"""Process information read directly from /proc (proc(5)): for a hundred processes, psutil is several times slower."""
 
 from __future__ import annotations
 
@@ -13,8 +12,10 @@ TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 def read(path: str) -> bytes:
-    """A small file of /proc. One read is one consistent snapshot; the list of children of a busy server is the
-    longest of these. Raises OSError."""
+    """Read a small /proc file with a single read(2), which gives a consistent snapshot. Raises OSError.
+
+    The longest such file is a busy server's list of children.
+    """
     descriptor = os.open(path, os.O_RDONLY)
     try:
         return os.read(descriptor, 65536)
@@ -23,7 +24,7 @@ def read(path: str) -> bytes:
 
 
 def stat(pid: int) -> tuple[str, list[bytes]]:
-    """The command name of a process and the fields of its `stat` after it, field 3 first. Raises OSError."""
+    """Return a process's command name and the later fields of /proc/PID/stat, from field 3 on. Raises OSError."""
     # The command name may hold spaces and brackets.
     before, _, after = read(f"/proc/{pid}/stat").rpartition(b")")
     return before.partition(b"(")[2].decode(errors="replace"), after.split()
@@ -35,20 +36,20 @@ def runnable_tasks() -> int:
 
 
 def cwd(pid: int) -> str:
-    """Where a process works, with ` (deleted)` after a folder that is gone. Raises OSError."""
+    """Return a process's working directory, followed by ` (deleted)` if it has been removed. Raises OSError."""
     return os.readlink(f"/proc/{pid}/cwd")  # noqa: PTH115  (a Path would cost more than the reading)
 
 
 def own_ticks(fields: list[bytes]) -> int:
-    """Clock ticks of CPU that a process has used itself, user and system, from the fields of its `stat`."""
+    """Return the user and system CPU ticks of the process itself, from the fields of its `stat`."""
     return int(fields[11]) + int(fields[12])
 
 
 def exact_cpu_s(pid: int) -> float:
-    """CPU seconds of a process with one thread.
+    """Return the CPU seconds of a single-threaded process, from schedstat if the kernel has it. Raises OSError.
 
-    Whole ticks leave out 10 ms of each process on average, user and system: of a hundred new ones a second of CPU. So
-    the scheduler's own count is read, where the kernel has it. Raises OSError.
+    Whole ticks undercount each process by 10 ms on average, user and system together, which adds up to a second for a
+    hundred new processes.
     """
     try:
         return int(read(f"/proc/{pid}/schedstat").split()[0]) / 1e9
@@ -57,7 +58,7 @@ def exact_cpu_s(pid: int) -> float:
 
 
 def children_ticks(fields: list[bytes]) -> int:
-    """Clock ticks of CPU of the children that it has collected."""
+    """Return the CPU ticks of the children that a process has reaped, from the fields of its `stat`."""
     return int(fields[13]) + int(fields[14])
 
 
@@ -67,12 +68,12 @@ def lists_children() -> bool:
 
 
 def children(pid: int) -> list[int]:
-    """The children of a process with one thread. Raises OSError if it is gone."""
+    """Return the child pids of a single-threaded process. Raises OSError if it has exited."""
     return _children(pid, pid)
 
 
 def children_of_all_threads(pid: int) -> list[int]:
-    """The children of a process, whichever thread made them. Raises OSError if it is gone."""
+    """Return the child pids of all threads of a process. Raises OSError if it has exited."""
     threads = os.listdir(f"/proc/{pid}/task")  # noqa: PTH208  (Path objects would cost more than the reading)
     return [child for thread in threads for child in _children(pid, int(thread))]
 

@@ -21,13 +21,13 @@ from typing import NamedTuple
 
 from labkit.clusters.system import procfs, programs
 
-_LINE = 6  # of postmaster.pid, from 0: key and id of the segment (LOCK_FILE_LINE_SHMEM_KEY, miscadmin.h)
+_SHMEM_KEY_LINE = 6  # zero-based line of postmaster.pid with the key and id (LOCK_FILE_LINE_SHMEM_KEY)
 _IPC_RMID, _IPC_STAT, _IPC_PRIVATE = 0, 2, 0
 _SHM_RDONLY = 0o10000
 _SHMID_DS = {"linux": "=I76xI4xQ", "darwin": "=20xI12xIH"}
 """The offsets of the key, shm_cpid and shm_nattch in struct shmid_ds (sys/shm.h), on 64-bit systems."""
 _HEADER = struct.Struct("@iiNNI")  # PGShmemHeader (pg_shmem.h), as far as the handle of the control segment
-_CONTROL = struct.Struct("@III0N")  # dsm_control_header (dsm.c): magic, items in use, items in all
+_CONTROL = struct.Struct("@III0N")  # dsm_control_header (dsm.c): magic, items in use, capacity
 _ITEM = struct.Struct("@IINNP?0N")  # dsm_control_item: handle, references, …
 _HEADER_MAGIC, _CONTROL_MAGIC = 679834894, 0x9A503D32
 _LIBC = ctypes.CDLL(None)
@@ -47,7 +47,7 @@ def release(data: Path) -> None:
     Ids and pids are reused. So the segment must have the key, the id and the creator that postmaster.pid records, and
     no process may be attached to it.
     """
-    if (segment := _recorded(data)) and not segment.attached:
+    if (segment := _recorded_segment(data)) and not segment.attached:
         _remove(segment.id)
 
 
@@ -56,7 +56,7 @@ def in_use(data: Path) -> bool:
 
     Return True on a system whose segments cannot be inspected.
     """
-    segment = _recorded(data)
+    segment = _recorded_segment(data)
     return bool(segment and segment.attached) or sys.platform not in _SHMID_DS
 
 
@@ -74,17 +74,17 @@ def released_after(pids: Collection[int]) -> Iterator[None]:
 
 
 def release_private(pids: Collection[int]) -> None:
-    """Remove the segments that killed processes had made for themselves and their children: 130 MB of Pgpool-II."""
+    """Remove the IPC_PRIVATE segments that these killed processes created, such as Pgpool-II's 130 MB."""
     for segment in _segments():
         if segment.key == _IPC_PRIVATE and segment.creator in pids and not segment.attached:
             _LIBC.shmctl(segment.id, _IPC_RMID, None)
 
 
-def _recorded(data: Path) -> _Segment | None:
+def _recorded_segment(data: Path) -> _Segment | None:
     """Return the segment that postmaster.pid records, if it still exists and was created by that postmaster."""
     try:
         lines = (data / "postmaster.pid").read_text(encoding="utf-8").splitlines()
-        key, segment_id = map(int, lines[_LINE].split())
+        key, segment_id = map(int, lines[_SHMEM_KEY_LINE].split())
         pid = abs(int(lines[0]))  # a single-user server, such as initdb's, negates its pid
     except (OSError, ValueError, IndexError):  # a clean shutdown, or killed before it had a segment
         return None
@@ -149,8 +149,10 @@ def _read_posix_object(name: str) -> bytes:
 
 
 def release_semaphore(folder: Path, pid: int) -> None:
-    """Remove the semaphore of a pg_autoctl that was killed in `folder`, and its pid file, which would keep another from
-    starting once the number is some other process's. Does nothing for any other program."""
+    """Remove the semaphore and pid file of a pg_autoctl that was killed in `folder`; ignore any other program.
+
+    A stale pid file would keep the next pg_autoctl from starting once its pid is reused.
+    """
     for pid_file in folder.glob("run/pg_autoctl/**/pg_autoctl.pid"):
         with contextlib.suppress(OSError, ValueError, IndexError):
             lines = pid_file.read_text(encoding="utf-8").splitlines()

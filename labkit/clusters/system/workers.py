@@ -1,7 +1,7 @@
-"""A pool of fresh Python processes that do not execute the user's script again.
+"""A pool of fresh Python processes that do not re-execute the user's script.
 
-Those of `multiprocessing` do, to find what the script defines: it needs `if __name__ == "__main__":` then, and cannot
-come from standard input. Here what the script defines travels with each task, by value, as in joblib.
+`multiprocessing` workers do re-execute it to find its definitions, so the script needs `if __name__ == "__main__":` and
+cannot come from standard input. Here the script's definitions are pickled by value with each task, as in joblib.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class _Launch(popen_spawn_posix.Popen):
-    """Starts a process by the protocol of `spawn`, and tells it of no main module. There is no option for that."""
+class _SpawnWithoutMain(popen_spawn_posix.Popen):
+    """A launcher that follows the `spawn` protocol but omits the main module, for which there is no option."""
 
     _fds: list[int]
 
@@ -32,14 +32,14 @@ class _Launch(popen_spawn_posix.Popen):
         tracker = resource_tracker.getfd()
         assert tracker is not None
         preparation = spawn.get_preparation_data(process.name)
-        told = io.BytesIO()
+        payload = io.BytesIO()
         context.set_spawning_popen(self)
         try:
-            reduction.dump({key: value for key, value in preparation.items() if "init_main" not in key}, told)
-            reduction.dump(process, told)
+            reduction.dump({key: value for key, value in preparation.items() if "init_main" not in key}, payload)
+            reduction.dump(process, payload)
         finally:
             context.set_spawning_popen(None)
-        # Each side learns of the other's end by a pipe that closes, so all four stay open as long as their process.
+        # Each side detects the other's exit when a pipe closes, so each pipe end stays open for its process's lifetime.
         self.sentinel, alive = os.pipe()
         reading, writing = os.pipe()
         self.finalizer = util.Finalize(self, _close, (self.sentinel, writing))
@@ -49,7 +49,7 @@ class _Launch(popen_spawn_posix.Popen):
         finally:
             _close(reading, alive)
         with open(writing, "wb", closefd=False) as pipe:
-            pipe.write(told.getbuffer())
+            pipe.write(payload.getbuffer())
 
 
 def _close(*descriptors: int) -> None:
@@ -58,7 +58,7 @@ def _close(*descriptors: int) -> None:
 
 
 class _Worker(context.SpawnProcess):
-    _Popen = staticmethod(_Launch)
+    _Popen = staticmethod(_SpawnWithoutMain)
 
 
 class _Context(context.SpawnContext):
@@ -66,22 +66,22 @@ class _Context(context.SpawnContext):
 
 
 CONTEXT = _Context()
-"""Makes the barriers and values that workers share."""
+"""The multiprocessing context for creating the barriers and values that workers share."""
 
 
 class Workers(ProcessPoolExecutor):
-    """So many processes, each of which begins with `begin(*arguments)`."""
+    """A pool of `processes` workers, each of which first calls `initializer(*arguments)`."""
 
-    def __init__(self, processes: int, begin: Callable[..., object] | None = None, *arguments: object) -> None:
-        super().__init__(processes, CONTEXT, begin, arguments)  # type: ignore[arg-type]
+    def __init__(self, processes: int, initializer: Callable[..., object] | None = None, *arguments: object) -> None:
+        super().__init__(processes, CONTEXT, initializer, arguments)  # type: ignore[arg-type]
 
-    def submit(self, function: Callable[P, R], /, *arguments: P.args, **named: P.kwargs) -> Future[R]:
-        task: Any = _ByValue(functools.partial(function, *arguments, **named))
-        return super().submit(_perform, task)
+    def submit(self, function: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs) -> Future[R]:
+        task: Any = _PickledByValue(functools.partial(function, *arguments, **keywords))
+        return super().submit(_run_task, task)
 
 
-class _ByValue:
-    """Arrives as its content, with the classes and functions that no module offers."""
+class _PickledByValue:
+    """A wrapper that unpickles as its content, including classes and functions that cannot be imported."""
 
     def __init__(self, content: object) -> None:
         self._content = content
@@ -90,11 +90,12 @@ class _ByValue:
         return pickle.loads, (cloudpickle.dumps(self._content),)
 
 
-def _perform(task: Callable[[], object]) -> Any:
+def _run_task(task: Callable[[], object]) -> Any:
     try:
-        return _ByValue(task())
+        return _PickledByValue(task())
     except Exception as error:
         kind = type(error)
-        if kind.__module__ == "__main__":  # the pool sends an error by the name of its class, which it looks up first
+        # The pool pickles an exception by class name, so the class must be in __main__.
+        if kind.__module__ == "__main__":
             setattr(sys.modules["__main__"], kind.__name__, kind)
         raise
