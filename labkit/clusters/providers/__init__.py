@@ -1,4 +1,7 @@
-"""Where servers come from. `provider` gives one by name; declared.py says what each can do."""
+"""Providers of servers: embedded processes, Docker containers, and attached servers that already exist.
+
+`get_provider` returns a provider by name. declarations.py lists each provider's capabilities without loading it.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,11 @@ from labkit.errors import BadInput
 
 if TYPE_CHECKING:
     from labkit.clusters.providers.provisioning import Provider
-else:  # on first use: those who only read runs import the declarations from here, and may have no psycopg
+else:  # lazy: code that only reads runs imports the declarations from this package, and may have no psycopg
     _OFFERED = {
         "attach.provider": ["AttachProvider"],
         "embedded.provider": ["EmbeddedProvider"],
-        "provisioning": ["Provider"],
+        "interface": ["Provider"],
     }
     __getattr__, _, _ = lazy_loader.attach(__name__, submod_attrs=_OFFERED)
 
@@ -46,7 +49,7 @@ PROVIDERS: dict[str, Callable[[], Provider]] = {
 
 
 def provider(name: str) -> Provider:
-    """The provider of that name. Raises BadInput naming those that exist."""
+    """Return the provider called `name`. Raises BadInput, which lists the valid names."""
     try:
         return PROVIDERS[name]()
     except KeyError:

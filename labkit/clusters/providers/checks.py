@@ -1,4 +1,4 @@
-"""What is checked before anything starts: the specification, who else is at work, the disk."""
+"""Checks and start-up steps that providers share: validating a specification, locking, disk space, starting nodes."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from labkit._internal.remedies import Remedy, advice, setting
 from labkit._internal.units import MIB, count
 from labkit.clusters import sql
 from labkit.clusters.node import Node, named_by
-from labkit.clusters.providers import names
+from labkit.clusters.providers import declared
 from labkit.clusters.providers.provisioning import ClusterSpec
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
 NODE_BYTES = 200 * MIB
-"""A new node: 40 MB of system tables, and up to ten WAL segments before the first checkpoint recycles them."""
+"""Disk space for a new node: 40 MB of catalogs, and up to ten WAL segments before a checkpoint recycles them."""
 NODE_FACTS = (
     "port",
     "listen_addresses",
@@ -31,26 +31,26 @@ NODE_FACTS = (
     "hba_file",
     "data_directory",
 )
-"""Settings that are given on each node's command line; an experiment cannot name them."""
+"""Settings that labkit passes on each node's command line; an experiment cannot set them."""
 
 CONNECTION_OPTIONS = {"sslmode": "disable", "gssencmode": "disable"}
-"""What stays on one machine needs no encryption, and asking a server about it costs two round trips per connection."""
+"""Local traffic needs no encryption, and negotiating it costs two round trips per connection."""
 FREE_DISK = (advice("free some"), setting("LABKIT_DATA", "a folder on a larger disk"))
 
 
 def check_spec(spec: ClusterSpec) -> None:
-    """Raises BadInput naming everything in a specification that is invalid."""
-    problems = [f"name: {problem}" for problem in names.problems(spec.name)]
+    """Raise BadInput that lists everything invalid in a cluster specification."""
+    problems = [f"name: {problem}" for problem in declared.problems(spec.name)]
     if not 0 <= spec.replicas <= 8:
         problems.append(f"replicas: {spec.replicas} is out of range, it must be between 0 and 8")
     if spec.base_port and not 1024 <= spec.base_port <= 65535 - 8:
         problems.append(f"base_port: {spec.base_port} is out of range, it must be 0 (any) or between 1024 and 65527")
-    if found := problems + check_settings(spec.settings):
-        raise BadInput(found, subject="cluster specification")
+    if all_problems := problems + check_settings(spec.settings):
+        raise BadInput(all_problems, subject="cluster specification")
 
 
 def check_settings(settings: Mapping[str, str]) -> list[str]:
-    """What is wrong with an experiment's settings by their form alone, one sentence each."""
+    """Return the problems of an experiment's settings that can be found without a server, one sentence each."""
     problems = []
     for name, value in settings.items():
         if not name.replace("_", "").replace(".", "").isalnum() or not name.isascii():
@@ -62,7 +62,7 @@ def check_settings(settings: Mapping[str, str]) -> list[str]:
     return problems
 
 
-# An experiment that changes these needs a new cluster: replicas stop replaying if they get less than the primary had.
+# Changing these needs a new cluster: a replica pauses replay if its value is lower than the primary's.
 FIXED_SETTINGS = (
     "max_connections",
     "max_worker_processes",
@@ -73,27 +73,27 @@ FIXED_SETTINGS = (
 
 
 class MoreReplicas(ClusterError):
-    """A cluster has more replicas than are asked for."""
+    """An existing cluster has more replicas than were requested."""
 
 
-def check_replicas(spec: ClusterSpec, nodes: int, fewer: Remedy) -> None:
-    """Raises MoreReplicas if the cluster has more nodes than are asked for; `fewer` takes some away."""
+def check_replicas(spec: ClusterSpec, nodes: int, shrink: Remedy) -> None:
+    """Raise TooManyReplicas if the cluster has more nodes than requested; `shrink` is the remedy that removes some."""
     if nodes > len(spec.node_names):
         raise MoreReplicas(
             f"cluster {spec.name} has {count(nodes - 1, 'replica')}, but the request is for {spec.replicas}",
-            remedy=[advice(f"ask for {nodes - 1}"), advice("take another name"), fewer],
+            remedy=[advice(f"ask for {nodes - 1}"), advice("take another name"), shrink],
         )
 
 
 def other_ports(spec: ClusterSpec, ports: Iterable[int], recreate: Remedy, effect: str = "") -> ClusterError:
-    """The error, not raised, for a cluster that does not listen from the base port that is asked for."""
-    has = f"cluster {spec.name} listens on {', '.join(map(str, ports))}"
-    reason = f"{has}, but the request is for base port {spec.base_port}{effect}"
+    """Return (not raise) the error for an existing cluster whose ports do not match the requested base port."""
+    actual = f"cluster {spec.name} listens on {', '.join(map(str, ports))}"
+    reason = f"{actual}, but the request is for base port {spec.base_port}{effect}"
     return ClusterError(reason, remedy=[advice("leave it out"), recreate])
 
 
 def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:
-    """Raises ClusterError if more than one node would be primary; `primaries` are those that would, by their data."""
+    """Raise ClusterError if more than one node would start as a primary; `primaries` names those that would."""
     if len(primaries) < 2:
         return
     running = [name for name in primaries if cluster.node(name).control.running()]
@@ -107,10 +107,10 @@ def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:
 
 
 def start_all(cluster: Cluster, deadline_s: float, without_data: Collection[str] = ()) -> None:
-    """Start every node that can be started, until it answers, before reporting why another cannot.
+    """Start all nodes that can be started and wait for them, and only then report the first one that failed.
 
-    Those `without_data` are not tried. What helps a node depends on the others: the primary is copied, or a replica
-    takes the place of one that is lost. Raises ClusterError, WaitTimeout.
+    Nodes in `without_data` are not tried. The remedy for a failed node depends on the others: a rejoin if a primary is
+    running, or else a failover to a replica. Raises ClusterError, WaitTimeout.
     """
     problems = {name: ClusterError("its data is gone or damaged", node=name) for name in without_data}
     starts: Sequence[Callable[[Node], None]] = (
@@ -125,7 +125,7 @@ def start_all(cluster: Cluster, deadline_s: float, without_data: Collection[str]
                 except ClusterError as error:
                     problems[node.name] = error
     if not problems:
-        _follow_by_socket(cluster)
+        _repoint_to_sockets(cluster)
         return
     name, problem = next(iter(problems.items()))
     if not problem.remedies:
@@ -137,19 +137,20 @@ def start_all(cluster: Cluster, deadline_s: float, without_data: Collection[str]
     raise problem
 
 
-def _follow_by_socket(cluster: Cluster) -> None:
-    """Replicas that an earlier release has told a port are told the socket, where that is the safe way."""
+def _repoint_to_sockets(cluster: Cluster) -> None:
+    """Switch replicas that an earlier release pointed at a TCP port to the Unix socket, where that is safer."""
     for node in cluster.nodes:
         if node.upstream != node.peer:
             with node.session() as connection:
-                told = sql.settings(connection, ["primary_conninfo"])["primary_conninfo"]
-                source = named_by(told, cluster.nodes)
-                if source and source.upstream[0] not in told and str(node.passfile) in told:  # else a manager's
+                conninfo = sql.settings(connection, ["primary_conninfo"])["primary_conninfo"]
+                source = named_by(conninfo, cluster.nodes)
+                # Without labkit's passfile, the setting belongs to an HA manager.
+                if source and source.upstream[0] not in conninfo and str(node.passfile) in conninfo:
                     sql.configure(connection, {"primary_conninfo": node.source(source)})
 
 
 def check_fixed(cluster: Cluster, differing: Collection[str]) -> None:
-    """Raises ClusterError if a setting that a cluster cannot change is to change."""
+    """Raise ClusterError if any of the `differing` settings cannot be changed in an existing cluster."""
     if fixed := sorted(set(differing) & set(FIXED_SETTINGS)):
         raise ClusterError(
             f"{', '.join(fixed)} cannot change in cluster {cluster.name}, whose replicas depend on it",
@@ -158,19 +159,19 @@ def check_fixed(cluster: Cluster, differing: Collection[str]) -> None:
 
 
 def need_restart(nodes: Sequence[Node], differing: Collection[str]) -> list[Node]:
-    """Have running servers read their settings again; returns those that use the changed ones only after a restart."""
-    found = []
+    """Reload running servers, and return those that need a restart to apply the `differing` settings."""
+    pending = []
     for node in nodes:
         with node.session() as connection:
             sql.reload(connection)
-            found += [node] if sql.needs_restart(connection, differing) else []
-    return found
+            pending += [node] if sql.needs_restart(connection, differing) else []
+    return pending
 
 
 def alone_on(folder: Path, cluster: str, deadline_s: float) -> contextlib.AbstractContextManager[None]:
-    """One `up` or `down` of a cluster at a time; the lock is in `folder`, beside the cluster's own.
+    """Return the lock that serializes `up` and `down` of a cluster. Its file is in `folder`, next to the cluster.
 
-    Raises WaitTimeout naming the process that still works on the cluster at the deadline.
+    Raises WaitTimeout, which names the process that still holds the lock at the deadline.
     """
     return files.locked(
         folder / f".{cluster}.lock",
@@ -184,7 +185,7 @@ def alone_on(folder: Path, cluster: str, deadline_s: float) -> contextlib.Abstra
 
 
 def check_disk(folder: Path, needed_bytes: int, what: str) -> None:
-    """Raises ClusterError if the file system of `folder` has less than `needed_bytes` free."""
+    """Raise ClusterError if the file system of `folder` has less than `needed_bytes` free."""
     while not folder.exists():
         folder = folder.parent
     free = psutil.disk_usage(str(folder)).free

@@ -1,7 +1,7 @@
-"""What every provider declares about itself before it is loaded: parameters ask here what its nodes can do.
+"""Static facts for validating parameters without loading a provider: its capabilities, and the rule for cluster names.
 
-Imports neither psycopg nor docker. The providers take their declarations from here, and a test checks their controls
-against them.
+This module imports neither psycopg nor docker. The providers take their declarations from here, and a test checks their
+node controls against them.
 """
 
 from __future__ import annotations
@@ -18,17 +18,18 @@ ProviderName = Literal["embedded", "docker", "attach"]
 
 
 class Owned:
-    """The power over servers that are the lab's: to configure, start and stop them. It has no protocol."""
+    """The capability to configure, start and stop servers, because labkit owns them. It is a marker without methods."""
 
 
 @dataclass(frozen=True)
 class DeclaredProvider:
-    """What a provider declares about itself.
+    """A provider's name, folder and capabilities.
 
     Attributes:
-        root: where its clusters have their folders: those of two providers may share a name, and are kept apart.
-        powers: Owned, the protocols that its nodes' controls keep, and ReplicaKeeper if it keeps that one itself.
-        without: why it has no more of them.
+        root: returns the folder of its clusters. Each provider has its own, because cluster names may coincide.
+        powers: its capabilities: Owned, the protocols that its nodes' controls implement, and SupportsReplicaRebuild
+            if the provider itself implements that.
+        without: the reason why it lacks the other capabilities.
     """
 
     name: ProviderName
@@ -59,11 +60,21 @@ assert tuple(DECLARED) == get_args(ProviderName)
 
 
 def lacking(provider: ProviderName, needs: Mapping[type, str]) -> list[str]:
-    """A sentence for each of the powers that are needed (power -> what needs it) and that the provider has not."""
+    """Return a sentence for each capability in `needs` (capability -> the feature needing it) that `provider` lacks."""
     chosen = DECLARED[provider]
     return [
-        f"{what} needs provider {' or '.join(each.name for each in DECLARED.values() if power in each.powers)}; "
-        f"{provider} cannot: {chosen.without}"
-        for power, what in needs.items()
-        if power not in chosen.powers
+        f"{feature} needs provider {' or '.join(_providers_with(capability))}; {provider} cannot: {chosen.without}"
+        for capability, feature in needs.items()
+        if capability not in chosen.powers
     ]
+
+
+def _providers_with(capability: type) -> list[str]:
+    return [declaration.name for declaration in DECLARED.values() if capability in declaration.powers]
+
+
+def problems(name: str) -> list[str]:
+    """Return the problems of a cluster name, which also becomes a folder name; empty if it is valid."""
+    if not name.replace("-", "").replace("_", "").isalnum() or not name.isascii() or not name[0].isalnum():
+        return [f"{name!r} must be made of letters, digits, - and _, and begin with a letter or digit"]
+    return [f"{name!r} is longer than 40 characters"] if len(name) > 40 else []

@@ -1,4 +1,4 @@
-"""How servers come to exist: the one protocol that every provider has."""
+"""The interface that every provider implements, and the cluster specification that it takes."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ClusterSpec:
-    """What a cluster should be.
+    """The specification of a cluster to bring up.
 
-    `settings` are PostgreSQL settings that an experiment names on top of configs/postgresql/, the same on
-    every node. `base_port` 0 takes any free ports on 127.0.0.1; otherwise node i listens on base_port + i.
-    `makes_tables`: whether labkit will make tables there, which others' servers have to allow; `seeds`: whether the
-    users table is one of them, which takes more rights.
+    Attributes:
+        base_port: 0 takes any free ports on 127.0.0.1; otherwise node i listens on base_port + i.
+        settings: PostgreSQL settings of an experiment, applied to every node on top of configs/postgresql/.
+        makes_tables: whether labkit will create tables, which attached servers must permit.
+        seeds: whether labkit will seed the users table, which needs further privileges.
     """
 
     name: str = "lab"
@@ -30,12 +31,12 @@ class ClusterSpec:
 
     @property
     def node_names(self) -> list[str]:
-        """pg1 is the first primary, pg2 … its replicas."""
+        """The names of the nodes: pg1 is the initial primary, and pg2 onwards are its replicas."""
         return [f"pg{i + 1}" for i in range(self.replicas + 1)]
 
 
 class Provider(Protocol):
-    """Creates a cluster and removes it again."""
+    """A source of clusters, which creates, finds and removes them."""
 
     declared: DeclaredProvider
 
@@ -47,13 +48,13 @@ class Provider(Protocol):
         ...
 
     def find(self, name: str) -> Cluster | None:
-        """The cluster of that name in its current state, running or not; None if there is none."""
+        """Return the cluster called `name` in its current state, running or not; None if it does not exist."""
         ...
 
     def names(self) -> list[str]:
-        """The existing clusters, running or not, whole or cut off while being made."""
+        """Return the names of all existing clusters, including stopped and partly created ones."""
         ...
 
     def down(self, name: str, *, purge: bool = False) -> None:
-        """Stop every server; with `purge` delete their data too. No error if there is nothing."""
+        """Stop every server; with `purge`, delete their data too. Do nothing if the cluster does not exist."""
         ...

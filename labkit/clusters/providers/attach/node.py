@@ -1,4 +1,4 @@
-"""One server that is not labkit's: it is asked over SQL, and nothing of it is changed."""
+"""A node for an attached server, which labkit queries over SQL but never controls or reconfigures."""
 
 from __future__ import annotations
 
@@ -16,73 +16,80 @@ from labkit.clusters.powers import KillScope, Signalled, StopMode
 from labkit.errors import ClusterError
 
 _KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3}
-"""In seconds: a server whose cable is pulled is given up within half a minute. Systems wait for two hours."""
+"""TCP keepalives that detect an unreachable server within half a minute; the system default is two hours."""
 
 
 class AttachedNode(Node):
-    """A server known by its connection string, used by every role that labkit would otherwise have."""
+    """A server given by one connection string, which is used in place of all of labkit's own database users."""
 
     is_lowered = False
-    _heeds_service = True
+    _honours_pgservice = True
 
     def __init__(self, name: str, dsn: str) -> None:
         keywords = conninfo_to_dict(dsn)
         self._dsn = make_conninfo(dsn, **{name: value for name, value in _KEEPALIVES.items() if name not in keywords})
         super().__init__(
-            name, str(keywords.get("host") or "localhost"), int(keywords.get("port") or 5432), _Foreign(name, dsn), {}
+            name,
+            str(keywords.get("host") or "localhost"),
+            int(keywords.get("port") or 5432),
+            _AttachedControl(name, dsn),
+            {},
         )
 
     def conninfo(self, user: User = "admin", **options: str | int) -> str:  # noqa: ARG002
-        """The connection string; `options` are more libpq keywords. Neither `user` nor a dbname makes a difference."""
-        given: dict[str, str | int] = {"application_name": "labkit", "connect_timeout": 5}
-        given |= {name: value for name, value in options.items() if name != "dbname"}
-        if "options" in given:
-            # libpq takes a session that only reads for one of a replica.
-            given |= {"options": self._with(given["options"]), "target_session_attrs": "any"}
-        return make_conninfo(self._dsn, **given)
+        """Return the connection string, with `options` as extra libpq keywords. `user` and a dbname are ignored."""
+        keywords: dict[str, str | int] = {"application_name": "labkit", "connect_timeout": 5}
+        keywords |= {name: value for name, value in options.items() if name != "dbname"}
+        if "options" in keywords:
+            # The options may make the session read-only, which target_session_attrs would mistake for a replica.
+            keywords |= {"options": self._append_options(keywords["options"]), "target_session_attrs": "any"}
+        return make_conninfo(self._dsn, **keywords)
 
     def lower_isolation(self, connection: sql.Connection) -> None:
-        """A replica whose default is serializable refuses every query: this and later connections get the next best."""
+        """Switch this and later connections to repeatable read on a replica whose default is serializable.
+
+        A hot standby rejects every query at the serializable level.
+        """
         if connection.info.parameter_status("in_hot_standby") != "on":
             return
         if connection.execute("SHOW default_transaction_isolation").fetchone() == ("serializable",):
             connection.execute("SET default_transaction_isolation = 'repeatable read'")
-            options = self._with(r"-c default_transaction_isolation=repeatable\ read")
+            options = self._append_options(r"-c default_transaction_isolation=repeatable\ read")
             self._dsn, self.is_lowered = make_conninfo(self._dsn, options=options), True
 
-    def _with(self, options: str | int) -> str:
+    def _append_options(self, options: str | int) -> str:
         return f"{conninfo_to_dict(self._dsn).get('options') or os.environ.get('PGOPTIONS', '')} {options}".strip()
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
-        """The same as `conninfo`: the owner of the server says how one logs in."""
+        """Return `conninfo` unchanged, because the server's owner decides how clients authenticate."""
         return self.conninfo(user, **options)
 
     def connect(self, user: User = "admin", **kwargs: Any) -> psycopg.Connection[Any]:
-        """An open connection in autocommit mode; `kwargs` go to psycopg.connect. Raises ClusterError."""
+        """Open a connection in autocommit mode; `kwargs` are passed to psycopg.connect. Raises ClusterError."""
         try:
             return super().connect(user, **kwargs)
         except ClusterError as error:
             raise ClusterError(f"{self.host}:{self.port}: {error.__cause__}", node=self.name) from error.__cause__
 
     def reload(self) -> None:
-        """Always refused: raises ClusterError."""
-        refuse(self.name, "told to read its configuration again")
+        """Raise ClusterError: labkit does not reload an attached server."""
+        refuse(self.name, "reloaded")
 
     def configure(self, settings: Mapping[str, str | float | None], *, restart: bool = False) -> None:  # noqa: ARG002
-        """Always refused: raises ClusterError."""
+        """Raise ClusterError: labkit does not configure an attached server."""
         refuse(self.name, f"configured ({', '.join(settings)})")
 
     def promote(self, deadline_s: float = 30.0) -> None:  # noqa: ARG002
-        """Always refused: raises ClusterError."""
+        """Raise ClusterError: labkit does not promote an attached server."""
         refuse(self.name, "promoted")
 
     def repoint(self, to: Node, deadline_s: float = 30.0) -> None:  # noqa: ARG002
-        """Always refused: raises ClusterError."""
+        """Raise ClusterError: labkit does not repoint an attached server."""
         refuse(self.name, f"repointed to {to.name}")
 
 
-class _Foreign:
-    """NodeControl of a server that labkit does not own: it can only be asked whether it is there."""
+class _AttachedControl:
+    """The NodeControl of an attached server. It can report whether the server is running, and refuses all else."""
 
     def __init__(self, name: str, dsn: str) -> None:
         self.name, self._dsn = name, dsn
@@ -104,9 +111,9 @@ class _Foreign:
         refuse(self.name, "resumed")
 
     def running(self) -> bool:
-        # Also a server that refuses connections is running.
-        answer = psycopg.pq.PGconn.ping(make_conninfo(self._dsn, connect_timeout=2).encode())
-        return answer in (psycopg.pq.Ping.OK, psycopg.pq.Ping.REJECT)
+        # A server that rejects connections is still running.
+        status = psycopg.pq.PGconn.ping(make_conninfo(self._dsn, connect_timeout=2).encode())
+        return status in (psycopg.pq.Ping.OK, psycopg.pq.Ping.REJECT)
 
     def log_tail(self, lines: int = 20) -> str:  # noqa: ARG002
         return ""
@@ -115,6 +122,7 @@ class _Foreign:
         return {}
 
 
-def refuse(what: str, verb: str) -> NoReturn:
-    reason = f"{what} is attached, not owned by labkit: it cannot be {verb} from here"
+def refuse(subject: str, verb: str) -> NoReturn:
+    """Raise a ClusterError: the attached server or cluster `subject` cannot be `verb` (such as "stopped")."""
+    reason = f"{subject} is attached, not owned by labkit: it cannot be {verb} from here"
     raise ClusterError(reason, remedy=advice("ask its owner"))

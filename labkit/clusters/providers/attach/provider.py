@@ -1,8 +1,8 @@
-"""Servers that exist already and are not labkit's: read, loaded and sampled over SQL, never started or changed.
+"""The provider for attached servers, which labkit queries, loads and samples over SQL, but never starts or changes.
 
-They are named by $LABKIT_ATTACH: connection strings separated by blanks (URIs), or the path of a YAML file that holds
-a list of them, or a mapping of node names to them. The user of each needs the role pg_monitor for the lag and the
-states of connections; on the primary also pg_checkpoint and the right to create tables in that database, for seeding.
+$LABKIT_ATTACH lists them: either space-separated URIs, or the path of a YAML file with a list of connection strings or
+a mapping from node names to them. The database user needs the role pg_monitor to see lag and connection states. For
+seeding, it also needs pg_checkpoint and the privilege to create tables on the primary.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from labkit.clusters.providers.provisioning import ClusterSpec
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 LEAST_MAJOR = 14
-_BEHIND_S = 60.0
-_FACTS = SQL("""
+_MAX_LAG_S = 60.0
+_SERVER_FACTS = SQL("""
 SELECT current_setting('server_version') AS version,
        pg_backend_pid() AS process,
        (SELECT system_identifier FROM pg_control_system()) AS system_identifier,
@@ -52,8 +52,8 @@ SELECT current_setting('server_version') AS version,
 
 
 @dataclass(frozen=True)
-class _Facts:
-    """What a server reports about itself and about what the user may do there."""
+class _ServerFacts:
+    """A server's version, identity and role, and the current user's privileges on it."""
 
     version: str
     process: int
@@ -62,28 +62,28 @@ class _Facts:
     user: str
     may_monitor: bool
     may_checkpoint: bool
-    schema: str | None  # where the user's tables are made, by the search_path
+    schema: str | None  # the schema in which search_path creates tables
     may_create: bool
-    made_users: bool | None  # whether labkit made the table `users`; None: there is none
+    made_users: bool | None  # whether labkit created the table `users`; None if it does not exist
     receives_by: str | None
 
     @property
     def application_name(self) -> str | None:
-        """The name that a replica gives its primary; None if it does not stream, or may not be asked."""
+        """The application_name that a replica sends to its primary; None if it is not streaming, or if hidden."""
         keywords = conninfo_to_dict(self.receives_by or "")
         name = keywords.get("application_name") or keywords.get("fallback_application_name")
         return str(name) if name else None
 
 
 class AttachProvider:
-    """Finds the servers that $LABKIT_ATTACH names; there is one cluster of them, whatever name it is asked for by."""
+    """The provider of the servers in $LABKIT_ATTACH. They form one cluster, whatever name is requested."""
 
     declared = ATTACH
     name = ATTACH.name
 
     def up(self, spec: ClusterSpec) -> Cluster:
-        """Connect to every server, and check roles and rights. Raises BadInput with everything that is wrong."""
-        cluster, facts = self._look(spec.name)
+        """Connect to every server, and check roles and privileges. Raises BadInput with all problems found."""
+        cluster, facts = self._inspect(spec.name)
         problems = list(cluster.problems)
         if spec.settings:
             problems.append(f"settings: {', '.join(spec.settings)} cannot be set on servers that labkit does not own")
@@ -97,41 +97,44 @@ class AttachProvider:
                 f"{named}{others}"
             )
         if len(facts) == len(cluster.nodes):
-            problems += _problems_of_roles(facts)
-        for name, found in facts.items():
-            problems += _problems_of_rights(name, found, spec)
+            problems += _role_problems(facts)
+        for name, server in facts.items():
+            problems += _privilege_problems(name, server, spec)
         if spec.makes_tables and not problems:
-            problems += _problems_of_lag(cluster)
+            problems += _lag_problems(cluster)
         if problems:
             raise BadInput(problems, subject=f"servers of {VARIABLE}")
         if lowered := [node.name for node in cluster.nodes if isinstance(node, AttachedNode) and node.is_lowered]:
-            notice(f"{_all(lowered)} asked with repeatable read: no replica offers serializable, the default there")
+            notice(
+                f"{_names_with_verb(lowered)} queried at repeatable read: "
+                "replicas do not support the default, serializable"
+            )
         return cluster
 
     def find(self, name: str) -> AttachedCluster | None:
-        """The attached servers, answering or not; None if none are named."""
-        return self._look(name)[0] if os.environ.get(VARIABLE) else None
+        """Return the attached cluster, reachable or not; None if $LABKIT_ATTACH is not set."""
+        return self._inspect(name)[0] if os.environ.get(VARIABLE) else None
 
     def names(self) -> list[str]:
         return ["attached"] if os.environ.get(VARIABLE) else []
 
     def down(self, name: str, *, purge: bool = False) -> None:
-        """Always refused: raises ClusterError."""
+        """Raise ClusterError: labkit does not stop or delete attached servers."""
         refuse(name, "deleted" if purge else "stopped")
 
-    def _look(self, name: str) -> tuple[AttachedCluster, dict[str, _Facts]]:
-        """The servers, and what those say that can be asked."""
+    def _inspect(self, name: str) -> tuple[AttachedCluster, dict[str, _ServerFacts]]:
+        """Connect to the attached servers; return the cluster, and the facts of each server that could be queried."""
         nodes = [AttachedNode(node, dsn) for node, dsn in connection_strings(os.environ).items()]
-        marks = {f"labkit-{secrets.token_hex(8)}": node for node in nodes}
-        facts: dict[str, _Facts] = {}
+        tags = {f"labkit-{secrets.token_hex(8)}": node for node in nodes}
+        facts: dict[str, _ServerFacts] = {}
         opened: list[psycopg.Connection[Any]] = []
         problems = []
         with contextlib.ExitStack() as stack:
-            for mark, node in marks.items():
+            for tag, node in tags.items():
                 try:
-                    connection = stack.enter_context(node.connect(application_name=mark))
+                    connection = stack.enter_context(node.connect(application_name=tag))
                     node.lower_isolation(connection)
-                    found = connection.cursor(row_factory=class_row(_Facts)).execute(_FACTS).fetchone()
+                    server = connection.cursor(row_factory=class_row(_ServerFacts)).execute(_SERVER_FACTS).fetchone()
                 except psycopg.Error as error:
                     problems.append(
                         f"{node.name}: it accepts the login, but not a query: {' '.join(str(error).split())}"
@@ -142,96 +145,97 @@ class AttachProvider:
                         "port, database, user and password"
                     )
                 else:
-                    assert found is not None
-                    if found.process != connection.info.backend_pid:
+                    assert server is not None
+                    if server.process != connection.info.backend_pid:
                         problems.append(
                             f"{node.name}: a connection pool answers at {node.host}:{node.port}, and passes on "
                             "to other clients what labkit sets for its connections; name the server behind it"
                         )
                     opened.append(connection)
-                    facts[node.name] = found
-                    node.application_name = found.application_name or node.name
-            for same in _of_one_server(marks, opened):
-                problems.append(_one_server(same))
-                for node in same[1:]:
+                    facts[node.name] = server
+                    node.application_name = server.application_name or node.name
+            for duplicates in _find_duplicates(tags, opened):
+                problems.append(_describe_duplicates(duplicates))
+                for node in duplicates[1:]:
                     facts.pop(node.name, None)
         used = Counter(node.application_name for node in nodes)
         for node in nodes:
             if used[node.application_name] > 1:
                 node.application_name = None
-        version = next((found.version.split()[0] for found in facts.values()), "unknown")
+        version = next((server.version.split()[0] for server in facts.values()), "unknown")
         cluster = AttachedCluster(name, self.name, [*nodes], binaries="", version=version)
         cluster.problems = problems
         return cluster, facts
 
 
-def _of_one_server(
-    marks: Mapping[str, AttachedNode], opened: Sequence[psycopg.Connection[Any]]
+def _find_duplicates(
+    tags: Mapping[str, AttachedNode], opened: Sequence[psycopg.Connection[Any]]
 ) -> list[list[AttachedNode]]:
-    """The nodes that are one server under several names: each of their connections sees all of these in its server.
+    """Return groups of nodes that are really one server: their connections appear in the same pg_stat_activity.
 
-    `marks`: the names by which the open connections to the nodes call themselves.
+    `tags` maps the application_name of each open connection to its node.
     """
-    seen: dict[tuple[str, ...], None] = {}
+    groups: dict[tuple[str, ...], None] = {}
     for connection in opened:
-        asked = "SELECT application_name FROM pg_stat_activity WHERE application_name = ANY(%s)"
-        here = {row[0] for row in connection.execute(asked, [list(marks)])}
-        seen[tuple(mark for mark in marks if mark in here)] = None
-    return [[marks[mark] for mark in here] for here in seen if len(here) > 1]
+        query = "SELECT application_name FROM pg_stat_activity WHERE application_name = ANY(%s)"
+        visible = {row[0] for row in connection.execute(query, [list(tags)])}
+        groups[tuple(tag for tag in tags if tag in visible)] = None
+    return [[tags[tag] for tag in visible] for visible in groups if len(visible) > 1]
 
 
-def _one_server(same: Sequence[AttachedNode]) -> str:
-    named = " and ".join(f"{node.name} ({node.host}:{node.port})" for node in same)
-    return f"{named} are one server under {len(same)} names; name each server once in {VARIABLE}"
+def _describe_duplicates(duplicates: Sequence[AttachedNode]) -> str:
+    named = " and ".join(f"{node.name} ({node.host}:{node.port})" for node in duplicates)
+    return f"{named} are one server under {len(duplicates)} names; name each server once in {VARIABLE}"
 
 
-def _problems_of_roles(facts: Mapping[str, _Facts]) -> list[str]:
-    primaries = [name for name, found in facts.items() if not found.in_recovery]
+def _role_problems(facts: Mapping[str, _ServerFacts]) -> list[str]:
+    primaries = [name for name, server in facts.items() if not server.in_recovery]
     if not primaries:
         return [
-            f"no primary: {_all(list(facts))} in recovery; add the connection string of their primary to {VARIABLE}"
+            f"no primary: {_names_with_verb(list(facts))} in recovery; add the connection string of their primary to "
+            f"{VARIABLE}"
         ]
     if len(primaries) > 1:
         return [
-            f"more than one primary: {_all(primaries)} not in recovery; name the servers of one replication only, and "
-            "if one of them should be a replica, ask its owner to make it one again"
+            f"more than one primary: {_names_with_verb(primaries)} not in recovery; name the servers of one cluster "
+            "only, and if one of them should be a replica, ask its owner to make it one again"
         ]
     (primary,) = primaries
     return [
         f"{name}: it is not a replica of {primary}: it was made by another initdb; name a replica of {primary} instead"
-        for name, found in facts.items()
-        if found.system_identifier != facts[primary].system_identifier
+        for name, server in facts.items()
+        if server.system_identifier != facts[primary].system_identifier
     ]
 
 
-def _problems_of_rights(name: str, found: _Facts, spec: ClusterSpec) -> list[str]:
+def _privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec) -> list[str]:
     problems = []
-    major = int(found.version.split(".")[0])
+    major = int(server.version.split(".")[0])
     if major < LEAST_MAJOR:
-        problems.append(f"{name}: it is PostgreSQL {found.version}, labkit needs {LEAST_MAJOR} or later")
-    if not found.may_monitor:
+        problems.append(f"{name}: it is PostgreSQL {server.version}, labkit needs {LEAST_MAJOR} or later")
+    if not server.may_monitor:
         problems.append(
-            f"{name}: user {found.user} may not see lag and connections; have its owner run GRANT pg_monitor TO "
-            f'"{found.user}" on the primary'
+            f"{name}: user {server.user} may not see lag and connections; have its owner run GRANT pg_monitor TO "
+            f'"{server.user}" on the primary'
         )
-    if found.in_recovery or not spec.makes_tables:
+    if server.in_recovery or not spec.makes_tables:
         return problems
-    if spec.seeds and not found.may_checkpoint:
-        remedy = f'GRANT pg_checkpoint TO "{found.user}"' if major >= 15 else f'ALTER ROLE "{found.user}" SUPERUSER'
+    if spec.seeds and not server.may_checkpoint:
+        remedy = f'GRANT pg_checkpoint TO "{server.user}"' if major >= 15 else f'ALTER ROLE "{server.user}" SUPERUSER'
         problems.append(
-            f"{name}: user {found.user} may not run CHECKPOINT, with which seeding ends; have its owner run {remedy}"
+            f"{name}: user {server.user} may not run CHECKPOINT, with which seeding ends; have its owner run {remedy}"
         )
-    if found.schema is None:
+    if server.schema is None:
         problems.append(
-            f"{name}: the search_path of user {found.user} names no schema that exists and that the user may use, so "
+            f"{name}: the search_path of user {server.user} names no schema that exists and that the user may use, so "
             "tables cannot be made; have its owner grant USAGE and CREATE on one of them"
         )
-    elif not found.may_create:
+    elif not server.may_create:
         problems.append(
-            f"{name}: user {found.user} may not create tables there; have its owner run GRANT CREATE ON SCHEMA "
-            f'{found.schema} TO "{found.user}" in that database'
+            f"{name}: user {server.user} may not create tables there; have its owner run GRANT CREATE ON SCHEMA "
+            f'{server.schema} TO "{server.user}" in that database'
         )
-    if spec.seeds and found.made_users is False:
+    if spec.seeds and server.made_users is False:
         problems.append(
             f"{name}: its database has a table `users` that labkit did not make, and seeding would replace it; "
             f"create a database for labkit and name that one in {VARIABLE}"
@@ -239,22 +243,22 @@ def _problems_of_rights(name: str, found: _Facts, spec: ClusterSpec) -> list[str
     return problems
 
 
-def _problems_of_lag(cluster: Cluster) -> list[str]:
-    """Replicas on which new tables would not arrive in time."""
+def _lag_problems(cluster: Cluster) -> list[str]:
+    """Return a problem for each replica that lags too far for new tables to reach it in time."""
     target, problems = cluster.primary().lsn().flushed or 0, []
     for node in cluster.replicas():
         with node.session() as connection:
-            if why := stalls.why_behind(connection, target, _BEHIND_S, oldest_s=_BEHIND_S):
-                problems.append(f"{node.name} ({node.host}:{node.port}): {why}; leave it out of {VARIABLE}")
+            if reason := stalls.why_behind(connection, target, _MAX_LAG_S, oldest_s=_MAX_LAG_S):
+                problems.append(f"{node.name} ({node.host}:{node.port}): {reason}; leave it out of {VARIABLE}")
     return problems
 
 
-def _all(names: Sequence[str]) -> str:
+def _names_with_verb(names: Sequence[str]) -> str:
     return f"{', '.join(names)} {'is' if len(names) == 1 else 'are'}"
 
 
 class AttachedCluster(Cluster):
-    """Servers of one replication; `problems` says why some of them could not be asked."""
+    """A primary and its replicas that labkit does not own. `problems` says why some could not be queried."""
 
     problems: Sequence[str] = ()
 
@@ -263,37 +267,41 @@ class AttachedCluster(Cluster):
         return ClusterError("; ".join(self.problems))
 
     def check_owned(self, verb: str) -> None:
-        """Always refused: raises ClusterError."""
+        """Raise ClusterError: labkit does not change the roles of attached servers."""
         refuse(f"cluster {self.name}", verb)
 
     def detached_replicas(self) -> dict[str, ClusterError]:
-        """Always empty: which server its replicas follow, or whether they read an archive, is up to their owner."""
+        """Return no replicas: their owner decides which server they follow, or whether they read an archive."""
         return {}
 
     def lag(self) -> list[ReplicaLag]:
-        """A replica that the primary does not know by a name of its own is asked itself whether it streams."""
+        """Return each replica's lag. If the primary cannot identify a replica, take the state from its WAL receiver."""
         return [
-            replace(lag, state=_state(self.node(lag.name))) if lag.state == "disconnected" else lag
+            replace(lag, state=_wal_receiver_status(self.node(lag.name))) if lag.state == "disconnected" else lag
             for lag in super().lag()
         ]
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
-        if why := stalls.why_behind(connection, target, deadline_s):
-            raise WaitTimeout(why, node=node.name, remedy=advice(f"leave {node.host}:{node.port} out of {VARIABLE}"))
+        if reason := stalls.why_behind(connection, target, deadline_s):
+            raise WaitTimeout(reason, node=node.name, remedy=advice(f"leave {node.host}:{node.port} out of {VARIABLE}"))
 
     def primary(self) -> Node:
-        """The one node that is not in recovery. Raises ClusterError if there is none, or more than one."""
+        """Return the one node that is not in recovery. Raises ClusterError if there is none, or more than one."""
         primaries = [node for node, role in self.roles().items() if role == "primary"]
         if len(primaries) == 1:
             return self.node(primaries[0])
-        said = f"more than one primary: {_all(primaries)} not in recovery" if primaries else "no primary answers"
-        reasons = "; ".join([said, *self.problems])
-        helps = advice(f"correct {VARIABLE}, or ask the owner of these servers")
-        raise ClusterError(reasons, remedy=helps)
+        problem = (
+            f"more than one primary: {_names_with_verb(primaries)} not in recovery"
+            if primaries
+            else "no primary answers"
+        )
+        reasons = "; ".join([problem, *self.problems])
+        remedy = advice(f"correct {VARIABLE}, or ask the owner of these servers")
+        raise ClusterError(reasons, remedy=remedy)
 
 
-def _state(replica: Node) -> str:
+def _wal_receiver_status(replica: Node) -> str:
     with contextlib.suppress(ClusterError), replica.session() as connection:
-        found = connection.execute("SELECT status FROM pg_stat_wal_receiver").fetchone()
-        return "disconnected" if found is None else found[0] or "unknown"
+        row = connection.execute("SELECT status FROM pg_stat_wal_receiver").fetchone()
+        return "disconnected" if row is None else row[0] or "unknown"
     return "unknown"

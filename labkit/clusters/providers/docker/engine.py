@@ -1,6 +1,6 @@
-"""The Docker engine: the one module that imports `docker`.
+"""A wrapper for the Docker Engine API, and the only module that imports `docker`.
 
-Only containers, volumes and networks that carry a label of labkit's are ever looked at or touched.
+It only ever inspects or changes containers, volumes and networks that have one of labkit's labels.
 """
 
 from __future__ import annotations
@@ -36,30 +36,30 @@ from labkit.errors import ClusterError, ProviderUnavailable
 __all__ = ["EMBEDDED", "LABEL", "Container", "Engine", "refusals"]
 
 EMBEDDED = advice("use the provider embedded, which needs no Docker")
-"""What helps wherever Docker is what is missing."""
+"""The remedy for every error that is caused by a missing or unusable Docker."""
 
 LABEL = "labkit"
 """The label whose value is the name of the cluster."""
 PROGRAM_LABEL = "labkit.program"
-"""The label of containers that run one program beside a node; its value is also the name of the cluster."""
+"""The label of sidecar containers, which run one program on a node's files. Its value is the cluster's name."""
 SERVICE_LABEL = "com.docker.compose.service"
 LEAST_API = (1, 41)
 LEAST_ENGINE = "20.10"
 _STATS_ON_DEMAND_API = (1, 44)  # Docker 25; older engines respond only with their next reading, once a second
 TIMEOUT_S = 60
-_NO_NETWORK: Mapping[str, object] = {"network_mode": "none", "network_disabled": True}  # the latter saves time
+_NO_NETWORK: Mapping[str, object] = {"network_mode": "none", "network_disabled": True}  # network_disabled is faster
 
 
 class Engine:
-    """A Docker engine that answers. Raises ProviderUnavailable if there is none, or it is too old."""
+    """A connection to the Docker engine. Raises ProviderUnavailable if the engine is unreachable or too old."""
 
     def __init__(self) -> None:
         self._client = _connect()
         self._container_ids: dict[tuple[str, str], str] = {}
-        spoken = self._client.version()
-        version = str(spoken["ApiVersion"])
-        endpoint = _endpoint()
-        self.described = f"engine {spoken['Version']} at {endpoint.host} ({endpoint.named_by})"
+        version_info = self._client.version()
+        version = str(version_info["ApiVersion"])
+        endpoint = _find_endpoint()
+        self.described = f"engine {version_info['Version']} at {endpoint.host} ({endpoint.named_by})"
         api = tuple(int(part) for part in version.split("."))
         self.has_stats_on_demand = api >= _STATS_ON_DEMAND_API
         if api < LEAST_API:
@@ -70,66 +70,68 @@ class Engine:
             )
 
     def containers(self, cluster: str) -> dict[str, Container]:
-        """Node name -> container, running or not, in node order."""
+        """Return a cluster's containers, running or not, by node name and in node order."""
         with refusals():
-            found = self._labelled(f"{LABEL}={cluster}")
-        named = {str(container.labels[SERVICE_LABEL]): container for container in found}
-        self._container_ids.update({(cluster, node): str(container.id) for node, container in named.items()})
-        return dict(sorted(named.items(), key=lambda item: int(item[0].removeprefix("pg"))))
+            labelled = self._list_labelled(f"{LABEL}={cluster}")
+        by_node = {str(container.labels[SERVICE_LABEL]): container for container in labelled}
+        self._container_ids.update({(cluster, node): str(container.id) for node, container in by_node.items()})
+        return dict(sorted(by_node.items(), key=lambda item: int(item[0].removeprefix("pg"))))
 
     def find(self, cluster: str, node: str) -> Container | None:
-        """Inspect a node's container; None if it has none. Waits poll this, and a listing inspects every node."""
-        if known := self._container_ids.get((cluster, node)):
+        """Inspect a node's container; None if it has none. Uses the cached ID, as a listing inspects every node."""
+        if container_id := self._container_ids.get((cluster, node)):
             with refusals(), contextlib.suppress(NotFound):  # removed, and perhaps recreated
-                return self._client.containers.get(known)
+                return self._client.containers.get(container_id)
         return self.containers(cluster).get(node)
 
     def container(self, cluster: str, node: str) -> Container:
-        """The container of a node. Raises ClusterError if it is gone."""
-        found = self.find(cluster, node)
-        if found is None:
+        """Return a node's container. Raises ClusterError if it has been removed."""
+        container = self.find(cluster, node)
+        if container is None:
             raise ClusterError(
                 "its container is gone: it was removed",
                 node=node,
                 remedy=Remedy("up", "makes it again, its data is in its volume", name=cluster, provider="docker"),
             )
-        return found
+        return container
 
     def names(self) -> list[str]:
-        """Clusters that have containers or volumes, in alphabetical order."""
+        """Return the sorted names of the clusters that have containers or volumes."""
         with refusals():
-            containers = self._labelled(LABEL)
+            containers = self._list_labelled(LABEL)
             volumes = self._client.volumes.list(filters={"label": LABEL})
         labels = [container.labels for container in containers] + [volume.attrs["Labels"] or {} for volume in volumes]
-        return sorted({str(each[LABEL]) for each in labels})
+        return sorted({str(label_set[LABEL]) for label_set in labels})
 
     def volumes(self, cluster: str) -> list[str]:
-        """Names of the volumes of a cluster's nodes."""
+        """Return the names of a cluster's volumes."""
         with refusals():
-            found = self._client.volumes.list(filters={"label": f"{LABEL}={cluster}"})
-        return sorted(str(volume.name) for volume in found)
+            volumes = self._client.volumes.list(filters={"label": f"{LABEL}={cluster}"})
+        return sorted(str(volume.name) for volume in volumes)
 
     def remove(self, container: Container, volume: str) -> None:
         """Remove a container, running or not, and the volume with its data."""
         with refusals():
             container.remove(force=True)
-            found = self._client.volumes.get(volume)
-            if LABEL in (found.attrs["Labels"] or {}):
-                found.remove()
+            data_volume = self._client.volumes.get(volume)
+            if LABEL in (data_volume.attrs["Labels"] or {}):
+                data_volume.remove()
 
-    def _labelled(self, label: str) -> list[Container]:
-        """All containers, running or not, that have a label. Those that are removed while they are listed are not."""
-        found: list[Container] = self._client.containers.list(all=True, ignore_removed=True, filters={"label": label})
-        return found
+    def _list_labelled(self, label: str) -> list[Container]:
+        """List the containers, running or not, that have `label`, skipping any that are removed meanwhile."""
+        containers: list[Container] = self._client.containers.list(
+            all=True, ignore_removed=True, filters={"label": label}
+        )
+        return containers
 
     def end_programs(self, cluster: str) -> None:
-        """Remove what still runs, or was left, of programs beside a cluster's nodes: their lab was killed."""
+        """Remove the sidecar containers that a killed labkit process left behind for a cluster."""
         with refusals():
-            for left in self._labelled(f"{PROGRAM_LABEL}={cluster}"):
-                left.remove(force=True, v=True)
+            for sidecar in self._list_labelled(f"{PROGRAM_LABEL}={cluster}"):
+                sidecar.remove(force=True, v=True)
 
     def ensure_image(self, image: str) -> None:
-        """Pull an image that is not here. Raises ProviderUnavailable if that fails."""
+        """Pull an image unless it is already present. Raises ProviderUnavailable if the pull fails."""
         with refusals():
             try:
                 self._client.images.get(image)
@@ -138,7 +140,7 @@ class Engine:
                     self._client.images.pull(image)
                 except APIError as error:
                     raise ProviderUnavailable(
-                        f"the image {image} is not on this machine and cannot be pulled: {_words(error)}",
+                        f"the image {image} is not on this machine and cannot be pulled: {_error_message(error)}",
                         remedy=[
                             advice("check the network"),
                             setting("LABKIT_PG_IMAGE", "an image that is on this machine"),
@@ -146,7 +148,7 @@ class Engine:
                     ) from error
 
     def capacity(self) -> Capacity:
-        """What the engine's machine has, and what its kernel can limit."""
+        """Return the CPUs and memory of the engine's host, and whether its kernel can limit them."""
         with refusals():
             info = self._client.info()
         return Capacity(
@@ -157,39 +159,39 @@ class Engine:
         )
 
     def limit_cpus(self, container: Container, cpus: float) -> None:
-        """Let a container use at most so many CPUs from now on. Raises ClusterError."""
-        # The SDK's update() knows quota and period only, and the engine refuses those where Compose has set CPUs.
+        """Limit a container to `cpus` CPUs. Raises ClusterError."""
+        # The SDK's update() supports only quota and period, which the engine rejects once Compose has set NanoCpus.
         api = self._client.api
         with refusals():
-            answer = api.post(
+            response = api.post(
                 f"{api.base_url}/containers/{container.id}/update",
                 json={"NanoCpus": round(cpus * 1e9)},
                 timeout=TIMEOUT_S,
             )
-            if not answer.ok:
-                raise APIError(answer.text, response=answer, explanation=answer.json().get("message"))
+            if not response.ok:
+                raise APIError(response.text, response=response, explanation=response.json().get("message"))
 
     def disconnect(self, container: Container, network: str) -> None:
-        """Take a container off a network; no error if it is off."""
+        """Disconnect a container from a network, if it is connected."""
         with refusals():
             if network in networks(container):
                 self._client.networks.get(network).disconnect(container)
 
     def connect(self, container: Container, network: str, aliases: list[str]) -> None:
-        """Put a container on a network under these names; no error if it is on."""
+        """Connect a container to a network under these aliases, unless it is already connected."""
         with refusals():
             if network not in networks(container):
                 self._client.networks.get(network).connect(container, aliases=aliases)
 
     def stats(self, container: Container) -> dict[str, Any]:
-        """One reading of the engine's statistics, at once."""
+        """Return one reading of a container's statistics, without waiting for a second sample."""
         with refusals():
-            answer: dict[str, Any] = self._client.api.stats(str(container.id), stream=False, one_shot=True)
-        return answer
+            reading: dict[str, Any] = self._client.api.stats(str(container.id), stream=False, one_shot=True)
+        return reading
 
     def stats_stream(self, container: Container) -> Generator[dict[str, Any], None, None]:
-        """A reading a second for as long as the container runs."""
-        # A client of its own: a stream that is read by another thread keeps its connection busy.
+        """Yield one reading of a container's statistics per second, for as long as it runs."""
+        # Use a separate client: the stream, which another thread reads, keeps its connection busy.
         client = _connect()
         try:
             with refusals():
@@ -199,7 +201,7 @@ class Engine:
 
 
 def execute(container: Container, command: list[str]) -> str:
-    """Run a command as user postgres inside a running container; its output. Raises ClusterError if it fails."""
+    """Run a command as user postgres in a running container, and return its output. Raises ClusterError."""
     with refusals():
         code, output = container.exec_run(command, user="postgres", environment=FIXED)
     assert isinstance(output, bytes)
@@ -210,54 +212,54 @@ def execute(container: Container, command: list[str]) -> str:
 
 
 def execute_beside(container: Container, command: list[str], network: str = "", **environment: str) -> str:
-    """Run a command as user postgres in a container of its own, on the files of one that is stopped; its output.
+    """Run a command as user postgres in a sidecar container with a stopped container's volumes; return its output.
 
-    Without a `network` it takes less than half the time. Raises ClusterError if it fails.
+    Without a `network`, this takes less than half the time. Raises ClusterError if the command fails.
     """
-    reach = {"network": network} if network else _NO_NETWORK
-    return _beside(container, command, user="postgres", environment={**FIXED, **environment}, **reach)
+    network_options = {"network": network} if network else _NO_NETWORK
+    return _run_sidecar(container, command, user="postgres", environment={**FIXED, **environment}, **network_options)
 
 
 def execute_as_root(container: Container, folder: str, script: str) -> None:
-    """Run a shell script as root in a folder of a container, running or not; root that may mount and change attributes.
+    """Run a shell script in a container's folder as root, with the capabilities to mount and to change attributes.
 
-    In one that runs, the script sees and makes the container's own mounts. Raises ClusterError if it fails, or if the
-    engine may not grant as much.
+    The container may be stopped. If it is running, the script runs in its mount namespace. Raises ClusterError if the
+    script fails, or if the engine cannot grant these capabilities.
     """
     command = ["sh", "-ec", f"cd {folder}\n{script}"]
-    how: dict[str, Any] = {"cap_add": ["SYS_ADMIN", "SYS_PTRACE", "LINUX_IMMUTABLE"], **_NO_NETWORK}
-    how["security_opt"] = ["apparmor=unconfined"]
+    options: dict[str, Any] = {"cap_add": ["SYS_ADMIN", "SYS_PTRACE", "LINUX_IMMUTABLE"], **_NO_NETWORK}
+    options["security_opt"] = ["apparmor=unconfined"]
     if container.status == "running":
-        # Not an exec inside: the engine filters its system calls, mount among them, whatever it is granted.
+        # `docker exec` would not work: the engine blocks system calls such as mount there, whatever its privileges.
         command = ["nsenter", "--target", "1", "--mount", *command]
-        how["pid_mode"] = f"container:{container.id}"
-    _beside(container, command, user="root", **how)
+        options["pid_mode"] = f"container:{container.id}"
+    _run_sidecar(container, command, user="root", **options)
 
 
-def _beside(container: Container, command: list[str], **how: Any) -> str:
+def _run_sidecar(container: Container, command: list[str], **options: Any) -> str:
     assert container.client is not None
     with refusals():
-        made = container.client.containers.create(
+        sidecar = container.client.containers.create(
             str(container.attrs["Config"]["Image"]),
             command[1:],
             entrypoint=command[:1],
             volumes_from=[str(container.id)],
             labels={PROGRAM_LABEL: str(container.labels[LABEL])},
-            **how,
+            **options,
         )
         try:
-            made.start()
-            code = int(made.wait()["StatusCode"])
-            output = made.logs(stdout=not code, stderr=bool(code)).decode("utf-8", "replace")
+            sidecar.start()
+            code = int(sidecar.wait()["StatusCode"])
+            output = sidecar.logs(stdout=not code, stderr=bool(code)).decode("utf-8", "replace")
         finally:
-            made.remove(force=True, v=True)
+            sidecar.remove(force=True, v=True)
     if code:
         raise ClusterError(f"{command[0]} failed (exit {code}): {output.strip()}")
     return output
 
 
 def exists(container: Container, path: str) -> bool:
-    """Whether a file exists inside a container, running or not."""
+    """Return whether a file exists in a container, running or not."""
     with refusals(), contextlib.suppress(NotFound):
         container.get_archive(path)
         return True
@@ -267,7 +269,7 @@ def exists(container: Container, path: str) -> bool:
 def fingerprint(container: Container, path: str) -> str | None:
     """Return the size, mode and modification time of a file or folder; None if a change might not show in them.
 
-    That is so for a missing path, a symbolic link, and a time in whole seconds. Raises ClusterError.
+    That is the case for a missing path, a symbolic link, and a time in whole seconds. Raises ClusterError.
     """
     assert container.client is not None
     api = container.client.api
@@ -282,32 +284,32 @@ def fingerprint(container: Container, path: str) -> str | None:
 
 
 def write(container: Container, folder: str, name: str, text: str, owner: int = 0) -> None:
-    """Put a file into a container, running or not; `owner` is user and group id in there."""
-    packed = io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w") as archive:
+    """Write a file into a container, running or not. `owner` is its user and group ID in the container."""
+    tar = io.BytesIO()
+    with tarfile.open(fileobj=tar, mode="w") as archive:
         entry = tarfile.TarInfo(name)
         entry.size, entry.mode = len(text.encode()), 0o644
         entry.uid = entry.gid = owner
         archive.addfile(entry, io.BytesIO(text.encode()))
     with refusals():
-        container.put_archive(folder, packed.getvalue())
+        container.put_archive(folder, tar.getvalue())
 
 
 def copy_out(container: Container, path: str, folder: Path) -> None:
     """Copy the contents of a folder of a container, running or not, into `folder`. Raises ClusterError."""
-    with refusals(), tempfile.TemporaryFile(dir=folder) as packed:
+    with refusals(), tempfile.TemporaryFile(dir=folder) as tar:
         chunks, _ = container.get_archive(path)
-        packed.writelines(chunks)
-        packed.seek(0)
-        # Not tarfile: what it allows, and whether it warns, differs between Python's versions.
-        ran = subprocess.run(["tar", "-xf", "-", "-C", str(folder)], stdin=packed, capture_output=True, check=False)
-    if ran.returncode:
-        words = ran.stderr.decode("utf-8", "replace").strip().splitlines()[-1]
-        raise ClusterError(f"its data cannot be copied: {words}")
+        tar.writelines(chunks)
+        tar.seek(0)
+        # tarfile is avoided: its extraction filters and warnings differ between Python versions.
+        result = subprocess.run(["tar", "-xf", "-", "-C", str(folder)], stdin=tar, capture_output=True, check=False)
+    if result.returncode:
+        message = result.stderr.decode("utf-8", "replace").strip().splitlines()[-1]
+        raise ClusterError(f"its data cannot be copied: {message}")
 
 
 def read(container: Container, path: str) -> str | None:
-    """The text of a file inside a container, running or not; None if there is none."""
+    """Read a text file in a container, running or not; None if it does not exist."""
     content = read_bytes(container, path)
     return None if content is None else content.decode()
 
@@ -319,9 +321,9 @@ def read_bytes(container: Container, path: str) -> bytes | None:
             chunks, _ = container.get_archive(path)
         except NotFound:
             return None
-        packed = io.BytesIO(b"".join(chunks))
+        tar = io.BytesIO(b"".join(chunks))
     try:
-        with tarfile.open(fileobj=packed) as archive:
+        with tarfile.open(fileobj=tar) as archive:
             entry = archive.getmembers()[0]
             if entry.issym():
                 return read_bytes(container, posixpath.join(posixpath.dirname(path), entry.linkname))
@@ -333,18 +335,18 @@ def read_bytes(container: Container, path: str) -> bytes | None:
 
 @contextlib.contextmanager
 def refusals(node: str | None = None) -> Iterator[None]:
-    """Turn what the engine refuses into ClusterError, and an engine that is gone into ProviderUnavailable."""
+    """Translate Docker API errors into ClusterError, and a lost connection to the engine into ProviderUnavailable."""
     try:
         yield
     except NotFound as error:
-        helps = advice("bring the cluster up again")
-        raise ClusterError(f"{_words(error)}: it was removed", node=node, remedy=helps) from error
+        remedy = advice("bring the cluster up again")
+        raise ClusterError(f"{_error_message(error)}: it was removed", node=node, remedy=remedy) from error
     except APIError as error:
-        reason = f"the Docker engine refuses: {_words(error)}"
+        reason = f"the Docker engine refuses: {_error_message(error)}"
         raise ClusterError(reason, node=node, remedy=_remedies(error)) from error
     except (DockerException, requests.exceptions.RequestException) as error:
         raise ProviderUnavailable(
-            f"the Docker engine does not answer any more ({error})",
+            f"the Docker engine no longer responds ({error})",
             node=node,
             remedy=advice("start it and try again"),
         ) from error
@@ -352,7 +354,7 @@ def refusals(node: str | None = None) -> Iterator[None]:
 
 @dataclass(frozen=True)
 class _Endpoint:
-    """Where the engine is, and what says so."""
+    """The address of the Docker engine, and the variable or context that specifies it."""
 
     host: str
     named_by: str
@@ -360,39 +362,41 @@ class _Endpoint:
 
 
 def _connect() -> docker.DockerClient:
-    endpoint = _endpoint()
-    _check_near(endpoint)
+    endpoint = _find_endpoint()
+    _check_local(endpoint)
     try:
         if os.environ.get("DOCKER_HOST"):
             return docker.DockerClient.from_env(timeout=TIMEOUT_S)
         return docker.DockerClient(base_url=endpoint.host, tls=endpoint.tls, version="auto", timeout=TIMEOUT_S)
     except (DockerException, requests.exceptions.RequestException) as error:
-        raise _no_engine(f"{endpoint.named_by}, {endpoint.host}: {' '.join(str(error).split())}") from error
+        raise _unavailable_error(f"{endpoint.named_by}, {endpoint.host}: {' '.join(str(error).split())}") from error
 
 
-def _endpoint() -> _Endpoint:
-    """As the docker command finds it: DOCKER_HOST, then DOCKER_CONTEXT, then the context in use."""
+def _find_endpoint() -> _Endpoint:
+    """Find the engine as the docker command does: DOCKER_HOST, then DOCKER_CONTEXT, then the current context."""
     if host := os.environ.get("DOCKER_HOST"):
         return _Endpoint(host, "DOCKER_HOST")
     try:
         name = os.environ.get("DOCKER_CONTEXT") or get_current_context_name()
         context = docker.ContextAPI.get_context(name)
     except (DockerException, ValueError) as error:
-        raise _no_engine(f"the context in use cannot be read: {error}") from error
+        raise _unavailable_error(f"the context in use cannot be read: {error}") from error
     if context is not None and context.Host:
         tls = context.TLSConfig
         return _Endpoint(str(context.Host), f"context {name}", tls if isinstance(tls, TLSConfig) else False)
     # The SDK finds contexts only beside a config.json, which `docker context create` does not write.
     folder = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker")
-    kept = folder / "contexts" / "meta" / hashlib.sha256(name.encode()).hexdigest() / "meta.json"
-    if not kept.exists():
-        known = Remedy("list_contexts", "shows which ones exist")
-        raise _no_engine(f"there is no context {name}", known)
-    return _Endpoint(json.loads(kept.read_text(encoding="utf-8"))["Endpoints"]["docker"]["Host"], f"context {name}")
+    meta_file = folder / "contexts" / "meta" / hashlib.sha256(name.encode()).hexdigest() / "meta.json"
+    if not meta_file.exists():
+        remedy = Remedy("list_contexts", "shows which ones exist")
+        raise _unavailable_error(f"there is no context {name}", remedy)
+    return _Endpoint(
+        json.loads(meta_file.read_text(encoding="utf-8"))["Endpoints"]["docker"]["Host"], f"context {name}"
+    )
 
 
-def _check_near(endpoint: _Endpoint) -> None:
-    """Raises ProviderUnavailable for an engine on another machine."""
+def _check_local(endpoint: _Endpoint) -> None:
+    """Raise ProviderUnavailable if the engine is on another machine."""
     parts = urlsplit(endpoint.host)
     if parts.scheme in ("unix", "http+unix", "npipe") or parts.hostname in ("localhost", "127.0.0.1", "::1"):
         return
@@ -408,9 +412,9 @@ def _check_near(endpoint: _Endpoint) -> None:
         )
 
 
-def _no_engine(why: str, *remedies: Remedy) -> ProviderUnavailable:
+def _unavailable_error(reason: str, *remedies: Remedy) -> ProviderUnavailable:
     return ProviderUnavailable(
-        f"no Docker engine answers ({why})",
+        f"no Docker engine answers ({reason})",
         remedy=[
             *remedies,
             advice("start Docker"),
@@ -423,16 +427,16 @@ def _no_engine(why: str, *remedies: Remedy) -> ProviderUnavailable:
 
 def networks(container: Container) -> Mapping[str, Any]:
     container.reload()
-    found: Mapping[str, Any] = container.attrs["NetworkSettings"]["Networks"]
-    return found
+    attached: Mapping[str, Any] = container.attrs["NetworkSettings"]["Networks"]
+    return attached
 
 
-def _words(error: APIError) -> str:
+def _error_message(error: APIError) -> str:
     return str(error.explanation or error).strip()
 
 
 def _remedies(error: APIError) -> list[Remedy]:
-    if "port is already allocated" in _words(error) or "address already in use" in _words(error):
-        others = Remedy("recreate", "on other ports", name="NAME", provider="docker", base_port=0)
-        return [advice("end the process that holds the port"), others]
+    if "port is already allocated" in _error_message(error) or "address already in use" in _error_message(error):
+        recreate = Remedy("recreate", "on other ports", name="NAME", provider="docker", base_port=0)
+        return [advice("end the process that holds the port"), recreate]
     return []

@@ -1,4 +1,4 @@
-"""What a container may use: limits as the environment names them, against what an engine can give."""
+"""Validation of the container limits in LABKIT_NODE_CPUS and LABKIT_NODE_MEMORY against the engine's capacity."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _UNITS = {"": 1, "b": 1, "k": 2**10, "kb": 2**10, "m": MIB, "mb": MIB, "g": GIB,
 
 @dataclass(frozen=True)
 class Capacity:
-    """What an engine's machine has, and whether its kernel can limit it."""
+    """The CPUs and memory of a Docker engine's host, and whether its kernel can limit them."""
 
     cpus: int
     memory_bytes: int
@@ -26,17 +26,17 @@ class Capacity:
 
 
 def check(environment: Mapping[str, str], capacity: Capacity) -> None:
-    """Refuse limits that the engine cannot give. Raises BadInput with everything that is wrong."""
-    found = [
+    """Raise BadInput, with all problems, if the requested limits are invalid or the engine cannot enforce them."""
+    results = [
         _cpu_problem(environment.get(CPUS, ""), capacity),
         _memory_problem(environment.get(MEMORY, ""), capacity),
     ]
-    if problems := [problem for problem in found if problem]:
+    if problems := [problem for problem in results if problem]:
         raise BadInput(problems, subject="limits")
 
 
 def memory_bytes(text: str) -> int:
-    """The bytes behind `512m`, `1g` or `1073741824`. Raises ValueError if it is no amount of memory."""
+    """Parse an amount of memory, such as `512m`, `1g` or `1073741824`, into bytes. Raises ValueError."""
     number = text.strip().rstrip("bkmgBKMG")
     unit = text.strip()[len(number) :].lower()
     if unit not in _UNITS:
@@ -68,6 +68,6 @@ def _memory_problem(text: str, capacity: Capacity) -> str | None:
     if wanted == 0:
         return None
     if not LEAST_MEMORY_BYTES <= wanted <= capacity.memory_bytes:
-        most = capacity.memory_bytes // MIB
-        return f"{MEMORY}: {text} is out of range, a node can have between {LEAST_MEMORY_BYTES // MIB}m and {most}m"
+        max_mib = capacity.memory_bytes // MIB
+        return f"{MEMORY}: {text} is out of range, a node can have between {LEAST_MEMORY_BYTES // MIB}m and {max_mib}m"
     return None if capacity.limits_memory else f"{MEMORY}: the engine's kernel cannot limit memory; unset it"

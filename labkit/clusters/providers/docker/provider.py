@@ -1,25 +1,27 @@
-"""Servers in containers: docker-compose.yaml brings them up and down, the engine's API does everything else.
+"""The provider for servers in containers: Compose creates and removes them, and the Engine API does the rest.
 
-The engine is asked what exists: containers and volumes carry the cluster's name in their label `labkit`. On disk
-there are only the passwords, data/docker/<cluster>/passwords.
+The engine is the source of truth: containers and volumes have the cluster's name in their label `labkit`. The only
+state on disk is the password file, data/docker/<cluster>/passwords.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
+import subprocess
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
-from labkit._internal.remedies import Remedy
+from labkit._internal import paths
+from labkit._internal.remedies import Remedy, advice
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node
+from labkit.clusters.node import USERS, Node
 from labkit.clusters.providers import checks
 from labkit.clusters.providers.declared import DOCKER
-from labkit.clusters.providers.docker import compose_cli, limits, passwords
-from labkit.clusters.providers.docker.container import PASSFILE, ContainerServer
+from labkit.clusters.providers.docker import compose_cli, limits
+from labkit.clusters.providers.docker.container import PASSFILE, ContainerNetwork, ContainerServer
 from labkit.clusters.providers.docker.engine import Container, Engine
-from labkit.clusters.providers.docker.network import ContainerNetwork
 from labkit.clusters.providers.provisioning import ClusterSpec
 from labkit.clusters.system import conf_files, local_ports, programs
 from labkit.errors import ClusterError
@@ -30,72 +32,75 @@ _SERVER_PORT = 5432
 
 
 class ComposeProvider:
-    """Brings clusters up through Docker Compose."""
+    """The provider that brings clusters up with Docker Compose."""
 
     declared = DOCKER
     name = DOCKER.name
     lock_deadline_s = 120.0
 
     def up(self, spec: ClusterSpec) -> Cluster:
-        """Bring the cluster up, or find it and start and add what is missing; idempotent.
+        """Create the cluster, or start an existing one and add its missing nodes; idempotent.
 
-        Image and limits come from LABKIT_PG_IMAGE, LABKIT_NODE_CPUS and LABKIT_NODE_MEMORY; a change of them recreates
-        the containers, on the same data. Raises BadInput, ProviderUnavailable or ClusterError. A new cluster that
-        fails on the way is removed again; of an existing one whatever runs keeps running.
+        The image and limits come from LABKIT_PG_IMAGE, LABKIT_NODE_CPUS and LABKIT_NODE_MEMORY; changing them recreates
+        the containers with the same data. Raises BadInput, ProviderUnavailable or ClusterError. After a failure, a new
+        cluster is removed, whereas the running servers of an existing one keep running.
         """
         checks.check_spec(spec)
         engine = Engine()
         compose = compose_cli.command()
         limits.check(os.environ, engine.capacity())
         with checks.alone_on(DOCKER.root(), spec.name, self.lock_deadline_s):
-            before = engine.containers(spec.name)
-            is_new = not before and not engine.volumes(spec.name)
-            fewer = Remedy("clean", "removes the replicas", purge=True, name=spec.name, provider="docker")
-            checks.check_replicas(spec, len(before), fewer)
-            ports = _ports(spec, before)
+            existing = engine.containers(spec.name)
+            is_new = not existing and not engine.volumes(spec.name)
+            shrink = Remedy("clean", "removes the replicas", purge=True, name=spec.name, provider="docker")
+            checks.check_replicas(spec, len(existing), shrink)
+            ports = _assign_ports(spec, existing)
             engine.ensure_image(os.environ.get(IMAGE) or DEFAULT_IMAGE)
             environment = self._environment(spec.name, ports)
-            passwords.make(spec.name, is_new)
+            _ensure_passwords(spec.name, is_new)
             try:
                 compose_cli.run([*compose, "up", "--no-start", "--quiet-pull", *spec.node_names], environment)
                 return self._start(engine, spec)
             except BaseException:
                 if is_new:
-                    _remove(compose, environment)
-                    shutil.rmtree(passwords.path(spec.name).parent)
+                    _compose_down(compose, environment)
+                    shutil.rmtree(_password_file(spec.name).parent)
                 raise
 
     def find(self, name: str) -> Cluster | None:
-        """The cluster in its current state, running or not; None if it has no containers."""
+        """Return the cluster in its current state, running or not; None if it has no containers."""
         checks.check_spec(ClusterSpec(name))
         engine = Engine()
         return self._cluster(engine, name) if engine.containers(name) else None
 
     def names(self) -> list[str]:
-        """Clusters that have containers or volumes, in alphabetical order."""
+        """Return the sorted names of the clusters that have containers or volumes."""
         return Engine().names()
 
     def down(self, name: str, *, purge: bool = False) -> None:
-        """Stop every server, primaries first, to send their last WAL; `purge` removes all that Compose has made."""
+        """Stop every server, primaries first so that they send their last WAL.
+
+        `purge` removes all Compose resources.
+        """
         checks.check_spec(ClusterSpec(name))
         engine = Engine()
         with checks.alone_on(DOCKER.root(), name, self.lock_deadline_s):
-            known = engine.containers(name)
+            containers = engine.containers(name)
             engine.end_programs(name)
-            if known and not purge:
-                servers = [ContainerServer(engine, name, node) for node in known]
+            if containers and not purge:
+                servers = [ContainerServer(engine, name, node) for node in containers]
                 for server in sorted(servers, key=lambda server: not server.is_primary_by_data()):
                     server.stop()
-            elif purge and (known or engine.volumes(name)):
-                _remove(compose_cli.command(), self._environment(name, {}))
-                shutil.rmtree(passwords.path(name).parent, ignore_errors=True)
+            elif purge and (containers or engine.volumes(name)):
+                _compose_down(compose_cli.command(), self._environment(name, {}))
+                shutil.rmtree(_password_file(name).parent, ignore_errors=True)
 
     # --- replicas -------------------------------------------------------------------------------------------------
 
     def rebuild(self, name: str, node: str) -> None:
-        """Replace a node's data, whatever it was, by a copy of the current primary's; the node is a replica then.
+        """Rebuild a node as a replica, replacing its data by a base backup of the current primary.
 
-        Raises ClusterError if the node is the primary, or there is none to copy.
+        Raises ClusterError if the node is the primary, or if there is no primary.
         """
         engine = Engine()
         with checks.alone_on(DOCKER.root(), name, self.lock_deadline_s):
@@ -108,30 +113,30 @@ class ComposeProvider:
             Cluster(name, self.name, [primary, target], binaries="", version="").wait_streaming(READY_DEADLINE_S)
 
     def remove_replicas(self, name: str) -> list[str]:
-        """Remove every node that is not the primary, with its data and its slot on the primary; their names."""
+        """Remove every node except the primary, with its data and replication slot; return their names."""
         engine = Engine()
         with checks.alone_on(DOCKER.root(), name, self.lock_deadline_s):
             cluster = self._cluster(engine, name)
             primary = cluster.primary()
-            gone = [node for node in cluster.nodes if node is not primary]
-            for node in gone:
+            replicas = [node for node in cluster.nodes if node is not primary]
+            for node in replicas:
                 engine.remove(_server(node).container(), f"labkit-{name}_{node.name}")
             with primary.session() as connection:
-                for node in gone:
+                for node in replicas:
                     sql.drop_slot(connection, node.name)
-            return [node.name for node in gone]
+            return [node.name for node in replicas]
 
-    # --- parts ----------------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------------
 
     def _start(self, engine: Engine, spec: ClusterSpec) -> Cluster:
         cluster = self._cluster(engine, spec.name)
         cluster.heal()
         checks.check_one_primary(cluster, [node.name for node in cluster.nodes if _server(node).is_primary_by_data()])
-        settings_before = _give_settings(cluster, spec.settings)
+        settings_before = _apply_settings(cluster, spec.settings)
         try:
             checks.start_all(cluster, READY_DEADLINE_S)
         except ClusterError:
-            # Settings that a stopped server could not be asked about may be the reason.
+            # Restore the old settings: the new ones, which stopped servers could not validate, may be the cause.
             for name, text in settings_before.items():
                 _server(cluster.node(name)).write_settings(text)
             raise
@@ -140,13 +145,13 @@ class ComposeProvider:
         return cluster
 
     def _cluster(self, engine: Engine, name: str) -> Cluster:
-        secrets = passwords.read(name)
+        secrets = _read_passwords(name)
         containers = engine.containers(name)
         nodes = [
             Node(
                 node,
                 local_ports.HOST,
-                _port(container) or 0,
+                _published_port(container) or 0,
                 ContainerServer(engine, name, node),
                 secrets,
                 checks.CONNECTION_OPTIONS,
@@ -157,50 +162,50 @@ class ComposeProvider:
         ]
         image = next((str(container.attrs["Config"]["Image"]) for container in containers.values()), "")
         network = ContainerNetwork({node.name: _server(node) for node in nodes})
-        return Cluster(name, self.name, nodes, binaries=image, version=_version(nodes), network=network)
+        return Cluster(name, self.name, nodes, binaries=image, version=_server_version(nodes), network=network)
 
     def _environment(self, name: str, ports: Mapping[str, int]) -> dict[str, str]:
         return {
             **programs.environment(),
             "LABKIT_CLUSTER": name,
-            "LABKIT_PASSWORDS": str(passwords.path(name)),
+            "LABKIT_PASSWORDS": str(_password_file(name)),
             **{f"LABKIT_PORT_{node.removeprefix('pg')}": str(port) for node, port in ports.items()},
         }
 
 
-def _remove(compose: Sequence[str], environment: Mapping[str, str]) -> None:
+def _compose_down(compose: Sequence[str], environment: Mapping[str, str]) -> None:
     compose_cli.run([*compose, "--profile", "*", "down", "--volumes", "--timeout", "0"], environment)
 
 
-def _ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dict[str, int]:
-    """The port of every node: those that exist keep theirs. Raises ClusterError if one is taken."""
-    known = {node: port for node, container in containers.items() if (port := _port(container))}
+def _assign_ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dict[str, int]:
+    """Return the port of every node; existing containers keep theirs. Raises ClusterError if a port is taken."""
+    existing = {node: port for node, container in containers.items() if (port := _published_port(container))}
     if spec.base_port:
         wanted = {node: spec.base_port + int(node.removeprefix("pg")) - 1 for node in spec.node_names}
-        if moved := [node for node in known if known[node] != wanted[node]]:
+        if moved := [node for node in existing if existing[node] != wanted[node]]:
             recreate = Remedy("recreate", "starts over without its rows", name=spec.name, provider="docker")
-            raise checks.other_ports(spec, known.values(), recreate, f", which would move {', '.join(moved)}")
+            raise checks.other_ports(spec, existing.values(), recreate, f", which would move {', '.join(moved)}")
     else:
-        missing = [node for node in spec.node_names if node not in known]
-        free = local_ports.free_ports(len(missing), 0, missing, list(known.values()))
-        wanted = known | dict(zip(missing, free, strict=True))
+        missing = [node for node in spec.node_names if node not in existing]
+        free = local_ports.free_ports(len(missing), 0, missing, list(existing.values()))
+        wanted = existing | dict(zip(missing, free, strict=True))
     for node in spec.node_names:
         if node not in containers or containers[node].status == "exited":
             local_ports.check_port(node, wanted[node])
     return {node: wanted[node] for node in spec.node_names}
 
 
-def _port(container: Container) -> int | None:
+def _published_port(container: Container) -> int | None:
     bindings = container.attrs["HostConfig"]["PortBindings"] or {}
     bound = bindings.get(f"{_SERVER_PORT}/tcp")
     return int(bound[0]["HostPort"]) if bound else None
 
 
-def _give_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, str]:
-    """Have every node use the experiment's settings; those that need a restart stop the servers.
+def _apply_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, str]:
+    """Write the experiment's settings to every node, and stop the servers that need a restart to apply them.
 
-    Returns what was there before, by node, where it changed. Raises ClusterError if a running server refuses them; the
-    old ones then stay in use.
+    Return the previous text of each node whose settings changed. Raises ClusterError if a running server rejects the
+    settings; the old ones then stay in effect.
     """
     text = conf_files.text(settings)
     before = {node.name: _server(node).settings_text() for node in cluster.nodes}
@@ -224,7 +229,7 @@ def _give_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, s
     return before
 
 
-def _version(nodes: Sequence[Node]) -> str:
+def _server_version(nodes: Sequence[Node]) -> str:
     for node in nodes:
         try:
             return node.settings(["server_version"])["server_version"].split()[0]
@@ -236,3 +241,44 @@ def _version(nodes: Sequence[Node]) -> str:
 def _server(node: Node) -> ContainerServer:
     assert isinstance(node.control, ContainerServer)
     return node.control
+
+
+def _password_file(name: str) -> Path:
+    """Return the path of a cluster's libpq password file, which docker-compose.yaml uses as its secret."""
+    return DOCKER.root() / name / "passwords"
+
+
+def _ensure_passwords(name: str, is_new: bool) -> None:
+    """Generate the passwords of a new cluster, or keep those of an existing one.
+
+    Raises ClusterError if they are lost.
+    """
+    file = _password_file(name)
+    if not is_new and not file.exists():
+        raise ClusterError(
+            f"the passwords of cluster {name} are gone: {file} does not exist, but its volumes do",
+            remedy=_lost_passwords_remedies(name),
+        )
+    script = paths.configs() / "postgresql" / "passwords.sh"
+    subprocess.run(["sh", str(script), str(file)], check=True)
+
+
+def _read_passwords(name: str) -> dict[str, str]:
+    """Return a cluster's passwords by role name. Raises ClusterError if the file is missing or damaged."""
+    file = _password_file(name)
+    try:
+        lines = [line.split(":") for line in file.read_text(encoding="utf-8").splitlines()]
+        passwords = {line[3]: line[4] for line in lines}
+    except (OSError, IndexError) as error:
+        raise ClusterError(
+            f"the passwords of cluster {name} cannot be read from {file} ({error})",
+            remedy=_lost_passwords_remedies(name),
+        ) from error
+    if missing := [user for user in USERS.values() if user not in passwords]:
+        raise ClusterError(f"{file} has no password of {', '.join(missing)}", remedy=advice("put the line back"))
+    return passwords
+
+
+def _lost_passwords_remedies(name: str) -> list[Remedy]:
+    recreate = Remedy("recreate", "starts over without its rows", name=name, provider="docker")
+    return [advice("put the file back"), recreate]

@@ -1,4 +1,4 @@
-"""What the engine's statistics of a container mean, and one stream of them for each container."""
+"""Parsing of Docker's container statistics, and a background reader of each container's statistics stream."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from labkit.errors import ClusterError
 
 Reading = Mapping[str, Any]
 STALE_S = 5.0
-"""The engine sends a reading a second; one older than this is stale."""
+"""The age at which a reading is stale. The engine sends one reading per second."""
 NO_BLOCK_IO = (
     "the engine's kernel has counted no block I/O for this container; with cgroup v1 newer kernels count none until "
     "some container has an I/O limit"
@@ -21,14 +21,14 @@ NO_BLOCK_IO = (
 
 
 def usage(reading: Reading, cpu_limit: float | None = None, read_at_ns: int | None = None) -> Usage:
-    """A reading of the stats API, of an engine on cgroup v1 or v2, as what the node has used since it started.
+    """Convert a reading of the stats API, from cgroup v1 or v2, into the node's resource usage since its start.
 
-    memory_bytes is what only swapping could free: anonymous and shared memory. cached_bytes is the page cache.
-    `docker stats` shows both together with kernel memory, less the part of the cache that was not used of late.
+    memory_bytes is anonymous plus shared memory, which only swapping could free. cached_bytes is the page cache.
+    `docker stats` shows their sum plus kernel memory, minus the inactive part of the cache.
     """
     cpu = reading["cpu_stats"]
     memory = reading.get("memory_stats", {}).get("stats", {})
-    # cgroup v1 has both, for the group alone and with its children.
+    # cgroup v1 has two sets of counters; those with the prefix total_ include child groups.
     total = "total_" if "total_inactive_anon" in memory else ""
     networks = (reading.get("networks") or {}).values()
     return Usage(
@@ -37,7 +37,7 @@ def usage(reading: Reading, cpu_limit: float | None = None, read_at_ns: int | No
         cached_bytes=_sum(memory, f"{total}inactive_file", f"{total}active_file"),
         read_bytes=block_bytes(reading, "read"),
         written_bytes=block_bytes(reading, "write"),
-        # An isolated node has no network: what it had received before is gone with the interface.
+        # An isolated node has no network interface, and its earlier counters disappeared with the interface.
         received_bytes=sum(network["rx_bytes"] for network in networks) if networks else None,
         sent_bytes=sum(network["tx_bytes"] for network in networks) if networks else None,
         throttled_s=cpu.get("throttling_data", {}).get("throttled_time", 0) / 1e9,
@@ -47,10 +47,10 @@ def usage(reading: Reading, cpu_limit: float | None = None, read_at_ns: int | No
 
 
 def block_bytes(reading: Reading, operation: str) -> int | None:
-    """Bytes read from or written to all block devices; None if the kernel counts none."""
+    """Return the bytes read from or written to all block devices; None if the kernel does not count them."""
     entries = reading.get("blkio_stats", {}).get("io_service_bytes_recursive") or []
-    found = [int(entry["value"]) for entry in entries if entry["op"].lower() == operation]
-    return sum(found) if found else None
+    values = [int(entry["value"]) for entry in entries if entry["op"].lower() == operation]
+    return sum(values) if values else None
 
 
 def _sum(memory: Mapping[str, int], *names: str) -> int | None:
@@ -58,58 +58,58 @@ def _sum(memory: Mapping[str, int], *names: str) -> int | None:
 
 
 class StatsStream:
-    """The newest reading of a container: asked once, then kept by a thread that reads the engine's stream.
+    """A cache of a container's newest statistics, which a thread keeps up to date after the first request.
 
-    The thread ends with the container, or when nothing was asked for a while.
+    The thread ends when the container exits, or when no reading has been requested for a while.
     """
 
-    def __init__(self, ask: Callable[[], Reading], stream: Callable[[], Generator[Reading, None, None]]) -> None:
-        self._ask, self._stream = ask, stream
+    def __init__(self, request: Callable[[], Reading], stream: Callable[[], Generator[Reading, None, None]]) -> None:
+        self._request, self._stream = request, stream
         self._lock = threading.Lock()
         self._reading: Reading | None = None
-        self._read_at_ns, self._asked_at = 0, 0.0
+        self._read_at_ns, self._requested_at = 0, 0.0
         self._thread: threading.Thread | None = None
 
     def newest(self) -> Reading:
-        """The newest reading. Raises ClusterError if the container does not run."""
+        """Return the newest reading. Raises ClusterError if the container is not running."""
         return self.newest_at()[0]
 
     def newest_at(self) -> tuple[Reading, int]:
-        """The newest reading and when it arrived, on the monotonic clock: the engine sends it without delay."""
+        """Return the newest reading and its monotonic arrival time; the engine sends each reading without delay."""
         now = time.monotonic()
         with self._lock:
-            self._asked_at = now
+            self._requested_at = now
             if self._reading is not None and now - self._read_at_ns / 1e9 < STALE_S:
                 return self._reading, self._read_at_ns
         reading, _ = self.read_now()
         with self._lock:
-            self._keep(reading)
+            self._store(reading)
             if self._thread is None or not self._thread.is_alive():
-                self._thread = threading.Thread(target=self._follow, name="labkit-docker-stats", daemon=True)
+                self._thread = threading.Thread(target=self._read_stream, name="labkit-docker-stats", daemon=True)
                 self._thread.start()
             return reading, self._read_at_ns
 
     def read_now(self) -> tuple[Reading, int]:
         """Request one reading, and return it with its time. Raises ClusterError if the container does not run."""
-        reading = self._ask()
-        if not _lives(reading):
+        reading = self._request()
+        if not _is_running(reading):
             raise ClusterError("the engine has no statistics of the container: it does not run")
         return reading, time.monotonic_ns()
 
-    def _follow(self) -> None:
-        # A stream that breaks is opened again by the next one who asks and finds the reading old.
+    def _read_stream(self) -> None:
+        # If the stream breaks, the next caller that finds the reading stale reopens it.
         with contextlib.suppress(ClusterError), contextlib.closing(self._stream()) as readings:
             for reading in readings:
                 with self._lock:
-                    if not _lives(reading) or time.monotonic() - self._asked_at > 6 * STALE_S:
+                    if not _is_running(reading) or time.monotonic() - self._requested_at > 6 * STALE_S:
                         self._reading = None
                         return
-                    self._keep(reading)
+                    self._store(reading)
 
-    def _keep(self, reading: Reading) -> None:
+    def _store(self, reading: Reading) -> None:
         self._reading, self._read_at_ns = reading, time.monotonic_ns()
 
 
-def _lives(reading: Reading) -> bool:
-    # Of a container that has ended the engine sends the same form, empty.
+def _is_running(reading: Reading) -> bool:
+    # For a container that has exited, the engine sends the same structure with empty values.
     return bool(reading.get("cpu_stats", {}).get("cpu_usage", {}).get("total_usage"))

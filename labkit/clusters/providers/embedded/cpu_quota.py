@@ -18,7 +18,7 @@ _PROGRAM = Path(procfs.__file__).with_name("cpu_throttle.py")
 
 
 class Quota:
-    """The quota of the server in one data directory. The setting outlasts a restart of the server."""
+    """The CPU quota of the server in one data directory. It remains set when the server restarts."""
 
     def __init__(self, cpus: float) -> None:
         self.cpus = cpus
@@ -65,7 +65,7 @@ class Quota:
 
 
 _QUOTAS: dict[Path, Quota] = {}
-"""By data directory, because one server can have several handles in a process."""
+"""The quotas by data directory, because one server can have several EmbeddedServer objects in a process."""
 
 
 def find(data: Path) -> Quota | None:

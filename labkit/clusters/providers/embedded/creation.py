@@ -1,18 +1,29 @@
-"""Making nodes: initdb for the first, pg_basebackup for later ones; and whether those that are there will do."""
+"""Creation of embedded nodes with initdb and pg_basebackup, and the first start of a new cluster.
+
+A new cluster has no clients yet, so its replicas are plain file copies of the stopped primary. Nodes that are added
+later come from pg_basebackup.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import os
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from psycopg.conninfo import make_conninfo
 
 from labkit._internal.remedies import Remedy, advice, setting
+from labkit.clusters import logins, sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import DATABASE, Node
 from labkit.clusters.providers.checks import CONNECTION_OPTIONS, check_replicas, other_ports
+from labkit.clusters.providers.embedded.server import server_of
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
 from labkit.clusters.providers.provisioning import ClusterSpec
-from labkit.clusters.system import processes
+from labkit.clusters.system import conf_files, processes
 from labkit.clusters.system.account import Account
 from labkit.clusters.system.binaries import Binaries
 from labkit.clusters.system.local_ports import HOST
@@ -20,10 +31,13 @@ from labkit.clusters.system.owned_files import make_folder, write_secret
 from labkit.errors import ClusterError
 
 DEADLINE_S = 1800.0
+INITIALIZATION_SETTINGS = {"fsync": "off", "shared_buffers": "16MB", "wal_keep_size": "0", "wal_recycle": "off"}
+"""The primary's settings during `initialize_primary`: no fsync until later, and no spare WAL to be copied."""
+_FSYNC_THREADS = 8  # a file system completes concurrent fsyncs with a single flush
 
 
 def write_passfile(node: NodeState, account: Account, user: str, password: str) -> None:
-    """Write, where only the node's server reads it, what it needs to follow another node; nothing if it is there."""
+    """Write the node's password file for replication, readable only by its server, unless the file exists."""
     if not node.passfile.exists():
         write_secret(node.passfile, f"*:*:*:{user}:{password}", account)
 
@@ -31,9 +45,9 @@ def write_passfile(node: NodeState, account: Account, user: str, password: str) 
 def initdb(
     node: NodeState, binaries: Binaries, account: Account, admin: str, password: str, *, sync: bool = True
 ) -> None:
-    """An empty database cluster with data checksums and SCRAM for every role. Raises ClusterError.
+    """Run initdb for a node, with data checksums and SCRAM authentication. Raises ClusterError.
 
-    `sync`: wait until its files are on the disk.
+    With `sync`, wait until the files are flushed to disk.
     """
     make_folder(node.folder, account)
     secret = node.folder / "initdb.password"
@@ -47,8 +61,8 @@ def initdb(
             "--auth=scram-sha-256",
             "--data-checksums",
             "--encoding=UTF8",
-            # Bytes decide the order: the same in every version and on every system, and LIKE 'prefix%' can use a
-            # plain index. Other locales depend on what the operating system has.
+            # The C locale sorts the same in every version and on every system, and lets LIKE 'prefix%' use a plain
+            # index. Other locales depend on the operating system.
             "--locale=C",
             *([] if sync else ["--no-sync"]),
         ]
@@ -69,7 +83,7 @@ def base_backup(
     *,
     sync: bool = True,
 ) -> None:
-    """Copy a running server into each node, at the same time; each through its own slot. Raises ClusterError."""
+    """Run pg_basebackup for all `nodes` in parallel, each through its own replication slot. Raises ClusterError."""
     running = []
     for node in nodes:
         make_folder(node.folder, account)
@@ -115,15 +129,19 @@ def begin(
 
 
 def finish(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> None:
-    """Wait for every program; on any failure or interruption end the others. Raises ClusterError with its output."""
+    """Wait for every program, and kill the rest on a failure or interrupt. Raises ClusterError with the output."""
     try:
         for node, process in running:
             try:
                 output, _ = process.communicate(timeout=DEADLINE_S)
             except subprocess.TimeoutExpired as error:
-                raise ClusterError(f"{_name(process)} did not end within {DEADLINE_S:g} s", node=node) from error
+                raise ClusterError(
+                    f"{_program_name(process)} did not end within {DEADLINE_S:g} s", node=node
+                ) from error
             if process.returncode:
-                raise ClusterError(f"{_name(process)} failed (exit {process.returncode})", node=node, log_tail=output)
+                raise ClusterError(
+                    f"{_program_name(process)} failed (exit {process.returncode})", node=node, log_tail=output
+                )
     finally:
         for _, process in running:
             if process.poll() is None:
@@ -132,7 +150,7 @@ def finish(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> None:
 
 
 def check_same(recorded: ClusterState, spec: ClusterSpec, chosen: Binaries) -> None:
-    """Raises ClusterError if the cluster on disk cannot become what is asked for."""
+    """Raise ClusterError if the cluster on disk is incompatible with the specification or the chosen binaries."""
     recreate = Remedy("recreate", "starts over without its rows", name=recorded.name)
     ready = [node for node in recorded.nodes if node.ready]
     if ready and not any(node.has_data for node in ready):
@@ -140,23 +158,103 @@ def check_same(recorded: ClusterState, spec: ClusterSpec, chosen: Binaries) -> N
     for node in (node for node in ready if node.has_data):
         major = (node.data / "PG_VERSION").read_text(encoding="utf-8").strip()
         if major != str(chosen.major):
-            helps = [setting("LABKIT_PG_BIN", f"the folder of PostgreSQL {major}'s programs"), recreate]
-            having = ""
+            remedies = [setting("LABKIT_PG_BIN", f"the folder of PostgreSQL {major}'s programs"), recreate]
+            with_extension = ""
             if recorded.extension:
-                having = f" with the extension {recorded.extension}"
-                deleted = Remedy("down", "deletes it first", name=recorded.name, purge=True)
-                helps = [advice("take another name"), deleted]
+                with_extension = f" with the extension {recorded.extension}"
+                delete = Remedy("down", "deletes it first", name=recorded.name, purge=True)
+                remedies = [advice("take another name"), delete]
             raise ClusterError(
-                f"its data directory is of PostgreSQL {major}, the binaries{having} ({chosen.source}) are "
+                f"its data directory is of PostgreSQL {major}, the binaries{with_extension} ({chosen.source}) are "
                 f"{chosen.version}",
                 node=node.name,
-                remedy=helps,
+                remedy=remedies,
             )
     check_replicas(spec, len(ready), recreate)
     if spec.base_port and spec.base_port != recorded.base_port:
         raise other_ports(spec, [node.port for node in ready], recreate)
 
 
-def _name(process: subprocess.Popen[str]) -> str:
+def _program_name(process: subprocess.Popen[str]) -> str:
     assert isinstance(process.args, list)
     return Path(str(process.args[0])).name
+
+
+def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: float) -> None:
+    """Start a new primary, create labkit's roles and database, and stop it. Raises ClusterError, WaitTimeout."""
+    primary.control.start()
+    primary.wait_ready(deadline_s, database="postgres")
+    with primary.session(dbname="postgres") as connection:
+        sql.create_roles(connection, DATABASE, passwords)
+    with primary.session() as connection:
+        sql.grant_rows(connection)
+        connection.execute("SELECT pg_switch_wal()")  # a replica requests its last segment again from the start
+    primary.control.stop("fast")
+    server_of(primary).state.log.unlink()  # this shutdown would confuse readers of the cluster's log
+
+
+def copy_data_directory(stopped: NodeState, nodes: Sequence[NodeState], account: Account) -> None:
+    """Copy the data directory of a stopped server into all `nodes` in parallel. Raises ClusterError."""
+    for node in nodes:
+        make_folder(node.folder, account)
+    commands = [(node, [*processes.COPY, str(stopped.data), str(node.data)]) for node in nodes]
+    finish([(node.name, begin(command, account, node.folder)) for node, command in commands])
+
+
+def configure_replicas(cluster: Cluster) -> None:
+    """Configure all other nodes to start as replicas of the first node. Raises ClusterError."""
+    primary, *replicas = cluster.nodes
+    for node in replicas:
+        server_of(node).put("standby.signal", "")
+        server_of(node).put("postgresql.auto.conf", conf_files.text(node.following(primary)), append=True)
+
+
+@logins.shared()
+def start_new_cluster(cluster: Cluster, deadline_s: float) -> None:
+    """Start every node, and wait until the replicas have caught up. Raises ClusterError, WaitTimeout."""
+    primary, *replicas = cluster.nodes
+    primary.start(deadline_s)
+    # Create the slots first: a replica that finds no primary or no slot logs an error and waits before retrying.
+    with primary.session() as connection:
+        for node in replicas:
+            sql.create_slot(connection, node.name)
+    for node in replicas:
+        node.control.start()
+    for node in replicas:
+        node.wait_ready(deadline_s)
+    cluster.wait_streaming(deadline_s)
+    cluster.wait_for_catchup(deadline_s)  # otherwise a replica that is promoted now could be behind the others
+
+
+@contextlib.contextmanager
+def fsync_in_background(nodes: Sequence[NodeState]) -> Iterator[None]:
+    """Fsync the nodes' current files in the background during the with-block. Raises ClusterError at its end.
+
+    PostgreSQL syncs only the files that it changes. The kernel would otherwise write the rest during the first
+    measurement.
+    """
+    paths = [path for node in nodes for path in (*node.data.rglob("*"), node.data, node.folder, node.folder.parent)]
+    pool = ThreadPoolExecutor(_FSYNC_THREADS, "labkit-sync")
+    try:
+        futures = [pool.submit(_fsync_paths, paths[i : i + 64]) for i in range(0, len(paths), 64)]
+        yield
+        for future in futures:
+            future.result()
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
+def _fsync_paths(paths: Sequence[Path]) -> None:
+    for path in paths:
+        try:
+            # Another user owns these folders, so neither follow a symlink nor block on a FIFO.
+            descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        except FileNotFoundError:  # a starting server removes some files
+            continue
+        try:
+            os.fsync(descriptor)
+        except OSError as error:
+            if not path.is_dir():  # some file systems cannot fsync a folder; PostgreSQL tolerates that too
+                raise ClusterError(f"{path} cannot be written to the disk ({error.strerror})") from error
+        finally:
+            os.close(descriptor)

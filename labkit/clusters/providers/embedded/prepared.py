@@ -1,4 +1,4 @@
-"""Clusters for many trials: one is made and stopped, and each trial gets a copy of it."""
+"""Template clusters for repeated trials: one cluster is created and stopped, and each trial gets a clone of it."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from labkit.clusters.system import account, local_ports
 
 
 class Prepared:
-    """A primary and its replicas that were made once, as cluster `name`, and stopped. Raises as `Provider.up` does.
+    """A primary and its replicas, created once as cluster `name` and then stopped. Raises as `Provider.up` does.
 
-    A copy is what `labkit down` leaves of a new cluster: `up` starts it, without an initdb. Copies have one system
-    identifier and the same passwords, as no two clusters have that were made by themselves.
+    A clone looks like a new cluster after `labkit down`, so `up` starts it without initdb. Unlike separately created
+    clusters, all clones share one system identifier and the same passwords.
     """
 
     def __init__(self, name: str, replicas: int, settings: Mapping[str, str] | None = None) -> None:
         EmbeddedProvider().up(ClusterSpec(name, replicas, settings=settings or {}))
         EmbeddedProvider().down(name)
-        found = state.read(paths.clusters(), name)
-        assert found is not None
-        self.replicas, self._recorded, self._home = replicas, found, state.folder(paths.clusters(), name)
+        recorded = state.read(paths.clusters(), name)
+        assert recorded is not None
+        self.replicas, self._recorded, self._home = replicas, recorded, state.folder(paths.clusters(), name)
 
     def copy(self, clusters: Path, name: str, replicas: int | None = None) -> None:
-        """Put a copy, with fewer replicas if so many are wanted, into a folder of clusters; it has its own ports."""
-        many = 1 + (self.replicas if replicas is None else replicas)
-        kept, left_out = self._recorded.nodes[:many], self._recorded.nodes[many:]
+        """Clone the template into the folder `clusters`, on new ports and optionally with fewer `replicas`."""
+        node_count = 1 + (self.replicas if replicas is None else replicas)
+        kept, left_out = self._recorded.nodes[:node_count], self._recorded.nodes[node_count:]
         home = state.folder(clusters, name)
         servers = account.server_folder(home / "servers", account.choose())
         servers.mkdir(parents=True)
@@ -51,24 +51,24 @@ class Prepared:
             assert f"port={kept[0].port}" in text
             text = text.replace(f"port={kept[0].port}", f"port={nodes[0].port}")
             settings.write_text(text.replace(str(self._recorded.servers), str(servers)), encoding="utf-8")
-        for gone in left_out:
-            shutil.rmtree(nodes[0].data / "pg_replslot" / gone.name)
+        for omitted in left_out:
+            shutil.rmtree(nodes[0].data / "pg_replslot" / omitted.name)
         shutil.copy2(self._home / "passwords.json", home / "passwords.json")
         state.write(clusters, replace(self._recorded, name=name, servers=servers, nodes=nodes))
 
 
 class Copies:
-    """Brings clusters up that are copies of one, which is made under the name `spare` when it is first needed."""
+    """A factory of clusters that are cloned from one template, which it creates on first use under the name `spare`."""
 
     def __init__(self, spare: str) -> None:
         self.spare = spare
-        self._prepared: Prepared | None = None
+        self._template: Prepared | None = None
 
     def up(self, name: str, replicas: int) -> Cluster:
-        """A new cluster with so many replicas. Raises as `Provider.up` does."""
+        """Bring up a new clone with `replicas` replicas. Raises as `Provider.up` does."""
         provider = EmbeddedProvider()
-        if self._prepared is None or self._prepared.replicas != replicas:
+        if self._template is None or self._template.replicas != replicas:
             provider.down(self.spare, purge=True)
-            self._prepared = Prepared(self.spare, replicas)
-        self._prepared.copy(paths.clusters(), name)
+            self._template = Prepared(self.spare, replicas)
+        self._template.copy(paths.clusters(), name)
         return provider.up(ClusterSpec(name, replicas))

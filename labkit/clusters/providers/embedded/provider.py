@@ -1,7 +1,7 @@
-"""Servers as plain processes on this machine: no Docker, no root, nothing to install.
+"""The provider for servers that are plain processes on this machine, and need neither Docker nor root.
 
-State on disk (state.py) says what there should be; the processes themselves say what runs. Servers outlive the
-process that started them, and another one finds them again.
+The state on disk (state.py) records which nodes should exist; the process table shows which are running. Servers
+outlive the process that started them, and any other process can find them again.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from labkit.clusters.node import USERS, Node
 from labkit.clusters.powers import StopMode
 from labkit.clusters.providers import checks
 from labkit.clusters.providers.declared import EMBEDDED
-from labkit.clusters.providers.embedded import copying, cpu_quota, creation, first_start, state
+from labkit.clusters.providers.embedded import copying, cpu_quota, creation, state
 from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.server import EmbeddedServer, server_of
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
@@ -35,24 +35,24 @@ READY_DEADLINE_S = 60.0
 
 
 class EmbeddedProvider:
-    """Brings clusters up below data/clusters/ with the binaries that binaries.py finds.
+    """The provider that runs clusters below data/clusters/, with the binaries that binaries.py finds.
 
-    `extension`: what the PostgreSQL of the clusters that `up` makes must have; the clusters keep to it from then on.
+    `extension` names an extension that the PostgreSQL of new clusters must have. A cluster remembers this requirement.
     """
 
     declared = EMBEDDED
     name = EMBEDDED.name
     lock_deadline_s = 120.0
-    """How long `up` and `down` wait for another process that works on the same cluster."""
+    """The time that `up` and `down` wait for another process that is working on the same cluster."""
 
     def __init__(self, extension: str = "") -> None:
         self.extension = extension
 
     def up(self, spec: ClusterSpec) -> Cluster:
-        """Bring the cluster up, or find it running and add what is missing; idempotent.
+        """Create the cluster, or start an existing one and add its missing nodes; idempotent.
 
-        Raises BadInput, ProviderUnavailable or ClusterError. A new cluster that fails on the way is removed again;
-        of an existing one whatever runs keeps running.
+        Raises BadInput, ProviderUnavailable or ClusterError. After a failure, a new cluster is removed, whereas the
+        running servers of an existing one keep running.
         """
         checks.check_spec(spec)
         with checks.alone_on(paths.clusters(), spec.name, self.lock_deadline_s):
@@ -63,7 +63,7 @@ class EmbeddedProvider:
             return self._create(spec) if recorded is None else self._resume(recorded, spec)
 
     def find(self, name: str) -> Cluster | None:
-        """The cluster as it is now, running or not; None if there is none, or it was cut off while being made."""
+        """Return the cluster, running or not; None if it does not exist or its creation was interrupted."""
         checks.check_spec(ClusterSpec(name))
         recorded = state.read(paths.clusters(), name)
         if recorded is None or recorded.phase == "creating":
@@ -71,11 +71,11 @@ class EmbeddedProvider:
         return self._cluster(recorded, [node for node in recorded.nodes if node.ready])
 
     def names(self) -> list[str]:
-        """The existing clusters, in alphabetical order."""
+        """Return the sorted names of the existing clusters."""
         return sorted(file.parent.name for file in paths.clusters().glob("*/cluster.json"))
 
     def down(self, name: str, *, purge: bool = False) -> None:
-        """Stop every server; with `purge` delete their data too. No error if there is nothing."""
+        """Stop every server; with `purge`, delete their data too. Do nothing if the cluster does not exist."""
         checks.check_spec(ClusterSpec(name))
         with checks.alone_on(paths.clusters(), name, self.lock_deadline_s):
             try:
@@ -90,10 +90,10 @@ class EmbeddedProvider:
                 if purge:
                     self._remove_unrecorded(name)
             elif purge or recorded.phase == "creating":
-                # From here on it is not whole: if this is cut off, the next up or down goes on with it.
+                # Mark the cluster incomplete, so that the next up or down finishes an interrupted purge.
                 recorded.phase = "creating"
                 state.write(paths.clusters(), recorded)
-                self._stop(recorded, "immediate")  # what a clean shutdown would write is deleted next
+                self._stop(recorded, "immediate")  # no clean shutdown: the data is deleted next
                 self._remove(recorded)
             else:
                 self._stop(recorded)
@@ -101,53 +101,54 @@ class EmbeddedProvider:
     # --- replicas -------------------------------------------------------------------------------------------------
 
     def rebuild(self, name: str, node: str) -> None:
-        """Replace a node's data, whatever it was, by a copy of the current primary's; the node is a replica then.
+        """Rebuild a node as a replica, replacing its data by a base backup of the current primary.
 
-        Raises ClusterError if the node is the only primary, or there is none that can be copied.
+        Raises ClusterError if the node is the only primary, or if there is no primary that can be backed up.
         """
         with checks.alone_on(paths.clusters(), name, self.lock_deadline_s):
-            recorded = self._recorded(name)
+            recorded = self._read_state(name)
             cluster = self._cluster(recorded, recorded.nodes)
             target = cluster.node(node)
             primary = cluster.source_for(node)
             user = account.choose()
             chosen = account.reachable(binaries.find(recorded.extension), user)
-            known = server_of(target).state
+            target_state = server_of(target).state
             with primary.session() as connection:
                 server_of(target).check_copy(connection)
             server_of(target).stop("immediate")
-            # It stays in the record: if this is cut off it may stream, and have the only copy of a commit.
+            # Keep the node in cluster.json: after an interrupted rebuild it may be streaming, and hold the only copy of
+            # a commit.
             server_of(target).clear()
-            pair = self._cluster(recorded, [server_of(primary).state, known])
-            self._add_replicas(recorded, pair, [known], chosen, user)
+            pair = self._cluster(recorded, [server_of(primary).state, target_state])
+            self._add_replicas(recorded, pair, [target_state], chosen, user)
             state.write(paths.clusters(), recorded)
 
     def remove_replicas(self, name: str) -> list[str]:
-        """Remove every node that is not the primary, with its data and its slot; returns their names."""
+        """Remove every node except the primary, with its data and replication slot; return their names."""
         with checks.alone_on(paths.clusters(), name, self.lock_deadline_s):
-            recorded = self._recorded(name)
+            recorded = self._read_state(name)
             cluster = self._cluster(recorded, recorded.nodes)
             primary = cluster.primary()
-            gone = [node for node in recorded.nodes if node.name != primary.name]
-            for node in gone:
+            replicas = [node for node in recorded.nodes if node.name != primary.name]
+            for node in replicas:
                 node.ready = False
             state.write(paths.clusters(), recorded)
-            for node in gone:
+            for node in replicas:
                 owned_files.remove(node.folder)
             with primary.session() as connection:
-                for node in gone:
+                for node in replicas:
                     sql.drop_slot(connection, node.name)
             recorded.nodes = [server_of(primary).state]
             state.write(paths.clusters(), recorded)
-            return [node.name for node in gone]
+            return [node.name for node in replicas]
 
-    def _recorded(self, name: str) -> ClusterState:
+    def _read_state(self, name: str) -> ClusterState:
         recorded = state.read(paths.clusters(), name)
         if recorded is None or recorded.phase == "creating":
             raise ClusterError(f"there is no cluster {name}", remedy=Remedy("up", "makes one", name=name))
         return recorded
 
-    # --- making ---------------------------------------------------------------------------------------------------
+    # --- creating -------------------------------------------------------------------------------------------------
 
     def _create(self, spec: ClusterSpec) -> Cluster:
         user = account.choose()
@@ -155,7 +156,7 @@ class EmbeddedProvider:
         ports = local_ports.free_ports(len(spec.node_names), spec.base_port, spec.node_names)
         clusters = paths.clusters()
         servers = account.server_folder(state.folder(clusters, spec.name) / "servers", user)
-        made = ClusterState(
+        recorded = ClusterState(
             name=spec.name,
             phase="creating",
             servers=servers,
@@ -167,24 +168,26 @@ class EmbeddedProvider:
             nodes=[NodeState(name, port, servers / name) for name, port in zip(spec.node_names, ports, strict=True)],
         )
         try:
-            checks.check_disk(servers, checks.NODE_BYTES * len(made.nodes), count(len(made.nodes), "server"))
-            state.write(clusters, made)
-            owned_files.remove(servers)  # of a cluster whose record was lost
+            checks.check_disk(servers, checks.NODE_BYTES * len(recorded.nodes), count(len(recorded.nodes), "server"))
+            state.write(clusters, recorded)
+            owned_files.remove(servers)  # left by a cluster whose cluster.json was lost
             passwords = state.make_passwords(clusters, spec.name, list(USERS.values()))
-            creation.initdb(made.nodes[0], chosen, user, USERS["admin"], passwords[USERS["admin"]], sync=False)
-            unsynced = replace(made, settings=made.settings | first_start.SETTINGS)
-            first_start.fill(self._cluster(unsynced, made.nodes[:1]).nodes[0], passwords, READY_DEADLINE_S)
-            first_start.copy(made.nodes[0], made.nodes[1:], user)
-            cluster = self._cluster(made, made.nodes)
-            first_start.make_replicas(cluster)
-            with first_start.syncing(made.nodes if made.syncs else []):
-                first_start.start(cluster, READY_DEADLINE_S)
-            for node in made.nodes:
+            creation.initdb(recorded.nodes[0], chosen, user, USERS["admin"], passwords[USERS["admin"]], sync=False)
+            unsynced = replace(recorded, settings=recorded.settings | creation.INITIALIZATION_SETTINGS)
+            creation.initialize_primary(
+                self._cluster(unsynced, recorded.nodes[:1]).nodes[0], passwords, READY_DEADLINE_S
+            )
+            creation.copy_data_directory(recorded.nodes[0], recorded.nodes[1:], user)
+            cluster = self._cluster(recorded, recorded.nodes)
+            creation.configure_replicas(cluster)
+            with creation.fsync_in_background(recorded.nodes if recorded.syncs else []):
+                creation.start_new_cluster(cluster, READY_DEADLINE_S)
+            for node in recorded.nodes:
                 node.ready = True
-            made.phase = "created"
-            state.write(clusters, made)
+            recorded.phase = "created"
+            state.write(clusters, recorded)
         except BaseException:
-            self._remove(made)
+            self._remove(recorded)
             raise
         return cluster
 
@@ -196,13 +199,13 @@ class EmbeddedProvider:
         chosen: binaries.Binaries,
         user: account.Account,
     ) -> None:
-        """Copy the primary into `nodes`, start them, and wait until every one streams."""
+        """Take a base backup of the primary into each of `nodes`, start them, and wait until all of them stream."""
         primary = cluster.primary()
         if nodes:
             with primary.session() as connection:
                 for node in nodes:
                     sql.drop_slot(connection, node.name)
-                    # Before any copy begins: the checkpoint of one may recycle the WAL of another.
+                    # Create all slots first: one backup's checkpoint may recycle WAL that another needs.
                     sql.create_slot(connection, node.name)
             login = USERS["replication"], state.read_passwords(paths.clusters(), recorded.name)[USERS["replication"]]
             if "pg_basebackup" in chosen.lacks:
@@ -223,7 +226,7 @@ class EmbeddedProvider:
         for node in recorded.nodes:
             node.ready = node.ready or node in nodes or node.name == primary.name
 
-    # --- finding again --------------------------------------------------------------------------------------------
+    # --- resuming -------------------------------------------------------------------------------------------------
 
     def _resume(self, recorded: ClusterState, spec: ClusterSpec) -> Cluster:
         user = account.choose()
@@ -233,26 +236,29 @@ class EmbeddedProvider:
         creation.check_same(recorded, spec, chosen)
         without_data = [node.name for node in recorded.nodes if node.ready and not node.has_data]
         for node in [node for node in recorded.nodes if not node.ready]:
-            owned_files.remove(node.folder)  # cut off while it was being added
+            owned_files.remove(node.folder)  # left by an interrupted attempt to add the node
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = chosen.folder, chosen.version
         OnDemandRelays(recorded.servers, self._cluster(recorded, recorded.nodes).nodes).remove()
-        # Before the roles are checked: an old primary needs a port to rejoin. A manager has the ports in its store.
+        # Reassign ports before checking roles, because an old primary needs a port to rejoin. Skip this under an HA
+        # manager, which has the ports in its DCS.
         if not (state.folder(clusters, recorded.name) / "manager.json").exists():
             self.leave_taken_ports(recorded, spec)
         changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
         cluster = self._cluster(recorded, recorded.nodes)
-        whole = [node for node in cluster.nodes if node.name not in without_data]
-        checks.check_one_primary(cluster, [node.name for node in whole if server_of(node).is_primary_by_data])
+        with_data = [node for node in cluster.nodes if node.name not in without_data]
+        checks.check_one_primary(cluster, [node.name for node in with_data if server_of(node).is_primary_by_data])
         if changed and not without_data:
             self._apply_settings(recorded, spec)
         cluster = self._cluster(recorded, recorded.nodes)
         checks.start_all(cluster, READY_DEADLINE_S, without_data)
-        if chosen.major >= 16 and (old := [node.name for node in recorded.nodes if processes.is_unguarded(node.data)]):
+        if chosen.major >= 16 and (
+            outdated := [node.name for node in recorded.nodes if processes.is_unguarded(node.data)]
+        ):
             with contextlib.redirect_stdout(sys.stderr):
                 notice(
-                    f"{', '.join(old)}: started by an earlier labkit. As replicas they give their password to whoever "
-                    "takes the port of a dead primary; take the cluster down and bring it up again"
+                    f"{', '.join(outdated)}: started by an earlier labkit. As replicas they give their password to "
+                    "whoever takes the port of a dead primary; take the cluster down and bring it up again"
                 )
         missing = [name for name in spec.node_names if name not in {node.name for node in recorded.nodes}]
         if missing:
@@ -282,28 +288,31 @@ class EmbeddedProvider:
         return cluster
 
     def leave_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
-        """Give another port to each stopped node whose own is taken. Raises ClusterError if that one is asked for."""
+        """Move each stopped node whose port is in use to a free one.
+
+        Raises ClusterError if a base port is requested.
+        """
         servers = [server_of(node) for node in self._cluster(recorded, recorded.nodes).nodes]
         for node in [server.state for server in servers if not server.running()]:
             try:
                 local_ports.check_port(node.name, node.port)
-            except ClusterError as taken:
+            except ClusterError as error:
                 if spec.base_port:
-                    taken.remedies = (advice("end that process"), advice("leave the base port out: it gets another"))
+                    error.remedies = (advice("end that process"), advice("leave the base port out: it gets another"))
                     raise
-                [port] = local_ports.free_ports(1, 0, [], [each.port for each in recorded.nodes])
+                [port] = local_ports.free_ports(1, 0, [], [other.port for other in recorded.nodes])
                 with interrupts.shielded():
                     for server in servers:
                         server.follow_to(node.port, port)
                     node.port, recorded.base_port = port, 0
                     state.write(paths.clusters(), recorded)
                 with contextlib.redirect_stdout(sys.stderr):
-                    notice(f"{node.name}: {taken.reason}; it listens on {port} from now on")
+                    notice(f"{node.name}: {error.reason}; it listens on {port} from now on")
 
     def _apply_settings(self, recorded: ClusterState, spec: ClusterSpec) -> None:
-        """Have every node use the experiment's settings; those that need a restart restart the servers.
+        """Apply the experiment's settings to every node, and stop the servers if a setting needs a restart.
 
-        Raises ClusterError if the servers would refuse them; the old ones then stay in use.
+        Raises ClusterError if the servers would reject the settings; the old ones then stay in effect.
         """
         before, after = recorded.settings, {key: str(value) for key, value in spec.settings.items()}
         differing = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
@@ -327,9 +336,9 @@ class EmbeddedProvider:
         user = account.choose()
         passwords = state.read_passwords(paths.clusters(), recorded.name)
         for node in nodes:
-            if node.folder.exists():  # else it is about to be made, with its password file
+            if node.folder.exists():  # otherwise it is about to be created, with its password file
                 creation.write_passfile(node, user, USERS["replication"], passwords[USERS["replication"]])
-        made = [
+        members = [
             Node(
                 node.name,
                 local_ports.HOST,
@@ -342,18 +351,23 @@ class EmbeddedProvider:
             )
             for node in nodes
         ]
-        network = OnDemandRelays(recorded.servers, made)
-        for each in made:
-            each.relay = functools.partial(network.address, each.name)
+        network = OnDemandRelays(recorded.servers, members)
+        for member in members:
+            member.relay = functools.partial(network.address, member.name)
         return Cluster(
-            recorded.name, self.name, made, binaries=str(recorded.binaries), version=recorded.version, network=network
+            recorded.name,
+            self.name,
+            members,
+            binaries=str(recorded.binaries),
+            version=recorded.version,
+            network=network,
         )
 
-    # --- taking away ----------------------------------------------------------------------------------------------
+    # --- removing -------------------------------------------------------------------------------------------------
 
     def _stop(self, recorded: ClusterState, mode: StopMode = "fast") -> None:
         """Stop every server, primaries first: in mode `fast` they send their last WAL before they end."""
-        agents.end_all(recorded.servers)  # a manager would start or promote what is stopped here
+        agents.end_all(recorded.servers)  # an HA manager would restart the servers, or promote one
         user = account.choose()
         servers = [EmbeddedServer(node, recorded.binaries, user, recorded.settings) for node in recorded.nodes]
         for server in servers:
@@ -362,7 +376,7 @@ class EmbeddedProvider:
         for server in sorted(servers, key=lambda server: not server.is_primary_by_data):
             try:
                 server.stop(mode)
-            except WaitTimeout:  # it does not react any more; its WAL recovers what is committed
+            except WaitTimeout:  # the server is unresponsive; crash recovery will restore its commits
                 server.kill()
             server.end_orphans()
 
@@ -371,7 +385,7 @@ class EmbeddedProvider:
         shutil.rmtree(state.folder(paths.clusters(), recorded.name), ignore_errors=True)
 
     def _remove_unrecorded(self, name: str) -> None:
-        """Remove a cluster whose record is lost or unreadable from where its files must be."""
+        """Remove a cluster whose cluster.json is missing or unreadable, from the default location of its files."""
         home = state.folder(paths.clusters(), name)
         if home.exists():
             owned_files.remove(account.server_folder(home / "servers", account.choose()))

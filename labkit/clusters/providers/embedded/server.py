@@ -1,4 +1,4 @@
-"""One embedded server: start, stop, kill, pause and measure it."""
+"""Control of one embedded server: starting, stopping, killing, pausing and measuring it."""
 
 from __future__ import annotations
 
@@ -25,23 +25,29 @@ from labkit.clusters.system import conf_files, processes, shared_memory
 from labkit.clusters.system.account import Account
 from labkit.clusters.system.binaries import has_program
 from labkit.clusters.system.local_ports import HOST, check_port
-from labkit.clusters.system.one_moment import signal_together
+from labkit.clusters.system.processes import signal_together
 from labkit.errors import ClusterError
 
 STOP_DEADLINE_S = 60.0
-_COPIED = "backup_label"
-"""Only a copy of another server's data has it. Without standby.signal, as pg_rewind leaves it until a rejoin has gone
-on, it would start as a second primary on the same timeline."""
-_MORE_HBA = "more_hba.conf"
+_BACKUP_LABEL = "backup_label"
+"""A file that exists only in data copied from another server.
+
+pg_rewind leaves such data without standby.signal until the rejoin continues. Started like that, the server would become
+a second primary on the same timeline.
+"""
+_EXTRA_HBA_FILE = "more_hba.conf"
 _SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.SIGQUIT}
 
 
 class EmbeddedServer:
-    """NodeControl, Killable, Limitable, Measurable, Repairable and Damageable for one server on this machine."""
+    """The control of one server on this machine.
+
+    Implements NodeControl, Killable, CpuLimitable, Measurable, Repairable and Damageable.
+    """
 
     not_measured: Mapping[str, str] = usage.NOT_MEASURED
     can_move = True
-    """Whether `up` can give it another port. It cannot where a manager has the port in its store."""
+    """Whether `up` may give the server another port. It may not if an HA manager has the port in its DCS."""
 
     def __init__(self, state: NodeState, binaries: Path, account: Account, settings: Mapping[str, str]) -> None:
         self.state, self.binaries, self.account, self.settings = state, binaries, account, settings
@@ -53,23 +59,23 @@ class EmbeddedServer:
 
     @property
     def is_primary_by_data(self) -> bool:
-        """What the server would be if it started now; a running one is asked instead."""
-        return not any((self.state.data / name).exists() for name in ("standby.signal", _COPIED))
+        """Whether the server would start as a primary, judging by its files. Query a running server instead."""
+        return not any((self.state.data / name).exists() for name in ("standby.signal", _BACKUP_LABEL))
 
     @property
     def socket(self) -> str | None:
-        """The folder of its Unix socket, which only its user can enter; None if it has none."""
+        """The folder of the server's Unix socket, which only the server's user can enter; None without a socket."""
         file = self._socket_file
         return str(file.parent) if file and (file.exists() or not self.running()) else None
 
     @property
     def _socket_file(self) -> Path | None:
         file = self.state.folder / f".s.PGSQL.{self.state.port}"
-        # The longest path that macOS takes; Linux takes 107 bytes. To libpq a comma parts two hosts.
+        # A socket path may have 103 bytes on macOS and 107 on Linux. libpq treats a comma as a separator of hosts.
         return file if len(bytes(file)) <= 103 and not set(str(file)) & set(',"') else None
 
     def pid(self) -> int | None:
-        """The postmaster's pid; None if it is not running."""
+        """Return the postmaster's pid; None if it is not running."""
         process = processes.postmaster(self.state.data)
         return process.pid if process else None
 
@@ -77,10 +83,10 @@ class EmbeddedServer:
         return self.pid() is not None
 
     def start(self) -> None:
-        """Start the server process, as whatever its data says; Node.wait_ready waits for it to answer.
+        """Start the server process, in the role that its data directory has. `Node.wait_ready` waits for readiness.
 
-        No error if it runs already; if it is paused, it is resumed. Raises ClusterError if its port is taken or its
-        settings are refused.
+        A running server is left alone, and a paused one is resumed. Raises ClusterError if the port is taken or the
+        settings are rejected.
         """
         running = processes.postmaster(self.state.data)
         if running is not None:
@@ -88,37 +94,37 @@ class EmbeddedServer:
                 self.resume()
             return
         self._clear_remains()
-        if (self.state.data / _COPIED).exists():
+        if (self.state.data / _BACKUP_LABEL).exists():
             self.put("standby.signal", "")
         try:
             check_port(self.state.name, self.state.port)
-        except ClusterError as taken:
+        except ClusterError as error:
             if self.can_move:
-                taken.remedies = (Remedy("up", "gives it another port, with its rows", name="NAME"), *taken.remedies)
+                error.remedies = (Remedy("up", "gives it another port, with its rows", name="NAME"), *error.remedies)
             raise
         self.write_settings()
         pid = processes.launch(self._command(), self.account, self.state.log, self.state.folder)
-        # The pid file appears a moment after the process. Until then `running` would say no.
-        give_up = time.monotonic() + 30.0
+        # Wait for postmaster.pid, which appears shortly after the process: until then `running` returns False.
+        deadline = time.monotonic() + 30.0
         while processes.recorded_pid(self.state.data) != pid:
             processes.collect()
-            if not psutil.pid_exists(pid) or time.monotonic() > give_up:
+            if not psutil.pid_exists(pid) or time.monotonic() > deadline:
                 raise ClusterError("the server did not start", node=self.state.name, log_tail=self.log_tail())
             time.sleep(0.002)
         if quota := cpu_quota.find(self.state.data):
             quota.enforce(pid)
 
     def write_settings(self) -> None:
-        """Put configs/postgresql/ and the experiment's settings where the server reads them, and have them checked.
+        """Install configs/postgresql/ and the experiment's settings in the node's folder, and validate them.
 
-        Raises ClusterError with the server's own message if it would refuse them.
+        Raises ClusterError with the server's own message if it would reject them.
         """
         source = paths.configs() / "postgresql" / ("primary" if self.is_primary_by_data else "replica")
         for name in ("postgresql.conf", "pg_hba.conf"):
             self._own(shutil.copyfile(source / name, self.state.folder / name))
-        if (more := self.state.folder / _MORE_HBA).exists():
+        if (extra_hba := self.state.folder / _EXTRA_HBA_FILE).exists():
             with (self.state.folder / "pg_hba.conf").open("a", encoding="utf-8") as hba:
-                hba.write(more.read_text(encoding="utf-8"))
+                hba.write(extra_hba.read_text(encoding="utf-8"))
         experiment = self.state.folder / "experiment.conf"
         experiment.write_text(conf_files.text(self.settings), encoding="utf-8")
         self._own(experiment)
@@ -128,12 +134,12 @@ class EmbeddedServer:
             raise ClusterError("the server refuses its settings", node=self.state.name, log_tail=checked.stderr)
 
     def allow(self, lines: str) -> None:
-        """Add lines to its pg_hba.conf for good; they count from the next reload. Raises as `write_settings`."""
-        (self.state.folder / _MORE_HBA).write_text(lines, encoding="utf-8")
+        """Add permanent lines to pg_hba.conf, effective from the next reload. Raises as `write_settings` does."""
+        (self.state.folder / _EXTRA_HBA_FILE).write_text(lines, encoding="utf-8")
         self.write_settings()
 
     def follow_to(self, old_port: int, new_port: int) -> None:
-        """If it follows the server that had `old_port`, have it look at `new_port`, whether it runs or not."""
+        """Replace `old_port` by `new_port` in this server's primary_conninfo, whether or not it is running."""
         file = self.state.data / "postgresql.auto.conf"
         before = file.read_text(encoding="utf-8") if file.exists() else ""
         after = re.sub(rf"(?m)^(primary_conninfo\b.*\bport='*){old_port}\b", rf"\g<1>{new_port}", before)
@@ -161,21 +167,21 @@ class EmbeddedServer:
         return [str(self.binaries / "postgres"), "-D", str(self.state.data), *arguments]
 
     def stop(self, mode: StopMode = "fast") -> None:
-        """Stop the server and wait for its end. Raises WaitTimeout."""
+        """Stop the server and wait until it has exited. Raises WaitTimeout."""
         process = processes.postmaster(self.state.data)
         if process is None:
             return
         members = processes.tree(process)
         processes.signal_all([process], _SIGNALS[mode])
-        # A paused process gets its signal when it continues.
+        # A paused process handles the signal only once it continues.
         processes.signal_all(members, signal.SIGCONT)
         processes.wait_gone([process], STOP_DEADLINE_S, f"{self.state.name} (stop mode {mode})")
 
     def kill(self, scope: KillScope = "tree") -> Signalled:
-        """SIGKILL to all its processes at one moment, or to the postmaster alone, and wait until it is dead.
+        """Send SIGKILL to all its processes simultaneously, or only to the postmaster, and wait for their exit.
 
-        `postmaster` leaves the backends alive for a moment, until each notices. Raises ClusterError if the server
-        is not running.
+        With the scope `postmaster`, the backends live on briefly until each one notices. Raises ClusterError if the
+        server is not running.
         """
         process = self._process()
         if scope == "postmaster":
@@ -187,13 +193,16 @@ class EmbeddedServer:
         return signalled
 
     def end_orphans(self) -> bool:
-        """SIGKILL to backends that have outlived their postmaster; whether there were any. Raises WaitTimeout."""
+        """Send SIGKILL to backends that outlived their postmaster; return whether there were any.
+
+        Raises WaitTimeout.
+        """
         data = self.state.data
         shared_memory.release(data)  # the backends may have exited by themselves
         return not self.running() and shared_memory.in_use(data) and processes.end_within(data)
 
     def pause(self) -> Signalled:
-        """SIGSTOP to all its processes at one moment: connections stay open, nothing answers. Raises ClusterError."""
+        """Send SIGSTOP to all its processes: connections stay open but get no response. Raises ClusterError."""
         return processes.signal_tree(self._process(), signal.SIGSTOP)[1]
 
     def is_paused(self) -> bool:
@@ -203,19 +212,19 @@ class EmbeddedServer:
         return False
 
     def resume(self) -> None:
-        """SIGCONT to the whole tree. Raises ClusterError if the server is not running."""
+        """Send SIGCONT to all its processes. Raises ClusterError if the server is not running."""
         processes.signal_all(processes.tree(self._process())[::-1], signal.SIGCONT)
 
     def describe(self) -> Mapping[str, str | int | None]:
-        """Where to find the server: its process, its directories and its log."""
+        """Return the server's pid, data directory and log file."""
         return {"pid": self.pid(), "data_directory": str(self.state.data), "log": str(self.state.log)}
 
     def log_tail(self, lines: int = 20) -> str:
-        """The last lines that the server wrote; empty if it has written none."""
+        """Return the last lines of the server log; empty if there are none."""
         return files.tail(self.state.log, lines)
 
     def usage(self) -> Usage:
-        """What the process tree has used so far. Raises ClusterError if the server is not running."""
+        """Return the resource usage of the server's processes so far. Raises ClusterError if it is not running."""
         # Reading the pid file and checking the process each time would double the cost.
         if self._meter is None or not self._meter.process.is_running():
             self._meter = usage.UsageMeter(self._process())
@@ -223,7 +232,7 @@ class EmbeddedServer:
             used = self._meter.read()
         except psutil.NoSuchProcess:
             self._meter = None
-            raise self._not_running() from None
+            raise self._not_running_error() from None
         if (quota := cpu_quota.find(self.state.data)) and quota.is_enforced:
             return dataclasses.replace(used, cpu_limit=quota.cpus, throttled_s=quota.throttled_s)
         return used
@@ -263,7 +272,7 @@ class EmbeddedServer:
             raise ClusterError(f"{path} cannot be written ({error.strerror})", node=self.state.name) from error
 
     def remove(self, name: str) -> None:
-        """Delete a file of the data directory, if it is there. Raises ClusterError."""
+        """Delete a file of the data directory, if it exists. Raises ClusterError."""
         path = self.state.data / name
         try:
             path.unlink(missing_ok=True)
@@ -271,14 +280,14 @@ class EmbeddedServer:
             raise ClusterError(f"{path} cannot be deleted ({error.strerror})", node=self.state.name) from error
 
     def names(self, folder: str) -> list[str]:
-        """The entries of a folder in the data directory. Raises ClusterError."""
+        """List a folder of the data directory. Raises ClusterError."""
         try:
             return [path.name for path in (self.state.data / folder).iterdir()]
         except OSError as error:
             raise ClusterError(f"{self.state.data / folder}: {error.strerror}", node=self.state.name) from error
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        """Bytes of a file of the data directory; none if there is no such file. Raises ClusterError."""
+        """Read a byte range of a file in the data directory; empty if it is missing. Raises ClusterError."""
         try:
             with (self.state.data / name).open("rb") as file:
                 file.seek(offset)
@@ -289,11 +298,11 @@ class EmbeddedServer:
             raise ClusterError(f"{self.state.data / name}: {error.strerror}", node=self.state.name) from error
 
     def has(self, program: str) -> bool:
-        """Some builds of PostgreSQL come with the server alone."""
+        """Return whether this PostgreSQL build includes `program`; some builds have only the server."""
         return has_program(self.binaries, program)
 
     def check_copy(self, primary: sql.Connection) -> None:
-        """Raises ClusterError if it cannot be copied to this machine."""
+        """Raise ClusterError if a base backup of `primary` cannot be restored on this machine."""
         copying.check(primary, self.state.name)
 
     def copy_from(self, primary: sql.Connection, settings: Mapping[str, str]) -> None:
@@ -304,37 +313,40 @@ class EmbeddedServer:
             raise ClusterError(f"its primary cannot be copied: {error}", node=self.state.name) from error
 
     def program(self, name: str, *arguments: str, password: str = "") -> str:
-        """Run one of PostgreSQL's programs as the server's user; returns its output. Raises ClusterError."""
+        """Run one of PostgreSQL's programs as the server's user, and return its output. Raises ClusterError."""
         if not self.has(name):
             raise ClusterError(f"there is no {name} in {self.binaries}", node=self.state.name)
         extra = {"PGPASSWORD": password} if password else None
-        ran = processes.run([str(self.binaries / name), *arguments], self.account, self.state.folder, extra)
-        if ran.returncode:
+        result = processes.run([str(self.binaries / name), *arguments], self.account, self.state.folder, extra)
+        if result.returncode:
             raise ClusterError(
-                f"{name} failed (exit {ran.returncode})", node=self.state.name, log_tail=ran.stderr or ran.stdout
+                f"{name} failed (exit {result.returncode})",
+                node=self.state.name,
+                log_tail=result.stderr or result.stdout,
             )
-        return ran.stdout
+        return result.stdout
 
     def setting(self, name: str) -> str:
-        """A setting's value by the files that the server runs with. Raises ClusterError, also if its data is gone."""
-        # The configuration lies beside the data: it would answer alone, without what ALTER SYSTEM has set.
+        """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
+        # postgresql.conf is outside the data directory, so without the data `postgres -C` would still print a value,
+        # but one that ignores ALTER SYSTEM.
         if "PG_VERSION" not in self.names("."):
             raise ClusterError("its data is gone", node=self.state.name)
         return self.program("postgres", *self._configuration(), "-C", name).strip()
 
     def _configuration(self) -> list[str]:
-        """The arguments by which the server finds its settings."""
+        """Return the command-line arguments with which `postgres` finds this server's settings."""
         return self._command()[1:]
 
     def copy_to(self, folder: Path) -> None:
-        """Copy the data directory, as it is and with its owner. Raises BadInput if the folder exists, ClusterError."""
-        with files.new_folder(folder, f"a copy of {self.state.name}") as made:
-            command = ["cp", "-Rp", f"{self.state.data}/.", str(made)]
-            ran = subprocess.run(command, capture_output=True, text=True, check=False)
-            if ran.returncode:
-                reason = f"its data cannot be copied: {ran.stderr.strip().splitlines()[-1]}"
+        """Copy the data directory, preserving owner and modes. Raises BadInput if `folder` exists, and ClusterError."""
+        with files.new_folder(folder, f"a copy of {self.state.name}") as target:
+            command = ["cp", "-Rp", f"{self.state.data}/.", str(target)]
+            result = subprocess.run(command, capture_output=True, text=True, check=False)
+            if result.returncode:
+                reason = f"its data cannot be copied: {result.stderr.strip().splitlines()[-1]}"
                 raise ClusterError(reason, node=self.state.name)
-            (made / "postmaster.pid").unlink(missing_ok=True)  # it would keep a server from starting there
+            (target / "postmaster.pid").unlink(missing_ok=True)  # it would keep a server from starting there
 
     def clear(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""
@@ -342,7 +354,7 @@ class EmbeddedServer:
             raise ClusterError(
                 "the server runs", node=self.state.name, remedy=advice("stop it before its data is deleted")
             )
-        processes.end_within(self.state.folder)  # what a lab that was killed had left working there too
+        processes.end_within(self.state.folder)  # includes programs that a killed labkit process left there
         if self.state.data.exists():
             shutil.rmtree(self.state.data)
 
@@ -353,29 +365,33 @@ class EmbeddedServer:
         return self.account.uid
 
     def as_root(self, script: str) -> None:
-        """Run a shell script as the lab's own user in the data directory. Raises ClusterError if it fails."""
+        """Run a shell script in the data directory, as the user that labkit runs as.
+
+        Raises ClusterError if it fails.
+        """
         command = ["/bin/sh", "-ec", script]
-        ran = subprocess.run(command, cwd=self.state.data, capture_output=True, text=True, check=False, timeout=20)
-        if ran.returncode:
-            raise ClusterError(ran.stderr.strip() or f"exit {ran.returncode}", node=self.state.name)
+        result = subprocess.run(command, cwd=self.state.data, capture_output=True, text=True, check=False, timeout=20)
+        if result.returncode:
+            raise ClusterError(result.stderr.strip() or f"exit {result.returncode}", node=self.state.name)
 
     def _process(self) -> psutil.Process:
         process = processes.postmaster(self.state.data)
         if process is None:
-            raise self._not_running()
+            raise self._not_running_error()
         return process
 
-    def _not_running(self) -> ClusterError:
+    def _not_running_error(self) -> ClusterError:
         return ClusterError("the server is not running", node=self.state.name, log_tail=self.log_tail(5))
 
     def _clear_remains(self) -> None:
-        """End what a crashed server left behind, then remove its pid file, which would block the start."""
+        """Kill a crashed server's leftover processes, and remove the pid and socket files that would block a start."""
         pid_file = self.state.data / "postmaster.pid"
         if pid_file.exists():
             processes.end_within(self.state.data)
             pid_file.unlink(missing_ok=True)
-        for left in self.state.folder.glob(".s.PGSQL.*"):  # its lock names a process id that may be in use again
-            left.unlink()
+        # The socket's lock file names a pid that may have been reused.
+        for socket_file in self.state.folder.glob(".s.PGSQL.*"):
+            socket_file.unlink()
 
     def _own(self, path: Path) -> None:
         path.chmod(0o600)
@@ -383,6 +399,6 @@ class EmbeddedServer:
 
 
 def server_of(node: Node) -> EmbeddedServer:
-    """What starts and stops a node of an embedded cluster."""
+    """Return the control of a node in an embedded cluster."""
     assert isinstance(node.control, EmbeddedServer)
     return node.control

@@ -1,4 +1,4 @@
-"""What is written down about an embedded cluster: cluster.json and passwords.json."""
+"""The state of an embedded cluster on disk: cluster.json and passwords.json."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SCHEMA_VERSION = 1
 
 @dataclass
 class NodeState:
-    """One node on disk. `ready` is false from before its folder is made until it has served its first query."""
+    """The record of one node. `ready` is false from before its folder is created until it has served a query."""
 
     name: str
     port: int
@@ -46,8 +46,11 @@ class NodeState:
 
 @dataclass
 class ClusterState:
-    """One cluster on disk. `servers` is the folder of all nodes' folders, wherever the servers' user can reach it.
-    `extension`: what its PostgreSQL must have, if anything."""
+    """The record of one cluster.
+
+    `servers` is the parent of all node folders, in a location that the servers' account can access. `extension` names
+    an extension that the cluster's PostgreSQL must have, if any.
+    """
 
     name: str
     phase: str
@@ -61,7 +64,7 @@ class ClusterState:
 
     @property
     def syncs(self) -> bool:
-        """Whether its servers wait for the disk. Where they do not, the programs that make them need not."""
+        """Whether the servers run with fsync on. If they do not, the programs that create them can skip it too."""
         return self.settings.get("fsync") != "off"
 
 
@@ -70,31 +73,34 @@ def folder(clusters: Path, name: str) -> Path:
 
 
 def read(clusters: Path, name: str) -> ClusterState | None:
-    """The recorded state; None if there is no such cluster. Raises ClusterError if the record cannot be read."""
+    """Read a cluster's state; None if the cluster does not exist. Raises ClusterError if the record is unreadable."""
 
-    def parsed(content: dict[str, Any]) -> ClusterState:
+    def parse(content: dict[str, Any]) -> ClusterState:
         nodes = [NodeState(**(node | {"folder": Path(node["folder"])})) for node in content.pop("nodes")]
         servers, binaries = Path(content.pop("servers")), Path(content.pop("binaries"))
         return ClusterState(**content, servers=servers, binaries=binaries, nodes=nodes)
 
-    return read_record(folder(clusters, name) / "cluster.json", SCHEMA_VERSION, parsed)
+    return read_record(folder(clusters, name) / "cluster.json", SCHEMA_VERSION, parse)
 
 
-def read_record(file: Path, schema: int, parsed: Callable[[dict[str, Any]], T]) -> T | None:
-    """What a file in a cluster's folder holds; None if it is not there. Raises ClusterError if it is damaged."""
+def read_record(file: Path, schema: int, parse: Callable[[dict[str, Any]], T]) -> T | None:
+    """Read and parse a versioned JSON file of a cluster; None if it is missing.
+
+    Raises ClusterError if it is damaged.
+    """
     try:
         content = json.loads(file.read_text(encoding="utf-8"))
         if content.pop("schema") != schema:
             raise ValueError("it was written by another version of labkit")
-        return parsed(content)
+        return parse(content)
     except FileNotFoundError:
         return None
     except (OSError, KeyError, TypeError, ValueError, AttributeError) as error:
-        raise _unreadable(file, error) from error
+        raise _unreadable_error(file, error) from error
 
 
 def write(clusters: Path, state: ClusterState) -> None:
-    """Record the state; a crash leaves either the old or the new record."""
+    """Write a cluster's state atomically: a crash leaves either the old or the new record."""
     home = folder(clusters, state.name)
     home.mkdir(parents=True, exist_ok=True)
     content: dict[str, Any] = {"schema": SCHEMA_VERSION, **asdict(state)}
@@ -102,16 +108,16 @@ def write(clusters: Path, state: ClusterState) -> None:
 
 
 def read_passwords(clusters: Path, name: str) -> dict[str, str]:
-    """Role name -> password. Raises ClusterError if the file is gone or damaged."""
+    """Return a cluster's passwords by role name. Raises ClusterError if the file is missing or damaged."""
     file = folder(clusters, name) / "passwords.json"
     try:
         return {str(role): str(password) for role, password in json.loads(file.read_text(encoding="utf-8")).items()}
     except (OSError, ValueError, AttributeError) as error:
-        raise _unreadable(file, error) from error
+        raise _unreadable_error(file, error) from error
 
 
 def make_passwords(clusters: Path, name: str, roles: list[str], known: Mapping[str, str] = {}) -> dict[str, str]:
-    """New random passwords beside those that are `known`, in a file that only the lab's user can read."""
+    """Generate passwords for the `roles` not in `known`, and store all in a file that only this user can read."""
     passwords = {**known, **{role: secrets.token_urlsafe(24) for role in roles if role not in known}}
     if passwords != known:
         files.replace(folder(clusters, name) / "passwords.json", json.dumps(passwords, indent=1) + "\n", mode=0o600)
@@ -119,11 +125,11 @@ def make_passwords(clusters: Path, name: str, roles: list[str], known: Mapping[s
 
 
 def more_passwords(clusters: Path, name: str, roles: list[str]) -> dict[str, str]:
-    """The existing passwords, and new ones for `roles` that have none. Raises ClusterError if the file is damaged."""
+    """Add passwords for the `roles` that have none, and return all. Raises ClusterError if the file is damaged."""
     return make_passwords(clusters, name, roles, read_passwords(clusters, name))
 
 
-def _unreadable(file: Path, error: Exception) -> ClusterError:
+def _unreadable_error(file: Path, error: Exception) -> ClusterError:
     return ClusterError(
         f"{file} cannot be read ({type(error).__name__}: {error})",
         remedy=Remedy("down", "removes what is left of this cluster", name=file.parent.name, purge=True),
