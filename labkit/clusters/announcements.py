@@ -1,4 +1,4 @@
-"""Announce operations on a cluster, such as a kill or a failover, to the load tests that are running on it."""
+"""Notifications of cluster operations, such as a kill or a failover, for the load tests that run on the cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from labkit.clusters.node import Node
 
 Listener = Callable[[str, int], None]
-"""Receives an operation in words, such as `kill pg1`, and its start on the monotonic clock."""
+"""A callback that receives an operation's description, such as `kill pg1`, and its monotonic start time."""
 
 # Servers are matched by address, because every `labkit.up()` returns new Node objects.
 _listeners: dict[Listener, set[tuple[str, int]]] = {}
@@ -21,7 +21,7 @@ _is_nested = ContextVar("is_nested", default=False)
 
 @contextlib.contextmanager
 def listening(nodes: Iterable[Node], listener: Listener) -> Iterator[None]:
-    """Pass each operation of this process on one of `nodes` to `listener`, until the with-block ends."""
+    """Call `listener` for each operation that this process performs on one of `nodes` during the with-block."""
     _listeners[listener] = {(node.host, node.port) for node in nodes}
     try:
         yield
@@ -31,7 +31,7 @@ def listening(nodes: Iterable[Node], listener: Listener) -> Iterator[None]:
 
 @contextlib.contextmanager
 def announced(node: Node, operation: str) -> Iterator[None]:
-    """Announce the operation that the with-block performs, if it succeeds. Its inner steps are not announced."""
+    """Notify the listeners of the with-block's operation if it succeeds. Nested operations are not announced."""
     started_ns, token = time.monotonic_ns(), _is_nested.set(True)
     try:
         yield

@@ -1,4 +1,4 @@
-"""How the servers are set up, so that a comparison of two runs can name what was changed. Only SELECTs."""
+"""Read-only snapshots of servers' settings and indexes, so that a comparison of two runs can name what changed."""
 
 from __future__ import annotations
 
@@ -13,15 +13,20 @@ from labkit.errors import ClusterError
 from labkit.results.schema import Configured, Tuned
 
 MOST_INDEXES = 2000
-_TEXTS = ["shared_preload_libraries", "session_preload_libraries", "synchronous_standby_names", "search_path"]
-"""The only texts that are noted: others, such as primary_conninfo and archive_command, may hold a password."""
-_SETTINGS = """
+_SAFE_STRING_SETTINGS = [
+    "shared_preload_libraries",
+    "session_preload_libraries",
+    "synchronous_standby_names",
+    "search_path",
+]
+"""The only string settings that are recorded: others, such as primary_conninfo, may contain a password."""
+_SETTINGS_QUERY = """
     SELECT name, setting, boot_val, unit FROM pg_catalog.pg_settings
     WHERE source NOT IN ('default', 'override', 'session') AND context <> 'internal' AND name <> 'port'
       AND (vartype <> 'string' OR name = ANY(%s)) AND setting IS DISTINCT FROM boot_val
 """
-# Not pg_get_indexdef, which waits for a lock on the table and shows the values in a condition.
-_INDEXES = """
+# pg_get_indexdef is avoided: it waits for a lock on the table, and reveals the values in an index's predicate.
+_INDEXES_QUERY = """
     SELECT n.nspname || '.' || c.relname, t.relname || ' (' || (
         SELECT string_agg(coalesce(a.attname, 'expression') || CASE WHEN k.place > i.indnkeyatts THEN ' included'
             WHEN i.indoption[k.place::int - 1] & 1 = 1 THEN ' desc' ELSE '' END, ', ' ORDER BY k.place)
@@ -43,42 +48,45 @@ _UNITS = (
 
 
 def configured(nodes: Iterable[Node]) -> dict[str, Configured]:
-    """Of each server by its name. One that refuses to say is left out, with a notice: the run can do without."""
-    found = {}
+    """Return each server's configuration, by node name. A server that cannot be queried is skipped with a notice."""
+    configurations = {}
     for node in nodes:
         try:
             with node.session() as connection:
-                found[node.name] = _asked(connection)
+                configurations[node.name] = _read_configuration(connection)
         except ClusterError as error:
-            notice(f"{node.name}: its settings are not noted: {error.reason}")
-    return found
+            notice(f"{node.name}: its settings are not recorded: {error.reason}")
+    return configurations
 
 
-def _asked(connection: sql.Connection) -> Configured:
-    asked = "SELECT current_setting('server_version'), pg_is_in_recovery()"
-    ((version, is_replica),) = connection.execute(asked).fetchall()
+def _read_configuration(connection: sql.Connection) -> Configured:
+    query = "SELECT current_setting('server_version'), pg_is_in_recovery()"
+    ((version, is_replica),) = connection.execute(query).fetchall()
     # A quoted name may hold a control character, and a run with such a name cannot be opened.
     indexes = (
         None
         if is_replica
-        else {printable(name, ""): of for name, of in connection.execute(_INDEXES, [MOST_INDEXES + 1])}
+        else {
+            printable(name, ""): definition
+            for name, definition in connection.execute(_INDEXES_QUERY, [MOST_INDEXES + 1])
+        }
     )
     return Configured(
         version=version.partition(" ")[0],
         tls=connection.pgconn.ssl_in_use,
         settings={
-            name: Tuned(value=_shown(value, unit), default=_shown(default or "", unit))
-            for name, value, default, unit in connection.execute(_SETTINGS, [_TEXTS])
+            name: Tuned(value=_format_setting(value, unit), default=_format_setting(default or "", unit))
+            for name, value, default, unit in connection.execute(_SETTINGS_QUERY, [_SAFE_STRING_SETTINGS])
         },
         indexes=None if indexes is None or len(indexes) > MOST_INDEXES else indexes,
     )
 
 
-def _shown(value: str, unit: str | None) -> str:
-    """As SHOW has it, which does not tell defaults: 16384 of 8kB are 128MB."""
-    times, name = re.findall(r"(\d*)(.*)", unit or "")[0]
-    sizes = next((each for each in _UNITS if name in each), None)
+def _format_setting(value: str, unit: str | None) -> str:
+    """Format a setting as SHOW does, for example 16384 of 8kB as 128MB. SHOW itself cannot display defaults."""
+    multiplier, base_unit = re.findall(r"(\d*)(.*)", unit or "")[0]
+    sizes = next((units for units in _UNITS if base_unit in units), None)
     if sizes is None or not value.isdecimal() or not int(value):
         return value
-    amount = int(value) * int(times or 1) * sizes[name]
-    return next(f"{amount // size}{word}" for word, size in sizes.items() if amount % size == 0)
+    amount = int(value) * int(multiplier or 1) * sizes[base_unit]
+    return next(f"{amount // size}{suffix}" for suffix, size in sizes.items() if amount % size == 0)

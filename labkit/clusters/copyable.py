@@ -1,4 +1,7 @@
-"""One more power of a node. It is not in powers.py, which must do without psycopg: it takes a connection."""
+"""The capability of a node to take a base backup without PostgreSQL's client tools.
+
+The protocol takes a psycopg connection, so it cannot be in capabilities.py, which must not import psycopg.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +13,14 @@ from labkit.clusters.sql import Connection
 
 @runtime_checkable
 class Copyable(Protocol):
-    """A node whose PostgreSQL may have come without its tools, and that can be made a replica all the same."""
+    """A node that can be rebuilt as a replica even if its PostgreSQL build has no pg_basebackup or pg_rewind."""
 
     def has(self, program: str) -> bool: ...
 
     def check_copy(self, primary: Connection) -> None:
-        """Raises ClusterError if no base backup of it can be taken here, with or without pg_basebackup."""
+        """Raise ClusterError if this node cannot hold a base backup of `primary`, with or without pg_basebackup."""
         ...
 
     def copy_from(self, primary: Connection, settings: Mapping[str, str]) -> None:
-        """Take a base backup, where there is no data, over an administrator's connection. Raises ClusterError."""
+        """Take a base backup into a node without data, over a superuser connection. Raises ClusterError."""
         ...

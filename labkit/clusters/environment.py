@@ -1,4 +1,8 @@
-"""libpq takes what a connection string leaves open from PG* variables. Those are meant for the user's own programs."""
+"""Isolation of labkit's own connections from the PG* environment variables.
+
+libpq takes every keyword that a connection string omits from these variables, which are meant for the user's own
+programs.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +13,12 @@ from collections.abc import Iterator
 from psycopg import pq
 
 SERVICE = "PGSERVICE"
-_NEVER_EMPTY = {"sslcertmode": "allow", "min_protocol_version": "3.0", "max_protocol_version": "3.0"}
-"""libpq reports no default for these, and refuses an empty value."""
+_UNREPORTED_DEFAULTS = {"sslcertmode": "allow", "min_protocol_version": "3.0", "max_protocol_version": "3.0"}
+"""Defaults of the keywords for which libpq reports no default and rejects an empty value."""
 
 
 def overruled() -> dict[str, str]:
-    """libpq's own default for each keyword that a variable sets, or the service that one names."""
+    """Return libpq's built-in default for each keyword that is set by a PG* variable or by the PGSERVICE entry."""
     if not any(name.startswith("PG") for name in list(os.environ)):
         return {}
     changed = {
@@ -22,14 +26,14 @@ def overruled() -> dict[str, str]:
         for option in pq.Conninfo.get_defaults()
         if option.val != option.compiled and option.keyword != b"service"
     }
-    return {name: value or _NEVER_EMPTY.get(name, "") for name, value in changed.items()}
+    return {name: value or _UNREPORTED_DEFAULTS.get(name, "") for name, value in changed.items()}
 
 
 @contextlib.contextmanager
 def without_service() -> Iterator[None]:
-    """Hide PGSERVICE from libpq: no keyword overrules it, and one that is not defined fails every connection.
+    """Hide PGSERVICE from libpq: no keyword overrides it, and an undefined service makes every connection fail.
 
-    Other threads miss it too, so this is only for a call that does not wait.
+    The variable is hidden from other threads too, so use this only around a call that does not block.
     """
     os.unsetenv(SERVICE)
     try:

@@ -1,4 +1,4 @@
-"""The folders that labkit writes to are for their user alone: who can open a lock can hold it."""
+"""Permissions of labkit's data folders. They are private, because any user who can open a lock file can hold it."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from pathlib import Path
 from labkit._internal import paths
 from labkit._internal.progress import notice
 
-_WRITTEN = ("runs", "clusters", "docker", "attach", "balancers", "cache", "site", "checks.jsonl")
+_LABKIT_ENTRIES = ("runs", "clusters", "docker", "attach", "balancers", "cache", "site", "checks.jsonl")
 
 
 def private(folder: Path) -> None:
-    """Make a folder of the data folder if it is missing, and close to other users all that labkit has written there.
+    """Create `folder` in the data folder if needed, and deny other users access to all of labkit's files there.
 
-    The data folder itself is closed unless it holds other things too, as a checkout's or a home folder does. What
-    cannot be made is reported by whoever writes there next.
+    The data folder itself is restricted only if it holds nothing else, unlike a checkout or a home folder. Errors are
+    ignored: the next write to the folder reports them.
     """
     data = paths.data()
     with contextlib.suppress(OSError):
@@ -29,19 +29,19 @@ def private(folder: Path) -> None:
                 notice(f"labkit keeps your runs and clusters in {data}; LABKIT_DATA names another folder")
         if not hasattr(os, "geteuid"):  # Windows, where labkit only reads runs, has no such modes
             return
-        there = list(data.iterdir())
-        written = [path for path in there if path.name in _WRITTEN]
-        for path in [*written, data] if written == there else written:
-            # Root's servers run as another user, who must get through to them, and can list nothing on the way.
-            _narrow(path, 0o711 if os.geteuid() == 0 and path in (data, paths.clusters()) else 0o700)
+        entries = list(data.iterdir())
+        own_entries = [path for path in entries if path.name in _LABKIT_ENTRIES]
+        for path in [*own_entries, data] if own_entries == entries else own_entries:
+            # Under root, servers run as another user, who must be able to traverse these folders but not list them.
+            _restrict_mode(path, 0o711 if os.geteuid() == 0 and path in (data, paths.clusters()) else 0o700)
         for lock in paths.clusters().glob(".*.lock"):
-            _narrow(lock, 0o600)
+            _restrict_mode(lock, 0o600)
 
 
-def _narrow(path: Path, most: int) -> None:
+def _restrict_mode(path: Path, max_mode: int) -> None:
     with contextlib.suppress(OSError):
-        found = path.lstat()
-        if stat.S_ISLNK(found.st_mode):  # the owner chose where it leads, and who may read there
+        status = path.lstat()
+        if stat.S_ISLNK(status.st_mode):  # the link's target and its permissions are the owner's choice
             return
-        if found.st_uid == os.geteuid() and found.st_mode & 0o777 & ~most:
-            path.chmod(stat.S_IMODE(found.st_mode) & most)
+        if status.st_uid == os.geteuid() and status.st_mode & 0o777 & ~max_mode:
+            path.chmod(stat.S_IMODE(status.st_mode) & max_mode)

@@ -1,8 +1,8 @@
-"""The timelines that a server has been on, distinguished by more than their numbers.
+"""Timeline histories of servers, compared by more than their timeline IDs.
 
-A promoted server takes the next number that it does not know. If it missed a failover, that is in use: two histories
-have one number, and may even begin at one LSN. Neither streaming nor pg_rewind notices. But the first record of a
-timeline holds the time of its promotion.
+A promoted server takes the next timeline ID that it does not know. If it missed a failover, that ID is already in use:
+two different timelines then share an ID, and may even begin at the same LSN. Neither streaming replication nor
+pg_rewind detects this. labkit does, because the first record of a timeline contains the time of its promotion.
 """
 
 from __future__ import annotations
@@ -16,31 +16,34 @@ from labkit._internal.lsn import parse_lsn
 from labkit.clusters import sql, wal
 
 Read = Callable[[str, int, int], bytes]
-"""Bytes of a file of the data directory, by its name, an offset and a length; none if there is no such file."""
+"""A function that reads a file of the data directory, given its name, an offset and a length; b"" if it is missing."""
 
-_LONGEST_FILE = 1_000_000
-_SEGMENT_HEADER = struct.Struct("=8xQ16xI4x")  # XLogLongPageHeaderData: where it begins, and its size
+_MAX_HISTORY_BYTES = 1_000_000
+_SEGMENT_HEADER = struct.Struct("=8xQ16xI4x")  # XLogLongPageHeaderData: start LSN and segment size
 _RECORD_HEADER = struct.Struct("=16xBB2xI")  # XLogRecord: kind, resource manager, checksum
 _END_OF_RECOVERY = (0x90, 0)
 
 
 @dataclass(frozen=True)
 class Fork:
-    """A timeline left `parent` at an LSN. `checksum` is that of its first record; None if that WAL is gone."""
+    """The LSN (`at`) where a timeline forked from `parent`.
+
+    `checksum` is the CRC of the timeline's first record; None if that WAL has been removed.
+    """
 
     parent: int
     at: int
     checksum: int | None
 
     def is_same(self, other: Fork) -> bool:
-        """Return whether both can stem from one promotion."""
-        checksums_fit = self.checksum is None or other.checksum in (None, self.checksum)
-        return (self.parent, self.at) == (other.parent, other.at) and checksums_fit
+        """Return whether both forks can be the result of the same promotion."""
+        checksums_match = self.checksum is None or other.checksum in (None, self.checksum)
+        return (self.parent, self.at) == (other.parent, other.at) and checksums_match
 
 
 @dataclass(frozen=True)
 class History:
-    """The newest timeline of which a server has WAL, and how it and its ancestors began, by their numbers."""
+    """The newest timeline for which a server has WAL, with the forks of it and its ancestors, by timeline ID."""
 
     timeline: int
     forks: dict[int, Fork]
@@ -49,19 +52,19 @@ class History:
         return timeline == 1 or timeline in self.forks
 
     def contradicts(self, other: History) -> bool | None:
-        """Whether a number means another timeline there; None if the WAL is gone that would tell."""
-        both = [(fork, other.forks[number]) for number, fork in sorted(self.forks.items()) if number in other.forks]
-        if any((own.parent, own.at) != (its.parent, its.at) for own, its in both):
+        """Return whether the two servers use one ID for different timelines; None if the deciding WAL is gone."""
+        pairs = [(fork, other.forks[number]) for number, fork in sorted(self.forks.items()) if number in other.forks]
+        if any((ours.parent, ours.at) != (theirs.parent, theirs.at) for ours, theirs in pairs):
             return True
-        if not both:
+        if not pairs:
             return False
-        own, its = both[-1]  # who shares a timeline shares those before it
-        return None if own.checksum is None or its.checksum is None else own.checksum != its.checksum
+        ours, theirs = pairs[-1]  # servers that share a timeline also share its ancestors
+        return None if ours.checksum is None or theirs.checksum is None else ours.checksum != theirs.checksum
 
     def shared_until(self, other: History) -> int | None:
-        """Up to where the other server has the same WAL as this one.
+        """Return the LSN up to which the other server has the same WAL as this one.
 
-        None if both are on one timeline; 0 if this one was never on the other's.
+        Return None if both are on the same timeline, and 0 if this server was never on the other's timeline.
         """
         if self.contradicts(other):
             return 0
@@ -71,55 +74,57 @@ class History:
 
     def diverges_from(self, other: History) -> int | None:
         """Return the LSN from which two servers have different WAL, whichever was promoted; None if no fork shows."""
-        for own, its in itertools.zip_longest(sorted(self.forks.items()), sorted(other.forks.items())):
-            if own is None or its is None or own[0] != its[0] or not own[1].is_same(its[1]):
-                return min(each[1].at for each in (own, its) if each is not None)
+        for ours, theirs in itertools.zip_longest(sorted(self.forks.items()), sorted(other.forks.items())):
+            if ours is None or theirs is None or ours[0] != theirs[0] or not ours[1].is_same(theirs[1]):
+                return min(entry[1].at for entry in (ours, theirs) if entry is not None)
         return None
 
 
 def shared_until(source: sql.Connection, replica: sql.Connection) -> int | None:
-    """How far two servers have the same WAL, asked over an administrator's connections."""
+    """Return `TimelineHistory.common_wal_end` for two running servers, given superuser connections to them."""
     return of_server(source).shared_until(of_server(replica))
 
 
 def of_server(connection: sql.Connection) -> History:
-    """Read the history over an administrator's connection."""
+    """Read a running server's timeline history over a superuser connection."""
 
     def read(name: str, offset: int, length: int) -> bytes:
         row = connection.execute("SELECT pg_read_binary_file(%s, %s, %s, true)", (name, offset, length)).fetchone()
         return bytes(row[0] or b"") if row else b""
 
-    found = of_files((name for (name,) in connection.execute("SELECT name FROM pg_ls_waldir()").fetchall()), read)
-    assert found is not None
-    return found
+    history = of_files((name for (name,) in connection.execute("SELECT name FROM pg_ls_waldir()").fetchall()), read)
+    assert history is not None
+    return history
 
 
 def of_files(names: Iterable[str], read: Read) -> History | None:
-    """`names` are those in pg_wal; None if there is no WAL."""
-    first = {int(name[:8], 16): name for name in sorted(filter(wal.is_segment, names), reverse=True)}
-    if not first:
+    """Read the timeline history from pg_wal, whose file names are `names`. Return None if there is no WAL."""
+    first_segments = {int(name[:8], 16): name for name in sorted(filter(wal.is_segment, names), reverse=True)}
+    if not first_segments:
         return None
-    newest = max(first)
-    text = read(f"pg_wal/{newest:08X}.history", 0, _LONGEST_FILE).decode(errors="replace") if newest > 1 else ""
-    # One line per ancestor: its timeline, where it was left, a reason; comments begin with #.
+    newest = max(first_segments)
+    text = read(f"pg_wal/{newest:08X}.history", 0, _MAX_HISTORY_BYTES).decode(errors="replace") if newest > 1 else ""
+    # A history file has one line per ancestor: timeline ID, switch LSN and reason. Comments begin with #.
     lines = [line.split() for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#")]
     forks, number = {}, newest
-    for parent, left_at, *_ in reversed(lines):
-        at = parse_lsn(left_at)
-        forks[number] = Fork(int(parent), at, _checksum(first[number], at, read) if number in first else None)
+    for parent, switch_lsn, *_ in reversed(lines):
+        at = parse_lsn(switch_lsn)
+        forks[number] = Fork(
+            int(parent), at, _promotion_checksum(first_segments[number], at, read) if number in first_segments else None
+        )
         number = int(parent)
     return History(newest, forks)
 
 
-def _checksum(segment: str, at: int, read: Read) -> int | None:
-    """The checksum of the record that a promotion wrote at an LSN, if this segment has it."""
+def _promotion_checksum(segment: str, at: int, read: Read) -> int | None:
+    """Return the CRC of the end-of-recovery record at LSN `at`; None if `segment` has no such record there."""
     header = read(f"pg_wal/{segment}", 0, _SEGMENT_HEADER.size)
-    begins, size = _SEGMENT_HEADER.unpack(header.ljust(_SEGMENT_HEADER.size, b"\0"))
-    if not begins <= at < begins + size:
+    segment_start, size = _SEGMENT_HEADER.unpack(header.ljust(_SEGMENT_HEADER.size, b"\0"))
+    if not segment_start <= at < segment_start + size:
         return None
-    raw = read(f"pg_wal/{segment}", at - begins, _RECORD_HEADER.size + wal.LONG_HEADER)
-    room = -at % wal.PAGE
-    record = raw[:room] + raw[room + wal.header_bytes(at + room, size) :]
+    raw = read(f"pg_wal/{segment}", at - segment_start, _RECORD_HEADER.size + wal.LONG_HEADER)
+    left_in_page = -at % wal.PAGE
+    record = raw[:left_in_page] + raw[left_in_page + wal.header_bytes(at + left_in_page, size) :]
     if len(record) < _RECORD_HEADER.size:
         return None
     kind, manager, checksum = _RECORD_HEADER.unpack_from(record)

@@ -1,4 +1,4 @@
-"""What a run was made with and on: versions, the commit, the machine. Noted once in run.json."""
+"""The software versions, git commit and machine of a run, which are recorded once in run.json."""
 
 from __future__ import annotations
 
@@ -17,10 +17,12 @@ from labkit.results.schema import Facts, Git, Host
 
 
 def versions() -> dict[str, str]:
-    """Versions of what takes part in measuring; libpq's as its number."""
+    """Return the versions of the software that affects measurements. libpq's version is its integer form."""
     packages = ("psycopg", "numpy", "pandas", "pyarrow")
-    found = {"labkit": distribution.__version__} | {name: importlib.metadata.version(name) for name in packages}
-    return found | {
+    package_versions = {"labkit": distribution.__version__} | {
+        name: importlib.metadata.version(name) for name in packages
+    }
+    return package_versions | {
         "python": platform.python_version(),
         "libpq": str(psycopg.pq.version()),
         "libpq_impl": psycopg.pq.__impl__,
@@ -28,10 +30,10 @@ def versions() -> dict[str, str]:
 
 
 def commit() -> Git | None:
-    """The checkout's commit and whether it was changed since; None outside a git checkout."""
+    """Return the checkout's commit and whether it has uncommitted changes; None outside a git checkout."""
 
-    def git(*words: str) -> str:
-        return programs.ask("git", "-C", paths.home(), *words, deadline_s=10).stdout.strip()
+    def git(*arguments: str) -> str:
+        return programs.ask("git", "-C", paths.home(), *arguments, deadline_s=10).stdout.strip()
 
     try:
         return Git(commit=git("rev-parse", "HEAD"), dirty=bool(git("status", "--porcelain")))
@@ -40,22 +42,22 @@ def commit() -> Git | None:
 
 
 def host() -> Host:
-    """A description of the machine, without anything that identifies it."""
+    """Describe the machine, without anything that identifies it."""
     return Host(
         cores=psutil.cpu_count() or 1,
         cores_given=resource_limits.given().cores,
         memory_bytes=psutil.virtual_memory().total,
-        cpu=_processor(),
+        cpu=_cpu_model(),
         os=f"{platform.system()} {platform.release()} {platform.machine()}",
     )
 
 
 def facts() -> Facts:
-    """The whole environment, to be noted in run.json."""
+    """Return the versions, commit and host for run.json."""
     return {"versions": versions(), "git": commit(), "host": host()}
 
 
-def _processor() -> str:
+def _cpu_model() -> str:
     try:
         with open("/proc/cpuinfo", encoding="utf-8") as file:  # noqa: PTH123  (a kernel file, not a path to compose)
             names = [line.split(":", 1)[1].strip() for line in file if line.startswith("model name")]

@@ -1,6 +1,7 @@
-"""Sessions that follow each other share a login, which costs as much as fifty short statements.
+"""Reuse of one connection by consecutive sessions, since connecting costs as much as fifty short statements.
 
-Only within `shared`, and only in its thread. What runs there must leave nothing behind in a session: no SET, no lock.
+Connections are reused only within `reuse_connections`, and only in its thread. Code that runs there must leave no
+session state behind, such as a SET or a lock.
 """
 
 from __future__ import annotations
@@ -18,53 +19,61 @@ Connection = psycopg.Connection[Any]
 
 
 @dataclass
-class _Logins:
+class _ConnectionCache:
     idle: dict[object, Connection] = field(default_factory=dict)
-    """By node."""
+    """The idle connection of each node."""
     ports: dict[Connection, int] = field(default_factory=dict)
-    """Of all that may be used again, idle or not."""
+    """The server port of every connection that may be reused, whether idle or in use."""
 
 
-_under_way: ContextVar[_Logins | None] = ContextVar("logins", default=None)
+_active_cache: ContextVar[_ConnectionCache | None] = ContextVar("logins", default=None)
 
 
 @contextlib.contextmanager
 def shared() -> Iterator[None]:
-    """Meanwhile `Node.session` keeps one connection to each node open. Also a decorator; it may be nested."""
-    if _under_way.get() is not None:
+    """Make `Node.session` keep one connection per node open during the with-block.
+
+    It can also be used as a decorator, and may be nested.
+    """
+    if _active_cache.get() is not None:
         yield
         return
-    before = _under_way.set(logins := _Logins())
+    token = _active_cache.set(cache := _ConnectionCache())
     try:
         yield
     finally:
-        _under_way.reset(before)
-        for connection in logins.idle.values():
+        _active_cache.reset(token)
+        for connection in cache.idle.values():
             connection.close()
 
 
 @contextlib.contextmanager
-def lent(node: object, log_in: Callable[[], Connection], answers: Callable[[Connection], bool]) -> Iterator[Connection]:
-    """The connection that is kept for this node if it still `answers`, else a new one."""
-    if (logins := _under_way.get()) is None:
-        with log_in() as own:
-            yield own
+def lent(
+    node: object, connect: Callable[[], Connection], is_responsive: Callable[[Connection], bool]
+) -> Iterator[Connection]:
+    """Yield the cached connection to `node` if it is still responsive, or else a new one from `connect`."""
+    if (cache := _active_cache.get()) is None:
+        with connect() as uncached:
+            yield uncached
         return
-    connection = logins.idle.pop(node, None)
-    if connection is None or connection not in logins.ports or not answers(connection):
+    connection = cache.idle.pop(node, None)
+    if connection is None or connection not in cache.ports or not is_responsive(connection):
         if connection is not None:
             connection.close()
-        connection = log_in()
-        logins.ports[connection] = connection.info.port
-    with contextlib.ExitStack() as closed:
-        closed.enter_context(connection)
+        connection = connect()
+        cache.ports[connection] = connection.info.port
+    with contextlib.ExitStack() as cleanup:
+        cleanup.enter_context(connection)
         yield connection
-        if node not in logins.idle and connection.info.transaction_status == pq.TransactionStatus.IDLE:
-            logins.idle[node] = connection
-            closed.pop_all()
+        if node not in cache.idle and connection.info.transaction_status == pq.TransactionStatus.IDLE:
+            cache.idle[node] = connection
+            cleanup.pop_all()
 
 
 def outdate(connection: Connection) -> None:
-    """Its server was told to reload. A new login has the new settings; one that is open gets them a moment later."""
-    if (logins := _under_way.get()) is not None:
-        logins.ports = {other: port for other, port in logins.ports.items() if port != connection.info.port}
+    """Stop reusing the connections to this connection's server, which is about to reload its configuration.
+
+    A new connection sees the new settings at once, whereas an open one gets them a moment later.
+    """
+    if (cache := _active_cache.get()) is not None:
+        cache.ports = {other: port for other, port in cache.ports.items() if port != connection.info.port}

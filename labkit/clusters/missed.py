@@ -1,6 +1,6 @@
-"""What commits were last told to wait for, noted for each node that was away then: its own files say something older.
+"""Synchronous replication settings that nodes missed while they were unreachable, so that their own files are stale.
 
-The notes are kept in the folder that a purge removes.
+Each pending setting is a file in the cluster's folder, which a purge removes.
 """
 
 from __future__ import annotations
@@ -21,28 +21,28 @@ if TYPE_CHECKING:
 
 
 def record(cluster: Cluster, wanted: Replication, told: Collection[str]) -> None:
-    """The nodes in `told` are set to `wanted`; the others have missed it."""
+    """Record `wanted` as pending for every node, except those in `told`, which have already applied it."""
     if not DECLARED[cluster.provider].owns:
         return
     for node in cluster.nodes:
         if node.name in told:
             forget(cluster, node.name)
         else:
-            file = _file(cluster, node.name)
+            file = _pending_file(cluster, node.name)
             file.parent.mkdir(parents=True, exist_ok=True)
             files.replace(file, json.dumps(asdict(wanted)), durable=False)
 
 
 def by(cluster: Cluster, node: str) -> Replication | None:
-    """The setting that this node has missed; None if there is none."""
+    """Return the synchronous replication setting that is pending for `node`; None if there is none."""
     with contextlib.suppress(OSError, ValueError, TypeError):
-        return Replication(**json.loads(_file(cluster, node).read_text(encoding="utf-8")))
+        return Replication(**json.loads(_pending_file(cluster, node).read_text(encoding="utf-8")))
     return None
 
 
 def forget(cluster: Cluster, node: str) -> None:
-    _file(cluster, node).unlink(missing_ok=True)
+    _pending_file(cluster, node).unlink(missing_ok=True)
 
 
-def _file(cluster: Cluster, node: str) -> Path:
+def _pending_file(cluster: Cluster, node: str) -> Path:
     return DECLARED[cluster.provider].root() / cluster.name / f"missed-{node}.json"

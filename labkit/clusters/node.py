@@ -1,4 +1,4 @@
-"""Node: one server, how to reach it, and the verbs that change it. Roles and LSNs are asked, never stored."""
+"""One PostgreSQL server: its addresses, connections and operations. Roles and LSNs are queried, never cached."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ USERS: Mapping[User, str] = {"app": "labkit_app", "admin": "labkit_admin", "repl
 
 DATABASE = "labkit"
 SCRAM = "scram-sha-256"
-_CONNECT_S = 5
-_FOLLOWS_S = 0.1  # most replicas follow within this; asking meanwhile why they do not would take CPU from them
+_CONNECT_TIMEOUT_S = 5
+_DIAGNOSE_AFTER_S = 0.1  # most replicas stream within this time; diagnosing sooner would take CPU from them
 _AUTO_CONF = "postgresql.auto.conf"
 _RECONNECT_S = 10.0
 _OWN_OPTIONS = ("application_name", "connect_timeout")
@@ -47,12 +47,12 @@ class Node:
     """One server of a cluster, such as `cluster.primary()` or `cluster.node("pg2")`.
 
     Attributes:
-        name: pg1, pg2 and so on; it stays when the role changes.
-        host: with `port`, where clients reach it; `url` has the login too.
-        control: its provider's handle on the process or container, which `kill`, `stop` and the like use.
+        name: pg1, pg2 and so on; it does not change with the role.
+        host: with `port`, the address for clients; `url` also has the credentials.
+        control: the provider's handle on the process or container, which `kill`, `stop` and the like use.
     """
 
-    _heeds_service = False
+    _honours_pgservice = False
 
     def __init__(
         self,
@@ -69,10 +69,10 @@ class Node:
         self.name, self.host, self.port, self.control = name, host, port, control
         self._peer = peer or (host, port)
         self.relay: Callable[[], tuple[str, int] | None] | None = None
-        """Returns the address of a relay that stands in front of this node for the time being, if there is one."""
+        """A function that returns the address of the relay currently in front of this node, if there is one."""
         self._socket = {self._peer: (socket, port)} if socket else {}
         self.passfile = passfile
-        """Where this node's server finds the password of the replication user; None if it must be told."""
+        """The server's file with the replication user's password; None if primary_conninfo must contain it."""
         self._passwords = passwords
         self._options = dict(connection_options or {})
         self.application_name: str | None = name
@@ -83,7 +83,7 @@ class Node:
 
     @property
     def peer(self) -> tuple[str, int]:
-        """Host and port under which the other nodes reach this one."""
+        """The host and port at which the other nodes reach this one."""
         return (self.relay() if self.relay else None) or self._peer
 
     @peer.setter
@@ -92,16 +92,17 @@ class Node:
 
     @property
     def upstream(self) -> tuple[str, int]:
-        """Host and port for its replicas, pg_basebackup and pg_rewind: `peer`, or the folder of its `socket`.
+        """The host and port for replicas, pg_basebackup and pg_rewind: `peer`, or the Unix socket's folder.
 
-        A libpq before 16 gives its password to whoever listens on a port and asks. In that folder no other user can
-        listen. Where a manager has put a relay in the place of `peer`, the relay is used.
+        libpq before version 16 sends its password to any process that listens on the port and requests it, whereas no
+        other user can listen in the socket's folder. If an HA manager has replaced `peer` by a relay, the relay is
+        used.
         """
         return self._socket.get(self.peer, self.peer)
 
     @property
     def addresses(self) -> set[tuple[str, int]]:
-        """Every host and port by which a replica may know it."""
+        """Every host and port that a replica's primary_conninfo may use for this node."""
         return {self.peer, self.upstream}
 
     @property
@@ -110,7 +111,7 @@ class Node:
         return self.url_for("app")
 
     def url_for(self, user: User) -> Url:
-        """The URL for `user`; `admin` is a superuser. It has none of the options that labkit chooses for itself."""
+        """Return the URL for `user`, without labkit's own connection options. The user `admin` is a superuser."""
         keywords = conninfo_to_dict(self.conninfo(user))
         return Url.of({name: value for name, value in keywords.items() if name not in (*_OWN_OPTIONS, *self._options)})
 
@@ -129,9 +130,9 @@ class Node:
             return to_frame(connection, query, params)
 
     def kill(self) -> None:
-        """End the server as a crash does, with SIGKILL to all its processes: `cluster.primary().kill()`.
+        """Crash the server, with SIGKILL to all its processes: `cluster.primary().kill()`.
 
-        `start()` brings it back. Raises ClusterError if it does not run.
+        `start()` brings it back. Raises ClusterError if the server is not running.
         """
         with announced(self, f"kill {self.name}"):
             self.control.kill()
@@ -142,7 +143,7 @@ class Node:
             self.control.stop("fast")
 
     def start(self, deadline_s: float = 60.0) -> None:
-        """Start the server in the role that its data has, and wait up to `deadline_s` for it: `node.start()`.
+        """Start the server in the role that its data directory has, and wait up to `deadline_s`: `node.start()`.
 
         For an old primary after a failover, use `cluster.rejoin(node)` instead. Raises ClusterError.
         """
@@ -153,18 +154,18 @@ class Node:
     def freeze(self) -> None:
         """Make the server hang, with its connections open: `node.freeze(); time.sleep(2); node.resume()`.
 
-        Raises ClusterError if it does not run.
+        Raises ClusterError if the server is not running.
         """
         with announced(self, f"freeze {self.name}"):
             self.control.pause()
 
     def resume(self) -> None:
-        """Let a frozen server go on. Raises ClusterError if it does not run."""
+        """Resume a frozen server. Raises ClusterError if the server is not running."""
         with announced(self, f"resume {self.name}"):
             self.control.resume()
 
     def is_frozen(self) -> bool:
-        """Return whether `freeze` is in force."""
+        """Return whether the server is frozen."""
         return isinstance(self.control, Killable) and self.control.is_paused()
 
     def limit_cpu(self, cpus: float | None) -> None:
@@ -183,15 +184,18 @@ class Node:
             self.control.limit(cpus)
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
-        """`conninfo` for labkit's own connections: whoever has taken the port of a dead server gets no password,
-        and the PG* variables of this process have no say. The load alone takes its settings from PGOPTIONS."""
-        own, overruled = self.conninfo(user, **{"require_auth": SCRAM} | options), environment.overruled()
+        """Return `conninfo`, hardened for labkit's own connections.
+
+        It requires SCRAM, so that a process which has taken a dead server's port gets no password. It also overrides
+        this process's PG* variables, except that the `app` user, which runs the load, honours PGOPTIONS.
+        """
+        own, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), environment.overruled()
         if user == "app":
-            overruled.pop("options", None)
-        return make_conninfo("", **overruled | conninfo_to_dict(own))
+            defaults.pop("options", None)
+        return make_conninfo("", **defaults | conninfo_to_dict(own))
 
     def conninfo(self, user: User = "admin", **options: str | int) -> str:
-        """A connection string that any libpq takes, for `user`, with its password; `options` are more keywords."""
+        """Return a connection string for `user`, with its password, that any libpq accepts; `options` add keywords."""
         keywords: dict[str, Any] = {
             "host": self.host,
             "port": self.port,
@@ -199,15 +203,15 @@ class Node:
             "user": USERS[user],
             "password": self._passwords[USERS[user]],
             "application_name": "labkit",
-            "connect_timeout": _CONNECT_S,
+            "connect_timeout": _CONNECT_TIMEOUT_S,
         }
         return make_conninfo(**(keywords | self._options | options))
 
     def connect(self, user: User = "admin", **kwargs: Any) -> Connection:
-        """An open connection in autocommit mode; `kwargs` go to psycopg.connect.
+        """Open a connection in autocommit mode; `kwargs` are passed to psycopg.connect.
 
-        A `connect_timeout`, given alone, may be below two seconds. Raises ClusterError with the server's own message if
-        it cannot be reached or refuses.
+        `connect_timeout` may be below two seconds if it is the only option. Raises ClusterError with the server's
+        message if the server is unreachable or rejects the connection.
         """
         try:
             return self._open(self.own_conninfo(user), **kwargs)
@@ -215,22 +219,22 @@ class Node:
             raise ClusterError(f"no connection to port {self.port}: {error}".rstrip(), node=self.name) from error
 
     def _open(self, conninfo: str, **kwargs: Any) -> Connection:
-        patience_s = kwargs.get("connect_timeout", _CONNECT_S)
-        hide_service = environment.SERVICE in os.environ and not self._heeds_service
-        if kwargs.keys() <= {"connect_timeout", "dbname"} and patience_s > 0 and (patience_s < 2 or hide_service):
+        timeout_s = kwargs.get("connect_timeout", _CONNECT_TIMEOUT_S)
+        hide_service = environment.SERVICE in os.environ and not self._honours_pgservice
+        if kwargs.keys() <= {"connect_timeout", "dbname"} and timeout_s > 0 and (timeout_s < 2 or hide_service):
             conninfo = make_conninfo(conninfo, dbname=kwargs.get("dbname"))
-            return sql.connect_within(conninfo, patience_s, hide_service=hide_service)
+            return sql.connect_within(conninfo, timeout_s, hide_service=hide_service)
         return psycopg.connect(conninfo, **({"autocommit": True} | kwargs))
 
     @contextlib.contextmanager
     def session(self, **kwargs: Any) -> Iterator[Connection]:
-        """An administrator's connection for a few statements, closed at the end.
+        """Open a superuser connection for a with-block, and close it afterwards.
 
-        Whatever the server refuses in it, or a connection that breaks, becomes a ClusterError naming this node.
+        An SQL error or a broken connection in the block is raised as a ClusterError that names this node.
         """
-        plain, log_in = kwargs.keys() <= {"connect_timeout"}, partial(self.connect, **kwargs)
+        is_reusable, connect = kwargs.keys() <= {"connect_timeout"}, partial(self.connect, **kwargs)
         try:
-            with logins.lent(self, log_in, sql.is_open) if plain else log_in() as connection:
+            with logins.lent(self, connect, sql.is_open) if is_reusable else connect() as connection:
                 yield connection
         except psycopg.Error as error:
             raise ClusterError(str(error).strip(), node=self.name) from error
@@ -239,17 +243,17 @@ class Node:
             raise
 
     def role(self) -> Role:
-        """The node's role, as the server reports it. Raises ClusterError if it cannot be reached."""
+        """Return the node's role, from pg_is_in_recovery(). Raises ClusterError if the server is unreachable."""
         with self.session() as connection:
             return sql.role(connection)
 
     def lsn(self) -> WalPosition:
-        """How far this server's WAL has come. Raises ClusterError if it cannot be reached."""
+        """Return the server's WAL position. Raises ClusterError if the server is unreachable."""
         with self.session() as connection:
             return sql.wal_position(connection)
 
     def settings(self, names: Iterable[str]) -> dict[str, str]:
-        """Current values as the server shows them. Raises ClusterError for a name that does not exist."""
+        """Return the current values of settings, as SHOW formats them. Raises ClusterError for an unknown name."""
         with self.session() as connection:
             return sql.settings(connection, names)
 
@@ -277,7 +281,7 @@ class Node:
             warnings.warn(f"{problem}; pass restart=True", stacklevel=2)
 
     def _restart_with(self, settings: Mapping[str, str | None]) -> None:
-        """Restart the server with new settings, or else with the old ones, and wait for its replicas to reconnect."""
+        """Restart the server with new settings, or with the old ones if that fails, and wait for its replicas."""
         assert isinstance(self.control, Repairable)
         with self.session() as connection:
             before, replicas = self.control.read(_AUTO_CONF, 0, 2**20).decode(), sql.followers(connection, 0)
@@ -295,14 +299,17 @@ class Node:
                 wait_until(lambda: sql.followers(connection, 0) >= replicas, _RECONNECT_S, "replicas to reconnect")
 
     def reload(self) -> None:
-        """Have the server read its configuration files again."""
+        """Reload the server's configuration files, with pg_reload_conf()."""
         with self.session() as connection:
             sql.reload(connection)
 
     def wait_ready(self, deadline_s: float = 60.0, database: str = DATABASE) -> None:
-        """Until the server answers a query in `database`. Raises WaitTimeout; ClusterError at once if it has ended."""
+        """Wait until the server responds to a query in `database`.
 
-        def answers() -> bool:
+        Raises WaitTimeout, or ClusterError at once if the server has exited.
+        """
+
+        def is_ready() -> bool:
             if not self.control.running():
                 raise ClusterError(
                     "the server ended while it was starting", node=self.name, log_tail=self.control.log_tail()
@@ -314,53 +321,54 @@ class Node:
                 return False
             return True
 
-        wait_until(answers, deadline_s, "the server to accept connections", self)
+        wait_until(is_ready, deadline_s, "the server to accept connections", self)
 
     def promote(self, deadline_s: float = 30.0) -> None:
-        """End recovery: this replica becomes a primary on a new timeline.
+        """Promote this replica to a primary on a new timeline.
 
-        Raises ClusterError, with nothing promoted if the preflight finds anything; WaitTimeout.
+        Raises ClusterError, without promoting, if the preflight checks find a problem; also raises WaitTimeout.
         """
         with self.session() as connection:
             if problems := promotion.preflight(connection):
                 raise ClusterError("; ".join(problems), node=self.name)
-            if lacks := standstill.ahead(self.control, connection):
-                helps = standstill.ends_with(lacks, "lets it be promoted")
-                raise ClusterError(standstill.why(lacks, yet=False), node=self.name, remedy=helps)
+            if required := standstill.ahead(self.control, connection):
+                remedy = standstill.ends_with(required, "lets it be promoted")
+                raise ClusterError(standstill.why(required, yet=False), node=self.name, remedy=remedy)
             with announced(self, f"promote {self.name}"):
                 promotion.promote(self, connection, deadline_s)
 
     def repoint(self, to: Node, deadline_s: float = 30.0) -> None:
-        """Have this replica stream from `to`, through a slot of its own there, and wait until it does.
+        """Make this replica stream from `to`, through its own replication slot there, and wait until it does.
 
-        No restart: since version 13 primary_conninfo takes effect on reload. Raises ClusterError if this node is no
-        replica, WaitTimeout.
+        No restart is needed: since PostgreSQL 13, primary_conninfo takes effect on reload. Raises ClusterError if this
+        node is not a replica, and WaitTimeout.
         """
         with announced(self, f"repoint {self.name}"), to.session() as source, self.session() as connection:
             if sql.role(connection) == "primary":
-                helps = advice("rewind it or rebuild it as a replica first")
-                raise ClusterError("a primary cannot be repointed", remedy=helps)
+                remedy = advice("rewind it or rebuild it as a replica first")
+                raise ClusterError("a primary cannot be repointed", remedy=remedy)
             self.follow(to, connection, source)
             self.wait_following(to, connection, deadline_s, source)
 
     def follow(self, to: Node, connection: Connection, source: Connection | None = None) -> None:
-        """Tell this replica, over an administrator's connection to it, to stream from `to` through its slot there.
+        """Configure this replica to stream from `to`, over the superuser connection `connection`, without waiting.
 
-        Slots do not follow a promotion: over `source`, a connection to `to`, the slot is made first. Without `source`
-        the slot must exist.
+        Replication slots do not survive a failover, so the replica's slot is created first over `source`, a connection
+        to `to`. Without `source`, the slot must already exist.
         """
         if source is not None:
             sql.create_slot(source, self.name)
         sql.configure(connection, self.following(to))
 
     def following(self, to: Node) -> dict[str, str]:
-        """The settings of a replica that streams from `to`."""
+        """Return the settings that make this node stream from `to`: primary_conninfo and primary_slot_name."""
         return {"primary_conninfo": self.source(to), "primary_slot_name": self.name}
 
     def source(self, primary: Node) -> str:
-        """What this node's primary_conninfo must be to stream from `primary`.
+        """Return the primary_conninfo with which this node streams from `primary`.
 
-        Servers write it into their logs whenever it changes, so the password stays in the file where there is one.
+        PostgreSQL logs the value whenever it changes, so it refers to the node's passfile, if there is one, instead of
+        containing the password.
         """
         host, port = primary.upstream
         keywords = conninfo_to_dict(primary.conninfo("replication", application_name=self.name, host=host, port=port))
@@ -372,81 +380,82 @@ class Node:
     def wait_following(
         self, to: Node, connection: Connection, deadline_s: float = 30.0, source: Connection | None = None
     ) -> None:
-        """Until this replica streams from `to` for good. `source` is a connection to `to`, if there is one already.
+        """Wait until this replica streams steadily from `to`. `source` is an open connection to `to`, if available.
 
-        Raises WaitTimeout; ClusterError within moments if it never can: it has WAL that `to` never had, or `to` no
-        longer has the WAL that it needs.
+        Raises WaitTimeout. Raises ClusterError within moments if streaming is impossible: the replica has WAL that `to`
+        never had, or needs WAL that `to` has removed.
         """
         if source is None:
-            with to.session() as own:
-                self.wait_following(to, connection, deadline_s, own)
+            with to.session() as upstream:
+                self.wait_following(to, connection, deadline_s, upstream)
             return
-        seen = Following(self.name, connection, source, to.addresses)
-        overdue = time.monotonic() + min(_FOLLOWS_S, deadline_s / 2)
+        check = Following(self.name, connection, source, to.addresses)
+        diagnose_at = time.monotonic() + min(_DIAGNOSE_AFTER_S, deadline_s / 2)
 
-        def follows() -> bool:
-            if seen.lasts():
+        def is_streaming() -> bool:
+            if check.lasts():
                 return True
-            if time.monotonic() >= overdue and (problem := seen.never(to.name)):
+            if time.monotonic() >= diagnose_at and (problem := check.never(to.name)):
                 raise ClusterError(problem, node=self.name, log_tail=self.control.log_tail())
             return False
 
-        wait_until(follows, deadline_s, f"WAL streaming from {to.name}", self)
+        wait_until(is_streaming, deadline_s, f"WAL streaming from {to.name}", self)
 
 
 def replay_is_paused(node: Node) -> bool:
-    """Whether it answers, as a replica whose replay is paused."""
+    """Return whether `node` is a reachable replica whose WAL replay is paused."""
     with contextlib.suppress(ClusterError), node.session() as connection:
         return sql.role(connection) == "replica" and sql.replay_paused(connection)
     return False
 
 
 def why_detached(node: Node, others: Iterable[Node]) -> str | None:
-    """Why it does not follow the primary, or would not if it were started; None if nothing keeps it from that.
+    """Return why `node` does not follow the primary, or would not if it were started; None if there is no reason.
 
-    `others` are the nodes that are no primary. A node that answers is asked directly; for a stopped one, its files are
-    read. Being unreachable does not count as a reason.
+    `others` are the nodes that are not the primary. A running node is queried; for a stopped one, its files are read.
+    Being unreachable does not count as a reason.
     """
-    told = None
-    is_up = "runs, but follows" if (running := node.control.running()) else "is stopped, and would follow"
+    conninfo = None
+    phrase = "runs, but follows" if (running := node.control.running()) else "is stopped, and would follow"
     with contextlib.suppress(ClusterError):
         if running:
             with node.session() as connection:
                 if sql.role(connection) == "replica":
-                    told = sql.settings(connection, ["primary_conninfo"]).get("primary_conninfo")  # hidden from some
+                    # Hidden from unprivileged users.
+                    conninfo = sql.settings(connection, ["primary_conninfo"]).get("primary_conninfo")
         elif isinstance(control := node.control, Repairable):
             if "standby.signal" not in control.names("."):
                 return "it is stopped, and would start as a second primary"
-            told = control.setting("primary_conninfo")
-    if told == "":
-        return f"it {is_up} no primary, as a failover leaves an old primary"
-    other = named_by(told or "", others)
-    return f"it {is_up} {other.name}, which is not the primary" if other else None
+            conninfo = control.setting("primary_conninfo")
+    if conninfo == "":
+        return f"it {phrase} no primary, as a failover leaves an old primary"
+    other = named_by(conninfo or "", others)
+    return f"it {phrase} {other.name}, which is not the primary" if other else None
 
 
 def named_by(primary_conninfo: str, nodes: Iterable[Node]) -> Node | None:
-    """The node that a replica with this setting follows."""
+    """Return the node that `primary_conninfo` points to; None if it is none of `nodes`."""
     keywords = conninfo_to_dict(primary_conninfo)
-    told = str(keywords.get("host")), str(keywords.get("port"))
-    return next((node for node in nodes if told in {(host, str(port)) for host, port in node.addresses}), None)
+    address = str(keywords.get("host")), str(keywords.get("port"))
+    return next((node for node in nodes if address in {(host, str(port)) for host, port in node.addresses}), None)
 
 
 def why_never(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:
-    """Why replicas that are told to follow the primary never will; those that may are left out. Raises ClusterError."""
-    found = {}
+    """Return, by name, the reason for each replica that can never stream from `primary`. Raises ClusterError."""
+    reasons = {}
     with primary.session() as source:
         for node in replicas:
             with contextlib.suppress(ClusterError), node.session() as connection:
-                seen = Following(node.name, connection, source, primary.addresses)
-                if problem := seen.never_for_sure(primary.name):
-                    found[node.name] = problem
-    return found
+                check = Following(node.name, connection, source, primary.addresses)
+                if problem := check.never_for_sure(primary.name):
+                    reasons[node.name] = problem
+    return reasons
 
 
 def role_or_none(node: Node) -> Role | None:
-    """The role that the server reports; None if it lets nobody log in within two seconds."""
+    """Return the role that the server reports; None if it accepts no connection within two seconds."""
     try:
-        with node.session(connect_timeout=2) as connection:  # one that hangs would take its whole deadline
+        with node.session(connect_timeout=2) as connection:  # a hung server uses up the whole timeout
             return sql.role(connection)
     except ClusterError:
         return None

@@ -1,7 +1,7 @@
-"""What can be done to servers: the one protocol every control of a node has, and the powers only some have.
+"""Protocols for controlling servers: `NodeControl`, which every node has, and the optional capabilities.
 
-Ask for a power with `isinstance(control, Killable)`: an embedded node can be killed and measured, an
-attached one can be neither.
+Test for a capability with `isinstance(control, Killable)`. For example, an embedded node can be killed and measured,
+and an attached one cannot.
 """
 
 from __future__ import annotations
@@ -19,12 +19,17 @@ MIN_CPUS = 0.01
 
 @dataclass(frozen=True)
 class Usage:
-    """What a node's processes have used so far. Counters count from the node's start; None: not measurable.
+    """The resource usage of a node's processes. Counters begin at the node's start; None means not measurable.
 
-    cpu_s: CPU seconds, user and system. memory_bytes: private memory of all processes plus shared memory
-    once. cached_bytes: page cache charged to the node. read/written_bytes: real storage I/O.
-    received/sent_bytes: network. throttled_s: time the CPU limit kept it waiting. cpu_limit: CPUs it may use, those of
-    the machine if nothing limits it. read_at_ns: when that was so, on the monotonic clock; None: just now.
+    Attributes:
+        cpu_s: CPU seconds, user and system.
+        memory_bytes: private memory of all processes, plus shared memory counted once.
+        cached_bytes: page cache charged to the node.
+        read_bytes, written_bytes: physical storage I/O.
+        received_bytes, sent_bytes: network traffic.
+        throttled_s: time spent waiting because of the CPU limit.
+        cpu_limit: CPUs that the node may use; all of the machine's if it has no limit.
+        read_at_ns: time of the reading, on the monotonic clock; None means just now.
     """
 
     cpu_s: float | None = None
@@ -41,9 +46,9 @@ class Usage:
 
 @dataclass(frozen=True)
 class Signalled:
-    """When the processes of a node were signalled, on the monotonic clock: just before the first, just after the last.
+    """Monotonic timestamps from just before the first and just after the last signal to a node's processes.
 
-    last_ns: None where that is not known, as the kernel ended them together.
+    `last_ns` is None if it is unknown, because the kernel signalled the processes together.
     """
 
     first_ns: int
@@ -56,39 +61,39 @@ class Signalled:
 
 @runtime_checkable
 class NodeControl(Protocol):
-    """What every provider that owns its servers can do to one of them."""
+    """The operations on one server that every provider supports if it owns its servers."""
 
     def start(self) -> None: ...
 
     def stop(self, mode: StopMode = "fast") -> None: ...
 
     def kill(self, scope: KillScope = "tree") -> Signalled:
-        """SIGKILL to all processes of the server at one moment, or to the postmaster alone."""
+        """Send SIGKILL to all processes of the server simultaneously, or only to the postmaster."""
         ...
 
     def pause(self) -> Signalled:
-        """Freeze all processes of the server at one moment."""
+        """Freeze all processes of the server simultaneously."""
         ...
 
     def resume(self) -> None: ...
 
     def running(self) -> bool:
-        """Whether the server process exists: says nothing about accepting queries."""
+        """Return whether the server process exists; it may not accept queries yet."""
         ...
 
     def log_tail(self, lines: int = 20) -> str: ...
 
     def describe(self) -> Mapping[str, str | int | None]:
-        """Where a person finds the server: its process or container, its directories, its log."""
+        """Return details for locating the server: its process or container, data directory and log."""
         ...
 
 
 @runtime_checkable
 class Killable(NodeControl, Protocol):
-    """A node whose processes labkit reaches: `kill` and `pause` are not refused, as those of an attached one are."""
+    """A node whose processes labkit can signal. An attached node, by contrast, refuses `kill` and `pause`."""
 
     def end_orphans(self) -> bool:
-        """SIGKILL to backends that have outlived their postmaster; whether there were any."""
+        """Send SIGKILL to backends that have outlived their postmaster; return whether there were any."""
         ...
 
     def is_paused(self) -> bool: ...
@@ -96,13 +101,15 @@ class Killable(NodeControl, Protocol):
 
 @runtime_checkable
 class Isolatable(Protocol):
+    """A node that can be disconnected from its network while its server keeps running."""
+
     def isolate(self) -> None: ...
 
     def rejoin_network(self) -> None: ...
 
 
 class Network(Protocol):
-    """The links between the nodes of a cluster, by node name. `mend` without a name heals all of them."""
+    """The links between the nodes of a cluster, by node name. `heal` without a name heals all of them."""
 
     def cut_off(self, node: str) -> None: ...
 
@@ -115,8 +122,10 @@ class Network(Protocol):
 
 @runtime_checkable
 class Limitable(Protocol):
+    """A node whose CPU usage can be limited."""
+
     def limit(self, cpus: float | None) -> None:
-        """Let the node use at most so many CPUs from now on; None: as many as the machine has."""
+        """Limit the node to `cpus` CPUs; None removes the limit."""
         ...
 
     def cpu_limit(self) -> float | None:
@@ -126,21 +135,23 @@ class Limitable(Protocol):
 
 @runtime_checkable
 class Measurable(Protocol):
+    """A node whose resource usage can be measured."""
+
     not_measured: Mapping[str, str]
     """Metric name -> why this provider cannot measure it."""
 
     def usage(self) -> Usage:
-        """What the node has used so far. Raises ClusterError if the node is not running."""
+        """Return the node's resource usage since its start. Raises ClusterError if the node is not running."""
         ...
 
     def disk_usage(self) -> Mapping[str, int]:
-        """`data_directory_bytes` and `pg_wal_bytes`, allocated on disk; pg_wal is counted in both."""
+        """Return `data_directory_bytes` and `pg_wal_bytes`, as allocated on disk; pg_wal counts in both."""
         ...
 
 
 @runtime_checkable
 class ReadOnDemand(Protocol):
-    """A node whose `usage` may be a second old."""
+    """A node whose `usage` may be a second old, and that can take a fresh reading on request."""
 
     def usage_now(self) -> Usage:
         """Take a new reading if the provider allows it, which is slower than `usage`. Raises ClusterError."""
@@ -149,11 +160,11 @@ class ReadOnDemand(Protocol):
 
 @runtime_checkable
 class Repairable(Protocol):
-    """A node whose files can be worked on while its server is down."""
+    """A node whose data directory can be read and changed while its server is down."""
 
     @property
     def data(self) -> str:
-        """The data directory, as the programs of this node see it."""
+        """The path of the data directory, as this node's programs see it."""
         ...
 
     def put(self, name: str, text: str, *, append: bool = False) -> None:
@@ -161,43 +172,44 @@ class Repairable(Protocol):
         ...
 
     def remove(self, name: str) -> None:
-        """Delete a file of the data directory, if it is there. Raises ClusterError."""
+        """Delete a file of the data directory, if it exists. Raises ClusterError."""
         ...
 
     def names(self, folder: str) -> list[str]:
-        """The entries of a folder in the data directory, in no order. Raises ClusterError."""
+        """List a folder of the data directory, in arbitrary order. Raises ClusterError."""
         ...
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        """Bytes of a file of the data directory; none if there is no such file. Raises ClusterError."""
+        """Read a byte range of a file in the data directory; empty if it is missing. Raises ClusterError."""
         ...
 
     def program(self, name: str, *arguments: str, password: str = "") -> str:
-        """Run one of PostgreSQL's programs as the server's user; returns its output.
+        """Run one of PostgreSQL's programs as the server's user, and return its output.
 
-        `password` is for the server that the program connects to. Raises ClusterError with its message if it fails.
+        `password` is for the server that the program connects to. Raises ClusterError with the program's message if it
+        fails.
         """
         ...
 
     def setting(self, name: str) -> str:
-        """A setting's value by the files that the server runs with. Raises ClusterError, also if its data is gone."""
+        """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
         ...
 
     def copy_to(self, folder: Path) -> None:
-        """Copy the data directory of a server that is down into a folder that is to be made, on this machine.
+        """Copy the data directory of a stopped server into a new folder on this machine.
 
-        Raises BadInput if the folder exists, ClusterError; there is no folder then.
+        Raises BadInput if the folder exists. Raises ClusterError if the copy fails, and then leaves no folder behind.
         """
         ...
 
     def clear(self) -> None:
-        """Delete the data, so that a base backup can take its place. Raises ClusterError if the server runs."""
+        """Delete the data directory to make room for a base backup. Raises ClusterError if the server is running."""
         ...
 
 
 @runtime_checkable
 class Damageable(Protocol):
-    """A node whose files can be put into states that PostgreSQL does not expect, whether its server runs or not."""
+    """A node whose files can be deliberately damaged for an experiment, whether or not its server is running."""
 
     @property
     def owner(self) -> int:
@@ -205,24 +217,24 @@ class Damageable(Protocol):
         ...
 
     def as_root(self, script: str) -> None:
-        """Run a shell script in the data directory, as root where the lab may be root there.
+        """Run a shell script in the data directory, as root if labkit has root privileges there.
 
-        Raises ClusterError with its message if it fails.
+        Raises ClusterError with the script's message if it fails.
         """
         ...
 
 
 @runtime_checkable
 class ReplicaKeeper(Protocol):
-    """Providers that can rebuild replicas, and remove them."""
+    """A provider that can rebuild and remove replicas."""
 
     def rebuild(self, name: str, node: str) -> None:
-        """Replace a node's data, whatever it was, by a copy of the current primary's; the node is a replica then.
+        """Rebuild a node as a replica, replacing its data by a base backup of the current primary.
 
-        Raises ClusterError if the node is the only primary, or there is none to copy.
+        Raises ClusterError if the node is the only primary, or if there is no primary.
         """
         ...
 
     def remove_replicas(self, name: str) -> list[str]:
-        """Remove every node that is not the primary, with its data and its slot; returns their names."""
+        """Remove every node except the primary, with its data and replication slot; return their names."""
         ...

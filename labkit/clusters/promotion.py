@@ -1,4 +1,4 @@
-"""Promoting a replica: the checks before it, and the promotion itself. Over connections that are open already."""
+"""Promotion of a replica and the checks that precede it, over connections that are already open."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import psycopg
 
 from labkit._internal.progress import log
 from labkit._internal.remedies import advice
-from labkit.clusters import conflicts, sql, standstill
+from labkit.clusters import sql, standstill
 from labkit.clusters.waiting import Waited, wait_until
 from labkit.errors import ClusterError, WaitTimeout
 
-# At the end of recovery the server deletes standby.signal, and dies if it cannot. Renaming a new file over the old one
-# needs exactly the right to delete the old one, and at no moment is there none: a crash in between makes no primary.
-# A folder that cannot be written to is no problem then: pg_promote says so itself, and the replica stays one.
-# All but mv is built into the shell: each program that starts adds a millisecond to the outage.
-_CAN_DELETE = """
+# At the end of recovery the server deletes standby.signal, and crashes if it cannot. Renaming a new file over the old
+# one needs exactly the same permission, and the file never disappears, so a crash during the check creates no primary.
+# An unwritable data directory is harmless by comparison: pg_promote reports it, and the server remains a replica.
+# Every command except mv is a shell builtin, because each program that starts adds a millisecond to the outage.
+_STANDBY_SIGNAL_CHECK = """
 read -r _
 test -e standby.signal || exit 41
 true > standby.signal.new || exit 42
@@ -26,7 +26,7 @@ mv -f standby.signal.new standby.signal 2> /dev/null && exit 0
 rm -f standby.signal.new
 exit 43
 """
-_MEANINGS = {
+_EXIT_CODE_PROBLEMS = {
     41: "standby.signal is gone: it was deleted by hand. The promotion would end with a crash; "
     "put an empty file of that name back into the data directory",
     42: "the data directory is not writable for the server: pg_promote would be refused; "
@@ -37,35 +37,36 @@ _MEANINGS = {
 _DISK_FULL = re.compile(r"(?:FATAL|PANIC):  (.*: (?:No space left on device|Disk quota exceeded))")
 _SLOW_S = 1.0
 """A promotion that takes longer is checked for recovery conflicts."""
-_PAUSED = "its WAL replay is paused; SELECT pg_wal_replay_resume() continues it"
+_REPLAY_PAUSED = "its WAL replay is paused; SELECT pg_wal_replay_resume() continues it"
 
 
 def preflight(connection: sql.Connection) -> list[str]:
-    """What would make the promotion of this replica fail or take long; one sentence each.
+    """Return the problems that would make this replica's promotion fail or stall, one sentence each.
 
-    Needs a shell beside the server, which every provider of labkit has.
+    The check runs a shell on the server's host, which every provider of labkit has.
     """
     if sql.role(connection) == "primary":
         return ["it is a primary already, there is nothing to promote"]
-    problems = [_PAUSED] if sql.replay_paused(connection) else []
+    problems = [_REPLAY_PAUSED] if sql.replay_paused(connection) else []
     return problems + _standby_signal(connection)
 
 
 def _standby_signal(connection: sql.Connection) -> list[str]:
     try:
-        connection.execute(f"COPY (SELECT) TO PROGRAM $shell${_CAN_DELETE}$shell$")
+        connection.execute(f"COPY (SELECT) TO PROGRAM $shell${_STANDBY_SIGNAL_CHECK}$shell$")
     except psycopg.errors.ExternalRoutineException as error:
-        found = re.search(r"\d+", error.diag.message_detail or "")
-        code = int(found[0]) if found else 0
-        return [_MEANINGS.get(code, f"standby.signal could not be checked: {error.diag.message_detail}")]
+        match = re.search(r"\d+", error.diag.message_detail or "")
+        code = int(match[0]) if match else 0
+        return [_EXIT_CODE_PROBLEMS.get(code, f"standby.signal could not be checked: {error.diag.message_detail}")]
     return []
 
 
 def pass_over_timelines(connection: sql.Connection, newest: int) -> None:
-    """Have this replica begin a timeline after `newest` when it is promoted, though it has not followed the last ones.
+    """Make this replica choose a timeline ID above `newest` when promoted, even if it missed the latest timelines.
 
-    It would take the next number that it knows no history of. Two histories with one number cannot be distinguished: to
-    pg_rewind the servers would be alike, and one would follow the other with rows of its own.
+    PostgreSQL takes the next ID for which it has no history file. Two timelines with the same ID cannot be
+    distinguished: pg_rewind would find nothing to do, and one server would follow the other while keeping its own
+    diverged rows.
     """
     for timeline in range(sql.timeline(connection) + 1, newest + 1):
         history = f"pg_wal/{timeline:08X}.history"
@@ -73,19 +74,19 @@ def pass_over_timelines(connection: sql.Connection, newest: int) -> None:
 
 
 def promote(node: Waited, connection: sql.Connection, deadline_s: float = 30.0) -> None:
-    """Promote and wait until the node has left recovery; no error if an earlier request has just been granted.
+    """Call pg_promote and wait until the node has left recovery. It is no error if it has just left already.
 
-    pg_promote itself looks every 100 ms; this looks every millisecond. Raises ClusterError with the log's last lines,
-    WaitTimeout: the promotion may still end then.
+    This polls every millisecond, whereas pg_promote's own wait polls every 100 ms. Raises ClusterError with the log's
+    last lines, or WaitTimeout, after which the promotion may still complete.
     """
     try:
-        # "Recovery is not in progress": it has ended since this was decided.
+        # Ignore "recovery is not in progress": an earlier request has completed since the caller checked.
         with contextlib.suppress(psycopg.errors.ObjectNotInPrerequisiteState):
-            # A pause that a setting caused, as it is lower than the old primary's, does not end by a promotion.
+            # A promotion does not end a replay pause that is caused by a setting lower than the old primary's.
             if sql.replay_paused(connection):
-                lacks = standstill.too_low(node.control, connection)
-                helps = standstill.ends_with(lacks, "lets it be promoted")
-                raise ClusterError(standstill.why(lacks), node=node.name, remedy=helps)
+                required = standstill.too_low(node.control, connection)
+                remedy = standstill.ends_with(required, "lets it be promoted")
+                raise ClusterError(standstill.why(required), node=node.name, remedy=remedy)
             sql.begin_promotion(connection)
         _wait_for_end_of_recovery(node, connection, deadline_s)
     except psycopg.OperationalError as error:
@@ -107,15 +108,15 @@ def _wait_for_end_of_recovery(node: Waited, connection: sql.Connection, deadline
         nonlocal check_at
         if time.monotonic() >= check_at:
             check_at += _SLOW_S
-            if blocked := conflicts.blocked_replay(connection, node.name):
-                log.warning("the promotion waits: %s", blocked)
+            if conflict := standstill.blocked_replay(connection, node.name):
+                log.warning("the promotion waits: %s", conflict)
                 check_at += deadline_s
         return sql.role(connection) == "primary"
 
     try:
         wait_until(is_primary, deadline_s, "the end of recovery, which may still come", node, interval_s=0.001)
     except WaitTimeout as error:
-        if blocked := conflicts.blocked_replay(connection, node.name):
-            error.reason += f": {blocked.reason}"
-            error.remedies = blocked.remedies
+        if conflict := standstill.blocked_replay(connection, node.name):
+            error.reason += f": {conflict.reason}"
+            error.remedies = conflict.remedies
         raise

@@ -1,4 +1,4 @@
-"""Run a user's SQL, and turn its rows into a DataFrame."""
+"""Execution of a user's SQL, with the result as a DataFrame."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ def to_frame(
     cursor, frame = connection.execute(query, params), None
     while True:
         if cursor.description is not None:
-            rows = [[_plain(value) for value in row] for row in cursor]
+            rows = [[_convert_numeric(value) for value in row] for row in cursor]
             frame = pd.DataFrame(rows, columns=[column.name for column in cursor.description])
         if not cursor.nextset():
             return frame
 
 
-def _plain(value: object) -> object:
+def _convert_numeric(value: object) -> object:
     """Convert a `numeric` to an int or a float: pandas can neither plot nor average Decimals."""
     if not isinstance(value, Decimal):
         return value

@@ -1,4 +1,7 @@
-"""The SQL the lab asks of a server. Every function takes an open connection and asks one thing; LSNs are integers."""
+"""The SQL statements that labkit runs on a server, and low-level helpers for connections with timeouts.
+
+Each query function takes an open connection and does one thing. LSNs are integers.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +31,10 @@ Connection = psycopg.Connection[Any]
 
 @dataclass(frozen=True)
 class WalPosition:
-    """How far one server's WAL has come, in LSNs as integers.
+    """One server's WAL position, as integer LSNs.
 
-    A primary has `written` and `flushed`. A replica has `received` (None if it has not streamed since its start)
-    and `replayed` (None before recovery has begun).
+    A primary has `written` and `flushed`. A replica has `received` (None if it has not streamed since its start) and
+    `replayed` (None before recovery has begun).
     """
 
     role: Role
@@ -42,7 +45,7 @@ class WalPosition:
 
     @property
     def furthest(self) -> int:
-        """The most advanced of what is known; 0 if nothing is."""
+        """The highest of the known LSNs; 0 if none is known."""
         return max((self.written or 0, self.flushed or 0, self.received or 0, self.replayed or 0))
 
     def __str__(self) -> str:
@@ -54,24 +57,26 @@ class WalPosition:
         return " ".join(f"{name} {lsn_text(lsn)}" for name, lsn in known) or "nothing replayed yet"
 
 
-def _row(connection: Connection, query: str, parameters: object = None) -> tuple[Any, ...]:
-    # Without parameters a % in the query stays what it is.
+def _fetch_row(connection: Connection, query: str, parameters: object = None) -> tuple[Any, ...]:
+    # With parameters=None, psycopg treats a % in the query literally.
     row = connection.execute(query, parameters).fetchone()  # type: ignore[call-overload]
     assert row is not None
     return tuple(row)
 
 
 def role(connection: Connection) -> Role:
-    """What the server is now: a server in recovery is a replica."""
-    return "replica" if _row(connection, "SELECT pg_is_in_recovery()")[0] else "primary"
+    """Return the server's current role, from pg_is_in_recovery()."""
+    return "replica" if _fetch_row(connection, "SELECT pg_is_in_recovery()")[0] else "primary"
 
 
 def wal_position(connection: Connection) -> WalPosition:
-    """How far this server's WAL has come; which of the LSNs are known depends on its role."""
+    """Return the server's WAL position; which LSNs are set depends on its role."""
     if role(connection) == "primary":
-        written, flushed = _row(connection, "SELECT pg_current_wal_lsn()::text, pg_current_wal_flush_lsn()::text")
+        written, flushed = _fetch_row(connection, "SELECT pg_current_wal_lsn()::text, pg_current_wal_flush_lsn()::text")
         return WalPosition("primary", written=parse_lsn(written), flushed=parse_lsn(flushed))
-    received, replayed = _row(connection, "SELECT pg_last_wal_receive_lsn()::text, pg_last_wal_replay_lsn()::text")
+    received, replayed = _fetch_row(
+        connection, "SELECT pg_last_wal_receive_lsn()::text, pg_last_wal_replay_lsn()::text"
+    )
     return WalPosition(
         "replica",
         received=parse_lsn(received) if received else None,
@@ -80,42 +85,46 @@ def wal_position(connection: Connection) -> WalPosition:
 
 
 def flush_wal(connection: Connection) -> int:
-    """Flush everything committed so far on a primary and return the LSN reached.
+    """Flush everything committed so far on a primary, and return the flush LSN.
 
-    With synchronous_commit off an acknowledged commit may still be in memory, beyond every LSN the server reports
-    as written. A small transaction that waits for its own flush takes everything before it along.
+    With synchronous_commit off, an acknowledged commit may still be in memory, beyond every LSN that the server reports
+    as written. A small transaction that waits for its own flush also flushes all earlier WAL.
     """
     with connection.transaction():
         connection.execute("SET LOCAL synchronous_commit = local")
         connection.execute("SELECT pg_logical_emit_message(true, 'labkit', 'flush')")
-    return parse_lsn(_row(connection, "SELECT pg_current_wal_flush_lsn()::text")[0])
+    return parse_lsn(_fetch_row(connection, "SELECT pg_current_wal_flush_lsn()::text")[0])
 
 
 def settings(connection: Connection, names: Iterable[str]) -> dict[str, str]:
-    """Current values as PostgreSQL shows them (`256MB`, `off`). Raises ClusterError for a name that does not exist."""
+    """Return current settings as SHOW formats them (`256MB`, `off`). Raises ClusterError for an unknown name."""
     wanted = list(names)
     rows = connection.execute(
         "SELECT name, current_setting(name) FROM pg_settings WHERE name = ANY(%s)", (wanted,)
     ).fetchall()
-    found = {str(name): str(value) for name, value in rows}
-    if unknown := [name for name in wanted if name not in found]:
+    values = {str(name): str(value) for name, value in rows}
+    if unknown := [name for name in wanted if name not in values]:
         raise ClusterError(f"no such setting: {', '.join(unknown)}")
-    return {name: found[name] for name in wanted}
+    return {name: values[name] for name in wanted}
 
 
 def known_settings(connection: Connection, names: Iterable[str]) -> dict[str, str]:
-    """As `settings`, of names that every server shows to everybody, in a fifth of the time: outages contain it."""
+    """Return settings like `settings`, but five times faster, for use during an outage.
+
+    Every name must exist on all server versions and be visible to all users.
+    """
     wanted = list(names)
-    values = _row(connection, "SELECT " + ", ".join(["current_setting(%s)"] * len(wanted)), wanted)
+    values = _fetch_row(connection, "SELECT " + ", ".join(["current_setting(%s)"] * len(wanted)), wanted)
     return dict(zip(wanted, values, strict=True))
 
 
 def configure(connection: Connection, changes: Mapping[str, str | None]) -> None:
-    """ALTER SYSTEM for each change (None resets it), then reload. Raises ClusterError if one is refused."""
+    """Run ALTER SYSTEM for each change (None resets it), then reload. Raises ClusterError if one is rejected."""
     for name, value in changes.items():
         items = [] if value is None else [value]
         if value is not None and _QUOTED_LIST.fullmatch(name):
-            # As one literal the list would become one quoted item. '' would become a library named "", never found.
+            # As a single literal, the list would become one quoted item. An empty list of libraries is reset instead:
+            # '' would name a library "", which is never found.
             items = [item.strip() for item in next(csv.reader([value], skipinitialspace=True))]
             items = items or ([] if name.lower().endswith("_libraries") else [""])
         assignment = SQL("ALTER SYSTEM SET {} = {}") if items else SQL("ALTER SYSTEM RESET {}")
@@ -128,17 +137,17 @@ def configure(connection: Connection, changes: Mapping[str, str | None]) -> None
 
 
 _QUOTED_LIST = re.compile(r"\w+_libraries|search_path|temp_tablespaces|unix_socket_directories", re.IGNORECASE)
-"""The settings with GUC_LIST_QUOTE. No query shows that flag; pg_dump has such a list too."""
+"""The settings that have the flag GUC_LIST_QUOTE. No view shows that flag, so pg_dump hard-codes them too."""
 
 
 def reload(connection: Connection) -> None:
-    """Have the server read its configuration files again; it does so within moments, not at once."""
+    """Call pg_reload_conf(). The server applies the new configuration shortly afterwards, not immediately."""
     logins.outdate(connection)
     connection.execute("SELECT pg_reload_conf()")
 
 
 def needs_restart(connection: Connection, names: Iterable[str]) -> bool:
-    """Whether one of these settings takes effect only when the server starts."""
+    """Return whether any of these settings takes effect only at server start."""
     query = "SELECT FROM pg_settings WHERE context = 'postmaster' AND name = ANY(%s)"
     return connection.execute(query, (list(names),)).fetchone() is not None
 
@@ -166,7 +175,7 @@ FROM pg_stat_replication ORDER BY application_name, pid
 
 
 def replication(connection: Connection) -> list[dict[str, Any]]:
-    """pg_stat_replication as plain dicts: LSNs as text, lags in bytes and in seconds (None while nothing is sent)."""
+    """Return pg_stat_replication as dicts, with LSNs as text and lags in bytes and seconds (None while idle)."""
     with connection.cursor(row_factory=dict_row) as cursor:
         return cursor.execute(_REPLICATION).fetchall()
 
@@ -187,7 +196,7 @@ def cascading(connection: Connection, primary_lsn: int) -> list[dict[str, Any]]:
 
 @dataclass(frozen=True)
 class InactiveSlot:
-    """A replication slot that nobody reads. `retained_wal_bytes` is None if it reserves no WAL, or has lost it."""
+    """A replication slot without a consumer. `retained_wal_bytes` is None if it reserves no WAL, or has lost it."""
 
     name: str
     type: str
@@ -207,10 +216,10 @@ def inactive_slots(connection: Connection) -> list[InactiveSlot]:
 
 
 def followers(connection: Connection, since: int) -> set[str]:
-    """The application_name of replicas that stream from this server, and have been sent all that it had at `since`.
+    """Return the application_name of each streaming replica that has been sent WAL up to LSN `since`.
 
-    One that can never follow streams too, for a moment and again and again: up to where the two histories part, or
-    until the server finds that the WAL asked for is gone. It is never sent what is newer.
+    The state `streaming` is not enough. A replica that can never follow also streams briefly and repeatedly: up to the
+    timeline fork, or until the server finds that the requested WAL is gone. But it is never sent newer WAL.
     """
     query = "SELECT application_name FROM pg_stat_replication WHERE state = 'streaming' AND sent_lsn >= %s::pg_lsn"
     return {str(name) for (name,) in connection.execute(query, (lsn_text(since),))}
@@ -218,7 +227,7 @@ def followers(connection: Connection, since: int) -> set[str]:
 
 def create_slot(connection: Connection, name: str) -> None:
     """Make sure that a physical replication slot exists and holds WAL from now on."""
-    # Beyond max_slot_wal_keep_size a slot is lost for good: nobody can stream through it again.
+    # A slot that has exceeded max_slot_wal_keep_size is permanently unusable, so recreate it.
     connection.execute(
         "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots"
         " WHERE slot_name = %s AND wal_status = 'lost'",
@@ -232,7 +241,7 @@ def create_slot(connection: Connection, name: str) -> None:
 
 
 def slots(connection: Connection) -> list[str]:
-    """The existing physical replication slots."""
+    """Return the names of the physical replication slots."""
     query = "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'physical' ORDER BY slot_name"
     return [str(row[0]) for row in connection.execute(query)]
 
@@ -250,18 +259,18 @@ def drop_slot(connection: Connection, name: str) -> None:
 
 
 def begin_promotion(connection: Connection) -> None:
-    """pg_promote without waiting for its end. All that was received is replayed first, and a pause ends."""
+    """Call pg_promote without waiting. The server ends a replay pause and replays all received WAL first."""
     connection.execute("SELECT pg_promote(false)")
 
 
 def resume_replay(effect: str, node: str = "") -> Remedy:
-    """How to resume a replica whose replay is paused: the one that an error names, unless one is named here."""
+    """Return the remedy that calls pg_wal_replay_resume() on `node`, by default on the node that the error names."""
     where = {"node": node} if node else {}
     return Remedy("sql", effect, statement="SELECT pg_wal_replay_resume()", **where)
 
 
 def streaming_from(connection: Connection) -> tuple[str, int] | None:
-    """Host and port that this replica's WAL receiver streams from; None while it does not stream."""
+    """Return the host and port that this replica's WAL receiver streams from; None if it is not streaming."""
     row = connection.execute(
         "SELECT sender_host, sender_port FROM pg_stat_wal_receiver WHERE status = 'streaming'"
     ).fetchone()
@@ -270,62 +279,62 @@ def streaming_from(connection: Connection) -> tuple[str, int] | None:
 
 def system_identifier(connection: Connection) -> str:
     """Return the number that initdb gave the cluster, which a primary shares with all of its replicas."""
-    return str(_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
+    return str(_fetch_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
 
 
 def receives(connection: Connection) -> bool:
-    """Whether this server has a WAL receiver, whatever that is doing."""
+    """Return whether this server has a WAL receiver, in any state."""
     return connection.execute("SELECT FROM pg_stat_wal_receiver").fetchone() is not None
 
 
 def timeline(connection: Connection) -> int:
-    """The newest timeline of which this server has WAL.
+    """Return the newest timeline for which this server has WAL.
 
-    Its control file names that of the last restartpoint, which may be an older one.
+    pg_control has the timeline of the last restartpoint, which may be older.
     """
     query = "SELECT max(left(name, 8)) FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'"
-    return int(_row(connection, query)[0], 16)
+    return int(_fetch_row(connection, query)[0], 16)
 
 
 def oldest_wal(connection: Connection) -> int:
-    """Where the oldest WAL that this server still has begins."""
+    """Return the LSN at which this server's oldest WAL segment begins."""
     query = """
         SELECT min(right(name, 16)), pg_size_bytes(current_setting('wal_segment_size'))
         FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'
     """
-    segment, segment_bytes = _row(connection, query)
+    segment, segment_bytes = _fetch_row(connection, query)
     return (int(segment[:8], 16) << 32) + int(segment[8:], 16) * int(segment_bytes)
 
 
 def replay_paused(connection: Connection) -> bool:
-    return bool(_row(connection, "SELECT pg_is_wal_replay_paused()")[0])
+    return bool(_fetch_row(connection, "SELECT pg_is_wal_replay_paused()")[0])
 
 
 def put_login(connection: Connection, name: str, password: str, attributes: LiteralString = "") -> None:
-    """Make sure that there is a role that logs in with this password, and has these attributes at least.
+    """Create or alter a login role, so that it has this password and at least these attributes.
 
-    It travels as a SCRAM verifier, so that neither the server log nor pg_stat_statements ever holds a password.
+    The password is sent as a SCRAM verifier, so that it never appears in the server log or pg_stat_statements.
     """
-    there = connection.execute("SELECT FROM pg_roles WHERE rolname = %s", (name,)).fetchone() is not None
-    verb = SQL("ALTER") if there else SQL("CREATE")
+    exists = connection.execute("SELECT FROM pg_roles WHERE rolname = %s", (name,)).fetchone() is not None
+    verb = SQL("ALTER") if exists else SQL("CREATE")
     encrypted = connection.pgconn.encrypt_password(password.encode(), name.encode(), b"scram-sha-256")
-    rights, verifier = SQL("LOGIN ") + SQL(attributes), Quoted(encrypted.decode())
-    connection.execute(SQL("{} ROLE {} {} PASSWORD {}").format(verb, Identifier(name), rights, verifier))
+    options, verifier = SQL("LOGIN ") + SQL(attributes), Quoted(encrypted.decode())
+    connection.execute(SQL("{} ROLE {} {} PASSWORD {}").format(verb, Identifier(name), options, verifier))
 
 
 def create_roles(connection: Connection, database: str, passwords: Mapping[str, str]) -> None:
-    """The database and its roles: labkit_app may only read and write rows, labkit_replication only replicate."""
+    """Create the database and its roles: labkit_app may only read and write rows, labkit_replication only replicate."""
     put_login(connection, "labkit_admin", passwords["labkit_admin"])
     put_login(connection, "labkit_app", passwords["labkit_app"])
     put_login(connection, "labkit_replication", passwords["labkit_replication"], "REPLICATION")
-    named = Identifier(database)
-    connection.execute(SQL("CREATE DATABASE {} TEMPLATE template0").format(named))
-    connection.execute(SQL("REVOKE ALL ON DATABASE {} FROM PUBLIC").format(named))
-    connection.execute(SQL("GRANT CONNECT ON DATABASE {} TO labkit_app").format(named))
+    identifier = Identifier(database)
+    connection.execute(SQL("CREATE DATABASE {} TEMPLATE template0").format(identifier))
+    connection.execute(SQL("REVOKE ALL ON DATABASE {} FROM PUBLIC").format(identifier))
+    connection.execute(SQL("GRANT CONNECT ON DATABASE {} TO labkit_app").format(identifier))
 
 
 def grant_rows(connection: Connection) -> None:
-    """In the current database: labkit_app may use rows of every table that the current user makes in `public`."""
+    """Let labkit_app read and write every table that the current user later creates in the schema `public`."""
     for statement in (
         # Up to version 14 every role may create objects in public.
         "REVOKE ALL ON SCHEMA public FROM PUBLIC",
@@ -337,7 +346,7 @@ def grant_rows(connection: Connection) -> None:
 
 
 def grant_rows_everywhere(connection: Connection) -> None:
-    """In the current database: labkit_app may use rows of every table that is there now, whatever its schema."""
+    """Let labkit_app read and write every existing table of the current database, in any schema."""
     schemas = connection.execute(
         "SELECT nspname FROM pg_namespace WHERE nspname <> 'information_schema' AND NOT starts_with(nspname, 'pg_')"
     )
@@ -350,66 +359,73 @@ def grant_rows_everywhere(connection: Connection) -> None:
             connection.execute(statement.format(Identifier(schema)))
 
 
-def answer(connection: Connection, question: bytes, patience_s: float) -> str:
-    """The first value of a query's answer, waited for no longer than `patience_s`: a server that hangs never answers.
+def answer(connection: Connection, query: bytes, timeout_s: float) -> str:
+    """Run `query` and return its first value, waiting at most `timeout_s`, since a hung server never responds.
 
-    After a failure the connection is of no more use. Raises ClusterError, psycopg.Error if it is broken.
+    After a failure the connection is unusable. Raises ClusterError, or psycopg.Error if the connection is broken.
     """
-    pgconn, found, give_up = connection.pgconn, None, time.monotonic() + patience_s
-    pgconn.send_query(question)
-    while answered(connection, give_up - time.monotonic()):  # also its end: a server may die between the two
+    pgconn, value, deadline = connection.pgconn, None, time.monotonic() + timeout_s
+    pgconn.send_query(query)
+    # The end of the response needs the timeout too: a server may die after sending the row.
+    while answered(connection, deadline - time.monotonic()):
         result = pgconn.get_result()
-        if result is None and found is not None:
-            return found
+        if result is None and value is not None:
+            return value
         if result is None or result.status != pq.ExecStatus.TUPLES_OK:
-            said = result.error_message.decode(errors="replace").strip() if result else ""
-            raise ClusterError(said or "the connection was closed")
-        found = (result.get_value(0, 0) or b"").decode()
-    raise ClusterError(f"timed out after {patience_s:g} s waiting for an answer")
+            message = result.error_message.decode(errors="replace").strip() if result else ""
+            raise ClusterError(message or "the connection was closed")
+        value = (result.get_value(0, 0) or b"").decode()
+    raise ClusterError(f"timed out after {timeout_s:g} s waiting for a response")
 
 
-def is_open(connection: Connection, patience_s: float = 2.0) -> bool:
-    """Whether a connection that was opened earlier still answers; if not, it is closed."""
-    with contextlib.suppress(psycopg.Error, ClusterError), contextlib.ExitStack() as failed:
-        failed.callback(connection.close)
-        answer(connection, b"SELECT 1", patience_s)
-        failed.pop_all()
+def is_open(connection: Connection, timeout_s: float = 2.0) -> bool:
+    """Return whether an existing connection still responds to a query; if it does not, close it."""
+    with contextlib.suppress(psycopg.Error, ClusterError), contextlib.ExitStack() as on_failure:
+        on_failure.callback(connection.close)
+        answer(connection, b"SELECT 1", timeout_s)
+        on_failure.pop_all()
     return not connection.closed
 
 
-def connect_within(conninfo: str, patience_s: float, *, hide_service: bool = False) -> Connection:
-    """A connection in autocommit mode. Raises as psycopg.connect, which waits two seconds at least, and whole ones."""
+def connect_within(conninfo: str, timeout_s: float, *, hide_service: bool = False) -> Connection:
+    """Open an autocommit connection with a sub-second timeout. Raises the same errors as psycopg.connect.
+
+    psycopg.connect's own timeout is in whole seconds, and at least two.
+    """
     with environment.without_service() if hide_service else contextlib.nullcontext():
-        pgconn, give_up = pq.PGconn.connect_start(conninfo.encode()), time.monotonic() + patience_s
+        pgconn, deadline = pq.PGconn.connect_start(conninfo.encode()), time.monotonic() + timeout_s
     state: int = pq.PollingStatus.WRITING
-    with contextlib.ExitStack() as failed:
-        failed.callback(pgconn.finish)
+    with contextlib.ExitStack() as on_failure:
+        on_failure.callback(pgconn.finish)
         while state != pq.PollingStatus.OK:
             if pgconn.status == pq.ConnStatus.BAD:
                 raise psycopg.OperationalError(f"connection failed: {pgconn.get_error_message()}")
             event = select.POLLIN if state == pq.PollingStatus.READING else select.POLLOUT
-            if not _is_ready(pgconn.socket, event, max(0.0, give_up - time.monotonic())):
+            if not _poll_socket(pgconn.socket, event, max(0.0, deadline - time.monotonic())):
                 raise psycopg.errors.ConnectionTimeout("connection timeout expired")
             state = pgconn.connect_poll()
-        failed.pop_all()
+        on_failure.pop_all()
     pgconn.nonblocking = 1
     connection: Connection = psycopg.Connection(pgconn)
     connection.autocommit = True
     return connection
 
 
-def answered(connection: Connection, patience_s: float) -> bool:
-    """Wait until what was sent is answered, no longer than `patience_s`. Raises psycopg.Error if it is broken."""
-    pgconn, give_up = connection.pgconn, time.monotonic() + patience_s
+def answered(connection: Connection, timeout_s: float) -> bool:
+    """Wait up to `timeout_s` for the pending query's response; return whether it arrived.
+
+    Raises psycopg.Error if the connection is broken.
+    """
+    pgconn, deadline = connection.pgconn, time.monotonic() + timeout_s
     while pgconn.is_busy():
-        left_s = give_up - time.monotonic()
-        if left_s <= 0 or not _is_ready(pgconn.socket, select.POLLIN, left_s):
+        left_s = deadline - time.monotonic()
+        if left_s <= 0 or not _poll_socket(pgconn.socket, select.POLLIN, left_s):
             return False
         pgconn.consume_input()
     return True
 
 
-def _is_ready(socket: int, event: int, patience_s: float) -> bool:
-    waiting = select.poll()  # select() fails in a process with over 1,024 open files
-    waiting.register(socket, event)
-    return bool(waiting.poll(patience_s * 1000))
+def _poll_socket(socket: int, event: int, timeout_s: float) -> bool:
+    poller = select.poll()  # select() fails in a process with over 1,024 open files
+    poller.register(socket, event)
+    return bool(poller.poll(timeout_s * 1000))

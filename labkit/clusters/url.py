@@ -11,16 +11,16 @@ _PASSWORD = re.compile(r"(?<=://)([^:@/]*):[^@/]*@|(?<=password=)[^&]*")
 
 
 class Url(str):
-    """`postgresql://user:password@host:port/database`: text that psycopg, asyncpg, psql and pg_dump take as it is.
+    """A connection URL, `postgresql://user:password@host:port/database`, for psycopg, asyncpg, psql and pg_dump.
 
-    Its repr leaves the password out; `print(url)` shows all of it.
+    Its repr masks the password; `print(url)` shows it.
     """
 
     __slots__ = ()
 
     @classmethod
     def of(cls, keywords: Mapping[str, object]) -> Url:
-        """From libpq's keywords. Those that have no place of their own come after a `?`."""
+        """Build a URL from libpq keywords. Those without a fixed position in a URL become query parameters."""
         rest = {name: str(value) for name, value in keywords.items()}
         user, password, host, port, database = (
             quote(rest.pop(name, ""), safe="") for name in ("user", "password", "host", "port", "dbname")
@@ -32,27 +32,27 @@ class Url(str):
         return cls(f"postgresql://{login}{host}{':' if port else ''}{port}/{database}{query}")
 
     def __repr__(self) -> str:
-        return repr(_PASSWORD.sub(lambda found: "***" if found[1] is None else f"{found[1]}:***@", self))
+        return repr(_PASSWORD.sub(lambda match: "***" if match[1] is None else f"{match[1]}:***@", self))
 
     def sqlalchemy(self, driver: str = "psycopg") -> Url:
-        """The same for SQLAlchemy's `create_engine`, which reads the driver from the URL: psycopg, asyncpg, …"""
+        """Return the URL for SQLAlchemy's `create_engine`, with `driver` (psycopg, asyncpg, …) in its scheme."""
         return Url(f"postgresql+{driver}://{self.partition('://')[2]}")
 
     def django(self) -> dict[str, Any]:
-        """The same as an entry of Django's setting DATABASES."""
+        """Return the connection details as an entry for Django's DATABASES setting."""
         parts = urlsplit(self)
         return {
             "ENGINE": "django.db.backends.postgresql",
             "NAME": unquote(parts.path.removeprefix("/")),
             "USER": unquote(parts.username or ""),
-            "PASSWORD": _Password(unquote(parts.password or "")),
+            "PASSWORD": _MaskedPassword(unquote(parts.password or "")),
             "HOST": unquote(parts.hostname or ""),
             "PORT": str(parts.port or ""),
             "OPTIONS": dict(parse_qsl(parts.query)),
         }
 
 
-class _Password(str):
+class _MaskedPassword(str):
     __slots__ = ()
 
     def __repr__(self) -> str:

@@ -1,4 +1,4 @@
-"""Waiting: every wait polls a condition, has a deadline, and says on failure what it waited for."""
+"""Polling for a condition, with a deadline and a timeout error that says what was awaited."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ POLL_S = 0.01
 
 
 class Waited(Protocol):
-    """What a wait needs of a node: its name, and its log for the message of a timeout."""
+    """The parts of a node that a timeout message needs: its name and its log."""
 
     @property
     def name(self) -> str: ...
@@ -30,13 +30,13 @@ def wait_until(
     node: Waited | None = None,
     interval_s: float = POLL_S,
 ) -> T:
-    """Poll until `condition` returns something true, and return that.
+    """Poll until `condition` returns a true value, and return that value.
 
-    The pauses between two looks grow to a tenth of the time waited: a look often costs new connections to every node.
-    An interval shorter than the default stays as it is, since the end of such a wait is timed.
+    The interval grows to a tenth of the time waited so far, because a poll often opens new connections to every node.
+    An interval shorter than the default does not grow, since the end of such a wait is being timed.
 
-    Raises WaitTimeout after `deadline_s`, saying what was waited for, on which node and how long, with the tail of
-    that node's log.
+    Raises WaitTimeout after `deadline_s`, with what was awaited, the node, the time waited and the tail of the node's
+    log.
     """
     started = time.monotonic()
     while True:

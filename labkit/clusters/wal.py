@@ -1,4 +1,4 @@
-"""How WAL is laid out in files (xlog_internal.h)."""
+"""The layout of WAL pages and segment files (xlog_internal.h), and a wrapper for pg_waldump."""
 
 from __future__ import annotations
 
@@ -11,19 +11,21 @@ PAGE, HEADER, LONG_HEADER = 8192, 24, 40
 
 
 def header_bytes(page: int, segment_bytes: int) -> int:
-    """The header size of the page that begins at an LSN."""
+    """Return the header size of the WAL page that begins at LSN `page`."""
     return HEADER if page % segment_bytes else LONG_HEADER
 
 
 def written_to(insert_lsn: int) -> int:
-    """Where the last record ends, if the next one will begin at this LSN. After a full page that lies behind the next
-    page's header, where no replay comes until more is written.
+    """Return the LSN at which the last record ends, given the LSN at which the next one will be inserted.
 
-    A segment's longer header cannot be told from the rest of a record, and need not be: no whole record is so short, so
-    that one began on the page before, and replay passes the start of this page only with it.
+    After a full page, the insert LSN is past the next page's header, which replay does not reach until more is written.
+
+    A segment's long header cannot be distinguished from a short header plus the tail of a record, and need not be. No
+    complete record is that short, so such a record began on the previous page, and replay passes the start of this page
+    only by replaying it.
     """
-    into = insert_lsn % PAGE
-    return insert_lsn - into if into in (HEADER, LONG_HEADER) else insert_lsn
+    offset = insert_lsn % PAGE
+    return insert_lsn - offset if offset in (HEADER, LONG_HEADER) else insert_lsn
 
 
 def is_segment(name: str) -> bool:
@@ -31,10 +33,11 @@ def is_segment(name: str) -> bool:
 
 
 def dump(control: Repairable, segment_bytes: int, timeline: int, limits: tuple[int, int], *options: str) -> str:
-    """What pg_waldump says of the WAL from one LSN to another. Raises ClusterError.
+    """Return pg_waldump's output for the WAL between two LSNs. Raises ClusterError.
 
-    It is told the first and the last segment. Else it takes the size of segments from any file in the folder, and one
-    that was made and not written to yet has none. Without an end it would wait 5 s for a segment that is not there yet.
+    The first and last segment are passed explicitly. Otherwise pg_waldump reads the segment size from an arbitrary file
+    in pg_wal, and a new, unwritten segment has none. Without --end, it would wait 5 s for a segment that does not exist
+    yet.
     """
     start, end = limits
     parts = [divmod(lsn // segment_bytes, 2**32 // segment_bytes) for lsn in (start, end - 1)]
