@@ -1,23 +1,31 @@
-"""The answer of read-scaling: what replicas changed, with the connections held equal."""
+"""The summary of a read-scaling run: the effect of replicas on reads, at an equal number of connections."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS
+from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.answers import changes, digits, doubts, loads
 from labkit.analysis.charts import Changes, Chart
+from labkit.analysis.frames import interleaved_turns, searches
 from labkit.analysis.frames.recorded import counted
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import compare
 from labkit.analysis.words import arm_in_prose, arm_words
-from labkit.experiments.read_scaling import heading, reasons
+from labkit.experiments.read_scaling import reasons
 from labkit.results.checkers.comparisons import NODES
-from labkit.results.schema import Comparison
-from labkit.results.schema.answer import Answer, Next, Row
+from labkit.results.schema import Comparison, Interleaved
+from labkit.results.schema.answer import Answer, Doubt, Next, Row
 from labkit.results.schema.events import NotExplained
 from labkit.results.store import Run
 
-_HELP = Next(
+_MAX_UNCHANGED = 0.15
+"""A confidence interval that includes zero and a relative change larger than this is inconclusive."""
+_UNCHANGED = "did not change significantly"
+_MIN_BUSY_PERCENT = 5.0
+_WHEN_REPLICAS_HELP = Next(
     question="When do replicas help?",
     answer="When the primary lacks CPU and they bring their own.",
     command="labkit run cpu-budget",
@@ -25,32 +33,35 @@ _HELP = Next(
 
 
 def answer(run: Run) -> Answer:
-    """Of the first comparison in which the nodes differ, else of the first of all."""
-    found = _answer(run)
-    # Where many requests failed nothing else is said.
-    if not found.next and reasons.conflicts(run):
-        return found.changed(next=(reasons.why(run, replicas_lost=True).as_json(),))
-    return found
+    """Summarize the first comparison whose arms use different nodes, or else the run's first comparison."""
+    summary = _build_summary(run)
+    # If many requests failed, the summary has no follow-up questions. Replay conflicts may explain the failures.
+    if not summary.next and reasons.conflicts(run):
+        return summary.changed(next=(reasons.why(run, replicas_lost=True).as_json(),))
+    return summary
 
 
 @loads.if_answered
-def _answer(run: Run) -> Answer:
-    pair = _pair(run)
+def _build_summary(run: Run) -> Answer:
+    pair = _main_comparison(run)
     if pair is None:
-        return _one_arm(run)
-    # The throughput of an open workload is what was asked for.
+        return _summary_without_comparison(run)
+    # The throughput of an open workload is fixed by the offered rate.
     metrics = ["p99_ms"] if frames.is_open(run) else ["requests_per_s", "p99_ms"]
     first, *others = (changes.of_arms(run, pair.arm, pair.against, metric) for metric in metrics)
     where = "on these servers" if run.parameters.get("provider") == "attach" else "on this machine"
     gain = changes.gain(first, "p99 latency" if frames.is_open(run) else "reads", where)
     arm, against = arm_words(pair.arm), arm_in_prose(pair.against)
     does = "Do" if arm.startswith(("replicas", "all")) or arm.endswith("replicas") else "Does"
-    what = "answer reads sooner" if frames.is_open(run) else "answer more reads"
-    # The limit is one of throughput: it explains nothing about the latency of an open workload.
-    explains = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
-    limited = "Why no gain?" if explains else f"What limited {against}?"
-    asked = [loads.how_sure(first, "Did the replicas answer more?"), loads.limit(run, pair.against, limited)]
-    found = Answer(
+    what = "serve reads faster" if frames.is_open(run) else "serve more reads"
+    # The bottleneck limits throughput; it does not explain the latency of an open workload.
+    limit_explains_result = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
+    limit_question = "Why no gain?" if limit_explains_result else f"What limited {against}?"
+    follow_ups = [
+        loads.how_sure(first, "Did the replicas answer more?"),
+        loads.limit(run, pair.against, limit_question),
+    ]
+    summary = Answer(
         question=f"{does} {arm_in_prose(pair.arm).replace('the replicas', 'replicas')} {what} than {against}?",
         says=gain.says,
         adds=gain.adds,
@@ -58,74 +69,85 @@ def _answer(run: Run) -> Answer:
         setup=loads.setup(run),
         rows=(*first, *(row for rows in others for row in rows)),
         sides=(arm_words(pair.against), arm),
-        doubts=(*doubts.confounded(run), *heading.throttled_with_many_connections(run), *doubts.of_the_load(run)),
-        next=_with_why(run, pair, [*first, *(row for rows in others for row in rows)], asked),
+        doubts=(*doubts.confounded(run), *_cpu_limit_warnings(run), *doubts.of_the_load(run)),
+        next=_add_explanation(run, pair, [*first, *(row for rows in others for row in rows)], follow_ups),
         notes=(
             *loads.ended(run),
             *loads.turns_skipped(run),
-            *_connections(run, pair, metrics[0]),
-            *_scripts(run),
+            *_more_connections_notes(run, pair, metrics[0]),
+            *_script_latency_notes(run),
             *(f"EXPLAIN of {each.measured.statement}: {each}" for each in reasons.explanations(run)),
             *map(reasons.not_explained, run.events_of(NotExplained)),
-            *_original(run, pair),
+            *_original_report_notes(run, pair),
         ),
     )
     if run.record.interleaved and (pair.against, pair.arm) == (PRIMARY_ONLY, REPLICAS) and not frames.is_open(run):
-        found = _with_three_results(run, found, first)
-    if left_out := heading.quota_left_out(run):  # it takes the place of the heading's third result
-        found = found.model_copy(update={"adds": f"{found.adds} {left_out}".strip()})
-    return found
+        summary = _with_interleaved_heading(run, summary, first)
+    if left_out := _describe_skipped_quota(run):  # it takes the place of the heading's third result
+        summary = summary.model_copy(update={"adds": f"{summary.adds} {left_out}".strip()})
+    return summary
 
 
-def _with_three_results(run: Run, found: Answer, throughput: list[Row]) -> Answer:
-    """Lead with the primary's CPU, which is certain; then throughput on shared cores, and with a CPU quota.
+def _with_interleaved_heading(run: Run, summary: Answer, throughput: list[Row]) -> Answer:
+    """Rewrite the heading to report the primary's CPU, throughput on shared cores, and throughput under a quota.
 
-    A large change of throughput matters more than the primary's CPU, and comes first.
+    The primary's CPU is the most certain result and normally comes first. A large change of throughput matters more,
+    and takes its place.
     """
-    results = [heading.primary_cpu(run), heading.throughput(run, throughput)]
-    if any(map(heading.is_large, throughput)):
+    results = [_describe_primary_cpu(run), _describe_throughput(run, throughput)]
+    if any(map(_is_large_change, throughput)):
         results.reverse()
-    says, *adds = filter(None, (*results, heading.quota(run)))
-    quota_rows = list(filter(None, [heading.quota_row(run)]))
-    rows = [*throughput, *quota_rows, *found.rows[len(throughput) :]]
-    changed = found.model_copy(update={"says": says, "adds": " ".join(adds), "rows": tuple(rows)})
+    says, *adds = filter(None, (*results, _describe_quota(run)))
+    quota_rows = list(filter(None, [_quota_row(run)]))
+    rows = [*throughput, *quota_rows, *summary.rows[len(throughput) :]]
+    changed = summary.model_copy(update={"says": says, "adds": " ".join(adds), "rows": tuple(rows)})
     if not quota_rows or quota_rows[0].change is None:
         return changed
-    asked = [
-        each.changed(question=each.question.replace("?", " without a quota?")) if each.section else each
-        for each in found.next
+    follow_ups = [
+        follow_up.changed(question=follow_up.question.replace("?", " without a quota?"))
+        if follow_up.section
+        else follow_up
+        for follow_up in summary.next
     ]
-    short = f"{found.short}; {1 + quota_rows[0].change:.1f} × with a quota"
-    return changed.model_copy(update={"next": tuple(asked), "short": short})
+    short = f"{summary.short}; {1 + quota_rows[0].change:.1f} × with a quota"
+    return changed.model_copy(update={"next": tuple(follow_ups), "short": short})
 
 
 def picture(run: Run) -> Chart | None:
-    """Each change with its range and its rounds."""
-    found = answer(run)
-    if not found.sides[0]:
-        return loads.rates(found.rows)
-    return Changes(changes.worth_drawing(found.rows), found.sides)
+    """Chart each change with its confidence interval and its individual rounds."""
+    summary = answer(run)
+    if not summary.sides[0]:
+        return loads.rates(summary.rows)
+    return Changes(changes.worth_drawing(summary.rows), summary.sides)
 
 
-def _with_why(run: Run, pair: Comparison, rows: list[Row], asked: list[Next]) -> tuple[Next, ...]:
-    """Where a replica's arm differs from the primary's, the reason comes first: a terminal shows only that one."""
+def _add_explanation(run: Run, pair: Comparison, rows: list[Row], follow_ups: list[Next]) -> tuple[Next, ...]:
+    """Add the explanation of a difference between primary and replicas to the follow-up questions.
+
+    If the difference is significant, the explanation comes first, because a terminal shows only the first question.
+    """
     primaries = {node.name for node in run.record.nodes if node.role == "primary"}
-    is_alone = {block.arm: set(block.nodes) <= primaries for block in counted(run)}
-    shown = next((row.shows for row in rows if row.shows != "nothing"), None)
-    if shown and is_alone[pair.arm] != is_alone[pair.against] and (reasons.was_asked(run) or reasons.conflicts(run)):
-        replicas_lost = (shown == "worse") == is_alone[pair.against]
+    is_primary_only = {block.arm: set(block.nodes) <= primaries for block in counted(run)}
+    direction = next((row.shows for row in rows if row.shows != "nothing"), None)
+    if (
+        direction
+        and is_primary_only[pair.arm] != is_primary_only[pair.against]
+        and (reasons.was_asked(run) or reasons.conflicts(run))
+    ):
+        replicas_lost = (direction == "worse") == is_primary_only[pair.against]
         if replicas_lost or reasons.was_asked(run):
-            return reasons.why(run, replicas_lost=replicas_lost), *asked
-    return *asked, reasons.why(run, replicas_lost=True) if reasons.has_slower_replica(run) else _HELP
+            return reasons.why(run, replicas_lost=replicas_lost), *follow_ups
+    return *follow_ups, reasons.why(run, replicas_lost=True) if reasons.has_slower_replica(run) else _WHEN_REPLICAS_HELP
 
 
-def _pair(run: Run) -> Comparison | None:
+def _main_comparison(run: Run) -> Comparison | None:
+    """Return the first measured comparison whose arms use different nodes, or else the first measured one."""
     measured = set(compare.arms(run)[["arm", "against"]].itertuples(index=False, name=None))
     pairs = [pair for pair in compare.comparisons(run) if (pair.arm, pair.against) in measured]
     return min(pairs, key=lambda pair: NODES not in [what.thing for what in pair.differs], default=None)
 
 
-def _one_arm(run: Run) -> Answer:
+def _summary_without_comparison(run: Run) -> Answer:
     figures = frames.headline(run)
     alone = figures["arm"].nunique() == 1
     rows = [
@@ -135,34 +157,139 @@ def _one_arm(run: Run) -> Answer:
         if metric != "p50_ms"
     ]
     return Answer(
-        question="Do replicas answer more reads than the primary alone?",
+        question="Do replicas serve more reads than the primary alone?",
         says="Nothing was compared.",
         adds="Only one arm was measured: name two in `arms`." if alone else "No round was measured on two arms.",
         short="one arm: nothing compared" if alone else "nothing compared",
         setup=loads.setup(run),
         rows=tuple(rows),
         doubts=tuple(doubts.of_the_load(run)),
-        next=(*(loads.limit(run, arm, "What was the limit?") for arm in figures["arm"].head(1)), _HELP),
-        notes=tuple(_scripts(run)),
+        next=(*(loads.limit(run, arm, "What was the limit?") for arm in figures["arm"].head(1)), _WHEN_REPLICAS_HELP),
+        notes=tuple(_script_latency_notes(run)),
     )
 
 
-def _connections(run: Run, pair: Comparison, metric: str) -> list[str]:
+def _more_connections_notes(run: Run, pair: Comparison, metric: str) -> list[str]:
+    """Return a note on the effect of giving the primary more connections, if that arm was measured."""
     if pair.arm == PRIMARY_ONLY_MORE or not (rows := changes.of_arms(run, PRIMARY_ONLY_MORE, pair.against, metric)):
         return []
     return [f"More connections to the primary alone, {rows[0].measure}: {changes.listed(rows)}."]
 
 
-def _scripts(run: Run) -> list[str]:
-    """How long each script of a mix took."""
-    found = []
+def _script_latency_notes(run: Run) -> list[str]:
+    """Return a note for each arm with the latency of each script in the mix."""
+    notes = []
     for arm, rows in frames.scripts(run).dropna(subset="p50_ms").groupby("arm", sort=False):
-        took = (f"{row.script} {digits.duration(row.p50_ms)} (p99 {digits.duration(row.p99_ms)})" for row in each(rows))
-        found.append(f"Median latency with reads on {arm_in_prose(str(arm))}: {', '.join(took)}.")
-    return found
+        latencies = (
+            f"{row.script} {digits.duration(row.p50_ms)} (p99 {digits.duration(row.p99_ms)})" for row in each(rows)
+        )
+        notes.append(f"Median latency with reads on {arm_in_prose(str(arm))}: {', '.join(latencies)}.")
+    return notes
 
 
-def _original(run: Run, pair: Comparison) -> list[str]:
-    if (pair.against, pair.arm) != compare.ARMS or frames.is_open(run) or not (said := loads.originally(run)):
+def _original_report_notes(run: Run, pair: Comparison) -> list[str]:
+    """Return a note with the result of the original report, if this run is comparable with it."""
+    if (pair.against, pair.arm) != compare.ARMS or frames.is_open(run) or not (result := loads.originally(run)):
         return []
-    return [f"The original report saw {said}, in one run each and with more connections to its replicas."]
+    return [f"The original report saw {result}, in one run each and with more connections to its replicas."]
+
+
+def _describe_primary_cpu(run: Run) -> str:
+    """Describe what moving the first workload to the replicas did to the primary's CPU; empty if that is unknown."""
+    primary = next((node.name for node in run.record.nodes if node.role == "primary"), None)
+    usage, workload = frames.resources(run), counted(run)[0].workload
+    cpu = usage[(usage["metric"] == "cpu_percent") & (usage["node"] == primary) & (usage["workload"] == workload)]
+    mean = cpu.groupby("arm")["value"].mean()
+    if not {PRIMARY_ONLY, REPLICAS} <= set(mean.index):
+        return ""
+    before, after = float(mean[PRIMARY_ONLY]), float(mean[REPLICAS])
+    span = f"from {_format_percent(before)} to {_format_percent(after)} of a core"
+    if before >= _MIN_BUSY_PERCENT and after < before / 2:
+        return f"Replicas took the reads off the primary: its CPU fell {span}."
+    return f"With reads on the replicas, the primary's CPU went {span}."
+
+
+def _describe_throughput(run: Run, rows: Sequence[Row]) -> str:
+    """Describe the change of throughput of each workload, with its confidence interval."""
+    if all(row.low is None for row in rows):
+        return changes.gain(rows).adds
+    parts, is_named, rows = [], len(rows) > 1, [row for row in rows if row.low is not None]
+    for number, row in enumerate(rows):
+        name = row.label.partition(",")[0] if is_named else ""
+        verb = "" if number and _change_verb(row) == _change_verb(rows[number - 1]) else _change_verb(row)
+        size = f"({digits.change(row.change)}, {'95 % CI' if not number else 'CI'} {digits.range_of(row)})"
+        parts.append(" ".join(filter(None, (verb, name and f"for {name}", size))))
+    joined = " or " if {_change_verb(row) for row in rows} == {_UNCHANGED} else " and "
+    return f"{_describe_cpu_conditions(run)} throughput {joined.join(parts)}."
+
+
+def _quota_row(run: Run) -> Row | None:
+    """Return the comparison under a CPU quota, whose rates are those of its turns; None if there is none."""
+    result = _quota_comparison(run)
+    rates = result and interleaved_turns.paired_rates(run, result.workload, REPLICAS, PRIMARY_ONLY)
+    if not result or not rates:
+        return None
+    label = searches.label(run, result.workload)
+    return changes.paired(label, *changes.MEASURES["requests_per_s"], *rates).changed(interleaved=True)
+
+
+def _describe_quota(run: Run) -> str:
+    """Describe what the replicas served with a CPU quota on each node; empty if that was not measured."""
+    result, row = _quota_comparison(run), _quota_row(run)
+    if result is None or row is None or row.change is None:
+        return ""
+    replicas = count(len(result.arms[REPLICAS].nodes), "replica")
+    is_named = len({block.workload for block in counted(run)}) > 1
+    start, name = f"With a quota of {result.node_cpus:g} CPU per node,", f"{row.label.partition(',')[0]} " * is_named
+    if row.shows == "nothing" or not _is_large_change(row):
+        return f"{start} {name}throughput {_change_verb(row)} ({digits.change(row.change)}, CI {digits.range_of(row)})."
+    return f"{start} {replicas} served {1 + row.change:.1f} times as many {name}reads."
+
+
+def _is_large_change(row: Row) -> bool:
+    """Return whether the entire confidence interval of a change lies beyond ± `_MAX_UNCHANGED`."""
+    return (row.low or 0.0) > _MAX_UNCHANGED or (row.high or 0.0) < -_MAX_UNCHANGED
+
+
+def _cpu_limit_warnings(run: Run) -> list[Doubt]:
+    """Warn if the main comparison ran on nodes that already had a small CPU limit."""
+    cpus = _main_cpu_limit(run)
+    phrase = "The nodes had a CPU limit, and the primary more connections than each replica: that overstates a gain"
+    return [Doubt(phrase=f"{phrase}; use cpu-budget", tag="CPU limit")] if cpus and cpus < 1 else []
+
+
+def _describe_skipped_quota(run: Run) -> str:
+    """Explain why the comparison under a CPU quota was skipped; empty if it ran or was not requested."""
+    result = _quota_comparison(run)
+    return (
+        f"The comparison with a CPU quota per node was left out: {result.skipped}." if result and result.skipped else ""
+    )
+
+
+def _quota_comparison(run: Run) -> Interleaved | None:
+    """Return the extra comparison that `quota_cpus` requests: the one without blocks of continuous load."""
+    workloads = {block.workload for block in counted(run)}
+    return next((each for each in run.record.interleaved if each.node_cpus and each.workload not in workloads), None)
+
+
+def _main_cpu_limit(run: Run) -> float | None:
+    """Return the CPU limit that the nodes had in the main comparison."""
+    workloads = {block.workload for block in counted(run)}
+    return next((each.node_cpus for each in run.record.interleaved if each.workload in workloads), None)
+
+
+def _describe_cpu_conditions(run: Run) -> str:
+    if run.record.provider == "attach":
+        return "On these servers"
+    cpus = _main_cpu_limit(run)
+    return f"With {cpus:g} CPU per node" if cpus else "On shared cores"
+
+
+def _change_verb(row: Row) -> str:
+    if row.shows != "nothing":
+        return "rose" if row.shows == "better" else "fell"
+    return _UNCHANGED if max(-(row.low or 0.0), row.high or 0.0) <= _MAX_UNCHANGED else "gave an inconclusive result"
+
+
+def _format_percent(value: float) -> str:
+    return f"{value:.0f} %" if value >= 0.95 else f"{value:.1f} %"

@@ -1,4 +1,4 @@
-"""The figures of a read-scaling run: those of any read load, and what EXPLAIN showed of scripts."""
+"""Result tables of a read-scaling run: the standard read-load tables, and the EXPLAIN results for scripts."""
 
 from __future__ import annotations
 
@@ -22,18 +22,24 @@ validity = frames.validity
 
 
 def explained(run: Run) -> pd.DataFrame:
-    """Why a replica takes another time: a row for each statement, and for what was seen of whole servers."""
+    """Tabulate why a replica is slower or faster: a row for each statement and for each server-wide cause."""
     rows = []
-    for found in explanations(run):
-        sides = {"primary": found.measured.primary, "replica": found.measured.replica}
+    for explanation in explanations(run):
+        sides = {"primary": explanation.measured.primary, "replica": explanation.measured.replica}
         plans = (
             f"On the {role}: {scans(side)}, {side.hit:,} pages hit, {side.read:,} read." for role, side in sides.items()
         )
-        rows.append((found.measured.statement, ", ".join((found.cause, *found.also)), f"{found} {' '.join(plans)}"))
-    for each in run.events_of(NotExplained):
-        cause = "replay conflicts" if each.is_conflict else "cannot tell"
-        rows.append((each.statement or "statements", cause, reasons.not_explained(each)))
-    rows += [("servers", each.cause, each.says) for each in (*reasons.conflicts(run), *reasons.of_servers(run))]
+        rows.append(
+            (
+                explanation.measured.statement,
+                ", ".join((explanation.cause, *explanation.also)),
+                f"{explanation} {' '.join(plans)}",
+            )
+        )
+    for item in run.events_of(NotExplained):
+        cause = "replay conflicts" if item.is_conflict else "cannot tell"
+        rows.append((item.statement or "statements", cause, reasons.not_explained(item)))
+    rows += [("servers", item.cause, item.says) for item in (*reasons.conflicts(run), *reasons.of_servers(run))]
     if not rows:
         return Omitted(instead("EXPLAIN", "not recorded: it is run for your own queries"))
     return Words([row[1:] for row in rows], index=[row[0] for row in rows], columns=["cause", "evidence"])

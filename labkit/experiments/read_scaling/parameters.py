@@ -27,10 +27,10 @@ class ReadScaling(OfferedLoad, SeveralWorkloads, InRounds):
 
     arms: Several[ReadArm] = param(joined(_ARMS), "where reads go")
     within_percent: float = param(
-        0.0, "end the rounds once the change of requests/s is known to ± so many percent; 0: never", low=0, high=100
+        0.0, "stop once the change in requests/s is known to ± this many percent; 0: never", low=0, high=100
     )
     time_limit_s: float = param(
-        0.0, "end the rounds, after 3 or more, so that the run takes so many seconds; 0: never", low=0, high=86_400
+        0.0, "stop early, after at least 3 rounds, to finish within this many seconds; 0: no limit", low=0, high=86_400
     )
     quota_cpus: float = param(
         0.0, "also compare the first workload with this CPU quota on each node; 0: do not", low=0, high=64
@@ -41,14 +41,14 @@ class ReadScaling(OfferedLoad, SeveralWorkloads, InRounds):
         return super().suits_turns and not (self.within_percent or self.time_limit_s)
 
     def conflicts(self) -> list[str]:
-        found = super().conflicts()
+        problems = super().conflicts()
         if self.within_percent and self.rate:
-            found.append("within_percent: at a rate all arms answer as many requests as were asked for; set it to 0")
+            problems.append("within_percent: at a fixed rate all arms have the same throughput; set it to 0")
         if self.within_percent and len(self.measured) < 2:
-            found.append("within_percent: one arm shows no change; name two in arms, or set it to 0")
+            problems.append("within_percent: one arm shows no change; name two in arms, or set it to 0")
         if 0 < self.quota_cpus < MIN_CPUS:
-            found.append(f"quota_cpus: {self.quota_cpus:g} is too little; use at least {MIN_CPUS}, or 0 for none")
-        return found
+            problems.append(f"quota_cpus: {self.quota_cpus:g} is too little; use at least {MIN_CPUS}, or 0 for none")
+        return problems
 
     def outlook(self) -> str:
         if self.comparison != "turns" or self.within_percent or self.time_limit_s or not DECLARED[self.provider].owns:
@@ -57,33 +57,36 @@ class ReadScaling(OfferedLoad, SeveralWorkloads, InRounds):
 
     @property
     def load_s(self) -> float:
-        """The seconds of load that are planned, warm-ups included."""
+        """The planned duration of the load in seconds, including warm-ups."""
         return (
             len(self.asked) * self.workload_s + 2 * self.seconds_in_turns * bool(self.quota_cpus) + self.interventions_s
         )
 
     @property
     def workload_s(self) -> float:
-        """The seconds of load that one workload puts on all arms together."""
+        """The seconds of load for one workload, summed over all arms."""
         in_turns_s = (self.warmup_s + self.seconds_in_turns) * self.interleaves
         return len(self.measured) * (self.rounds * (self.warmup_s + self.block_s) + in_turns_s)
 
     def adapted(self) -> list[str]:
-        found = super().adapted()
+        adjustments = super().adapted()
         if len(self.measured) < len(self.arms) and self.replicas > 1 and DECLARED[self.provider].owns:
-            found.append(f"arms: without {PRIMARY_ONLY_MORE}, which needs more connections than the servers take")
-        return found
+            adjustments.append(
+                f"arms: without {PRIMARY_ONLY_MORE}, which needs more connections than the servers allow"
+            )
+        return adjustments
 
     @property
     def measured(self) -> tuple[Arm, ...]:
         """The arms that are measured.
 
-        By default the arm with more connections is left out in three cases: with a single replica, where it would have
-        no more than the primary alone; on servers of others, which need theirs; and where max_connections is too low.
+        By default the arm with more connections is left out in three cases: with a single replica, where it would equal
+        the primary-only arm; on attached servers, whose applications need the connections; and if max_connections is
+        too low.
         """
-        most = self.connections * self.replicas + SPARE_CONNECTIONS
-        spared = self.replicas == 1 or not DECLARED[self.provider].owns or most > max_connections()
-        return _ARMS[:-1] if self.arms == _ARMS and spared else self.arms
+        needed = self.connections * self.replicas + SPARE_CONNECTIONS
+        skip_last_arm = self.replicas == 1 or not DECLARED[self.provider].owns or needed > max_connections()
+        return _ARMS[:-1] if self.arms == _ARMS and skip_last_arm else self.arms
 
 
 EXPERIMENT = Experiment(
