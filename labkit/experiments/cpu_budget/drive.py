@@ -1,4 +1,4 @@
-"""Do replicas add throughput, or CPU? One load on 1 … all nodes, with CPU shared and with a budget for each node."""
+"""Runs the cpu-budget experiment: one read load on one or more nodes, with shared CPU and with a quota per node."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from labkit.results.store import Run
 def cpu_budget(parameters: CpuBudget) -> Run:
     """Measure every arm under every CPU budget, in rounds and in interleaved turns.
 
-    On shared CPU all arms have the same number of connections in all; under a quota below one CPU, every node has the
-    same few. The budget is changed between blocks, on running servers, and restored at the end. A block's `workload`
-    names its budget too: `get-user, 0.25 CPU each`. With `run_id` nothing is measured: the recorded run is returned.
-    Raises LabkitError; the run is then marked failed and keeps what was measured.
+    On shared CPU all arms have the same total number of connections; under a quota below one CPU, every node has the
+    same small number. The budget is changed between blocks, on running servers, and restored at the end. A block's
+    `workload` includes its budget: `get-user, 0.25 CPU each`. With `run_id`, returns that recorded run and measures
+    nothing. Raises LabkitError; the run is then marked failed and keeps what was measured.
     """
     p = parameters
     if p.run_id:
@@ -47,7 +47,7 @@ def cpu_budget(parameters: CpuBudget) -> Run:
 def _with_budget(
     reads: ReadLoad, cpus: float | None, limit: Callable[[float | None], None], planned: Planned[Serving]
 ) -> Planned[Serving]:
-    """Return the same block with `cpus` for each node, or on shared CPU."""
+    """Return a copy of the planned block that limits each node to `cpus`, or uses shared CPU if `cpus` is None."""
     per_node = quota.connections_per_node(reads.serving, cpus, reads.generators.shards) if cpus else None
     budget = {"budget": "limited" if cpus else "shared", "node_cpus": cpus, "node_connections": per_node}
     return dataclasses.replace(

@@ -1,4 +1,4 @@
-"""Throughput as a multiple of the primary alone, as a figure."""
+"""Plots of a cpu-budget run: throughput as a multiple of the primary alone."""
 
 from __future__ import annotations
 
@@ -16,21 +16,20 @@ from labkit.results.store import Run
 
 
 def ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
-    """Throughput as a multiple of the primary alone, one bar per arm with its 95 % interval; requests/s above it.
+    """Draw each arm's throughput as a multiple of the primary alone, with its 95 % CI and its requests/s.
 
-    With fewer than three rounds there is no interval, and no bar.
-
-    `frame`: rows of `speedup` of one workload.
+    `frame` holds the rows of `speedup` for one workload. With fewer than three rounds there is no confidence interval,
+    and no bar is drawn.
     """
-    for place, row in enumerate(each(frame)):
-        ax.bar(place, row.ratio, width=0.62, color=GREY if row.arm == names.PRIMARY_ONLY else BLUE)
-        reach = row.ratio
+    for position, row in enumerate(each(frame)):
+        ax.bar(position, row.ratio, width=0.62, color=GREY if row.arm == names.PRIMARY_ONLY else BLUE)
+        top = row.ratio
         if not np.isnan(row.low):
-            ax.errorbar(place, row.ratio, [[row.ratio - row.low], [row.high - row.ratio]], color=BLACK, capsize=5)
-            reach = max(reach, row.high)
+            ax.errorbar(position, row.ratio, [[row.ratio - row.low], [row.high - row.ratio]], color=BLACK, capsize=5)
+            top = max(top, row.high)
         known = not np.isnan(row.ratio)
         label = f"{number(row.ratio)} ×\n" * known + number(row.requests_per_s)
-        at = (place, max(reach, 1.0) if known else 0.0)  # the line at 1 would cross the words
+        at = (position, max(top, 1.0) if known else 0.0)  # the line at 1 would cross the label
         ax.annotate(label, at, (0, 3), textcoords="offset points", ha="center", va="bottom", fontsize=SMALL_PT)
     ax.set_xticks(range(len(frame)), [arm_lines(arm, 8) for arm in frame["arm"]], fontsize=SMALL_PT)
     ax.axhline(1, color=BLACK, linewidth=0.8)
@@ -40,15 +39,15 @@ def ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
 
 
 def figure(run: Run) -> Sheet:
-    """A panel for each budget, all on one scale."""
+    """Draw the throughput ratios in one panel per CPU budget, on a common scale."""
     frame = labelled(run, speedup(run))
     workloads = list(dict.fromkeys(frame["workload"]))
-    most = float(np.nanmax([frame["ratio"].max(), frame["high"].max()]))
+    max_ratio = float(np.nanmax([frame["ratio"].max(), frame["high"].max()]))
     with new_sheet(3.0 * ((len(workloads) + 1) // 2)) as sheet:
         axes = sheet.subplots((len(workloads) + 1) // 2, min(2, len(workloads)), squeeze=False, sharey=True).flat
         for ax, workload in zip(axes, workloads, strict=False):
             ratios(frame[frame["workload"] == workload], ax)
             ax.set_title(wrapped(workload, 27))
-            ax.set_ylim(0, most * 1.3)
+            ax.set_ylim(0, max_ratio * 1.3)
     sheet.alt = f"Requests per second as a multiple of the primary alone, for {'; '.join(workloads)}"
     return sheet

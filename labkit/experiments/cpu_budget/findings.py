@@ -1,4 +1,4 @@
-"""The figures of a cpu-budget run: throughput against the primary alone, for each budget and number of nodes."""
+"""Result tables of a cpu-budget run: throughput relative to the primary alone, by CPU budget and number of nodes."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ _COLUMNS = ["workload", "node_cpus", "arm", "nodes", "requests_per_s", "ratio", 
 
 
 def speedup(run: Run) -> pd.DataFrame:
-    """One row per workload with its budget and arm, the arms with few nodes first.
+    """Return one row per workload, budget and arm, ordered by the number of nodes within each budget.
 
-    workload, arm: str. node_cpus: float, CPUs a node may use, NaN if shared. nodes: int, that serve reads.
+    workload, arm: str. node_cpus: float, CPUs that a node may use, NaN if shared. nodes: int, nodes that serve reads.
     requests_per_s: float, all rounds pooled. ratio, low, high: float, requests/s as a multiple of the primary alone in
-    the same round or batch of turns, their mean with its 95 % interval (see `compare.arms`); NaN for fewer than three
-    rounds, and 1 without an interval for the primary itself. rounds: int.
+    the same round or batch of turns: the mean and its 95 % confidence interval (see `compare.arms`). They are NaN for
+    fewer than three rounds; the primary itself has ratio 1 and no interval. rounds: int.
     """
-    facts = {(block.workload, block.arm): block for block in counted(run)}
+    blocks = {(block.workload, block.arm): block for block in counted(run)}
     compared = {(row.workload, row.arm): row for row in each(compare.arms(run, ["requests_per_s"]))}
     rows = []
     for row in each(frames.headline(run)):
-        block, found = facts[row.workload, row.arm], compared.get((row.workload, row.arm))
+        block, difference = blocks[row.workload, row.arm], compared.get((row.workload, row.arm))
         cpus = block.node_cpus
         rows.append(
             {
@@ -41,10 +41,10 @@ def speedup(run: Run) -> pd.DataFrame:
                 "arm": row.arm,
                 "nodes": len(block.nodes),
                 "requests_per_s": row.requests_per_s,
-                "ratio": 1.0 + found.relative if found else 1.0 if row.arm == names.PRIMARY_ONLY else np.nan,
-                "low": 1.0 + found.relative_low if found else np.nan,
-                "high": 1.0 + found.relative_high if found else np.nan,
-                "rounds": found.n if found else 0,
+                "ratio": 1.0 + difference.relative if difference else 1.0 if row.arm == names.PRIMARY_ONLY else np.nan,
+                "low": 1.0 + difference.relative_low if difference else np.nan,
+                "high": 1.0 + difference.relative_high if difference else np.nan,
+                "rounds": difference.n if difference else 0,
             }
         )
     frame = pd.DataFrame(rows, columns=_COLUMNS)
@@ -58,7 +58,7 @@ def speedup(run: Run) -> pd.DataFrame:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """`speedup` to read: a row for each budget and arm."""
+    """Format `speedup` for display, with a row for each budget and arm."""
     rows = {
         (row.workload, arm_words(row.arm)): {
             "nodes": str(row.nodes),

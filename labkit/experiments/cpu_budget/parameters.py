@@ -22,7 +22,7 @@ Budget = Literal["shared", "limited"]
 
 
 class CpuBudget(ReadScaling):
-    """Read load on 1 … all nodes, with the machine's CPU shared by all of them and with a budget of each node's own."""
+    """Read load on one or more nodes, with the machine's CPU shared between them and with a CPU quota per node."""
 
     experiment = "cpu-budget"
 
@@ -37,7 +37,7 @@ class CpuBudget(ReadScaling):
     connections: int = like(ReadScaling, "connections", 30)
     budgets: Several[Budget] = param("shared,limited", "CPU shared by all nodes, or limited for each")
     node_cpus: float = param(0.25, "CPUs that each node may use under the budget `limited`", low=0.01, high=64)
-    # No parameters here: all rounds are measured.
+    # These parameters of read-scaling are disabled here: cpu-budget always measures all rounds.
     within_percent: ClassVar[float] = 0.0  # type: ignore[misc]
     time_limit_s: ClassVar[float] = 0.0  # type: ignore[misc]
     quota_cpus: ClassVar[float] = 0.0  # type: ignore[misc]
@@ -49,7 +49,7 @@ class CpuBudget(ReadScaling):
 
     @property
     def measured(self) -> tuple[Arm, ...]:
-        """The arms, and the primary alone, with which they are compared."""
+        """The requested arms, plus primary-only as their baseline."""
         return self.arms if PRIMARY_ONLY in self.arms else (PRIMARY_ONLY, *self.arms)
 
     @property
@@ -57,10 +57,10 @@ class CpuBudget(ReadScaling):
         return len(self.budgets) * super().workload_s
 
     def adapted(self) -> list[str]:
-        found = super().adapted()
+        adjustments = super().adapted()
         if PRIMARY_ONLY not in self.arms:
-            found.append(f"arms: with {PRIMARY_ONLY} too, as the others are compared with it")
-        return found
+            adjustments.append(f"arms: with {PRIMARY_ONLY} too, as the others are compared with it")
+        return adjustments
 
     def needs(self) -> Mapping[type, str]:
         return {Limitable: "budgets: limited"} if "limited" in self.budgets else {}
