@@ -1,4 +1,4 @@
-"""The answer of concurrency-sweep: the highest throughput of each arm, and what more users did to it."""
+"""The summary of a concurrency-sweep run: each arm's peak throughput, and the effect of adding users."""
 
 from __future__ import annotations
 
@@ -22,68 +22,69 @@ from labkit.results.schema.answer import Answer, Next, Row
 from labkit.results.store import Run
 
 NEARLY = 0.9
-"""The share of the highest throughput from which a curve is taken to be flat."""
-_LONGEST = 70  # characters of a first sentence that names every arm
+"""A curve counts as flat once it reaches this share of its peak throughput."""
+_MAX_HEADING_CHARS = 70  # a first sentence that would be longer gives a span instead of naming every arm
 
 
 @dataclass(frozen=True)
-class _Curve:
-    """An arm by its numbers of users: requests_per_s with low and high, p99_ms, rounds."""
+class _ThroughputCurve:
+    """One arm's results, indexed by number of users: requests_per_s with low and high, p99_ms and rounds."""
 
     arm: str
     levels: pd.DataFrame
 
     @property
-    def highest(self) -> float:
+    def peak_per_s(self) -> float:
         return float(self.levels["requests_per_s"].max())
 
     @property
-    def best(self) -> int:
+    def peak_users(self) -> int:
         return int(self.levels.index[int(self.levels["requests_per_s"].argmax())])
 
     @property
-    def enough(self) -> int:
-        """The fewest users that got nearly the highest throughput."""
-        return int(self.levels.index[self.levels["requests_per_s"] >= NEARLY * self.highest].min())
+    def plateau_users(self) -> int:
+        """The smallest number of users that reached `PLATEAU_SHARE` of the peak throughput."""
+        return int(self.levels.index[self.levels["requests_per_s"] >= NEARLY * self.peak_per_s].min())
 
     @property
-    def most(self) -> int:
+    def max_users(self) -> int:
         return int(self.levels.index.max())
 
-    def at(self, users: int, column: str) -> float | None:
+    def value_at(self, users: int, column: str) -> float | None:
         return digits.known(self.levels[column].loc[users])
 
 
 @loads.if_answered
 def answer(run: Run) -> Answer:
-    """What was measured comes first. A knee is named only where the law fits and the rounds show a fall."""
-    curves = _curves(run)
+    """Summarize the measured peaks. Report a knee only if the scalability law fits and throughput measurably fell."""
+    curves = _throughput_curves(run)
     first = curves[0]
-    named = [f"{digits.figure(curve.highest)}/s ({arm_words(curve.arm)})" for curve in curves]
+    named = [f"{digits.figure(curve.peak_per_s)}/s ({arm_words(curve.arm)})" for curve in curves]
     says = f"It reached {' and '.join(named)}."
-    if len(curves) > 2 or len(says) > _LONGEST:
-        says = f"It reached {digits.span(curve.highest for curve in curves)} requests/s, depending on the arm."
-    rounds = min(int(curve.levels["rounds"].loc[curve.best]) for curve in curves)
-    few = [doubts.no_range(rounds)] if rounds < intervals.FEWEST else []
+    if len(curves) > 2 or len(says) > _MAX_HEADING_CHARS:
+        says = f"It reached {digits.span(curve.peak_per_s for curve in curves)} requests/s, depending on the arm."
+    rounds = min(int(curve.levels["rounds"].loc[curve.peak_users]) for curve in curves)
+    few_rounds = [doubts.no_range(rounds)] if rounds < intervals.FEWEST else []
+    workload = searches.label(run, run.blocks_of(LoadBlock)[0].workload)
     return Answer(
         question="How does throughput change as users are added?",
         says=says,
-        adds=_shape(run, curves),
+        adds=_describe_trend(run, curves),
         short="at best " + ", ".join(named),
-        setup=f"{searches.label(run, run.blocks_of(LoadBlock)[0].workload)}, {_users(first.levels.index.tolist())}",
-        rows=tuple([*map(_highest, curves), *map(_slowest, curves)][:6]),
-        doubts=(*doubts.confounded(run), *doubts.few_errors(run), *doubts.generator_busy(run), *few),
+        setup=f"{workload}, {_format_users(first.levels.index.tolist())}",
+        rows=tuple([*map(_peak_row, curves), *map(_p99_at_max_users_row, curves)][:6]),
+        doubts=(*doubts.confounded(run), *doubts.few_errors(run), *doubts.generator_busy(run), *few_rounds),
         next=(
-            *_latency(first),
-            loads.limit(run, first.arm, f"What limited {arm_in_prose(first.arm)} at {count(first.most, 'user')}?"),
-            _more_nodes(run),
+            *_latency_questions(first),
+            loads.limit(run, first.arm, f"What limited {arm_in_prose(first.arm)} at {count(first.max_users, 'user')}?"),
+            _more_nodes_question(run),
         ),
     )
 
 
 def picture(run: Run) -> Chart | None:
-    """Throughput against users, a line for each arm."""
-    curves = _curves(run)
+    """Chart throughput against the number of users, with a line for each arm."""
+    curves = _throughput_curves(run)
     series = [
         Series(
             arm_words(curve.arm),
@@ -96,81 +97,89 @@ def picture(run: Run) -> Chart | None:
         )
         for curve, tone in zip(curves, itertools.cycle(TONES), strict=False)
     ]
-    hint = "with 95 % range" if any(curve.levels["low"].notna().any() for curve in curves) else ""
+    hint = "with 95 % CI" if any(curve.levels["low"].notna().any() for curve in curves) else ""
     return Plot("Requests per second", series, Axis("users", log=True), Axis(unit="requests/s"), hint=hint)
 
 
-def _curves(run: Run) -> list[_Curve]:
-    return [_Curve(str(arm), mine.set_index("vus")) for arm, mine in findings.ranges(run).groupby("arm", sort=False)]
+def _throughput_curves(run: Run) -> list[_ThroughputCurve]:
+    return [
+        _ThroughputCurve(str(arm), levels.set_index("vus"))
+        for arm, levels in findings.ranges(run).groupby("arm", sort=False)
+    ]
 
 
-def _users(numbers: list[int]) -> str:
+def _format_users(numbers: list[int]) -> str:
     return f"{digits.span(numbers)} {'user' if max(numbers) == 1 else 'users'}"
 
 
-def _shape(run: Run, curves: list[_Curve]) -> str:
-    """Whether throughput fell, became flat, or may still rise."""
-    if any(curve.highest <= 0 for curve in curves):
-        return "On one arm nothing was answered." if any(curve.highest for curve in curves) else "Nothing was answered."
+def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
+    """Describe whether throughput fell, levelled off, or may still rise with more users."""
+    if any(curve.peak_per_s <= 0 for curve in curves):
+        return "One arm served no requests." if any(curve.peak_per_s for curve in curves) else "No request was served."
     if any(len(curve.levels) < 2 for curve in curves):
-        return "Too few numbers of users were measured to tell more."
-    if dead := [curve for curve in curves if not curve.at(curve.most, "requests_per_s")]:
-        return f"With {count(dead[0].most, 'user')}, {arm_in_prose(dead[0].arm)} answered nothing."
+        return "Too few levels of concurrency were measured to show a trend."
+    if dead := [curve for curve in curves if not curve.value_at(curve.max_users, "requests_per_s")]:
+        return f"With {count(dead[0].max_users, 'user')}, {arm_in_prose(dead[0].arm)} served no requests."
     laws = findings.laws(run)
-    fell = [curve for curve in curves if _fell(run, curve)]
+    fell = [curve for curve in curves if _throughput_fell(run, curve)]
     if fell:
         it = "It" if len(fell) == len(curves) else f"On {arm_in_prose(fell[0].arm)} it"
         fell = fell if len(fell) == len(curves) else fell[:1]
-        if all(curve.arm in laws and laws[curve.arm].knee <= curve.most for curve in fell):
-            return f"{it} falls beyond about {_users([max(1, round(laws[curve.arm].knee)) for curve in fell])}."
-        return f"{it} was lower again with {_users([curve.most for curve in fell])}."
-    if rising := [curve for curve in curves if curve.enough == curve.most]:
+        if all(curve.arm in laws and laws[curve.arm].knee <= curve.max_users for curve in fell):
+            return f"{it} falls beyond about {_format_users([max(1, round(laws[curve.arm].knee)) for curve in fell])}."
+        return f"{it} was lower again with {_format_users([curve.max_users for curve in fell])}."
+    if rising := [curve for curve in curves if curve.plateau_users == curve.max_users]:
         where = "" if len(rising) == len(curves) else f" on {arm_in_prose(rising[0].arm)}"
-        return f"More than {count(rising[0].most, 'user')} may get more{where}."
-    return f"It took {_users([curve.enough for curve in curves])} to get {digits.percent(NEARLY)} of that."
-
-
-def _fell(run: Run, curve: _Curve) -> bool:
-    """The rounds show a fall also where there are too few numbers of users to fit the law."""
-    every = blocks(run)
-    mine = every[every["arm"] == curve.arm]
-    return usl.fell(mine["vus"].tolist(), mine["requests_per_s"].tolist())
-
-
-def _highest(curve: _Curve) -> Row:
-    return Row(
-        label=f"{arm_words(curve.arm)}, at best",
-        measure="requests/s",
-        value=curve.highest,
-        low=curve.at(curve.best, "low"),
-        high=curve.at(curve.best, "high"),
-        better="more",
-        remark=f"with {count(curve.best, 'user')}",
+        return f"More than {count(rising[0].max_users, 'user')} may raise it further{where}."
+    return (
+        f"It took {_format_users([curve.plateau_users for curve in curves])} to get {digits.percent(NEARLY)} of that."
     )
 
 
-def _slowest(curve: _Curve) -> Row:
-    label = f"{arm_words(curve.arm)}, {count(curve.most, 'user')}"
-    return Row(label=label, measure="p99, ms", value=curve.at(curve.most, "p99_ms"), better="less")
+def _throughput_fell(run: Run, curve: _ThroughputCurve) -> bool:
+    """Return whether throughput fell significantly. This works even with too few levels to fit the scalability law."""
+    all_blocks = blocks(run)
+    arm_blocks = all_blocks[all_blocks["arm"] == curve.arm]
+    return usl.fell(arm_blocks["vus"].tolist(), arm_blocks["requests_per_s"].tolist())
 
 
-def _latency(curve: _Curve) -> list[Next]:
-    fewer = curve.enough if curve.enough < curve.most else int(curve.levels.index.min())
-    p99 = {users: curve.at(users, "p99_ms") for users in (fewer, curve.most)}
-    said = " and ".join(f"{digits.duration(ms)} with {count(users, 'user')}" for users, ms in p99.items() if ms)
-    said = f"On {arm_in_prose(curve.arm)} the p99 was {said}." if said else ""
-    asked = Next(question="What happens to latency?", answer=said, section="Where does throughput stop growing?")
-    return [asked] if said else []
+def _peak_row(curve: _ThroughputCurve) -> Row:
+    return Row(
+        label=f"{arm_words(curve.arm)}, at best",
+        measure="requests/s",
+        value=curve.peak_per_s,
+        low=curve.value_at(curve.peak_users, "low"),
+        high=curve.value_at(curve.peak_users, "high"),
+        better="more",
+        remark=f"with {count(curve.peak_users, 'user')}",
+    )
 
 
-def _more_nodes(run: Run) -> Next:
-    found = findings.more_nodes(run, run.parameter("up_to_nodes", int))
-    if isinstance(found, str):
-        said = f"Not estimated: {found}."
+def _p99_at_max_users_row(curve: _ThroughputCurve) -> Row:
+    label = f"{arm_words(curve.arm)}, {count(curve.max_users, 'user')}"
+    return Row(label=label, measure="p99, ms", value=curve.value_at(curve.max_users, "p99_ms"), better="less")
+
+
+def _latency_questions(curve: _ThroughputCurve) -> list[Next]:
+    fewer = curve.plateau_users if curve.plateau_users < curve.max_users else int(curve.levels.index.min())
+    p99 = {users: curve.value_at(users, "p99_ms") for users in (fewer, curve.max_users)}
+    text = " and ".join(f"{digits.duration(ms)} with {count(users, 'user')}" for users, ms in p99.items() if ms)
+    text = f"On {arm_in_prose(curve.arm)} the p99 was {text}." if text else ""
+    question = Next(question="What happens to latency?", answer=text, section="Where does throughput stop growing?")
+    return [question] if text else []
+
+
+def _more_nodes_question(run: Run) -> Next:
+    estimate = findings.more_nodes(run, run.parameter("up_to_nodes", int))
+    if isinstance(estimate, str):
+        text = f"Not estimated: {estimate}."
     else:
-        limits = digits.figure(float(found.low[-1]), 2, math.floor), digits.figure(float(found.high[-1]), 2, math.ceil)
-        said = (
-            f"Not measured. Extrapolated, {found.nodes[-1]:.0f} nodes would give "
+        limits = (
+            digits.figure(float(estimate.low[-1]), 2, math.floor),
+            digits.figure(float(estimate.high[-1]), 2, math.ceil),
+        )
+        text = (
+            f"Not measured. Extrapolated, {estimate.nodes[-1]:.0f} nodes would give "
             f"{' to '.join(limits)} requests/s at best, if they share resources as these do."
         )
-    return Next(question="What would more nodes give?", answer=said, section="What would more replicas give?")
+    return Next(question="What would more nodes give?", answer=text, section="What would more replicas give?")

@@ -1,4 +1,4 @@
-"""Throughput and latency from one user to a thousand, on each arm."""
+"""Runs the concurrency-sweep experiment: a closed workload at each number of users, on each arm."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from labkit.results.store import Run
 
 
 def concurrency_sweep(parameters: ConcurrencySweep, executor: Executor | None = None) -> Run:
-    """Measure a closed load at every number of users on every arm, in rounds that go up and down.
+    """Measure a closed workload at every number of users on every arm, in alternately ascending and descending rounds.
 
     Raises LabkitError; the run is then marked failed and keeps what was measured.
     """

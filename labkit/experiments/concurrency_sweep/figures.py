@@ -1,4 +1,4 @@
-"""How throughput follows users and nodes, as figures."""
+"""Plots of a concurrency sweep: throughput against the number of users and against the number of nodes."""
 
 from __future__ import annotations
 
@@ -13,22 +13,23 @@ from labkit.analysis.words import arm_words
 
 
 def sweep(levels: pd.DataFrame, laws: dict[str, usl.Fit] | None = None) -> Sheet:
-    """Throughput and p99 latency against the number of users, the arms together.
+    """Plot throughput and p99 latency of all arms against the number of users.
 
-    `laws` are drawn as lines, dotted where they do not fit, with a star at a knee if one is shown.
+    `laws` holds each arm's fitted Universal Scalability Law. It is drawn as a line, dotted if the fit is poor, with a
+    star at the knee if there is one.
     """
     with new_sheet(5.6) as sheet:
         above, below = sheet.subplots(2, 1, sharex=True)
-        for (arm, mine), marker in zip(levels.groupby("arm", sort=False), "osD^v", strict=False):
+        for (arm, arm_levels), marker in zip(levels.groupby("arm", sort=False), "osD^v", strict=False):
             colour = arm_colour(str(arm))
             law = (laws or {}).get(str(arm))
             line = "" if law else "-"
             style = {"color": colour, "marker": marker, "markersize": 5}
             label = arm_words(str(arm))
             if law:
-                label += _law(above, law, float(mine["vus"].max()), colour)
-            above.plot(mine["vus"], mine["requests_per_s"], linestyle=line, label=label, **style)
-            below.plot(mine["vus"], mine["p99_ms"], linestyle="-", **style)
+                label += _draw_fit(above, law, float(arm_levels["vus"].max()), colour)
+            above.plot(arm_levels["vus"], arm_levels["requests_per_s"], linestyle=line, label=label, **style)
+            below.plot(arm_levels["vus"], arm_levels["p99_ms"], linestyle="-", **style)
         above.set_ylabel("requests/s")
         above.yaxis.set_major_formatter(counts())
         above.set_ylim(0, None)
@@ -41,11 +42,14 @@ def sweep(levels: pd.DataFrame, laws: dict[str, usl.Fit] | None = None) -> Sheet
     return sheet
 
 
-def _law(ax: Axes, law: usl.Fit, most: float, colour: str) -> str:
-    """Draw a law; what the legend says of its knee, as knees of two arms may lie on each other."""
-    at = np.geomspace(1, most, 200)
-    ax.plot(at, law.throughput(at), color=colour, linewidth=1.2, linestyle="-" if law.fits else ":")
-    if 1 <= law.knee <= most:
+def _draw_fit(ax: Axes, law: usl.Fit, max_users: float, colour: str) -> str:
+    """Draw a fitted scalability law, and return the legend's text about its knee.
+
+    The legend names the knee because the stars of two arms may overlap.
+    """
+    users = np.geomspace(1, max_users, 200)
+    ax.plot(users, law.throughput(users), color=colour, linewidth=1.2, linestyle="-" if law.fits else ":")
+    if 1 <= law.knee <= max_users:
         peak = float(law.throughput([law.knee])[0])
         ax.plot(law.knee, peak, "*", color=colour, markersize=13, markeredgecolor=BLACK, zorder=4)
         return f"; star: its knee, {count(round(law.knee), 'user')}"
@@ -53,7 +57,7 @@ def _law(ax: Axes, law: usl.Fit, most: float, colour: str) -> str:
 
 
 def nodes(found: usl.Nodes) -> Sheet:
-    """What more nodes would give: what was measured as points, everything else dashed and called extrapolation."""
+    """Plot peak throughput against the number of nodes: measurements as points, the extrapolation as a dashed line."""
     few, many = found.measured
     with new_sheet(3.2) as sheet:
         ax = sheet.subplots()
@@ -68,7 +72,7 @@ def nodes(found: usl.Nodes) -> Sheet:
             color=BLUE,
             alpha=0.15,
             linewidth=0,
-            label="95 % interval of it",
+            label="its 95 % CI",
         )
         ax.plot(found.nodes, found.throughput[0] * found.nodes, color=GREY, linewidth=1, linestyle=":", label="linear")
         ax.plot([few, many], found.throughput[[few - 1, many - 1]], "o", color=BLUE, markersize=7, label="measured")

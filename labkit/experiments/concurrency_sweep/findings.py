@@ -1,4 +1,4 @@
-"""The figures of a concurrency sweep."""
+"""Result tables of a concurrency sweep, and fits of the Universal Scalability Law."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ validity = frames.validity
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Every number of users on every arm."""
-    found = levels(run)
+    """Tabulate throughput, latency and errors for each arm and number of users."""
+    frame = levels(run)
     return pd.DataFrame(
         {
-            "arm": found["arm"].map(arm_words),
-            "users": found["vus"].map(number),
-            **tables.figures(found, "requests_per_s", "p50_ms", "p99_ms", "errors"),
+            "arm": frame["arm"].map(arm_words),
+            "users": frame["vus"].map(number),
+            **tables.figures(frame, "requests_per_s", "p50_ms", "p99_ms", "errors"),
         }
     ).set_index(["arm", "users"])
 
 
 def scalability_table(run: Run) -> pd.DataFrame:
-    """The highest measured throughput, and the Universal Scalability Law with 95 % intervals, where it fits."""
+    """Tabulate each arm's peak throughput and, if the Universal Scalability Law fits, its parameters with 95 % CIs."""
     rows = {}
     for row in each(scalability(run)):
         law = {
             "λ, requests/s of one user": f"{number(row.lam)} ({span(row.lam_low, row.lam_high)})",
-            "σ, contention": _shown(row.sigma, row.sigma_low, row.sigma_high, ".4f"),
-            "κ, coherency": _shown(row.kappa, row.kappa_low, row.kappa_high, ".1e"),
+            "σ, contention": _format_coefficient(row.sigma, row.sigma_low, row.sigma_high, ".4f"),
+            "κ, coherency": _format_coefficient(row.kappa, row.kappa_low, row.kappa_high, ".1e"),
             "knee, users": "none" if row.knee > row.most_users else number(row.knee),
             "highest requests/s by the law": number(row.peak_per_s),
         }
@@ -53,13 +53,13 @@ def scalability_table(run: Run) -> pd.DataFrame:
     return Words(rows)
 
 
-def _shown(value: float, low: float, high: float, digits: str) -> str:
-    """A cost with its interval; one that may be none says only how large it is at most."""
+def _format_coefficient(value: float, low: float, high: float, digits: str) -> str:
+    """Format a coefficient with its confidence interval, or only its upper bound if the interval includes zero."""
     return f"at most {high:{digits}}" if low <= 0 else f"{value:{digits}} ({low:{digits}} … {high:{digits}})"
 
 
 def levels(run: Run) -> pd.DataFrame:
-    """One row per arm and number of users, all rounds pooled: the figures of `headline`, and vus: int."""
+    """Return one row per arm and number of users, all rounds pooled: the columns of `headline`, and vus: int."""
     rows = []
     for workload, arm, measured in groups(run):
         by_users = grouped(measured, lambda block: block.facts.vus)
@@ -69,45 +69,56 @@ def levels(run: Run) -> pd.DataFrame:
 
 
 def ranges(run: Run) -> pd.DataFrame:
-    """`levels` with rounds: int, and low, high: float, the 95 % range of requests_per_s; NaN for too few rounds."""
+    """Return `levels` with a confidence interval for the throughput.
+
+    rounds: int. low, high: float, the 95 % confidence interval of requests_per_s; NaN for too few rounds.
+    """
     rows = []
-    for _, mine in blocks(run).groupby(["arm", "vus"]):
-        _, low, high = intervals.mean(mine["requests_per_s"])
-        rows.append((mine["arm"].iloc[0], round(mine["vus"].iloc[0]), len(mine), float(low), float(high)))
+    for _, level_blocks in blocks(run).groupby(["arm", "vus"]):
+        _, low, high = intervals.mean(level_blocks["requests_per_s"])
+        rows.append(
+            (
+                level_blocks["arm"].iloc[0],
+                round(level_blocks["vus"].iloc[0]),
+                len(level_blocks),
+                float(low),
+                float(high),
+            )
+        )
     return levels(run).merge(pd.DataFrame(rows, columns=["arm", "vus", "rounds", "low", "high"]), how="left")
 
 
 def laws(run: Run) -> dict[str, usl.Fit]:
-    """The Universal Scalability Law of each arm, fitted to all its blocks, see `labkit.analysis.statistics.usl`.
+    """Fit the Universal Scalability Law to all blocks of each arm; see `labkit.analysis.statistics.usl`.
 
-    Arms of a run that was cut off before enough numbers of users were measured on them have none.
+    An arm is left out if the run was interrupted before enough levels were measured on it.
     """
     return {
-        str(arm): usl.fit(mine["vus"].tolist(), mine["requests_per_s"].tolist())
-        for arm, mine in blocks(run).groupby("arm", sort=False)
-        if mine.loc[mine["requests_per_s"] > 0, "vus"].nunique() >= usl.FEWEST
+        str(arm): usl.fit(arm_blocks["vus"].tolist(), arm_blocks["requests_per_s"].tolist())
+        for arm, arm_blocks in blocks(run).groupby("arm", sort=False)
+        if arm_blocks.loc[arm_blocks["requests_per_s"] > 0, "vus"].nunique() >= usl.FEWEST
     }
 
 
 def scalability(run: Run) -> pd.DataFrame:
-    """One row per arm: the highest throughput that was measured, and the parameters of its law.
+    """Return one row per arm, with its peak throughput and the parameters of its fitted scalability law.
 
-    arm: str. highest_per_s: float, the largest throughput of a number of users, all its rounds pooled; highest_at: int,
-    that number; most_users: int, the largest number. determined, fits: bool, see `usl.Fit`. missed: float, by how much
-    the law misses most, a share, at missed_at: int users; allowed: float, by how much it may. lam,
-    sigma, kappa: float, each with _low and _high, 95 %. knee: float, users beyond which throughput falls, infinite if
-    none is shown. half: float, users at which each gets half of what a single one gets. peak_per_s: float, the largest
-    throughput that the law gives within the measured numbers of users.
+    arm: str. highest_per_s: float, the highest throughput of any level, all its rounds pooled; highest_at: int, the
+    users of that level; most_users: int, the users of the largest level. determined, fits: bool, see `usl.Fit`. missed:
+    float, the largest relative error of the fit, at missed_at: int users; allowed: float, the tolerance for that error.
+    lam, sigma, kappa: float, each with a 95 % confidence interval in _low and _high. knee: float, users beyond which
+    throughput falls, infinite if no fall is significant. half: float, users at which throughput per user is half that
+    of a single user. peak_per_s: float, the highest throughput that the law predicts within the measured levels.
     """
-    every = levels(run)
+    all_levels = levels(run)
     rows = []
     for arm, law in laws(run).items():
-        mine = every[every["arm"] == arm].set_index("vus")["requests_per_s"]
-        users = mine.index.to_numpy(dtype=np.int64)
+        throughput = all_levels[all_levels["arm"] == arm].set_index("vus")["requests_per_s"]
+        users = throughput.index.to_numpy(dtype=np.int64)
         row: dict[str, object] = {
             "arm": arm,
-            "highest_per_s": float(mine.max()),
-            "highest_at": int(users[mine.argmax()]),
+            "highest_per_s": float(throughput.max()),
+            "highest_at": int(users[throughput.argmax()]),
         }
         row |= {"most_users": int(users.max()), "determined": law.determined, "fits": law.fits}
         row |= {"allowed": law.allowed}
@@ -121,22 +132,22 @@ def scalability(run: Run) -> pd.DataFrame:
 
 
 def more_nodes(run: Run, up_to: int) -> usl.Nodes | str:
-    """What more nodes would give, from the best levels of the first two arms that differ in their nodes alone.
+    """Extrapolate throughput to `up_to` nodes, from the peaks of the first two arms that differ only in their nodes.
 
-    The reason, as text, where nothing is extrapolated: there are no such arms, or the law does not fit.
+    Returns the reason as a string if that is impossible: there are no such arms, or the scalability law does not fit.
     """
     pairs = [pair for pair in compare.comparisons(run) if [what.thing for what in pair.differs] == [NODES]]
     if not pairs:
         return "no two arms differ in the number of their nodes alone"
     fitted, best = laws(run), {}
-    counted = blocks(run).groupby("arm")["nodes"].first()
-    pair = next((each for each in pairs if counted.get(each.against) != counted.get(each.arm)), pairs[0])
+    node_counts = blocks(run).groupby("arm")["nodes"].first()
+    pair = next((each for each in pairs if node_counts.get(each.against) != node_counts.get(each.arm)), pairs[0])
     for arm in (pair.against, pair.arm):
         if arm not in fitted:
             return f"fewer than {usl.FEWEST} numbers of users were measured on {arm_in_prose(arm)}"
         if not fitted[arm].fits:
             return f"the scalability law does not fit {arm_in_prose(arm)}"
-        nodes, rates = _best_rates(run, arm)
+        nodes, rates = _peak_rates(run, arm)
         best[nodes] = rates
     if len(best) < 2:
         return "all arms have the same number of nodes"
@@ -145,12 +156,14 @@ def more_nodes(run: Run, up_to: int) -> usl.Nodes | str:
     return usl.more_nodes(few, best[few][both].tolist(), many, best[many][both].tolist(), up_to)
 
 
-def _best_rates(run: Run, arm: str) -> tuple[int, pd.Series[float]]:
-    """How many nodes served an arm, and its requests/s by round at the number of users where they were most."""
-    every = blocks(run)
-    mine = every[every["arm"] == arm]
-    mean = mine.groupby("vus")["requests_per_s"].mean()
-    return int(mine["nodes"].iloc[0]), mine[mine["vus"] == mean.idxmax()].set_index("round")["requests_per_s"]
+def _peak_rates(run: Run, arm: str) -> tuple[int, pd.Series[float]]:
+    """Return an arm's number of nodes, and its requests/s per round at the level with the highest throughput."""
+    all_blocks = blocks(run)
+    arm_blocks = all_blocks[all_blocks["arm"] == arm]
+    mean = arm_blocks.groupby("vus")["requests_per_s"].mean()
+    return int(arm_blocks["nodes"].iloc[0]), arm_blocks[arm_blocks["vus"] == mean.idxmax()].set_index("round")[
+        "requests_per_s"
+    ]
 
 
 deprecation.names(__name__)

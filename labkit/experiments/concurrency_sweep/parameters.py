@@ -37,14 +37,16 @@ class ConcurrencySweep(deprecation.Members, OneWorkload, InProcesses, InRounds):
             yield "levels", shared, "as every load generator needs a user"
 
     def conflicts(self) -> list[str]:
-        found = super().conflicts()
+        problems = super().conflicts()
         if len(self.levels) < 4 or any(a >= b for a, b in itertools.pairwise(self.levels)):
-            found.append(
+            problems.append(
                 f"levels: {joined(self.levels)!r} must be at least four numbers that ascend, for a model to fit"
             )
         elif self.processes > min(self.levels):
-            found.append(f"processes: {self.processes} load generators cannot share {count(min(self.levels), 'user')}")
-        return found
+            problems.append(
+                f"processes: {self.processes} load generators cannot share {count(min(self.levels), 'user')}"
+            )
+        return problems
 
     @property
     def measured(self) -> tuple[Arm, ...]:
