@@ -1,4 +1,4 @@
-"""The answer of max-throughput: the highest rate that held, and what happened above it."""
+"""The summary of a max-throughput run: the highest rate that was sustained, and why the next higher rate failed."""
 
 from __future__ import annotations
 
@@ -18,36 +18,54 @@ from labkit.experiments.max_throughput import findings
 from labkit.results.schema.answer import Answer, Next, Row
 from labkit.results.store import Run
 
-_TRIALS = "Which rates held the limit?"
-_HIGHER = Next(question="Would a higher rate hold?", answer="To find out, raise `rate_high`.", section=_TRIALS)
-_MOST = 0.6  # of a latency: from this share on, one part of it is said to be most of it
-_KINDS: tuple[tuple[bool, str, Tone], ...] = ((True, "a trial that held", "blue"), (False, "one that failed", "red"))
+_TRIALS_SECTION = "Which rates held the limit?"
+_HIGHER_RATE_QUESTION = Next(
+    question="Would a higher rate hold?", answer="To find out, raise `rate_high`.", section=_TRIALS_SECTION
+)
+_DOMINANT_SHARE = 0.6  # service time or queueing counts as the main part of a latency above this share
+_TRIAL_SERIES: tuple[tuple[bool, str, Tone], ...] = (
+    (True, "a trial that held", "blue"),
+    (False, "one that failed", "red"),
+)
 
 
 def answer(run: Run) -> Answer:
-    """The rate that was confirmed, and the lowest one above it at which a trial failed."""
-    rate, trials = _found(run), blocks(run)
-    failing = _lowest_failing(trials, rate)
+    """Summarize the confirmed rate, and the lowest rate above it at which a trial failed."""
+    rate, trials = _confirmed_rate(run), blocks(run)
+    failing = _lowest_failing_trials(trials, rate)
     failed = next(each(failing[~failing["holds"]]), None)
-    says, adds, short = _no_rate(run, trials) if rate is None else _rate(run, trials, rate, failed)
-    rows = [] if rate is None else _rows("highest that held", _at(trials, rate), findings.headline(run)["p99_ms"].max())
+    says, adds, short = (
+        _heading_without_rate(run, trials) if rate is None else _heading_with_rate(run, trials, rate, failed)
+    )
+    rows = (
+        []
+        if rate is None
+        else _rate_rows("highest that held", _trials_at_rate(trials, rate), findings.headline(run)["p99_ms"].max())
+    )
     if failed is not None:
-        rows += _rows("lowest that failed", failing, failed.p99_ms)
+        rows += _rate_rows("lowest that failed", failing, failed.p99_ms)
     seconds = digits.duration(1e3 * run.parameter("trial_s", float))
-    sure = f"Each trial lasted {seconds}. A longer one would meet more rare delays, so leave a margin."
+    caveat = f"Each trial lasted {seconds}. A longer one would hit more rare delays, so leave a margin."
+    workload = _describe_workload(run, trials["workload"].iloc[0])
     return Answer(
-        question=f"Up to which rate are 99 % of the requests answered within {_limit(run)}?",
+        question=f"Up to which rate are 99 % of the requests served within {_format_limit(run)}?",
         says=says,
         adds=adds,
         short=short,
-        setup=f"{_requests(run, trials['workload'].iloc[0])}, sent to {arm_in_prose(run.parameter('arm', str))}",
+        setup=f"{workload}, sent to {arm_in_prose(run.parameter('arm', str))}",
         rows=tuple(rows),
         doubts=tuple(doubts.generator_busy(run)),
         next=(
-            Next(question="How sure is this?", answer=sure, section=_TRIALS),
-            *([_why(failed)] if failed is not None else [_HIGHER] if rate is not None else []),
+            Next(question="How sure is this?", answer=caveat, section=_TRIALS_SECTION),
+            *(
+                [_failure_question(failed)]
+                if failed is not None
+                else [_HIGHER_RATE_QUESTION]
+                if rate is not None
+                else []
+            ),
             Next(
-                question="What if users wait for their answers?",
+                question="What if users wait for each response?",
                 answer="Then they slow down with the server, and no queue grows without end.",
                 command="labkit run concurrency-sweep",
             ),
@@ -56,91 +74,95 @@ def answer(run: Run) -> Answer:
 
 
 def picture(run: Run) -> Chart | None:
-    """The p99 latency of every trial against the rate that it asked for."""
-    rate, trials = _found(run), blocks(run)
+    """Chart the p99 latency of every trial against its offered rate."""
+    rate, trials = _confirmed_rate(run), blocks(run)
     if not (trials["p99_ms"] > 0).any():
         return None
     series = [
-        Series(name, mine["offered_per_s"].tolist(), mine["p99_ms"].tolist(), tone, "dots")
-        for holds, name, tone in _KINDS
-        if len(mine := trials[trials["holds"] == holds])
+        Series(name, subset["offered_per_s"].tolist(), subset["p99_ms"].tolist(), tone, "dots")
+        for holds, name, tone in _TRIAL_SERIES
+        if len(subset := trials[trials["holds"] == holds])
     ]
-    marks = [Mark(f"limit: {_limit(run)}", y=run.parameter("p99_limit_ms", float), tone="red")]
+    marks = [Mark(f"limit: {_format_limit(run)}", y=run.parameter("p99_limit_ms", float), tone="red")]
     if rate is not None:
         marks.append(Mark(f"{digits.figure(rate)}/s", x=rate, tone="blue"))
-    x, y = Axis("rate asked for", "requests/s"), Axis("p99", "ms", log=True)
+    x, y = Axis("offered rate", "requests/s"), Axis("p99", "ms", log=True)
     return Plot("Latency of the slowest 1 % (p99), ms", series, x, y, marks, hint="logarithmic")
 
 
-def _requests(run: Run, workload: str) -> str:
+def _describe_workload(run: Run, workload: str) -> str:
     if not workload.startswith(SEARCH_USERS):
         return workload
     hits = searches.hit_ratio(run)
-    return f"searches of which {digits.percent(hits)} find somebody" if hits else "searches that find nobody"
+    return f"searches of which {digits.percent(hits)} find a user" if hits else "searches that find no user"
 
 
-def _limit(run: Run) -> str:
+def _format_limit(run: Run) -> str:
     return f"{run.parameter('p99_limit_ms', float):,g} ms"
 
 
-def _found(run: Run) -> float | None:
-    """The rate that held, if the run still has its trials."""
+def _confirmed_rate(run: Run) -> float | None:
+    """Return the rate that the search found; None if there is none, or if the run no longer has its trials."""
     return run.record.found_per_s if len(findings.headline(run)) else None
 
 
-def _at(trials: pd.DataFrame, rate: float) -> pd.DataFrame:
+def _trials_at_rate(trials: pd.DataFrame, rate: float) -> pd.DataFrame:
     return trials[pd.Series(findings.asked_for(trials["offered_per_s"], rate), trials.index, dtype=bool)]
 
 
-def _lowest_failing(trials: pd.DataFrame, above: float | None) -> pd.DataFrame:
-    """All trials at the lowest rate above this one at which a trial failed. One that was interrupted did not fail."""
+def _lowest_failing_trials(trials: pd.DataFrame, above: float | None) -> pd.DataFrame:
+    """Return all trials at the lowest failing rate that exceeds `above`. Interrupted trials are not failures."""
     ended = trials[trials["reasons"] != "interrupted"]
     if above is not None:
-        ended = ended[ended["offered_per_s"] > above].drop(_at(ended, above).index, errors="ignore")
-    return _at(ended, ended.loc[~ended["holds"], "offered_per_s"].min())
+        ended = ended[ended["offered_per_s"] > above].drop(_trials_at_rate(ended, above).index, errors="ignore")
+    return _trials_at_rate(ended, ended.loc[~ended["holds"], "offered_per_s"].min())
 
 
-def _held(trials: pd.DataFrame) -> str:
+def _describe_pass_count(trials: pd.DataFrame) -> str:
     return f"held in {int(trials['holds'].sum())} of {count(len(trials), 'trial')}"
 
 
-def _rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[Row]:
+def _rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[Row]:
     rate = float(trials["offered_per_s"].iloc[0])
     return [
-        Row(label=label, measure="requests/s", value=rate, better="more", remark=_held(trials)),
+        Row(label=label, measure="requests/s", value=rate, better="more", remark=_describe_pass_count(trials)),
         Row(label=label, measure="p99, ms", value=digits.known(p99_ms), better="less"),
     ]
 
 
-def _rate(run: Run, trials: pd.DataFrame, rate: float, failed: Any) -> tuple[str, str, str]:
-    """The two sentences and the short form, where a rate was confirmed."""
-    found, held = digits.figure(rate), _held(_at(trials, rate))
-    short = f"{found}/s with a p99 within {_limit(run)}"
+def _heading_with_rate(run: Run, trials: pd.DataFrame, rate: float, failed: Any) -> tuple[str, str, str]:
+    """Return the summary's `says`, `adds` and `short` for a search that confirmed a rate."""
+    rate_text, held = digits.figure(rate), _describe_pass_count(_trials_at_rate(trials, rate))
+    short = f"{rate_text}/s with a p99 within {_format_limit(run)}"
     if failed is None:
-        return f"At least {found} requests/s.", f"That {held}; no higher rate failed.", f"at least {short}"
-    how = "failed at times" if _at(trials, failed.offered_per_s)["holds"].any() else "failed"
-    return f"Up to {found} requests/s.", f"That {held}; {digits.figure(failed.offered_per_s)}/s {how}.", short
+        return f"At least {rate_text} requests/s.", f"That {held}; no higher rate failed.", f"at least {short}"
+    how = "failed at times" if _trials_at_rate(trials, failed.offered_per_s)["holds"].any() else "failed"
+    return f"Up to {rate_text} requests/s.", f"That {held}; {digits.figure(failed.offered_per_s)}/s {how}.", short
 
 
-def _no_rate(run: Run, trials: pd.DataFrame) -> tuple[str, str, str]:
-    """The same where none was."""
+def _heading_without_rate(run: Run, trials: pd.DataFrame) -> tuple[str, str, str]:
+    """Return the summary's `says`, `adds` and `short` for a search that confirmed no rate."""
     held = trials.loc[trials["holds"], "offered_per_s"]
     if run.status not in ("measured", "complete"):
         so_far = f"{digits.figure(held.max())} requests/s held, but was not confirmed" if len(held) else "no rate held"
-        return "Unknown: the search was cut off.", f"In {count(len(trials), 'trial')}, {so_far}.", "cut off: no result"
+        return (
+            "Unknown: the search was interrupted.",
+            f"In {count(len(trials), 'trial')}, {so_far}.",
+            "interrupted: no result",
+        )
     lowest = digits.figure(run.parameter("rate_low", float))
     if not len(held):
         return f"Not even {lowest} requests/s held.", "No lower rate was tried.", f"not even {lowest}/s held"
     return "No rate held reliably.", f"From {lowest} requests/s up, none passed its repeat trials.", "no rate confirmed"
 
 
-def _why(failed: Any) -> Next:
-    said = f"The reason: {failed.reasons or 'unknown'}."
+def _failure_question(failed: Any) -> Next:
+    text = f"The reason: {failed.reasons or 'unknown'}."
     if failed.p99_ms > 0 and failed.reasons.startswith("p99"):
-        said = f"Its {failed.reasons.replace('p99', 'p99 was', 1)}."
+        text = f"Its {failed.reasons.replace('p99', 'p99 was', 1)}."
         share = failed.service_p99_ms / failed.p99_ms
-        if share < 1 - _MOST:
-            said += f" Requests waited to be sent; once sent, 99 % took {digits.duration(failed.service_p99_ms)}."
-        elif share > _MOST:
-            said += " Most of that time passed after a request was sent."
-    return Next(question=f"Why did {digits.figure(failed.offered_per_s)}/s fail?", answer=said, section=_TRIALS)
+        if share < 1 - _DOMINANT_SHARE:
+            text += f" Requests waited to be sent; once sent, 99 % took {digits.duration(failed.service_p99_ms)}."
+        elif share > _DOMINANT_SHARE:
+            text += " Most of that time passed after a request was sent."
+    return Next(question=f"Why did {digits.figure(failed.offered_per_s)}/s fail?", answer=text, section=_TRIALS_SECTION)

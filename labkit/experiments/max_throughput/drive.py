@@ -1,4 +1,4 @@
-"""The highest rate that keeps the p99 latency under a limit, found by doubling and bisection."""
+"""Runs the max-throughput experiment: doubling and bisection to find the highest rate within a p99 latency limit."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from labkit.results.store import Run
 
 
 def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) -> Run:
-    """Search the highest rate whose p99 latency stays within the limit: doubling, bisection, then confirmation.
+    """Search for the highest rate whose p99 latency stays within the limit: doubling, bisection, then confirmation.
 
-    A rate holds if p99 ≤ limit, nothing was dropped or failed, and the answers keep up with what was asked. The run
-    notes every trial as a block, and what was found as `found_per_s` (None if not even `rate_low` holds). Raises
+    A rate holds if p99 ≤ limit, no request was dropped or failed, and throughput keeps up with the offered rate. The
+    run records every trial as a block, and the result as `found_per_s` (None if not even `rate_low` holds). Raises
     LabkitError; the run is then marked failed and keeps what was measured.
     """
     p = parameters
@@ -31,7 +31,7 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
         return recorded(p)
     halvings = math.log2(math.log(2) / math.log1p(p.precision))
     trials = math.log2(p.rate_high / p.rate_low) / 2 + halvings + p.confirm
-    # The warm-up lasts until the first answers come. At a rate that holds, they come within the limit.
+    # The warm-up lasts until the first responses arrive. At a sustainable rate they arrive within the limit.
     warmup_s = max(p.warmup_s, p.p99_limit_ms / 1e3)
     seconds = trials * (warmup_s + p.trial_s)
     doing = "raising the rate until trials fail"
@@ -41,20 +41,20 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
 
         def holds(rate: float, phase: str) -> bool:
             cell = Cell(workload=name, arm=str(p.arm), round=len(run.blocks), phase=phase)
-            asked = Open(rate, p.arrival, p.max_in_flight)
-            block = blocks.drive(Planned(cell, load, reads.serving[p.arm], asked, p.trial_s))
-            reasons = _why_not(run, block, p.p99_limit_ms)
+            arrivals = Open(rate, p.arrival, p.max_in_flight)
+            block = blocks.drive(Planned(cell, load, reads.serving[p.arm], arrivals, p.trial_s))
+            reasons = _failure_reasons(run, block, p.p99_limit_ms)
             run.note_block(block.changed(holds=not reasons, reasons=reasons))
             return not reasons
 
-        run.update(found_per_s=_search(holds, p))
+        run.update(found_per_s=_search_highest_rate(holds, p))
     return run
 
 
-def _why_not(run: Run, block: LoadBlock, limit_ms: float) -> list[str]:
-    """Why a trial did not hold its rate; empty if it did."""
-    latency, asked_per_s = latencies_ms(run, block), block.offered_per_s
-    assert asked_per_s is not None
+def _failure_reasons(run: Run, block: LoadBlock, limit_ms: float) -> list[str]:
+    """Return the reasons why a trial did not sustain its rate; empty if it did."""
+    latency, offered_per_s = latencies_ms(run, block), block.offered_per_s
+    assert offered_per_s is not None
     reasons = []
     if not len(latency):
         reasons.append("no right answer")
@@ -65,13 +65,17 @@ def _why_not(run: Run, block: LoadBlock, limit_ms: float) -> list[str]:
     failed = sum(count for state, count in block.sqlstates.items() if state != DROPPED)
     if failed:
         reasons.append(f"{failed:,} failed")
-    if not offered.met(block.measured, asked_per_s, block.measured_s):
-        reasons.append(f"answered {block.measured / block.measured_s:,.0f}/s of {asked_per_s:,.0f}/s")
+    if not offered.met(block.measured, offered_per_s, block.measured_s):
+        reasons.append(f"answered {block.measured / block.measured_s:,.0f}/s of {offered_per_s:,.0f}/s")
     return reasons
 
 
-def _search(holds: Callable[[float, str], bool], p: MaxThroughput) -> float | None:
-    """Doubling up to the first rate that fails, bisection (of the logarithm) down to `precision`, confirmation."""
+def _search_highest_rate(holds: Callable[[float, str], bool], p: MaxThroughput) -> float | None:
+    """Return the highest rate that holds, or None.
+
+    Doubles the rate until a trial fails, bisects on a logarithmic scale down to `precision`, then repeats the best rate
+    to confirm it.
+    """
     if not holds(p.rate_low, "doubling"):
         return None
     good, bad = p.rate_low, math.inf

@@ -1,4 +1,4 @@
-"""The figure of a search for the highest rate."""
+"""The plot of a max-throughput search."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from labkit.analysis.words import number
 
 
 def search(trials: pd.DataFrame, limit_ms: float, found_per_s: float | None) -> Sheet:
-    """Every trial of a search: p99 latency against the rate that was asked for, and the order of the trials."""
+    """Plot each trial's p99 latency against its offered rate, and the offered rates in the order of the trials."""
     with new_sheet(5.2) as sheet:
         above, below = sheet.subplots(2, 1, height_ratios=[3, 2])
         for holds, colour, marker, label in ((True, GREEN, "o", "holds"), (False, VERMILLION, "x", "does not hold")):
-            mine = trials[trials["holds"] == holds]
-            above.plot(mine["offered_per_s"], mine["p99_ms"], marker, color=colour, label=label)
-            below.plot(mine.index + 1, mine["offered_per_s"], marker, color=colour)
+            subset = trials[trials["holds"] == holds]
+            above.plot(subset["offered_per_s"], subset["p99_ms"], marker, color=colour, label=label)
+            below.plot(subset.index + 1, subset["offered_per_s"], marker, color=colour)
         above.axhline(limit_ms, color=BLACK, linestyle="--", linewidth=1, label=f"limit, {limit_ms:g} ms")
         logarithmic(above, "x", counts())
         logarithmic(above, "y", PLAIN)
-        above.set_xlabel("requests/s asked for (logarithmic)")
+        above.set_xlabel("offered requests/s (logarithmic)")
         above.set_ylabel("p99 latency, ms (logarithmic)")
         below.plot(trials.index + 1, trials["offered_per_s"], color=GREY, linewidth=0.8, zorder=1)
         below.set_xlabel("trial")
-        below.set_ylabel("requests/s asked for")
+        below.set_ylabel("offered requests/s")
         logarithmic(below, "y", counts())
         below.xaxis.set_major_locator(MaxNLocator(integer=True))
         if found_per_s is not None:
@@ -43,7 +43,5 @@ def search(trials: pd.DataFrame, limit_ms: float, found_per_s: float | None) -> 
             above.axvline(found_per_s, color=BLUE, linewidth=1, label=label)
             below.axhline(found_per_s, color=BLUE, linewidth=1)
         sheet.legend(*above.get_legend_handles_labels(), loc="outside upper center", ncols=2)
-    sheet.alt = (
-        f"p99 latency against the rate asked for, with the limit of {limit_ms:g} ms, and the order of the trials"
-    )
+    sheet.alt = f"p99 latency against the offered rate, with the limit of {limit_ms:g} ms, and the order of the trials"
     return sheet

@@ -1,4 +1,4 @@
-"""The figures of a search for the highest rate."""
+"""Result tables and validity checks of a max-throughput search."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ from labkit.results.store import Run
 
 
 def asked_for(offered_per_s: Any, rate: float) -> Any:
-    """Which trials asked for a rate. Older runs noted it with a rounding error."""
+    """Return a mask of the trials whose offered rate is `rate`. Older runs recorded it with a rounding error."""
     return np.isclose(offered_per_s, rate, rtol=1e-9, atol=0.0)
 
 
 def validity(run: Run) -> list[str]:
-    """What makes a search worthless, one sentence each."""
-    found = frames.validity_problems(run)
+    """Return the problems that invalidate the search, one sentence each."""
+    problems = frames.validity_problems(run)
     if run.record.found_per_s is None and run.state == "complete":
-        found.append("no rate held, so there is no result: raise p99_limit_ms or lower rate_low")
-    return found
+        problems.append("no rate held, so there is no result: raise p99_limit_ms or lower rate_low")
+    return problems
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """The result of a search in the shape of `headline`: the trials at the rate that was found, pooled.
+    """Return the pooled trials at the rate that was found, with the columns of `frames.headline`.
 
-    Empty if no rate held.
+    The frame is empty if no rate held.
     """
     rate = run.record.found_per_s
     rows = []
@@ -45,18 +45,18 @@ def headline(run: Run) -> pd.DataFrame:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Every trial of a search, in order."""
-    every = blocks(run)
+    """Tabulate every trial of the search, in order."""
+    trials = blocks(run)
     return Table(
         {
-            "trial": range(1, len(every) + 1),
-            "phase": every["phase"],
-            **tables.figures(every, "offered_per_s"),
-            "answered/s": every["requests_per_s"].map(number),
-            **tables.figures(every, "p50_ms", "p99_ms", "service_p99_ms"),
-            "generator, % of a core": every["generator_cpu_percent"].map(number),
-            "holds": every["holds"].map({True: "yes", False: "no"}),
-            "because of": every["reasons"],
+            "trial": range(1, len(trials) + 1),
+            "phase": trials["phase"],
+            **tables.figures(trials, "offered_per_s"),
+            "answered/s": trials["requests_per_s"].map(number),
+            **tables.figures(trials, "p50_ms", "p99_ms", "service_p99_ms"),
+            "generator, % of a core": trials["generator_cpu_percent"].map(number),
+            "holds": trials["holds"].map({True: "yes", False: "no"}),
+            "because of": trials["reasons"],
         }
     ).set_index("trial")
 

@@ -25,12 +25,16 @@ class MaxThroughput(InProcesses, OneWorkload):
     arm: Parsed[ReadArm] = param(str(PRIMARY_ONLY), "where reads go")
     p99_limit_ms: float = param(20.0, "a rate holds if the p99 latency is at most this", low=0.1, high=60_000)
     rate_low: float = param(500.0, "requests per second to begin with", low=1, high=1e6)
-    rate_high: float = param(200_000.0, "requests per second that are not exceeded", low=1, high=1e6)
-    precision: float = param(0.05, "the search ends when the limits are this share apart", low=0.005, high=0.5)
+    rate_high: float = param(200_000.0, "highest rate to try, in requests per second", low=1, high=1e6)
+    precision: float = param(
+        0.05, "relative gap between holding and failing rates that ends the search", low=0.005, high=0.5
+    )
     confirm: int = param(3, "repetitions of the rate that was found; most of them must hold", low=1, high=100)
     trial_s: float = param(4.0, "measured seconds of one trial", low=0.5, high=3600)
     arrival: ArrivalKind = param("poisson", "how requests are spaced")
-    max_in_flight: int = param(1000, "requests under way at once; more are dropped, and a drop fails", low=1, high=1e6)
+    max_in_flight: int = param(
+        1000, "most requests in flight; more are dropped, which fails the trial", low=1, high=1e6
+    )
 
     def fitting(self) -> Iterator[Fit]:
         yield from super().fitting()
@@ -39,10 +43,10 @@ class MaxThroughput(InProcesses, OneWorkload):
             yield "rate_high", min(1e6, 4 * self.rate_low), "as the search ends above rate_low"
 
     def conflicts(self) -> list[str]:
-        found = super().conflicts()
+        problems = super().conflicts()
         if self.rate_low >= self.rate_high:
-            found.append(f"rate_low: {self.rate_low:g} must be below rate_high, which is {self.rate_high:g}")
-        return found + too_many_processes(self.processes, max_in_flight=self.max_in_flight)
+            problems.append(f"rate_low: {self.rate_low:g} must be below rate_high, which is {self.rate_high:g}")
+        return problems + too_many_processes(self.processes, max_in_flight=self.max_in_flight)
 
     @property
     def measured(self) -> tuple[Arm, ...]:
