@@ -1,4 +1,4 @@
-"""What a closed loop does not see, and how much a comparison can be trusted."""
+"""Runs the measuring-honestly experiment: a cold start, two stalls, checks of Little's law, and self-comparisons."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from labkit.results.schema import Cell
 from labkit.results.schema.events import Stall
 from labkit.results.store import Run
 
-_READY_S = 60.0
+_READY_TIMEOUT_S = 60.0
 
 
 def measuring_honestly(parameters: MeasuringHonestly) -> Run:
-    """Record what goes wrong in measuring: a cold start, a stall under both kinds of load, Little's law, noise.
+    """Measure a cold start, a stall under a closed and an open workload, Little's law, and run-to-run noise.
 
-    The primary alone serves. It is restarted once, and stopped with SIGSTOP for `stall_s` in the middle of two
+    Only the primary serves requests. It is restarted once, and stopped with SIGSTOP for `stall_s` in the middle of two
     blocks. Raises LabkitError; the run is then marked failed and keeps what was measured.
     """
     p = parameters
@@ -41,34 +41,39 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
     with on_cluster(p) as (run, cluster), reading(p, run, cluster, seconds, doing=doing) as reads:
         ((name, load),) = reads.loads.items()
 
-        def drive(arm: str, when: Arrivals, duration_s: float, r: int = 0, warmup_s: float = p.warmup_s) -> None:
+        def run_block(
+            arm: str, arrivals: Arrivals, duration_s: float, r: int = 0, warmup_s: float = p.warmup_s
+        ) -> None:
             cell, alone = Cell(workload=name, arm=arm, round=r), reads.serving[PRIMARY_ONLY]
-            replace(reads, warmup_s=warmup_s).drive(Planned(cell, load, alone, when, duration_s))
+            replace(reads, warmup_s=warmup_s).drive(Planned(cell, load, alone, arrivals, duration_s))
 
-        once = ("cold start", CLOSED, OPEN, *(count(users, "user") for users in p.little_levels))
-        blocks_of = dict.fromkeys(once, 1) | dict.fromkeys(SELF, p.comparisons * p.pairs)
-        run.update(planned={Cell(workload=name, arm=arm, round=0).name: blocks for arm, blocks in blocks_of.items()})
+        single_block_arms = ("cold start", CLOSED, OPEN, *(count(users, "user") for users in p.little_levels))
+        block_counts = dict.fromkeys(single_block_arms, 1) | dict.fromkeys(SELF, p.comparisons * p.pairs)
+        run.update(planned={Cell(workload=name, arm=arm, round=0).name: blocks for arm, blocks in block_counts.items()})
         primary, paced = cluster.primary(), Open(p.rate, "constant")
         primary.control.stop()
         primary.control.start()
-        primary.wait_ready(_READY_S)
-        drive("cold start", paced, p.block_s, warmup_s=0.0)
-        # As many requests as the open workload asks for, so that nothing differs but who waits for an answer.
+        primary.wait_ready(_READY_TIMEOUT_S)
+        run_block("cold start", paced, p.block_s, warmup_s=0.0)
+        # Match the open workload's rate, so that the only difference is that users wait for their responses.
         loop = Closed(p.vus, think_s=p.vus / p.rate)
-        for arm, when in ((CLOSED, loop), (OPEN, paced)):
-            with _stall(primary, p.warmup_s + p.block_s / 2, p.stall_s, run):
-                drive(arm, when, p.block_s)
+        for arm, arrivals in ((CLOSED, loop), (OPEN, paced)):
+            with _scheduled_stall(primary, p.warmup_s + p.block_s / 2, p.stall_s, run):
+                run_block(arm, arrivals, p.block_s)
         for users in p.little_levels:
-            drive(count(users, "user"), Closed(users, think_s=0.01), p.block_s / 2)
+            run_block(count(users, "user"), Closed(users, think_s=0.01), p.block_s / 2)
         for r in range(p.comparisons * p.pairs):
             for arm in in_round(r, SELF):
-                drive(arm, Closed(p.vus), p.pair_block_s, r, min(p.warmup_s, 0.1))
+                run_block(arm, Closed(p.vus), p.pair_block_s, r, min(p.warmup_s, 0.1))
     return run
 
 
 @contextlib.contextmanager
-def _stall(node: Node, after_s: float, for_s: float, run: Run) -> Iterator[None]:
-    """Stop a node `after_s` seconds from now, for so long, while the with-block runs. Raises BadInput."""
+def _scheduled_stall(node: Node, after_s: float, for_s: float, run: Run) -> Iterator[None]:
+    """Pause a node for `for_s` seconds, starting `after_s` seconds into the with-block.
+
+    Raises BadInput if the node's provider cannot pause a server.
+    """
     control = node.control
     if not isinstance(control, Killable):
         raise BadInput(f"{node.name}: its provider cannot pause a server, so there is no stall to measure")
@@ -80,7 +85,7 @@ def _stall(node: Node, after_s: float, for_s: float, run: Run) -> Iterator[None]
         control.pause()
         began_ns = run.now_ns()
         try:
-            time.sleep(for_s)  # the length of the stall is what is measured
+            time.sleep(for_s)  # a fixed sleep on purpose: this is the stall
         finally:
             control.resume()
         run.note(Stall(node=node.name, from_ns=began_ns, to_ns=run.now_ns()))

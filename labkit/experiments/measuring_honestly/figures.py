@@ -1,4 +1,4 @@
-"""Figures of measuring-honestly."""
+"""Plots of a measuring-honestly run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from labkit.analysis.plots.style import BLACK, BLUE, ORANGE, PLAIN, VERMILLION, 
 
 
 def moments(sides: dict[str, pd.DataFrame], stall: tuple[float, float] | None = None) -> Sheet:
-    """Spans of time by when their requests were asked for: the slowest and the median of each, one panel per block."""
+    """Plot the maximum and median latency against the time at which requests were due, with one panel per block."""
     with new_sheet(1.9 * len(sides) + 0.5) as sheet:
         panels = sheet.subplots(len(sides), 1, sharex=True, sharey=True, squeeze=False)[:, 0]
         for (arm, frame), ax in zip(sides.items(), panels, strict=True):
@@ -23,14 +23,14 @@ def moments(sides: dict[str, pd.DataFrame], stall: tuple[float, float] | None = 
             ax.set_ylabel("latency, ms")
             if stall:
                 ax.axvspan(*stall, color=ORANGE, alpha=0.25, linewidth=0, label="server stalls")
-        panels[-1].set_xlabel("when the request was asked for, s")
+        panels[-1].set_xlabel("when the request was due, s")
         sheet.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=3)
     sheet.alt = f"Slowest and median latency over time: {', '.join(sides)}"
     return sheet
 
 
 def self_comparisons(frame: pd.DataFrame) -> Sheet:
-    """Comparisons of a server with itself: each difference with its interval, those that leave zero out in red."""
+    """Plot each comparison of the server with itself, with its 95 % CI. Intervals that exclude zero are red."""
     with new_sheet(0.095 * len(frame) + 1.3) as sheet:
         ax = sheet.subplots()
         for place, row in enumerate(each(frame)):
@@ -38,15 +38,17 @@ def self_comparisons(frame: pd.DataFrame) -> Sheet:
             low, high, middle = (100 * value for value in (row.relative_low, row.relative_high, row.relative))
             ax.plot([low, high], [place, place], color=colour, linewidth=2.2 if row.differs else 1.2)
             ax.plot(middle, place, "D" if row.differs else ".", color=colour, markersize=5)
-        # One wild interval would squeeze all others: it leaves the panel instead.
+        # Clip unusually wide intervals, which would otherwise compress all the others.
         ends = np.abs(frame[["relative_low", "relative_high"]].to_numpy()).max(axis=1)
-        reach = 150 * percentile(ends, 90)
-        ax.set_xlim(-reach, reach)
+        x_limit = 150 * percentile(ends, 90)
+        ax.set_xlim(-x_limit, x_limit)
         ax.axvline(0, color=BLACK, linewidth=0.8)
-        ax.set_xlabel("difference of the server from itself, % of its requests/s (bar: 95 % interval)")
+        ax.set_xlabel("difference of the server from itself, % of its requests/s (bar: 95 % CI)")
         ax.set_ylabel("comparison")
         ax.set_yticks([])
         ax.grid(visible=False, axis="y")
-    wrong = int(frame["differs"].sum())
-    sheet.alt = f"{count(len(frame), 'comparison')} of a server with itself, {wrong} of them wrongly different"
+    false_positives = int(frame["differs"].sum())
+    sheet.alt = (
+        f"{count(len(frame), 'comparison')} of a server with itself, {false_positives} of them wrongly different"
+    )
     return sheet

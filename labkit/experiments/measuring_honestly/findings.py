@@ -1,4 +1,4 @@
-"""The figures of a measuring-honestly run."""
+"""Result tables of a measuring-honestly run."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ validity = frames.validity
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Every arm but those of the comparisons with itself."""
-    found = headline(run)
-    found = found[~found["arm"].isin(SELF)]
+    """Tabulate throughput, latency and errors of every arm, except the arms of the self-comparisons."""
+    frame = headline(run)
+    frame = frame[~frame["arm"].isin(SELF)]
     return pd.DataFrame(
         {
-            "arm": found["arm"],
-            **tables.figures(found, "requests_per_s", "p50_ms", "p99_ms", "max_ms", "service_p99_ms", "errors"),
+            "arm": frame["arm"],
+            **tables.figures(frame, "requests_per_s", "p50_ms", "p99_ms", "max_ms", "service_p99_ms", "errors"),
         }
     ).set_index("arm")
 
@@ -40,28 +40,28 @@ WARM_AFTER_S = 1.0
 
 
 def cold_table(run: Run) -> pd.DataFrame:
-    """Latencies of the first second after the restart, and of the rest of that block."""
-    parts = list(_block(run, COLD).rows())
+    """Tabulate the latencies of the first second after the restart, and of the rest of that block."""
+    parts = list(_block_of_arm(run, COLD).rows())
     latency = np.concatenate([rows.right("latency") for rows in parts])
-    asked_s = np.concatenate([rows.asked_s[rows.ok] for rows in parts])
+    due_s = np.concatenate([rows.asked_s[rows.ok] for rows in parts])
     rows = {}
-    for name, mine in (
-        (f"first {WARM_AFTER_S:g} s", latency[asked_s < WARM_AFTER_S]),
-        ("after it", latency[asked_s >= WARM_AFTER_S]),
+    for name, latencies in (
+        (f"first {WARM_AFTER_S:g} s", latency[due_s < WARM_AFTER_S]),
+        ("after it", latency[due_s >= WARM_AFTER_S]),
     ):
-        p50, p99, slowest = map(number, of_values(mine, 50, 99, 100).tolist())
-        rows[name] = {"requests": number(len(mine)), "p50, ms": p50, "p99, ms": p99, "max, ms": slowest}
+        p50, p99, slowest = map(number, of_values(latencies, 50, 99, 100).tolist())
+        rows[name] = {"requests": number(len(latencies)), "p50, ms": p50, "p99, ms": p99, "max, ms": slowest}
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
 def averaged_table(run: Run) -> pd.DataFrame:
-    """What averaging percentiles makes of the open workload's p99."""
-    found = averaged(run, OPEN)
+    """Tabulate the open workload's true p99 beside the mean of the p99s of short time spans."""
+    frame = averaged(run, OPEN)
     return pd.DataFrame(
         {
-            "span, s": found["span_s"].map("{:g}".format),
-            "mean of the spans' p99, ms": found["averaged_ms"].map(number),
-            "p99 of all requests, ms": found["pooled_ms"].map(number),
+            "span, s": frame["span_s"].map("{:g}".format),
+            "mean of the spans' p99, ms": frame["averaged_ms"].map(number),
+            "p99 of all requests, ms": frame["pooled_ms"].map(number),
         }
     ).set_index("span, s")
 
@@ -69,26 +69,26 @@ def averaged_table(run: Run) -> pd.DataFrame:
 COLD = "cold start"
 
 
-def _block(run: Run, arm: str) -> MeasuredBlock:
+def _block_of_arm(run: Run, arm: str) -> MeasuredBlock:
     for block in measured(run):
         if block.facts.arm == arm:
             return block
-    raise RunUnreadable(f"{run.id} was cut off before its {arm} was measured")
+    raise RunUnreadable(f"{run.id} was interrupted before its {arm} was measured")
 
 
 def moments(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFrame:
-    """Short spans of one block, by when the requests were asked for.
+    """Return the latencies of an arm's block in short time spans, grouped by the time at which requests were due.
 
-    second: float, the middle of the span. requests: int. p50_ms, max_ms: float, latency; service_max_ms: float,
-    the same without waiting for a connection. They are NaN in spans in which nothing was asked for.
+    second: float, the middle of the span. requests: int. p50_ms, max_ms: float, latency; service_max_ms: float, the
+    maximum without the wait for a connection. The latencies are NaN for spans without requests.
     """
-    found = []
-    for span, rows in _block(run, arm).spans(width_s, asked=True):
+    records = []
+    for span, rows in _block_of_arm(run, arm).spans(width_s, asked=True):
         latency, service = rows.right("latency"), rows.right("service")
         if len(latency):
             figures = (float(np.median(latency)), float(latency.max()), float(service.max()))
-            found.append((span, len(latency), *figures))
-    frame = pd.DataFrame(found, columns=["span", "requests", "p50_ms", "max_ms", "service_max_ms"]).set_index("span")
+            records.append((span, len(latency), *figures))
+    frame = pd.DataFrame(records, columns=["span", "requests", "p50_ms", "max_ms", "service_max_ms"]).set_index("span")
     frame = frame.reindex(range(int(frame.index.max()) + 1)) if len(frame) else frame
     frame["requests"] = frame["requests"].fillna(0).astype(np.int64)
     frame.insert(0, "second", (frame.index + 0.5) * width_s)
@@ -96,17 +96,17 @@ def moments(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFrame:
 
 
 def slower(run: Run, arm: str, than_ms: float) -> int:
-    """How many correct answers of one block took longer than this."""
-    return sum(int((rows.right("latency") > than_ms).sum()) for rows in _block(run, arm).rows())
+    """Count the correct responses in an arm's block whose latency exceeded `than_ms`."""
+    return sum(int((rows.right("latency") > than_ms).sum()) for rows in _block_of_arm(run, arm).rows())
 
 
 def averaged(run: Run, arm: str) -> pd.DataFrame:
-    """What becomes of a p99 when the p99s of spans are averaged instead of pooling their requests.
+    """Compare the mean of the p99s of short time spans with the p99 of all requests.
 
-    One row per width: span_s: float. averaged_ms: float, the mean of the spans' p99. pooled_ms: float, the p99 of all
-    requests, the same in every row.
+    One row per span length: span_s: float. averaged_ms: float, the mean of the spans' p99. pooled_ms: float, the p99 of
+    all requests, the same in every row.
     """
-    block, rows = _block(run, arm), []
+    block, rows = _block_of_arm(run, arm), []
     (pooled_ms,) = percentiles([block], {"latency": [99]})["latency"]
     for width_s in (0.1, 0.25, 0.5, 1.0):
         spans = (span.right("latency") for _, span in block.spans(width_s, asked=True) if span.ok.any())
@@ -116,8 +116,8 @@ def averaged(run: Run, arm: str) -> pd.DataFrame:
 
 
 def stall(run: Run, arm: str = OPEN) -> tuple[float, float] | None:
-    """When the server stalled in a block, in seconds of its measured part; None if it did not."""
-    facts = _block(run, arm).facts
+    """Return the start and end of the stall in an arm's block, in seconds after the warm-up; None if there was none."""
+    facts = _block_of_arm(run, arm).facts
     for event in run.events_of(Stall):
         if facts.warm_until_ns <= event.from_ns < facts.to_ns:
             begin, end = ((at - facts.warm_until_ns) / 1e9 for at in (event.from_ns, event.to_ns))
@@ -126,12 +126,11 @@ def stall(run: Run, arm: str = OPEN) -> tuple[float, float] | None:
 
 
 def self_comparisons(run: Run, metric: str = "requests_per_s") -> pd.DataFrame:
-    """One row per comparison of the server with itself: the difference and its 95 % interval, by `compare.paired`.
+    """Return one row per comparison of the server with itself, computed by `compare.paired`.
 
-    The difference is the mean (geometric) of the pairs' ratios, less one.
-
-    comparison: int. relative, relative_low, relative_high: float, shares. n: int, pairs. differs: bool, the interval
-    leaves zero out, which is wrong: there is no difference.
+    comparison: int. relative: float, the geometric mean of the pairs' ratios minus one; relative_low, relative_high:
+    float, its 95 % confidence interval. n: int, pairs. differs: bool, whether the interval excludes zero, which is a
+    false positive because the arms are identical.
     """
     sides = {arm: blocks for _, arm, blocks in groups(run) if arm in SELF}
     size = run.parameter("pairs", int)

@@ -12,24 +12,24 @@ from labkit.experiments.values import Several
 
 
 class MeasuringHonestly(OneWorkload):
-    """What a closed loop does not see, and how much a comparison can be trusted."""
+    """Coordinated omission in a closed loop, and the false positive rate of a comparison."""
 
     experiment = "measuring-honestly"
 
     users: int = like(OneWorkload, "users", 100_000)
     vus: int = param(
         16,
-        "users of the closed loop; they think for so long that they ask about `rate` times a second",
+        "users of the closed loop; their think time is set to give about `rate` requests per second",
         low=1,
         high=100_000,
     )
     rate: float = param(1500.0, "requests per second of the open workload", low=1, high=1e6)
     block_s: float = param(5.0, "measured seconds of the blocks in which the server stalls", low=2, high=600)
-    stall_s: float = param(0.5, "how long the server stalls in the middle of such a block", low=0.05, high=60)
+    stall_s: float = param(0.5, "how long the server stalls in the middle of a block", low=0.05, high=60)
     little_levels: Several[Users] = param("1,4,16,64", "numbers of users for which Little's law is checked")
     comparisons: int = param(40, "comparisons of the server with itself", low=2, high=1000)
-    pairs: int = param(5, "paired rounds of each of them", low=3, high=100)
-    pair_block_s: float = param(0.25, "measured seconds of each side of such a pair", low=0.1, high=60)
+    pairs: int = param(5, "paired rounds in each comparison", low=3, high=100)
+    pair_block_s: float = param(0.25, "measured seconds of each arm in a paired round", low=0.1, high=60)
 
     def fitting(self) -> Iterator[Fit]:
         yield from super().fitting()
@@ -40,14 +40,14 @@ class MeasuringHonestly(OneWorkload):
             yield "block_s", 2 * self.stall_s, "as a stall takes at most half of a block"
 
     def conflicts(self) -> list[str]:
-        found = super().conflicts()
+        problems = super().conflicts()
         if self.stall_s > self.block_s / 2:
-            found.append(f"stall_s: {self.stall_s:g} s is more than half of a block; raise block_s or lower stall_s")
+            problems.append(f"stall_s: {self.stall_s:g} s is more than half of a block; raise block_s or lower stall_s")
         if self.timeout_s <= self.stall_s:
-            found.append(
-                f"timeout_s: {self.timeout_s:g} s would end the requests that stand still for {self.stall_s:g} s"
+            problems.append(
+                f"timeout_s: {self.timeout_s:g} s would cancel the requests that stall for {self.stall_s:g} s"
             )
-        return found
+        return problems
 
     def needs(self) -> Mapping[type, str]:
         return {Killable: "stall_s: a stall"}
