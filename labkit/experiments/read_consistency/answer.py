@@ -1,4 +1,7 @@
-"""The answer of read-consistency: whether sessions see their own writes. Each rate names its level of commits."""
+"""The summary of a read-consistency run: whether sessions read their own writes.
+
+Every anomaly rate is reported with the synchronous_commit level at which it was measured.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +37,10 @@ from labkit.results.checkers.comparisons import IN_TURN
 from labkit.results.schema.answer import Answer, Doubt, Next, Row
 from labkit.results.store import Run
 
-_OWN: Anomaly = "stale-own-write"
-_FORK: Anomaly = "long-fork"
-_APPLIED = "remote-apply"
-_WHILE = {
+_STALE_OWN_WRITE: Anomaly = "stale-own-write"
+_LONG_FORK: Anomaly = "long-fork"
+_REMOTE_APPLY = "remote-apply"
+_SCENARIO_PHRASES = {
     "replica-behind": "While a replica was behind",
     "replay-held": "While a replica's replay was held up",
     "replica-dies": "When a replica died",
@@ -46,10 +49,10 @@ _WHILE = {
 
 
 def answer(run: Run) -> Answer:
-    """Of the first scenario: round-robin if its sessions missed their writes, else the policy that missed most."""
-    every = anomalies(run)
-    first = first_scenario(every)
-    own = _of(first, _OWN)
+    """Summarize the first scenario: round-robin if it missed own writes, or else the policy that missed the most."""
+    all_anomalies = anomalies(run)
+    first = first_scenario(all_anomalies)
+    own = _ranked_rows(first, _STALE_OWN_WRITE)
     says, adds, short = _heading(run, own)
     block, think_s = blocks(run)[0], float(run.parameters.get("think_s") or 0)
     when = f"after a pause of {digits.duration(1e3 * think_s)}" if think_s else "at once"
@@ -62,28 +65,37 @@ def answer(run: Run) -> Answer:
         adds=adds,
         short=short,
         setup=", ".join([*setup, *([] if block.workload == REGISTERS else [f"with {block.workload}"])]),
-        rows=tuple(map(_row, own[:MOST_ROWS])),
+        rows=tuple(map(_summary_row, own[:MOST_ROWS])),
         doubts=(
-            *_broken(every),
-            *_too_few(first if block.observers else first[first["anomaly"] != _FORK]),
-            *_busy(run),
+            *_violation_warnings(all_anomalies),
+            *_sample_size_warnings(first if block.observers else first[first["anomaly"] != _LONG_FORK]),
+            *_busy_generator_warnings(run),
             *unflushed_commits(run),
         ),
-        next=(_cheapest(run, own), _order(_of(first, _FORK), block.observers), _trouble(run, every)),
-        notes=(*_applied(run), *_unobserved(first)) if block.observers else (),
+        next=(
+            _best_policy_question(run, own),
+            _commit_order_question(_ranked_rows(first, _LONG_FORK), block.observers),
+            _fault_question(run, all_anomalies),
+        ),
+        notes=(*_remote_apply_notes(run), *_sticky_replica_notes(first)) if block.observers else (),
     )
 
 
 def picture(run: Run) -> Chart | None:
-    """How often each policy showed each anomaly; those that none showed are counted above it."""
+    """Chart the rate of each anomaly under each policy. Anomalies that never occurred are only counted in the hint."""
     first = first_scenario(anomalies(run))
-    shown = [name for name in ANOMALIES if name == _OWN or (_only(first, name)["verdict"] != "absent").any()]
-    levels = _of(first, _OWN)[0].levels
+    shown = [
+        name
+        for name in ANOMALIES
+        if name == _STALE_OWN_WRITE or (_filter_anomaly(first, name)["verdict"] != "absent").any()
+    ]
+    levels = _ranked_rows(first, _STALE_OWN_WRITE)[0].levels
     rows = {
-        str(policy) + ("" if (its := mine["levels"].iloc[0]) == levels else f" (level {its})"): [
-            _cell(row) for row in each(mine) if row.anomaly in shown
+        str(policy)
+        + ("" if (policy_levels := policy_rows["levels"].iloc[0]) == levels else f" (level {policy_levels})"): [
+            _grid_cell(row) for row in each(policy_rows) if row.anomaly in shown
         ]
-        for policy, mine in first.groupby("policy", sort=False)
+        for policy, policy_rows in first.groupby("policy", sort=False)
     }
     never = len(ANOMALIES) - len(shown)
     hint = f"{count(never, 'other kind was', 'other kinds were')} looked for and not seen" if never else ""
@@ -91,34 +103,35 @@ def picture(run: Run) -> Chart | None:
     return Grid(title, [WORDS[name] for name in shown], rows, hint=hint)
 
 
-def _only(rows: pd.DataFrame, anomaly: Anomaly) -> pd.DataFrame:
+def _filter_anomaly(rows: pd.DataFrame, anomaly: Anomaly) -> pd.DataFrame:
     return rows[rows["anomaly"] == anomaly]
 
 
-def _of(rows: pd.DataFrame, anomaly: Anomaly) -> list[Any]:
-    """The policies that showed it most come first, the control last."""
+def _ranked_rows(rows: pd.DataFrame, anomaly: Anomaly) -> list[Any]:
+    """Return the rows of one anomaly, sorted by descending rate, with the control policy last."""
     return sorted(
-        each(_only(rows, anomaly)), key=lambda row: (row.policy == PRIMARY_ONLY, -row.count / max(row.chances, 1))
+        each(_filter_anomaly(rows, anomaly)),
+        key=lambda row: (row.policy == PRIMARY_ONLY, -row.count / max(row.chances, 1)),
     )
 
 
-def _cell(row: Any) -> GridCell:
+def _grid_cell(row: Any) -> GridCell:
     if row.verdict == "seen":
         return GridCell(digits.percent(row.share), tone="red")
     return GridCell("none", tone="blue") if row.verdict == "absent" else GridCell("unknown")
 
 
-def _row(row: Any) -> Row:
+def _summary_row(row: Any) -> Row:
     known = row.verdict != "unknown"
     value, low, high = (digits.known(100 * share) if known else None for share in (row.share, row.low, row.high))
-    if not row.count:  # its bound takes reads as independent, and may be many times too low
+    if not row.count:  # the upper bound assumes independent reads, and may be many times too low
         low = high = None
     remark = "not counted" if row.spoiled else f"{row.count:,} of {row.chances:,}, level {row.levels}"
     return Row(label=row.policy, measure="missed, %", value=value, low=low, high=high, better="less", remark=remark)
 
 
 def _heading(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
-    """The answer, its second sentence, and its short form."""
+    """Return the summary's `says`, `adds` and `short`."""
     tried = [row for row in own if row.policy != PRIMARY_ONLY]
     seen, clean = ([row for row in tried if row.verdict == verdict] for verdict in ("seen", "absent"))
     if not tried:
@@ -126,8 +139,8 @@ def _heading(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
     scenario = "" if tried[0].scenario == "steady" else f"The scenario was {tried[0].scenario}."
     if not seen and not clean:
         if any(row.spoiled for row in tried):
-            return "Cannot tell.", "The servers did not answer throughout.", "cannot tell: servers failed"
-        return "Cannot tell.", "There were too few reads after a write.", "cannot tell: too few reads"
+            return "Inconclusive.", "The servers were not always available.", "inconclusive: servers failed"
+        return "Inconclusive.", "There were too few reads after a write.", "inconclusive: too few reads"
     if not seen:
         alike = [row for row in clean if row.levels == clean[0].levels]
         # Without the policy it would read as if replicas never missed a write.
@@ -142,102 +155,111 @@ def _heading(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
     others = f"{policies} replicas missed none." if clean else ""
     return (
         f"With {main.policy}, {share} of reads missed the user's own write, at {at}.",
-        _by_level(run, main) or scenario or others,
+        _describe_rates_by_level(run, main) or scenario or others,
         f"{main.policy}: {share} missed own writes (level {main.levels})",
     )
 
 
-def _by_level(run: Run, main: Any) -> str:
-    """A rate of mixed levels holds for none of them."""
-    every = first_reads(run)
-    mine = every[(every["scenario"] == main.scenario) & (every["policy"] == main.policy)]
-    shares = [f"{digits.percent(row.share) if row.missed else 'none'} at {row.level}" for row in each(mine)]
+def _describe_rates_by_level(run: Run, main: Any) -> str:
+    """List the rate of missed first reads per synchronous_commit level, since a mixed rate applies to no level."""
+    frame = first_reads(run)
+    policy_rows = frame[(frame["scenario"] == main.scenario) & (frame["policy"] == main.policy)]
+    shares = [f"{digits.percent(row.share) if row.missed else 'none'} at {row.level}" for row in each(policy_rows)]
     return f"Of the first reads: {', '.join(shares)}." if len(shares) > 1 else ""
 
 
-def _cheapest(run: Run, own: Sequence[Any]) -> Next:
-    """Of the policies under which no session missed its write."""
+def _best_policy_question(run: Run, own: Sequence[Any]) -> Next:
+    """Build the follow-up question that names the fastest policy under which no session missed its own write."""
     clean = [row.policy for row in own if row.verdict == "absent" and row.policy != PRIMARY_ONLY]
-    found = first_scenario(costs(run))
-    found = found[found["policy"].isin(clean)]
+    candidates = first_scenario(costs(run))
+    candidates = candidates[candidates["policy"].isin(clean)]
     if not clean:
-        said = "No policy that reads from replicas is shown to."
+        text = "No policy that reads from replicas was shown to avoid it."
     elif shared(run):
-        said = f"{all_of(clean)} missed none. Other programs ran, so they are not ranked."
-    elif run.parameters.get("think_s"):  # then all answer about as many reads
-        best = next(each(found.sort_values("read_p50_ms", kind="stable")))
-        said = f"{best.policy} missed none, and had the lowest median latency: {digits.duration(best.read_p50_ms)}."
+        text = f"{all_of(clean)} missed none. Other programs ran, so they are not ranked."
+    elif run.parameters.get("think_s"):  # with think time, all policies have about the same throughput
+        best = next(each(candidates.sort_values("read_p50_ms", kind="stable")))
+        text = f"{best.policy} missed none, and had the lowest median latency: {digits.duration(best.read_p50_ms)}."
     else:
-        best = next(each(found.sort_values("reads_per_s", ascending=False, kind="stable")))
+        best = next(each(candidates.sort_values("reads_per_s", ascending=False, kind="stable")))
         served = f"The primary served {digits.percent(best.on_primary)}."
-        said = f"{best.policy} missed none, at {digits.figure(best.reads_per_s)} reads/s{_against(best)}. {served}"
+        throughput = f"{digits.figure(best.reads_per_s)} reads/s{_describe_cost_ratio(best)}"
+        text = f"{best.policy} missed none, at {throughput}. {served}"
     section = "What did readers see, and what does it cost to see none of it?"
-    return Next(question="Which policy avoids it?", answer=said, section=section)
+    return Next(question="Which policy avoids it?", answer=text, section=section)
 
 
-def _against(cost: Any) -> str:
+def _describe_cost_ratio(cost: Any) -> str:
     if np.isnan(cost.ratio_low):
         return ""
     return f": {digits.change_range(cost.ratio_low - 1, cost.ratio_high - 1)} % against the primary alone"
 
 
-def _order(forks: Sequence[Any], observers: int) -> Next:
+def _commit_order_question(forks: Sequence[Any], observers: int) -> Next:
     seen = [row for row in forks if row.verdict == "seen"]
     if seen:
-        most = seen[0]
-        said = (
-            f"No. With {most.policy}, {digits.percent(most.share)} of snapshots contradicted another one "
-            f"(level `{most.levels}`)."
+        worst = seen[0]
+        text = (
+            f"No. With {worst.policy}, {digits.percent(worst.share)} of snapshots contradicted another one "
+            f"(level `{worst.levels}`)."
         )
     elif all(row.verdict == "absent" for row in forks):
-        said = f"None of {sum(row.chances for row in forks):,} snapshots contradicted another one in this run."
+        text = f"None of {sum(row.chances for row in forks):,} snapshots contradicted another one in this run."
     elif not observers:
-        said = "This run did not look: `observers` was off."
+        text = "This run did not check: `observers` was off."
     elif any(row.spoiled for row in forks):
-        said = "Unknown: the servers did not answer throughout."
+        text = "Unknown: the servers were not always available."
     else:
-        said = "Unknown: there were too few snapshots."
+        text = "Unknown: there were too few snapshots."
     section = "Two readers see two commits in opposite orders"
-    return Next(question="Do all see commits in the same order?", answer=said, section=section)
+    return Next(question="Do all readers see the same commit order?", answer=text, section=section)
 
 
-def _trouble(run: Run, every: pd.DataFrame) -> Next:
-    """The most missed writes and the longest standstill while something was disturbed."""
+def _fault_question(run: Run, all_anomalies: pd.DataFrame) -> Next:
+    """Build the follow-up question on the highest rate of missed writes and the longest stall during a fault."""
     question = "What if a replica is in trouble?"
-    own = _of(every[every["scenario"] != "steady"], _OWN)
+    own = _ranked_rows(all_anomalies[all_anomalies["scenario"] != "steady"], _STALE_OWN_WRITE)
     if not own:
         command = "labkit run read-consistency -p scenarios=steady,replay-held"
         return Next(question=question, answer="This run did not try that.", command=command)
-    if (most := own[0]).count:
-        missed = f"{digits.percent(most.share)} of reads missed an own write"
-        said = f"{_WHILE.get(most.scenario, most.scenario)}, {missed} with {most.policy} (level `{most.levels}`)."
+    if (worst := own[0]).count:
+        missed = f"{digits.percent(worst.share)} of reads missed an own write"
+        during = _SCENARIO_PHRASES.get(worst.scenario, worst.scenario)
+        text = f"{during}, {missed} with {worst.policy} (level `{worst.levels}`)."
     elif few := [row.policy for row in own if row.verdict == "unknown"]:
-        said = f"Unknown: too few reads with {all_of(dict.fromkeys(few))}."
+        text = f"Unknown: too few reads with {all_of(dict.fromkeys(few))}."
     else:
-        said = "No session missed its write."
-    stood = [
+        text = "No session missed its write."
+    stall_times = [
         (seconds, what, row.policy)
         for row in each(stalls(run))
         for seconds, what in ((row.reads_s, "Reads"), (row.commits_s, "Commits"))
     ]
-    seconds, what, policy = max(stood, key=lambda stall: stall[0], default=(0, "", ""))
-    said += f" {what} stopped for {digits.duration(1e3 * seconds)} with {policy}." if seconds else ""
-    return Next(question=question, answer=said, section="And when a replica is in trouble?")
+    seconds, what, policy = max(stall_times, key=lambda stall: stall[0], default=(0, "", ""))
+    text += f" {what} stopped for {digits.duration(1e3 * seconds)} with {policy}." if seconds else ""
+    return Next(question=question, answer=text, section="And when a replica is in trouble?")
 
 
-def _broken(every: pd.DataFrame) -> list[Doubt]:
-    """Policies that showed what they rule out. For the control that makes the run not valid."""
+def _violation_warnings(all_anomalies: pd.DataFrame) -> list[Doubt]:
+    """Warn of each policy that showed an anomaly that it should rule out.
+
+    The control is left out here, because an anomaly there makes the whole run invalid.
+    """
     return [
         Doubt(
-            phrase=f"{row.policy} broke its promise ({row.scenario}): {WORDS[row.anomaly]}, {row.count:,} of "
+            phrase=f"{row.policy} violated its guarantee ({row.scenario}): {WORDS[row.anomaly]}, {row.count:,} of "
             f"{row.chances:,}",
-            tag="broken promise",
+            tag="guarantee violated",
         )
-        for row in each(every[every["ruled_out"] & (every["count"] > 0) & (every["policy"] != PRIMARY_ONLY)])
+        for row in each(
+            all_anomalies[
+                all_anomalies["ruled_out"] & (all_anomalies["count"] > 0) & (all_anomalies["policy"] != PRIMARY_ONLY)
+            ]
+        )
     ]
 
 
-def _too_few(first: pd.DataFrame) -> list[Doubt]:
+def _sample_size_warnings(first: pd.DataFrame) -> list[Doubt]:
     few = first[first["more"] > 0]
     if few.empty:
         return []
@@ -245,37 +267,39 @@ def _too_few(first: pd.DataFrame) -> list[Doubt]:
     return [Doubt(phrase=phrase, tag="few reads")]
 
 
-def _busy(run: Run) -> list[Doubt]:
-    """That would make policies look alike."""
+def _busy_generator_warnings(run: Run) -> list[Doubt]:
+    """Warn if the load generator was nearly saturated, which would make all policies look equally fast."""
     busy = any((block.generator_cpu_percent or 0) > GENERATOR_LIMIT for block in blocks(run))
-    phrase = "The sessions' core was nearly full, so it may limit the reads per second"
+    phrase = "The load generator's core was nearly saturated, so it may limit the reads per second"
     return [Doubt(phrase=phrase, tag="busy generator")] if busy else []
 
 
-def _applied(run: Run) -> list[str]:
-    """Whether remote-apply makes opposite orders rarer than round-robin, which reads from the same nodes."""
+def _remote_apply_notes(run: Run) -> list[str]:
+    """Return a note on whether remote-apply has fewer long forks than round-robin, which reads from the same nodes."""
     if run.parameters.get("apply_reads") == "own-replica":
         return []
     first = [block for block in blocks(run) if block.scenario == blocks(run)[0].scenario]
-    plain, applied = ({b.round: b for b in first if b.policy == policy} for policy in (IN_TURN, _APPLIED))
+    plain, applied = ({b.round: b for b in first if b.policy == policy} for policy in (IN_TURN, _REMOTE_APPLY))
     if applied and any(len(set(block.levels)) > 1 for block in first):
-        return [f"{_APPLIED} cannot be compared with the other policies: only its sessions all commit at one level."]
+        return [
+            f"{_REMOTE_APPLY} cannot be compared with the other policies: only its sessions all commit at one level."
+        ]
     pairs = [(plain[r], applied[r]) for r in applied if r in plain]
-    if not any(pooled(pair, _FORK).count for pair in pairs):
+    if not any(pooled(pair, _LONG_FORK).count for pair in pairs):
         return []
-    _, low, high = times_as_often(pairs, _FORK)
+    _, low, high = times_as_often(pairs, _LONG_FORK)
     if np.isnan(low):
-        return [f"{_APPLIED} against {IN_TURN}: {changes.no_range(len(pairs))}"]
-    said = "were rarer" if high < 1 else "were more frequent" if low > 1 else "are not shown to be rarer"
+        return [f"{_REMOTE_APPLY} against {IN_TURN}: {changes.no_range(len(pairs))}"]
+    verdict = "were rarer" if high < 1 else "were more frequent" if low > 1 else "were not significantly rarer"
     before, after = pairs[0]
     differs = f"{before.levels[0]} → {after.levels[0]}"
     # FIRST and ANY are the same where they name all replicas.
     if Replication.parse(before.mode).k != Replication.parse(after.mode).k:
         differs = f"two things differ, {differs} and {before.mode} → {after.mode}"
     times = f"{digits.figure(low, 2, math.floor)} to {digits.figure(high, 2, math.ceil)} times as many"
-    return [f"With {_APPLIED}, opposite orders {said} than with {IN_TURN} ({times}; {differs})."]
+    return [f"With {_REMOTE_APPLY}, long forks {verdict} than with {IN_TURN} ({times}; {differs})."]
 
 
-def _unobserved(first: pd.DataFrame) -> list[str]:
-    there = (first["policy"] == "sticky-replica").any()
-    return ["With sticky-replica no snapshot is taken on the primary."] if there else []
+def _sticky_replica_notes(first: pd.DataFrame) -> list[str]:
+    has_sticky_replica = (first["policy"] == "sticky-replica").any()
+    return ["With sticky-replica no snapshot is taken on the primary."] if has_sticky_replica else []

@@ -1,4 +1,7 @@
-"""Sessions that read by every policy, in every scenario, in interleaved rounds. A block is judged when it ends."""
+"""Runs the read-consistency experiment: every read policy in every scenario, in interleaved rounds.
+
+Each block is checked for anomalies as soon as it ends.
+"""
 
 from __future__ import annotations
 
@@ -35,19 +38,20 @@ from labkit.results.checkers import consistency
 from labkit.results.schema import ConsistencyBlock
 from labkit.results.store import Run
 
-_WAITS_FOR_LSN = 19
+_MIN_WAIT_FOR_LSN_VERSION = 19
 """The first version of PostgreSQL that has WAIT FOR LSN."""
-_DELAY = "recovery_min_apply_delay"
-_BETWEEN_S = 0.6
-"""What a block takes besides its load."""
-_OF_THE_LOAD = ("from_ns", "warm_until_ns", "to_ns", "sqlstates", "problems", "generator_cpu_percent")
+_APPLY_DELAY_SETTING = "recovery_min_apply_delay"
+_BLOCK_OVERHEAD_S = 0.6
+"""The estimated setup and checking time of a block, in addition to its load."""
+_LOAD_RESULT_FIELDS = ("from_ns", "warm_until_ns", "to_ns", "sqlstates", "problems", "generator_cpu_percent")
 
 
 def read_consistency(parameters: ReadConsistency) -> Run:
-    """Drive every block and return the run. Scripts run beside the registers, on the node that the policy names.
+    """Measure every read policy in every scenario, and return the run.
 
-    Writes one table of its own, `labkit_registers`, and drops it at the end. With `run_id` nothing is driven: the
-    recorded run is returned. Raises LabkitError; the run is then marked failed and keeps what was measured.
+    Creates one table, `labkit_registers`, and drops it at the end. The scripts of `workload` run with each register
+    read, on the node that the policy chooses. With `run_id`, returns that recorded run and measures nothing. Raises
+    LabkitError; the run is then marked failed and keeps what was measured.
     """
     p = parameters
     if p.run_id:
@@ -56,21 +60,26 @@ def read_consistency(parameters: ReadConsistency) -> Run:
     plan = [
         (r, scenario, policy) for r in range(p.rounds) for scenario in p.scenarios for policy in in_round(r, p.policies)
     ]
-    with on_cluster(p) as (run, cluster), _table(p, cluster), _delayed(p, cluster), Generators() as generators:
+    with (
+        on_cluster(p) as (run, cluster),
+        _registers_cleanup(p, cluster),
+        _apply_delay(p, cluster),
+        Generators() as generators,
+    ):
         check_sessions(p, cluster)
         scripts = own_queries.for_sessions(p, run, cluster) if p.own else None
         run.update(planned=Counter(f"{policy} {scenario}" for _, scenario, policy in plan))
         doing = f"measuring {count(p.rounds, 'round')} of {count(len(p.policies), 'policy', 'policies')}"
-        bar = Progress(doing, len(plan), "blocks", about_s=len(plan) * (p.warmup_s + p.block_s + _BETWEEN_S))
+        bar = Progress(doing, len(plan), "blocks", about_s=len(plan) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S))
         with accounted(run, cluster, generators.pids), bar:
             for number, (r, scenario, policy) in enumerate(plan):
-                run.note_block(_drive(p, run, cluster, generators, scripts, number, r, scenario, policy))
+                run.note_block(_run_block(p, run, cluster, generators, scripts, number, r, scenario, policy))
                 bar.update(number + 1)
         run.mark("measured")
     return run
 
 
-def _drive(
+def _run_block(
     p: ReadConsistency,
     run: Run,
     cluster: Cluster,
@@ -81,31 +90,31 @@ def _drive(
     scenario: ReadScenario,
     policy: ReadPolicy,
 ) -> ConsistencyBlock:
-    """One block: sessions under one policy, and what happens to the servers meanwhile."""
-    replication = _replicate(p, cluster, policy)
+    """Run the sessions under one read policy during one scenario, and check their operations for anomalies."""
+    replication = _set_replication(p, cluster, policy)
     registers.prepare(cluster, p.registers + p.sessions, DEADLINE_S)
     primary, replicas = cluster.primary().name, [node.name for node in cluster.replicas()]
     levels: list[Level] = ["remote_apply"] if policy == "remote-apply" else list(p.levels)
     route: ReadPolicy = "sticky-replica" if (policy, p.apply_reads) == ("remote-apply", "own-replica") else policy
     observed = {CONTROL: [primary, primary], "sticky-replica": replicas}.get(route, [primary, *replicas])
     observed = observed if p.observers else []
-    # The policies of a round are asked the same.
-    asked = replace(SessionWork.of(p, p.seed + r, scripts), levels=tuple(levels))
-    started = _started(cluster) if scenario == "steady" else {}
+    # All policies of a round use the same seed, and so get the same requests.
+    work = replace(SessionWork.of(p, p.seed + r, scripts), levels=tuple(levels))
+    started = _postmaster_start_times(cluster) if scenario == "steady" else {}
     positions = PositionRecorder(cluster.nodes, run, number) if scenario == "failover" else contextlib.nullcontext()
-    with positions, sessions(cluster, run, generators, route, asked, number, observed) as load:
-        happens = Scenario(scenario, cluster, run.now_ns, load.follow)
-        happens.play(p.warmup_s + p.block_s)
-    happens.repair()
-    gone = sorted(name for name, _ in started.items() - _started(cluster).items()) if started else []
+    with positions, sessions(cluster, run, generators, route, work, number, observed) as load:
+        injector = Scenario(scenario, cluster, run.now_ns, load.follow)
+        injector.play(p.warmup_s + p.block_s)
+    injector.repair()
+    gone = sorted(name for name, _ in started.items() - _postmaster_start_times(cluster).items()) if started else []
     result = load.result
     assert result is not None
-    since = {primary: 0}
-    if happens.promoted is not None and happens.promoted_ns is not None:
-        since[happens.promoted.name] = happens.promoted_ns
+    primary_since = {primary: 0}
+    if injector.promoted is not None and injector.promoted_ns is not None:
+        primary_since[injector.promoted.name] = injector.promoted_ns
     measured = result.warm_until_ns, result.to_ns
     judged = consistency.judge(
-        run, number, measured_ns=measured, bound_ms=p.bound_ms, primary_since=since, levels=levels
+        run, number, measured_ns=measured, bound_ms=p.bound_ms, primary_since=primary_since, levels=levels
     )
     return ConsistencyBlock(
         block=number,
@@ -116,46 +125,46 @@ def _drive(
         mode=str(replication),
         levels=levels,
         nodes=[primary, *replicas],
-        promoted=happens.promoted.name if happens.promoted else None,
-        promoted_ns=happens.promoted_ns,
+        promoted=injector.promoted.name if injector.promoted else None,
+        promoted_ns=injector.promoted_ns,
         sessions=p.sessions,
         observers=len(observed),
         registers=p.registers,
         bound_ms=p.bound_ms,
-        disturbances=happens.disturbances,
+        disturbances=injector.disturbances,
         gone=gone,
-        **{name: result[name] for name in _OF_THE_LOAD},
+        **{name: result[name] for name in _LOAD_RESULT_FIELDS},
         **judged.as_json(),
     )
 
 
-def _started(cluster: Cluster) -> dict[str, object]:
-    """When each server that answers was started."""
-    found: dict[str, object] = {}
+def _postmaster_start_times(cluster: Cluster) -> dict[str, object]:
+    """Return `pg_postmaster_start_time()` of each reachable node, by name."""
+    start_times: dict[str, object] = {}
     for node in cluster.nodes:
         with contextlib.suppress(ClusterError), node.session() as connection:
-            found[node.name] = connection.execute("SELECT pg_postmaster_start_time()").fetchone()
-    return found
+            start_times[node.name] = connection.execute("SELECT pg_postmaster_start_time()").fetchone()
+    return start_times
 
 
-def _replicate(p: ReadConsistency, cluster: Cluster, policy: ReadPolicy) -> Replication:
-    """Have commits wait as the policy needs it; on servers of others, as they do."""
+def _set_replication(p: ReadConsistency, cluster: Cluster, policy: ReadPolicy) -> Replication:
+    """Set synchronous replication for the policy, and return the setting. Leave attached servers unchanged."""
     if not DECLARED[p.provider].owns:
         with cluster.primary().session() as connection:
             return synchronize.current(connection)
     wanted = Replication("FIRST", len(cluster.replicas()), "remote_apply") if policy == "remote-apply" else p.mode
     with cluster.primary().session() as connection:
-        is_so = synchronize.current(connection) == wanted
-    if not is_so:
+        is_set = synchronize.current(connection) == wanted
+    if not is_set:
         cluster.synchronous(wanted.mode, wanted.k, wanted.level, DEADLINE_S)
     return wanted
 
 
 @contextlib.contextmanager
-def _table(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
-    """The registers go when the run ends, and commits wait for whom they waited before.
+def _registers_cleanup(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
+    """On exit, drop the registers table and restore the synchronous replication setting.
 
-    On servers of others they go however it ends.
+    On attached servers the table is dropped even if the run fails or is interrupted.
     """
     if DECLARED[p.provider].owns:
         with replication_restored(cluster):
@@ -166,44 +175,44 @@ def _table(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
         try:
             yield
         except BaseException:
-            with interrupts.shielded(), contextlib.suppress(ClusterError):  # what went wrong first is what is told
+            with interrupts.shielded(), contextlib.suppress(ClusterError):  # report the original error
                 registers.drop(cluster)
             raise
         registers.drop(cluster)
 
 
 @contextlib.contextmanager
-def _delayed(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
-    """Replicas replay each commit `delay_s` after the primary made it, until the run ends, however it does."""
-    late = cluster.replicas() if p.delay_s else []
+def _apply_delay(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
+    """Set recovery_min_apply_delay to `delay_s` on every replica, and reset it on exit, even after an error."""
+    delayed_replicas = cluster.replicas() if p.delay_s else []
     try:
-        for node in late:
-            node.configure({_DELAY: f"{max(1, round(p.delay_s * 1000))}ms"})
+        for node in delayed_replicas:
+            node.configure({_APPLY_DELAY_SETTING: f"{max(1, round(p.delay_s * 1000))}ms"})
         yield
     finally:
         with interrupts.shielded():
-            for node in late:
-                with contextlib.suppress(ClusterError):  # it is gone, and that is what the run says
-                    node.configure({_DELAY: None})
+            for node in delayed_replicas:
+                with contextlib.suppress(ClusterError):  # the node is down, which the run already reports
+                    node.configure({_APPLY_DELAY_SETTING: None})
 
 
 def _check_servers(p: ReadConsistency) -> None:
-    """Raises BadInput for what these servers cannot do, before there is a run."""
+    """Raise BadInput, before a run is created, if the servers cannot support the parameters."""
     if DECLARED[p.provider].owns:
-        found = up_down.find(p.cluster, provider=p.provider)
-        version = found.version if found else binaries.find().version if p.provider == EMBEDDED.name else ""
-        problems = _too_old(p, version)
+        existing = up_down.find(p.cluster, provider=p.provider)
+        version = existing.version if existing else binaries.find().version if p.provider == EMBEDDED.name else ""
+        problems = _version_problems(p, version)
     else:
-        theirs = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds)  # which changes nothing there
-        problems = _too_old(p, theirs.version)
-        registers.check_table(theirs)
-        stalls.check_commits(theirs.primary())
-        with theirs.primary().session() as connection:
-            waits = synchronize.current(connection)
-        if "remote-apply" in p.policies and waits.promises < p.replicas:
+        attached = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds)  # only connects to them
+        problems = _version_problems(p, attached.version)
+        registers.check_table(attached)
+        stalls.check_commits(attached.primary())
+        with attached.primary().session() as connection:
+            replication = synchronize.current(connection)
+        if "remote-apply" in p.policies and replication.promises < p.replicas:
             problems.append(
                 f"policies: remote-apply needs commits that wait for all {p.replicas} replicas; there they wait for "
-                f"{waits.promises}; leave it out, or ask the owner of these servers"
+                f"{replication.promises}; leave it out, or ask the owner of these servers"
             )
     if problems:
         raise BadInput(problems)
@@ -211,12 +220,12 @@ def _check_servers(p: ReadConsistency) -> None:
         notice(f"writes one table on the attached servers, {registers.TABLE}, and drops it at the end")
 
 
-def _too_old(p: ReadConsistency, version: str) -> list[str]:
-    """`version` is empty where it is not known yet."""
+def _version_problems(p: ReadConsistency, version: str) -> list[str]:
+    """Return a problem if wait-for-lsn needs a newer PostgreSQL. `version` is empty if it is not known yet."""
     major = version.split(".")[0]
-    if "wait-for-lsn" not in p.policies or not major.isdigit() or int(major) >= _WAITS_FOR_LSN:
+    if "wait-for-lsn" not in p.policies or not major.isdigit() or int(major) >= _MIN_WAIT_FOR_LSN_VERSION:
         return []
     return [
-        f"policies: wait-for-lsn needs PostgreSQL {_WAITS_FOR_LSN}, these servers are {version}; token-wait does the "
-        "same by polling"
+        f"policies: wait-for-lsn needs PostgreSQL {_MIN_WAIT_FOR_LSN_VERSION}, these servers are {version}; "
+        "token-wait does the same by polling"
     ]

@@ -1,4 +1,4 @@
-"""Figures of read consistency: anomalies against cost, one example as a diagram, and who stood still and why."""
+"""Plots of a read-consistency run: anomaly rates against cost, an example of an anomaly, and stalls during faults."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from labkit.experiments.read_consistency.rates import pauses
 from labkit.experiments.read_consistency.witnesses import Witness
 from labkit.results.schema import ConsistencyBlock, Moment
 
-_MARKS: dict[Anomaly, tuple[str, str]] = {
+_MARKERS: dict[Anomaly, tuple[str, str]] = {
     "stale-own-write": (VERMILLION, "o"),
     "older-than-before": (ORANGE, "s"),
     "reply-before-original": (PURPLE, "^"),
@@ -47,18 +47,19 @@ _MARKS: dict[Anomaly, tuple[str, str]] = {
 }
 _TITLES: dict[Anomaly, str] = {
     "stale-own-write": "A session does not see its own write",
-    "older-than-before": "A session sees something, and then not any more",
-    "reply-before-original": "A session sees a reply, and not what it answers",
+    "older-than-before": "A session sees a write, and later no longer sees it",
+    "reply-before-original": "A session sees a reply, but not the original",
     "long-fork": "Two readers see two commits in opposite orders",
     "unseen-write": "A read misses what was written long ago",
 }
 
 
 def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Sheet:
-    """Every policy with what it costs and how often its readers saw each anomaly, the quickest first.
+    """Plot each policy's cost and anomaly rates in the first scenario, with the fastest policy first.
 
-    `costs`, `anomalies`: of `findings`; the first scenario is drawn. Lines are 95 % intervals. A hollow mark stands for
-    an anomaly that was not seen with a policy: the upper limit of its rate. One that was never seen is left out.
+    `costs` and `anomalies` come from `findings`. Lines are 95 % confidence intervals. A hollow marker is the upper
+    bound on the rate of an anomaly that did not occur under that policy. Anomalies that occurred under no policy are
+    left out.
     """
     costs = costs[costs["scenario"] == costs["scenario"].iloc[0]].sort_values("reads_per_s", ascending=False)
     anomalies = anomalies[anomalies["scenario"] == anomalies["scenario"].iloc[0]]
@@ -77,7 +78,7 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
         kinds = list(dict.fromkeys(anomalies["anomaly"][anomalies["count"] > 0]))
         shown = anomalies[anomalies["anomaly"].isin(kinds) & (anomalies["chances"] > 0)]
         for row in each(shown):
-            colour, mark = _MARKS[row.anomaly]
+            colour, mark = _MARKERS[row.anomaly]
             at = policies.index(row.policy) + 0.14 * (kinds.index(row.anomaly) - (len(kinds) - 1) / 2)
             if row.count:
                 axes[2].plot([row.low, row.high], [at, at], color=colour, linewidth=2, solid_capstyle="butt")
@@ -89,12 +90,14 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
         steps = (1,) if len(places) and places.max() > 30 * places.min() else (1, 2, 5)
         logarithmic(axes[2], "x", FuncFormatter(lambda value, _: f"{100 * value:g}"), steps)
         if len(places):
-            axes[2].set_xlim(places.min() / 5, None)  # an interval may begin next to nothing
+            axes[2].set_xlim(places.min() / 5, None)  # a lower limit may be close to zero
         axes[2].set_xlabel("% of operations that showed it")
         axes[0].set_yticks(range(len(policies)), policies)
         axes[0].set_ylim(len(policies) - 0.5, -0.5)
         marks: list[Any] = [
-            Line2D([], [], linestyle="", marker=_MARKS[kind][1], color=_MARKS[kind][0], markersize=5, label=WORDS[kind])
+            Line2D(
+                [], [], linestyle="", marker=_MARKERS[kind][1], color=_MARKERS[kind][0], markersize=5, label=WORDS[kind]
+            )
             for kind in kinds
         ]
         marks.append(
@@ -102,12 +105,12 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
         )
         sheet.legend(handles=marks, loc="outside upper right", ncols=2, columnspacing=1.0, handletextpad=0.2)
         also = "" if workload == REGISTERS else f" Sessions also ran {workload}."
-        sheet.supxlabel(wrapped(_levels(anomalies) + also, 80), x=0.01, ha="left", fontsize=SMALL_PT)
+        sheet.supxlabel(wrapped(_describe_commit_levels(anomalies) + also, 80), x=0.01, ha="left", fontsize=SMALL_PT)
     sheet.alt = "Reads per second, commit latency and the rate of each anomaly, by read policy"
     return sheet
 
 
-def _levels(anomalies: pd.DataFrame) -> str:
+def _describe_commit_levels(anomalies: pd.DataFrame) -> str:
     levels = dict(zip(anomalies["policy"], anomalies["levels"], strict=True))
     usual = next(iter(levels.values()))
     others = "".join(f"; {level} with {policy}" for policy, level in levels.items() if level != usual)
@@ -115,13 +118,15 @@ def _levels(anomalies: pd.DataFrame) -> str:
 
 
 def witness(found: Witness | None) -> Sheet:
-    """One example of an anomaly: a lane per node, operations from left to right, and which of the commits each reader
-    saw. Each has from when to when it lasted, since the first of them began; distances are not to scale."""
+    """Draw an example of an anomaly: a lane per node, operations from left to right, and the commits each read saw.
+
+    Each operation is labelled with its start and end, relative to the start of the first. Distances are not to scale.
+    """
     if found is None:
         return only_words("This anomaly was not seen.")
     nodes = sorted(found.roles, key=lambda node: (found.roles[node] == "replica", node))
-    most = max(len(moment.versions) for moment in found.moments)
-    with new_sheet((0.75 + 0.25 * most) * len(nodes) + 0.6) as sheet:
+    max_registers = max(len(moment.versions) for moment in found.moments)
+    with new_sheet((0.75 + 0.25 * max_registers) * len(nodes) + 0.6) as sheet:
         ax = sheet.subplots()
         begins = min(moment.start_ns for moment in found.moments)
         for lane, node in enumerate(nodes):
@@ -129,8 +134,15 @@ def witness(found: Witness | None) -> Sheet:
             ax.axhspan(lane - 0.44, lane + 0.44, color=colour, alpha=0.13, linewidth=0)
         for place, moment in enumerate(found.moments):
             from_ms, to_ms = ((at_ns - begins) / 1e6 for at_ns in (moment.start_ns, moment.end_ns))
-            who = f"{moment.who}\n{from_ms:,.1f}–{to_ms:,.1f} ms"
-            _box(ax, place, nodes.index(moment.node) - 0.25, who, _seen(found, moment), 0.36 if most == 1 else 0.25)
+            label = f"{moment.who}\n{from_ms:,.1f}–{to_ms:,.1f} ms"
+            _draw_operation(
+                ax,
+                place,
+                nodes.index(moment.node) - 0.25,
+                label,
+                _commit_labels(found, moment),
+                0.36 if max_registers == 1 else 0.25,
+            )
         ax.set_xlim(-0.55, max(len(found.moments), 2) - 0.45)
         ax.set_ylim(len(nodes) - 0.5, -0.5)
         ax.set_yticks(range(len(nodes)), [f"{node}, {found.roles[node]}".replace(", ", "\n") for node in nodes])
@@ -140,44 +152,46 @@ def witness(found: Witness | None) -> Sheet:
         ax.spines["left"].set_visible(False)
         ax.tick_params(axis="y", length=0)
         sheet.suptitle(_TITLES[found.anomaly], x=0.01, ha="left", fontsize=11, fontweight="bold")
-    sheet.alt = f"{_TITLES[found.anomaly]}: {'; '.join(_told(found, moment) for moment in found.moments)}"
+    sheet.alt = f"{_TITLES[found.anomaly]}: {'; '.join(_describe_operation(found, moment) for moment in found.moments)}"
     return sheet
 
 
-def _box(ax: Axes, place: float, lane: float, who: str, seen: Sequence[tuple[str, str]], apart: float) -> None:
-    """An operation: who, when, and what it wrote or saw, each with its colour."""
-    ax.text(place, lane, who, ha="center", va="center", fontsize=SMALL_PT)
+def _draw_operation(
+    ax: Axes, place: float, lane: float, label: str, seen: Sequence[tuple[str, str]], spacing: float
+) -> None:
+    """Draw one operation: its label, and a coloured box for each commit that it wrote or looked for."""
+    ax.text(place, lane, label, ha="center", va="center", fontsize=SMALL_PT)
     for line, (words, colour) in enumerate(seen):
         box = {"boxstyle": "round,pad=0.25", "facecolor": colour, "linewidth": 0}
-        below = lane + 0.1 + apart * (line + 1)
+        below = lane + 0.1 + spacing * (line + 1)
         ax.text(
             place, below, words, ha="center", va="center", fontsize=SMALL_PT, weight="bold", color="white", bbox=box
         )
 
 
-def _seen(found: Witness, moment: Moment) -> list[tuple[str, str]]:
+def _commit_labels(found: Witness, moment: Moment) -> list[tuple[str, str]]:
     if moment.did == "wrote":
         answers = found.anomaly == "reply-before-original" and "B" in found.seen(moment)
         return [("B answers A" if answers else f"commits {commit}", BLUE) for commit in found.seen(moment)]
     return [
-        (f"{commit}: {'there' if there else 'MISSING'}", GREEN if there else VERMILLION)
-        for commit, there in found.seen(moment).items()
+        (f"{commit}: {'there' if is_visible else 'MISSING'}", GREEN if is_visible else VERMILLION)
+        for commit, is_visible in found.seen(moment).items()
     ]
 
 
-def _told(found: Witness, moment: Moment) -> str:
+def _describe_operation(found: Witness, moment: Moment) -> str:
     seen = found.seen(moment)
     if moment.did == "wrote":
         return f"{moment.who} commits {', '.join(seen)} on {moment.node}"
     return f"{moment.who} on {moment.node} " + " and ".join(
-        f"{'sees' if there else 'does not see'} {commit}" for commit, there in seen.items()
+        f"{'sees' if is_visible else 'does not see'} {commit}" for commit, is_visible in seen.items()
     )
 
 
 def standstills(blocks: Sequence[ConsistencyBlock]) -> Sheet:
-    """When sessions read and commits ended while something was disturbed: a lane per policy, gaps are stalls.
+    """Plot when reads and commits completed during each fault, with a lane per policy. Gaps are stalls.
 
-    `blocks`: of `findings`; of each scenario and policy the first round is drawn, one panel per scenario.
+    `blocks` comes from `findings.blocks`. Each scenario gets a panel, which shows the first round of each policy.
     """
     panels: dict[str, dict[str, ConsistencyBlock]] = {}
     for block in blocks:
@@ -189,16 +203,16 @@ def standstills(blocks: Sequence[ConsistencyBlock]) -> Sheet:
     with new_sheet(0.42 * sum(lanes) + 0.75 * len(lanes) + 0.5) as sheet:
         axes = sheet.subplots(len(lanes), 1, squeeze=False, height_ratios=lanes)[:, 0]
         for ax, policies in zip(axes, panels.values(), strict=True):
-            _stalled(ax, list(policies.values()))
+            _draw_stall_panel(ax, list(policies.values()))
         axes[-1].set_xlabel("time since the load began, s")
         marks = [Patch(color=BLUE, label="reads of sessions"), Patch(color=ORANGE, label="commits")]
         marks.append(Patch(color=BLACK, alpha=0.14, linewidth=0, label="cause"))
         sheet.legend(handles=marks, loc="outside upper right", ncols=3, handlelength=1.0)
-    sheet.alt = "When sessions read and commits ended under each policy while something was disturbed"
+    sheet.alt = "When reads and commits completed under each policy during a fault"
     return sheet
 
 
-def _stalled(ax: Axes, blocks: Sequence[ConsistencyBlock]) -> None:
+def _draw_stall_panel(ax: Axes, blocks: Sequence[ConsistencyBlock]) -> None:
     nodes: dict[str, set[str]] = {}
     for disturbance in itertools.chain.from_iterable(block.disturbances for block in blocks):
         nodes.setdefault(disturbance.cause, set()).add(disturbance.node)

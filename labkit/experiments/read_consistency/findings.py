@@ -1,4 +1,4 @@
-"""What a run of `read-consistency` says: which anomalies readers saw, and what it costs to see none."""
+"""Results of a read-consistency run: the anomalies that readers saw, and the cost of each read policy."""
 
 from __future__ import annotations
 
@@ -18,32 +18,34 @@ __all__ = ["anomalies", "blocks", "costs", "headline", "pauses", "table", "valid
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """`costs` of the first scenario with the columns that every experiment's headline has, and the share of operations
-    that showed each anomaly."""
-    found, seen = first_scenario(costs(run)).reset_index(drop=True), first_scenario(anomalies(run))
-    shares = seen.pivot_table(index="policy", columns="anomaly", values="share", dropna=False)
+    """Return the first scenario's `costs`, with the standard headline columns and the rate of each anomaly."""
+    frame, rates = first_scenario(costs(run)).reset_index(drop=True), first_scenario(anomalies(run))
+    shares = rates.pivot_table(index="policy", columns="anomaly", values="share", dropna=False)
     for anomaly in ANOMALIES:
-        found[anomaly.replace("-", "_")] = found["policy"].map(shares[anomaly]) if anomaly in shares else np.nan
-    return found.assign(arm=found["policy"], requests_per_s=found["reads_per_s"], p99_ms=found["read_p99_ms"])
+        frame[anomaly.replace("-", "_")] = frame["policy"].map(shares[anomaly]) if anomaly in shares else np.nan
+    return frame.assign(arm=frame["policy"], requests_per_s=frame["reads_per_s"], p99_ms=frame["read_p99_ms"])
 
 
 def validity(run: Run) -> list[str]:
-    """Anomalies in the control: readers of a healthy primary alone see none, so the lab would be wrong. And servers
-    that were gone, or operations that failed: then a policy's rates and price are those of something else."""
-    every = anomalies(run)
-    wrong = every[(every["policy"] == PRIMARY_ONLY) & (every["scenario"] != "failover") & (every["count"] > 0)]
+    """Return the problems that invalidate the run, one sentence each.
+
+    An anomaly in the control points to a bug in labkit, because readers of a healthy primary see none. If servers were
+    unavailable or operations failed, the rates and costs do not describe the policy.
+    """
+    rates = anomalies(run)
+    in_control = rates[(rates["policy"] == PRIMARY_ONLY) & (rates["scenario"] != "failover") & (rates["count"] > 0)]
     return [
         f"{row.anomaly} was found in {row.count:,} of {row.chances:,} operations of the control, where the primary "
         "alone was read"
-        for row in each(wrong)
-    ] + _failed(run)
+        for row in each(in_control)
+    ] + _unexpected_failures(run)
 
 
-def _failed(run: Run) -> list[str]:
-    """What went wrong where nothing was disturbed; of each server the first time."""
+def _unexpected_failures(run: Run) -> list[str]:
+    """Describe the failures that no scenario caused. For each unavailable server, only the first block is named."""
     first = {name: block for block in reversed(blocks(run)) for name in gone(run, block)}
     lost = [
-        f"{name} answered at the start, but not throughout round {block.round + 1} of {block.policy}"
+        f"{name} was available at the start, but not throughout round {block.round + 1} of {block.policy}"
         for name, block in sorted(first.items())
     ]
     return [*lost, *filter(None, map(failure, blocks(run)))]

@@ -18,18 +18,18 @@ from labkit.experiments.values import AnyNumber, Parsed, Several, joined
 from labkit.results.schema import ConsistencyBlock
 
 Expected = AnyNumber[ReadPolicy]
-_NEEDS: dict[ReadScenario, type] = {
+_REQUIRED_CAPABILITY: dict[ReadScenario, type] = {
     "replica-behind": Owned,
     "replay-held": Owned,
     "replica-dies": Killable,
     "failover": Repairable,
 }
 CONTROL: ReadPolicy = PRIMARY_ONLY
-"""It shows that the checkers find no anomaly where there is none."""
+"""The control policy, which shows that the anomaly checkers report no false positives."""
 
 
 class ReadConsistency(TakesScripts):
-    """What users see who read from replicas, under several read policies, and what each policy costs."""
+    """The anomalies that users see when they read from replicas, and the cost of each read policy."""
 
     experiment = "read-consistency"
 
@@ -38,11 +38,11 @@ class ReadConsistency(TakesScripts):
         joined(DEFAULT_POLICIES),
         f"where sessions read; {CONTROL} is the control and always among them",
     )
-    workload: str = param("", f"what every read also asks for, so that policies are priced with it: {SCRIPTS}")
-    scenarios: Several[ReadScenario] = param("steady,replica-behind", "what happens while they read")
+    workload: str = param("", f"queries that run with every read, to measure each policy's cost with them: {SCRIPTS}")
+    scenarios: Several[ReadScenario] = param("steady,replica-behind", "what happens to the cluster while sessions read")
     mode: Parsed[Mode] = param("ANY 1", "which replicas commits wait for; under remote-apply all of them")
-    levels: Several[Level] = param("on", "synchronous_commit of the writers, who take them in turn")
-    sessions: int = param(16, "sessions, each waiting for its answer before it goes on", low=2, high=1000)
+    levels: Several[Level] = param("on", "synchronous_commit levels, assigned to the writers round-robin")
+    sessions: int = param(16, "concurrent sessions, each with one request in flight", low=2, high=1000)
     think_s: float = param(0.0, "seconds that a session thinks before each read and write", low=0, high=600)
     registers: int = param(8, "registers that all sessions read; each is written by one session", low=2, high=256)
     reloads: int = param(3, "times that a session reads what it has just written", low=1, high=1000)
@@ -51,20 +51,22 @@ class ReadConsistency(TakesScripts):
     )
     wait_s: float = param(
         0.1,
-        "token-wait, wait-for-lsn: seconds that a replica is waited for before the primary is asked",
+        "token-wait, wait-for-lsn: seconds to wait for a replica before reading from the primary",
         low=0,
         high=60,
     )
-    poll_s: float = param(0.001, "token-wait: seconds between two polls; 0 asks again at once", low=0, high=1)
+    poll_s: float = param(0.001, "token-wait: seconds between two polls; 0 polls continuously", low=0, high=1)
     apply_reads: Literal["all-nodes", "own-replica"] = param(
         "all-nodes", "remote-apply: where sessions read; own-replica as under sticky-replica and the token policies"
     )
     delay_s: float = param(
         0.0, "seconds by which every replica replays commits late (recovery_min_apply_delay)", low=0, high=5
     )
-    observers: bool = param(True, "look for commits in opposite orders; the readers that do so take CPU too")
+    observers: bool = param(
+        True, "look for long forks (commits seen in opposite orders), with extra readers that use CPU"
+    )
     bound_ms: float = param(
-        300.0, "an acknowledged write that a read misses after so many ms counts as unseen", low=1, high=3_600_000
+        300.0, "an acknowledged write that a read misses after this many ms counts as unseen", low=1, high=3_600_000
     )
     rounds: int = param(3, "rounds over all policies in every scenario; order alternates A B, B A, …", low=1, high=1000)
     block_s: float = param(1.2, "measured seconds of one policy in one round", low=0.5, high=86_400)
@@ -76,7 +78,7 @@ class ReadConsistency(TakesScripts):
         "", "your guess: policies under which a session sees something older than before"
     )
     expect_reply_before_original: Expected = param(
-        "", "your guess: policies under which a session sees a reply and then not what it answers"
+        "", "your guess: policies under which a session sees a reply but not the original"
     )
     expect_long_fork: Expected = param(
         "", "your guess: policies under which two readers see two commits in opposite orders"
@@ -91,53 +93,55 @@ class ReadConsistency(TakesScripts):
             yield "registers", self.sessions, "as each register needs a session that writes it"
             yield "sessions", self.registers, "as each register needs a session that writes it"
         if self.delay_s >= self.block_s:
-            yield "block_s", 10 * self.delay_s, "as replicas are so late"
+            yield "block_s", 10 * self.delay_s, "as a block must outlast delay_s"
         if self.think_s >= self.block_s:
-            yield "block_s", 10 * self.think_s, "as sessions think so long"
+            yield "block_s", 10 * self.think_s, "as a block must outlast think_s"
         if self.think_s >= self.after_write_s and "primary-after-write" in self.policies:
-            yield "after_write_s", 2 * self.think_s, "as sessions think so long"
+            yield "after_write_s", 2 * self.think_s, "as it must outlast think_s"
 
     def conflicts(self) -> list[str]:
-        found = super().conflicts()
+        problems = super().conflicts()
         if not self.replicas:
-            there = "" if DECLARED[self.provider].owns else ", and name as many in LABKIT_ATTACH"
-            found.append(f"replicas: 0 leaves the primary alone to read from; use at least 1{there}")
+            hint = "" if DECLARED[self.provider].owns else ", and name as many in LABKIT_ATTACH"
+            problems.append(f"replicas: 0 leaves the primary alone to read from; use at least 1{hint}")
         elif DECLARED[self.provider].owns:
-            found += impossible_modes("mode", [self.mode], self.replicas)
+            problems += impossible_modes("mode", [self.mode], self.replicas)
             if "remote-apply" in self.policies and not self.mode.promises:
-                found.append(
-                    f"mode: with {self.mode} no commit waits for a replica, also not at remote_apply; name another "
+                problems.append(
+                    f"mode: with {self.mode} no commit waits for a replica, not even at remote_apply; name another "
                     "mode, or leave remote-apply out of policies"
                 )
         if self.think_s >= self.block_s:
-            found.append(f"think_s: sessions that think {self.think_s:g} s read nothing in block_s, {self.block_s:g} s")
+            problems.append(
+                f"think_s: sessions that think {self.think_s:g} s read nothing in block_s, {self.block_s:g} s"
+            )
         if self.think_s >= self.after_write_s and "primary-after-write" in self.policies and self.think_s:
-            found.append(
+            problems.append(
                 f"after_write_s: {self.after_write_s:g} s are over when a session has thought {self.think_s:g} s, so "
                 "primary-after-write would never read from the primary; use more, or leave that policy out"
             )
         if self.delay_s and "failover" in self.scenarios:
-            found.append("delay_s: a failover would change which nodes are late; leave out one of the two")
+            problems.append("delay_s: a failover would change which nodes are delayed; leave out one of the two")
         if self.delay_s >= self.block_s:
-            found.append(
-                f"delay_s: replicas that are {self.delay_s:g} s late show nothing of block_s, {self.block_s:g} s"
+            problems.append(
+                f"delay_s: replicas that are {self.delay_s:g} s late replay nothing within block_s, {self.block_s:g} s"
             )
         if CONTROL not in self.policies:
-            found.append(f"policies: {CONTROL} is the control of every run; name it too")
+            problems.append(f"policies: {CONTROL} is the control of every run; name it too")
         if self.registers > self.sessions:
-            found.append(
+            problems.append(
                 f"registers: {self.registers} need as many sessions to write them, there are {self.sessions}; "
                 f"use at most {self.sessions}"
             )
-        return found
+        return problems
 
     @property
     def pace(self) -> str:
-        """How much is asked of the servers, in words."""
-        pauses = f" and {self.think_s:g} s of thought before each" if self.think_s else ""
+        """A description of the load on the servers, for messages."""
+        pauses = f" and {self.think_s:g} s of think time before each" if self.think_s else ""
         observers = f" and up to {max(OBSERVERS, 1 + self.replicas)} observers" if self.observers else ""
-        who = f"{self.sessions} sessions{observers}"
-        return f"up to as much as they answer to {who}, each with one request at a time{pauses}"
+        clients = f"{self.sessions} sessions{observers}"
+        return f"as much as they can serve to {clients}, each with one request at a time{pauses}"
 
     @property
     def asking(self) -> int:
@@ -145,12 +149,16 @@ class ReadConsistency(TakesScripts):
 
     @property
     def to_each_node(self) -> int:
-        """At most: a session has one for registers and one for scripts, and two observers may read a node."""
+        """The maximum connections per node: per session one for registers and one for scripts, plus the observers."""
         return self.sessions * (2 if self.own else 1) + OBSERVERS
 
     def needs(self) -> Mapping[type, str]:
         delayed: dict[type, str] = {Owned: f"delay_s: {self.delay_s:g}"} if self.delay_s else {}
-        return delayed | {_NEEDS[each]: f"scenarios: {each}" for each in reversed(self.scenarios) if each in _NEEDS}
+        return delayed | {
+            _REQUIRED_CAPABILITY[each]: f"scenarios: {each}"
+            for each in reversed(self.scenarios)
+            if each in _REQUIRED_CAPABILITY
+        }
 
 
 EXPERIMENT = Experiment(

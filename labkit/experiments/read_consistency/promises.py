@@ -1,4 +1,4 @@
-"""Which anomalies each read policy rules out, and which it does not. docs/consistency.md says why. Pure."""
+"""The anomalies that each read policy rules out. docs/consistency.md gives the reasons. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from labkit.results.schema import ConsistencyBlock
 ANOMALIES: tuple[Anomaly, ...] = get_args(Anomaly)
 POLICIES: tuple[ReadPolicy, ...] = get_args(ReadPolicy)
 DEFAULT_POLICIES = tuple(policy for policy in POLICIES if policy != "wait-for-lsn")
-"""Those that every supported PostgreSQL can serve."""
+"""The policies that work on every supported PostgreSQL version."""
 
 WORDS: Mapping[Anomaly, str] = {
     "stale-own-write": "own write missed",
@@ -21,39 +21,41 @@ WORDS: Mapping[Anomaly, str] = {
     "long-fork": "commits in opposite orders",
     "unseen-write": "old write missed",
 }
-"""What tables and figures call them."""
+"""The label of each anomaly in tables and plots."""
 
-_OF_A_SESSION: Set[Anomaly] = {"stale-own-write", "older-than-before", "reply-before-original"}
-_PROMISES: Mapping[ReadPolicy, Set[Anomaly]] = {
+_SESSION_ANOMALIES: Set[Anomaly] = {"stale-own-write", "older-than-before", "reply-before-original"}
+_RULED_OUT_BY_POLICY: Mapping[ReadPolicy, Set[Anomaly]] = {
     PRIMARY_ONLY: frozenset(ANOMALIES),
     "round-robin": frozenset(),
-    # As long as its replica lives. Replicas show commits in the same order, and nobody reads from the primary.
+    # Holds while the session's replica is up: all replicas show commits in WAL order, and no read goes to the primary.
     "sticky-replica": {"older-than-before", "reply-before-original", "long-fork"},
-    "primary-after-write": frozenset(),  # it guesses how far replicas lag, and nothing holds them to it
-    "token-skip": _OF_A_SESSION,
-    "token-wait": _OF_A_SESSION,
-    "wait-for-lsn": _OF_A_SESSION,
+    "primary-after-write": frozenset(),  # assumes a maximum replica lag, which nothing enforces
+    "token-skip": _SESSION_ANOMALIES,
+    "token-wait": _SESSION_ANOMALIES,
+    "wait-for-lsn": _SESSION_ANOMALIES,
     "token-any": frozenset(),
-    "remote-apply": frozenset(),  # of replicas that no commit waits for
+    "remote-apply": frozenset(),  # unless commits wait for all replicas; see `ruled_out`
 }
-_WHEN_ALL_APPLY: Set[Anomaly] = {"stale-own-write", "unseen-write"}
+_RULED_OUT_BY_REMOTE_APPLY: Set[Anomaly] = {"stale-own-write", "unseen-write"}
 
 
 def ruled_out(block: ConsistencyBlock) -> Set[Anomaly]:
-    """The anomalies that the policy of a block rules out in its scenario; none where commits may be lost."""
-    kept = all(Replication.parse(block.mode, level).promises for level in block.levels)
-    if block.scenario == "failover" and not kept:
+    """Return the anomalies that a block's policy rules out in its scenario; none if a failover may lose commits."""
+    commits_survive = all(Replication.parse(block.mode, level).promises for level in block.levels)
+    if block.scenario == "failover" and not commits_survive:
         return frozenset()
     if block.policy == "sticky-replica" and block.scenario != "steady":
         return frozenset()
     if block.policy == "remote-apply":
-        applied = Replication.parse(block.mode, "remote_apply").promises == len(block.nodes) - 1
-        return _WHEN_ALL_APPLY if applied else frozenset()
-    if block.on_primary:  # which may still hide a commit that a replica has shown
-        return {each for each in _PROMISES[block.policy] if not depends_on_replicas(block.policy, each)}
-    return _PROMISES[block.policy]
+        all_apply = Replication.parse(block.mode, "remote_apply").promises == len(block.nodes) - 1
+        return _RULED_OUT_BY_REMOTE_APPLY if all_apply else frozenset()
+    if block.on_primary:  # the primary may not yet show a commit that is already visible on a replica
+        return {
+            anomaly for anomaly in _RULED_OUT_BY_POLICY[block.policy] if not depends_on_replicas(block.policy, anomaly)
+        }
+    return _RULED_OUT_BY_POLICY[block.policy]
 
 
 def depends_on_replicas(policy: ReadPolicy, anomaly: Anomaly) -> bool:
-    """Whether the policy allows the anomaly once a read falls back to the primary, and only then."""
-    return _PROMISES[policy] is _OF_A_SESSION and anomaly in _OF_A_SESSION - {"stale-own-write"}
+    """Return whether the policy rules out the anomaly only as long as no read falls back to the primary."""
+    return _RULED_OUT_BY_POLICY[policy] is _SESSION_ANOMALIES and anomaly in _SESSION_ANOMALIES - {"stale-own-write"}

@@ -1,4 +1,4 @@
-"""The tables of a `read-consistency` run, in words."""
+"""Formatted tables for the report of a read-consistency run."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from labkit.analysis.words import UNKNOWN, Words, instead, number, span, whole
 from labkit.experiments.read_consistency.promises import ANOMALIES, WORDS, depends_on_replicas
 from labkit.experiments.read_consistency.rates import anomalies, costs, first_reads, first_scenario, staleness, stalls
 from labkit.experiments.read_consistency.witnesses import Witness
-from labkit.experiments.read_consistency.witnesses import witness as worst
+from labkit.experiments.read_consistency.witnesses import witness as worst_example
 from labkit.results.store import Run
 
 NONE = "none"
-_LEVEL = "synchronous_commit"
+_LEVEL_COLUMN = "synchronous_commit"
 
 
 def table(run: Run) -> pd.DataFrame:
-    """What each policy costs, and which anomalies its readers saw, in the first scenario."""
-    return _by_policy(
+    """Tabulate each policy's cost and anomaly rates in the first scenario."""
+    return _table_by_policy(
         run,
         lambda row, seen: (
             {
@@ -34,43 +34,45 @@ def table(run: Run) -> pd.DataFrame:
                 "commit p50, ms": number(row.commit_p50_ms),
                 "reads on the primary": digits.percent(row.on_primary),
             }
-            | {WORDS[anomaly]: _short(seen[anomaly]) for anomaly in ANOMALIES}
+            | {WORDS[anomaly]: _format_verdict(seen[anomaly]) for anomaly in ANOMALIES}
         ),
         only=str(costs(run)["scenario"].iloc[0]),
     )
 
 
 def price(run: Run) -> pd.DataFrame:
-    """What each policy costs, with 95 % intervals over rounds."""
+    """Tabulate each policy's throughput and latency, with 95 % confidence intervals over rounds."""
 
-    def of_policy(row: Any, _: dict[str, Any]) -> dict[str, str]:
+    def format_policy(row: Any, _: dict[str, Any]) -> dict[str, str]:
         return {
-            "reads/s": _with_limits(row, "reads_per_s"),
-            "times the primary alone": _with_limits(row, "ratio"),
-            "read p50, ms": _with_limits(row, "read_p50_ms"),
-            "read p99, ms": _with_limits(row, "read_p99_ms"),
-            "commits/s": _with_limits(row, "commits_per_s"),
-            "commit p50, ms": _with_limits(row, "commit_p50_ms"),
-            "commit p99, ms": _with_limits(row, "commit_p99_ms"),
-            "write and read back p50, ms": _with_limits(row, "write_read_p50_ms"),
+            "reads/s": _format_with_interval(row, "reads_per_s"),
+            "times the primary alone": _format_with_interval(row, "ratio"),
+            "read p50, ms": _format_with_interval(row, "read_p50_ms"),
+            "read p99, ms": _format_with_interval(row, "read_p99_ms"),
+            "commits/s": _format_with_interval(row, "commits_per_s"),
+            "commit p50, ms": _format_with_interval(row, "commit_p50_ms"),
+            "commit p99, ms": _format_with_interval(row, "commit_p99_ms"),
+            "write and read back p50, ms": _format_with_interval(row, "write_read_p50_ms"),
             "rounds": str(row.rounds),
         }
 
-    return _by_policy(run, of_policy)
+    return _table_by_policy(run, format_policy)
 
 
 def seen(run: Run) -> pd.DataFrame:
-    """How often each anomaly was seen, with 95 % intervals over rounds; of those that were not, how rare they are."""
-    return _by_policy(run, lambda _, seen: {WORDS[anomaly]: _in_full(seen[anomaly]) for anomaly in ANOMALIES})
+    """Tabulate each anomaly's rate with its 95 % confidence interval, or an upper bound if it never occurred."""
+    return _table_by_policy(
+        run, lambda _, seen: {WORDS[anomaly]: _format_verdict_with_interval(seen[anomaly]) for anomaly in ANOMALIES}
+    )
 
 
 def by_level(run: Run) -> pd.DataFrame:
-    """How often the first read after an own write missed it, for each level of commits, and how soon it came."""
+    """Tabulate, per synchronous_commit level, how soon the first read followed a write and how often it missed it."""
     rows = {
         (row.scenario, row.policy, row.level): {
             "first reads": whole(row.reads),
             "pause before them, ms": number(row.pause_ms),
-            "missed the write": _rate(row, row.missed, row.reads) if row.missed else NONE,
+            "missed the write": _format_rate(row, row.missed, row.reads) if row.missed else NONE,
         }
         for row in each(first_reads(run))
     }
@@ -80,11 +82,11 @@ def by_level(run: Run) -> pd.DataFrame:
 
 
 def behind(run: Run) -> pd.DataFrame:
-    """By how many versions, and by how long, reads were too old, in every scenario."""
+    """Tabulate how stale the reads were in every scenario, in versions and in milliseconds."""
     levels = {(row.scenario, row.policy): row.levels for row in each(anomalies(run))}
     rows = {
         (row.scenario, row.policy): {
-            _LEVEL: levels[row.scenario, row.policy],
+            _LEVEL_COLUMN: levels[row.scenario, row.policy],
             "stale reads": digits.percent(row.share) if row.share else NONE,
             "versions behind, median": whole(row.versions_p50),
             "versions behind, p99": whole(row.versions_p99),
@@ -98,27 +100,27 @@ def behind(run: Run) -> pd.DataFrame:
 
 
 def promises(run: Run) -> pd.DataFrame:
-    """Which anomalies each policy rules out, and whether it did."""
+    """Tabulate the anomalies that each policy should rule out, beside those that occurred."""
 
-    def of_policy(_: Any, seen: dict[str, Any]) -> dict[str, str]:
+    def format_policy(_: Any, seen: dict[str, Any]) -> dict[str, str]:
         ruled_out = [row for row in seen.values() if row.ruled_out]
         return {
-            "rules out": _list(row.anomaly for row in ruled_out),
-            "seen anyway": _list(row.anomaly for row in ruled_out if row.verdict == "seen"),
-            "too few operations to tell": _list(row.anomaly for row in ruled_out if row.verdict == "unknown"),
-            "seen, and not ruled out": _list(
+            "rules out": _format_list(row.anomaly for row in ruled_out),
+            "seen anyway": _format_list(row.anomaly for row in ruled_out if row.verdict == "seen"),
+            "too few operations to tell": _format_list(row.anomaly for row in ruled_out if row.verdict == "unknown"),
+            "seen, and not ruled out": _format_list(
                 row.anomaly for row in seen.values() if row.verdict == "seen" and not row.ruled_out
             ),
         }
 
-    return _by_policy(run, of_policy)
+    return _table_by_policy(run, format_policy)
 
 
 @dataclass(frozen=True)
 class Guess:
-    """Under which policies somebody expected an anomaly, by a parameter `expect_…`, and where it was seen.
+    """The policies under which the user predicted an anomaly (an `expect_…` parameter), and where it occurred.
 
-    To name a policy that allows an anomaly is not wrong, even if none was seen.
+    Naming a policy that allows the anomaly is not wrong, even if the anomaly did not occur.
     """
 
     what: str
@@ -126,43 +128,45 @@ class Guess:
     expected: frozenset[str]
     found: frozenset[str]
     unknown: frozenset[str]
-    """Too few operations to tell."""
+    """Policies with too few operations for a verdict."""
     ruled_out: frozenset[str]
-    """Policies that promise that there is none."""
+    """Policies that guarantee that the anomaly cannot occur."""
 
     @property
     def is_known(self) -> bool:
-        """Whether the run tells anything of this anomaly, under any policy."""
+        """Whether the run has a verdict on this anomaly under at least one policy."""
         return len(self.unknown) < len(self.policies)
 
     @property
     def missed(self) -> frozenset[str]:
+        """The policies under which the anomaly occurred but was not predicted."""
         return self.found - self.expected
 
     @property
     def false(self) -> frozenset[str]:
+        """The predicted policies that rule the anomaly out, and under which it did not occur."""
         return (self.expected & self.ruled_out) - self.found
 
 
 def guesses(run: Run) -> list[Guess]:
-    """One for each anomaly, in the first scenario; empty if no parameter `expect_…` names a policy."""
+    """Return a `Guess` for each anomaly in the first scenario; empty if no `expect_…` parameter names a policy."""
     if not any(run.parameters.get(names.expectation(anomaly)) for anomaly in ANOMALIES):
         return []
-    every = first_scenario(anomalies(run))
-    made = []
+    rates = first_scenario(anomalies(run))
+    result = []
     for anomaly in ANOMALIES:
-        group = every[every["anomaly"] == anomaly]
-        words = str(run.parameters.get(names.expectation(anomaly), ""))
+        group = rates[rates["anomaly"] == anomaly]
+        predicted = str(run.parameters.get(names.expectation(anomaly), ""))
         policies = list(group["policy"])
-        expected = frozenset(word.strip() for word in words.split(",")) & set(policies)
+        expected = frozenset(word.strip() for word in predicted.split(",")) & set(policies)
         found, unknown = (frozenset(group["policy"][group["verdict"] == verdict]) for verdict in ("seen", "unknown"))
         ruled_out = frozenset(p for p in group["policy"][group["ruled_out"]] if not depends_on_replicas(p, anomaly))
-        made.append(Guess(WORDS[anomaly], policies, expected, found, unknown, ruled_out))
-    return made
+        result.append(Guess(WORDS[anomaly], policies, expected, found, unknown, ruled_out))
+    return result
 
 
 def expectations(run: Run) -> pd.DataFrame:
-    """`guesses` to read."""
+    """Tabulate the user's predictions beside the anomalies that occurred."""
     rows = {}
     for guess in guesses(run):
         columns = {
@@ -173,7 +177,8 @@ def expectations(run: Run) -> pd.DataFrame:
             "you named, but it rules that out": guess.false,
         }
         rows[guess.what] = {
-            title: _list(policy for policy in guess.policies if policy in some) for title, some in columns.items()
+            title: _format_list(policy for policy in guess.policies if policy in some)
+            for title, some in columns.items()
         }
     if not rows:
         rows = {"no guess": {"you expected it with": "no parameter expect_… of this run names a policy"}}
@@ -181,7 +186,7 @@ def expectations(run: Run) -> pd.DataFrame:
 
 
 def standstills(run: Run) -> pd.DataFrame:
-    """The longest time without a commit, and without a session's read, while something was disturbed."""
+    """Tabulate the longest time without a commit, and without a session's read, during each fault."""
     rows = {
         (scenario, policy): {
             "cause": str(group["cause"].iloc[0]),
@@ -196,13 +201,13 @@ def standstills(run: Run) -> pd.DataFrame:
 
 
 def examples(run: Run) -> pd.DataFrame:
-    """The operations of the worst example of each anomaly that was seen."""
-    told = {WORDS[anomaly]: witness(found) for anomaly in ANOMALIES if (found := worst(run, anomaly))}
-    return Words(pd.concat(told).droplevel(1)) if told else witness(None)
+    """Tabulate the operations of the worst example of each anomaly that occurred."""
+    tables = {WORDS[anomaly]: witness(found) for anomaly in ANOMALIES if (found := worst_example(run, anomaly))}
+    return Words(pd.concat(tables).droplevel(1)) if tables else witness(None)
 
 
 def witness(found: Witness | None) -> pd.DataFrame:
-    """The operations of an example, in order of time: who did what, where, and which commits they saw."""
+    """Tabulate an example's operations in time order, with their session, their node and the commits that they saw."""
     if found is None:
         return Words(pd.DataFrame({"who": ["this was never seen"]}))
     begins = min(moment.start_ns for moment in found.moments)
@@ -223,31 +228,31 @@ def witness(found: Witness | None) -> pd.DataFrame:
     return Words(pd.DataFrame(rows))
 
 
-def _by_policy(
-    run: Run, words: Callable[[Any, dict[str, Any]], dict[str, str]], only: str | None = None
+def _table_by_policy(
+    run: Run, format_row: Callable[[Any, dict[str, Any]], dict[str, str]], only: str | None = None
 ) -> pd.DataFrame:
-    """One row per policy; with several scenarios per scenario and policy, unless one of them is asked for.
+    """Build a table with one row per policy, or per scenario and policy if there are several and `only` is None.
 
-    `words` gets the row of `costs`, and those of `anomalies` by the anomaly.
+    `format_row` receives the policy's row of `costs`, and its rows of `anomalies` keyed by anomaly.
     """
-    every, rows = anomalies(run), {}
-    several = only is None and every["scenario"].nunique() > 1
+    rates, rows = anomalies(run), {}
+    several = only is None and rates["scenario"].nunique() > 1
     for row in each(costs(run)):
         if only in (None, row.scenario):
-            mine = every[(every["scenario"] == row.scenario) & (every["policy"] == row.policy)]
-            seen = {found.anomaly: found for found in each(mine)}
-            level = {_LEVEL: mine["levels"].iloc[0]}
-            rows[(row.scenario, row.policy) if several else row.policy] = level | words(row, seen)
+            policy_rates = rates[(rates["scenario"] == row.scenario) & (rates["policy"] == row.policy)]
+            seen = {found.anomaly: found for found in each(policy_rates)}
+            level = {_LEVEL_COLUMN: policy_rates["levels"].iloc[0]}
+            rows[(row.scenario, row.policy) if several else row.policy] = level | format_row(row, seen)
     return Words(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def _short(row: Any) -> str:
+def _format_verdict(row: Any) -> str:
     return digits.percent(row.share) if row.verdict == "seen" else NONE if row.verdict == "absent" else UNKNOWN
 
 
-def _in_full(row: Any) -> str:
+def _format_verdict_with_interval(row: Any) -> str:
     if row.verdict == "seen":
-        return _rate(row, row.count, row.chances)
+        return _format_rate(row, row.count, row.chances)
     if not row.chances:
         return f"{UNKNOWN} (nothing could show it)"
     if row.verdict == "unknown":
@@ -255,21 +260,21 @@ def _in_full(row: Any) -> str:
     return f"none in {row.chances:,} (below {digits.percent(row.high, math.ceil)})"
 
 
-def _rate(row: Any, found: int, of: int) -> str:
-    """`1.9 % (1.3 … 2.8 %)`; the count where the lower limit is next to nothing: `2 in 90,000 (below 0.02 %)`."""
+def _format_rate(row: Any, occurrences: int, total: int) -> str:
+    """Format a rate as `1.9 % (1.3 … 2.8 %)`, or as `2 in 90,000 (below 0.02 %)` if its lower limit is near zero."""
     if math.isnan(row.low):
         return digits.percent(row.share)
     limits = digits.value_range(100 * row.low, 100 * row.high)
     if limits.startswith("below"):
-        return f"{found:,} in {of:,} ({limits} %)"
+        return f"{occurrences:,} in {total:,} ({limits} %)"
     is_narrow = row.high - row.low <= row.high / 10  # then its limits have three digits
     return f"{digits.figure(100 * row.share, 3 if is_narrow else 2)} % ({limits} %)"
 
 
-def _with_limits(row: Any, name: str) -> str:
+def _format_with_interval(row: Any, name: str) -> str:
     limits = span(getattr(row, f"{name}_low"), getattr(row, f"{name}_high"))
     return number(getattr(row, name)) + (f" ({limits})" if limits != UNKNOWN else "")
 
 
-def _list(words: Any) -> str:
-    return ", ".join(WORDS.get(word, word) for word in words) or NONE
+def _format_list(items: Any) -> str:
+    return ", ".join(WORDS.get(word, word) for word in items) or NONE

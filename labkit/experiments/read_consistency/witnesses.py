@@ -1,4 +1,4 @@
-"""One example of an anomaly, told by its operations: which commits there were, and who saw which of them."""
+"""Examples (witnesses) of anomalies: the commits involved, and the reads that saw or missed them."""
 
 from __future__ import annotations
 
@@ -15,23 +15,26 @@ from labkit.results.store import Run
 
 @dataclass(frozen=True)
 class Witness:
-    """An anomaly of one block, by its operations in order of time: commits as they began, reads as they were answered.
-    So a read comes after all that it saw, also where they overlap."""
+    """The operations that demonstrate one anomaly in one block, in time order.
+
+    Commits are ordered by their start and reads by their end, so a read follows every commit that it saw, even if they
+    overlap.
+    """
 
     anomaly: Anomaly
     policy: ReadPolicy
     roles: Mapping[str, str]
-    """Node -> what it was then, as "primary"."""
+    """Each node's role at the time, such as "primary"."""
     moments: tuple[Moment, ...]
 
     @property
     def overlaps(self) -> bool:
-        """Whether an operation began before one ahead of it had ended."""
+        """Whether any operation began before an earlier one had ended."""
         return any(later.start_ns < one.end_ns for one, later in itertools.combinations(self.moments, 2))
 
     @property
     def commits(self) -> dict[int, tuple[str, int]]:
-        """Register -> what its commit is called, A or B, and the version that it wrote: the newest that anyone saw."""
+        """For each register, the label of its commit (A or B) and the version written, which is the newest one seen."""
         newest: dict[int, int] = {}
         for moment in self.moments:
             for register, version in moment.versions.items():
@@ -39,15 +42,15 @@ class Witness:
         return {register: (chr(ord("A") + place), newest[register]) for place, register in enumerate(newest)}
 
     def seen(self, moment: Moment) -> dict[str, bool]:
-        """Commit -> whether a read saw it, of the registers that it read."""
+        """Return whether an operation saw each commit, by label, for the registers that it accessed."""
         commits = self.commits
         return dict(sorted((commits[r][0], version >= commits[r][1]) for r, version in moment.versions.items()))
 
 
 def witness(run: Run, anomaly: Anomaly, policy: ReadPolicy | None = None) -> Witness | None:
-    """The worst example of an anomaly, under any policy or this one; None if it was never seen.
+    """Return the worst example of an anomaly, optionally under one policy; None if the anomaly never occurred.
 
-    That is the read for which something missed had been there the longest, of the steady scenario if there is one.
+    The worst example is the read that missed the oldest commit. Examples from the steady scenario are preferred.
     """
     examples = [
         (block, found)
@@ -60,19 +63,19 @@ def witness(run: Run, anomaly: Anomaly, policy: ReadPolicy | None = None) -> Wit
         return None
     block, worst = max(examples, key=lambda example: (example[0].scenario == "steady", example[1].worst_ms or 0))
     moments = sorted(worst.witness, key=lambda moment: moment.start_ns if moment.did == "wrote" else moment.end_ns)
-    return Witness(anomaly, block.policy, _roles(block, moments), tuple(moments))
+    return Witness(anomaly, block.policy, _node_roles(block, moments), tuple(moments))
 
 
-def _roles(block: ConsistencyBlock, moments: Sequence[Moment]) -> dict[str, str]:
-    """What each node was when these operations ended on it; "replica, then primary" if it was promoted in between."""
+def _node_roles(block: ConsistencyBlock, moments: Sequence[Moment]) -> dict[str, str]:
+    """Return each node's role when its operations ended; "replica, then primary" if it was promoted between them."""
     promoted_ns = math.inf if block.promoted_ns is None else block.promoted_ns
-    is_over = any(moment.end_ns >= promoted_ns for moment in moments)
+    after_promotion = any(moment.end_ns >= promoted_ns for moment in moments)
     roles: dict[str, dict[str, None]] = {}
     for moment in sorted(moments, key=lambda moment: moment.end_ns):
         role = "replica"
         if moment.node == block.primary:
-            role = "old primary" if is_over else "primary"
+            role = "old primary" if after_promotion else "primary"
         elif moment.node == block.promoted and moment.end_ns >= promoted_ns:
             role = "primary"
         roles.setdefault(moment.node, {})[role] = None
-    return {node: ", then ".join(had) for node, had in roles.items()}
+    return {node: ", then ".join(node_roles) for node, node_roles in roles.items()}
