@@ -4,7 +4,7 @@
 #   docker compose up -d --wait                 pg1 (the first primary), pg2, pg3
 #   docker compose --profile 4-replicas up -d --wait       … and pg4, pg5; up to 8-replicas
 #   docker compose --profile service up -d --wait          … and the HTTP service, built here, on port 8080
-#   docker compose --profile haproxy up -d --wait          … and HAProxy before the nodes; or pgbouncer, pgpool
+#   docker compose --profile haproxy up -d --wait          … and HAProxy in front of the nodes; or pgbouncer, pgpool
 #   docker compose --profile '*' down           keeps the data; -v deletes it
 #
 # From the environment, all optional:
@@ -17,7 +17,7 @@
 #   LABKIT_PYTHON_IMAGE an image with Python 3.11 or later and pip, which the service is built on
 #   LABKIT_SERVICE_PORT the port of the service on 127.0.0.1
 #   LABKIT_DEBIAN_IMAGE an image of Debian, which the balancers are installed on
-#   LABKIT_HAPROXY_READ_PORT, LABKIT_HAPROXY_WRITE_PORT, LABKIT_PGBOUNCER_PORT, LABKIT_PGPOOL_PORT   theirs, on 127.0.0.1
+#   LABKIT_HAPROXY_READ_PORT, LABKIT_HAPROXY_WRITE_PORT, LABKIT_PGBOUNCER_PORT, LABKIT_PGPOOL_PORT   the balancers' ports on 127.0.0.1
 name: labkit-${LABKIT_CLUSTER:-lab}
 
 x-node: &node
@@ -28,12 +28,12 @@ x-node: &node
   labels: {labkit: "${LABKIT_CLUSTER:-lab}"}
   configs: [{source: postgresql, target: /etc/labkit}]
   secrets: [passwords]
-  networks: {cluster: {aliases: [nodes]}} # node.sh finds the primary by this name, which stands for all of them
+  networks: {cluster: {aliases: [nodes]}} # node.sh finds the primary by this name, which resolves to all nodes
   tmpfs: ["/run/labkit:mode=0711"]
   init: true # reaps the processes that backends and health checks leave behind
   user: root # until node.sh has given the volume to user postgres
   cap_drop: [ALL]
-  cap_add: [CHOWN, DAC_READ_SEARCH, KILL, SETGID, SETUID] # for that, to read the secret, pass signals on and become postgres
+  cap_add: [CHOWN, DAC_READ_SEARCH, KILL, SETGID, SETUID] # to chown the volume, read the secret, forward signals and become postgres
   security_opt: ["no-new-privileges:true"]
   cpus: ${LABKIT_NODE_CPUS:-0}
   mem_limit: ${LABKIT_NODE_MEMORY:-0}
@@ -42,12 +42,12 @@ x-node: &node
   stop_grace_period: 60s
   restart: "no" # a node that was killed stays down until it is started
   logging: {driver: json-file, options: {max-size: 20m, max-file: "3"}}
-  healthcheck: # accepts queries in the role that its data says
+  healthcheck: # accepts queries in the role that its data directory specifies
     test: [CMD, sh, /etc/labkit/node.sh, healthy]
     interval: 5s
     timeout: 5s
     retries: 3
-    start_period: 10m # a new replica copies the whole primary first
+    start_period: 10m # a new replica takes a base backup first
 
 x-balancer: &balancer # see docs/docker.md
   image: labkit/balancers
@@ -63,7 +63,7 @@ x-balancer: &balancer # see docs/docker.md
   tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  init: true # reaps what HAProxy asks the nodes with
+  init: true # reaps HAProxy's external-check processes
   stop_grace_period: 5s
   restart: "no"
   logging: {driver: json-file, options: {max-size: 20m, max-file: "3"}}
@@ -129,16 +129,16 @@ services:
     profiles: [8-replicas]
     ports: ["127.0.0.1:${LABKIT_PORT_9:-54329}:5432"]
     volumes: ["pg9:/var/lib/postgresql"]
-  service: # a read goes to any node that answers; see docs/docker.md
+  service: # a read goes to any node that responds; see docs/docker.md
     profiles: [service]
     container_name: ${LABKIT_CLUSTER:-lab}-service
     image: labkit/service
-    pull_policy: build # what has not changed since is not built again
+    pull_policy: build # unchanged layers come from the build cache
     build:
       context: .
       dockerfile: configs/service/Dockerfile
       args: {BASE: "${LABKIT_PYTHON_IMAGE:-python:3.13-slim}"}
-    # A password file must be its reader's alone, which a secret, owned by whoever made it, cannot be.
+    # libpq needs a password file that only its user can read, but a secret belongs to whoever created it.
     command:
       - sh
       - -euc
@@ -154,7 +154,7 @@ services:
     tmpfs: [/tmp]
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    stop_grace_period: 15s # requests that are under way are answered
+    stop_grace_period: 15s # lets requests in flight finish
     restart: "no"
     logging: {driver: json-file, options: {max-size: 20m, max-file: "3"}}
     healthcheck: # fails with the reasons that the service gives
@@ -215,4 +215,4 @@ configs:
 
 secrets:
   passwords: {file: "${LABKIT_PASSWORDS:-./data/docker/lab/passwords}"}
-  service_password: {file: "${LABKIT_PASSWORDS:-./data/docker/lab/passwords}.d/labkit_app"} # no other role's
+  service_password: {file: "${LABKIT_PASSWORDS:-./data/docker/lab/passwords}.d/labkit_app"} # only the password of labkit_app

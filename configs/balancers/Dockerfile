@@ -8,7 +8,7 @@ RUN for program in haproxy pgbouncer pgpool psql; do command -v $program || miss
       apt-get update && \
       apt-get install -y --no-install-recommends haproxy pgbouncer pgpool2 postgresql-client && \
       rm -rf /var/lib/apt/lists/*; }
-# Debian's own `psql` is a script that looks for this one: asking every node for its role each second, it took most of a core.
+# Debian's own `psql` is a script that looks for this binary: with a role check of every node each second, the script took most of a core.
 RUN ln -s "$(find /usr/lib/postgresql -name psql | sort -V | tail -n 1)" /usr/local/bin/psql
 USER 10001:10001
 ENTRYPOINT ["sh", "/etc/labkit/balancer.sh"]

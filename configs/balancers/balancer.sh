@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs one balancer of docker-compose.yaml.
 #   balancer.sh haproxy | pgbouncer | pgpool
-#   balancer.sh healthy PORT     whether a query through it is answered
+#   balancer.sh healthy PORT     check that a query through the balancer succeeds
 set -eu
 here=/etc/labkit
 umask 077

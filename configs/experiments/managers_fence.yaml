@@ -1,4 +1,4 @@
-# repmgr with its default timings, with and without a fence, and a primary that is cut off for longer than it waits:
+# repmgr with its default timings, with and without a fence, and a primary that is partitioned for longer than repmgr's timeout:
 #   LABKIT_PG_BIN=/usr/lib/postgresql/15/bin labkit run managed-failover -f configs/experiments/managers_fence.yaml
 manager: repmgr
 presets: default,default-fenced

@@ -1,4 +1,4 @@
-# Nothing has died, or only a part of the manager: what does each make of it?
+# How each manager reacts to faults in which nothing dies, or only a part of the manager does:
 #   LABKIT_PG_BIN=/usr/lib/postgresql/15/bin labkit run managed-failover -f configs/experiments/managers_other_faults.yaml
 manager: patroni
 presets: fastest

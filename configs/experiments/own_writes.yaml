@@ -1,4 +1,4 @@
-# How often a session that reads from all nodes in turn misses its own write. Change one thing at a time: `levels`,
+# How often a session that reads from all nodes round-robin misses its own write. Change one thing at a time: `levels`,
 # `mode` or `think_s`. Under a minute.
 #   labkit run read-consistency -f configs/experiments/own_writes.yaml
 policies: primary-only,round-robin

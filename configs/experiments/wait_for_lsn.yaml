@@ -1,4 +1,4 @@
-# What it costs to see one's own writes: WAIT FOR LSN beside polling, remote_apply, a replica that is not waited for, and
+# What it costs to see one's own writes: WAIT FOR LSN beside polling, remote_apply, an asynchronous replica, and
 # the primary. Needs PostgreSQL 19. Change `delay_s` or `sessions`. About a minute.
 #   labkit run read-consistency -f configs/experiments/wait_for_lsn.yaml
 policies: primary-only,sticky-replica,token-wait,wait-for-lsn,remote-apply
@@ -8,7 +8,7 @@ cluster: wait-for-lsn
 # Every policy but the first reads from this one replica.
 replicas: 1
 apply_reads: own-replica
-# So only the level tells remote-apply from the others, whose commits wait for no replica.
+# So only synchronous_commit distinguishes remote-apply from the others, whose commits wait for no replica.
 mode: FIRST 1
 levels: local
 # Their number depends on the policy.

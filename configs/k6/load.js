@@ -1,11 +1,11 @@
-// What the other scripts share: users who ask, wait for the answer, and ask again at once.
+// Shared by the other scripts: a closed loop, in which each user waits for a response and then sends the next request.
 //
-//   URL         where the service answers, http://127.0.0.1:8000 unless given
+//   URL         the address of the service, http://127.0.0.1:8000 unless given
 //   VUS         virtual users, 1000
 //   DURATION_S  seconds that are measured, 300
-//   WARMUP_S    seconds before them; the summary then has every metric for {phase:measured} too
+//   WARMUP_S    seconds of warm-up; the summary then has every metric for {phase:measured} too
 //   THINK_S     seconds that a user thinks before the next request, 0
-//   TIMEOUT_S   seconds that a user waits for an answer, 30
+//   TIMEOUT_S   seconds that a user waits for a response, 30
 
 import { check, sleep } from 'k6';
 import exec from 'k6/execution';
@@ -32,7 +32,7 @@ export const options = {
     },
   },
   summaryTrendStats: ['avg', 'min', 'med', 'max', 'p(90)', 'p(95)', 'p(99)'],
-  // k6 tells requests apart by a tag only where there is a threshold for them. These always hold.
+  // k6 reports metrics by tag only if the tag has a threshold. These thresholds always pass.
   thresholds: __ENV.WARMUP_S === undefined ? {} : {
     'http_reqs{phase:measured}': ['count>=0'],
     'http_req_failed{phase:measured}': ['rate>=0'],
@@ -55,7 +55,7 @@ export function ask(path, name) {
     exec.vu.metrics.tags.phase = 'measured';
     measured = true;
   }
-  // One name for all of them: else k6 would keep figures for each address.
+  // Give all requests one name, or k6 would keep metrics for each URL.
   const response = http.get(url + path, { tags: { name }, timeout: 1000 * timeoutS });
   check(response, { 'status was 200': (r) => r.status === 200 });
   if (thinkS) {

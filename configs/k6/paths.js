@@ -1,4 +1,4 @@
-// Any workload: each request is one of a list of paths. labkit writes the list, so that k6 asks what its own load generator would.
+// Any workload: each request is one of a list of paths. labkit writes the list, so that k6 sends the same requests as labkit's load generator.
 //
 // PATHS: a JSON file with the list. WORKLOAD: the name of the requests. load.js lists what else can be set.
 

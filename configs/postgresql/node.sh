@@ -1,6 +1,6 @@
 #!/bin/sh
 # Runs one node of docker-compose.yaml.
-#   node.sh run       create the data if there is none, then run the server in the role that its data says
+#   node.sh run       create the data if there is none, then run the server in the role that its data directory specifies
 #   node.sh healthy   whether the server accepts queries in that role
 #
 # The data is created once: by initdb on the first node of a new cluster, on all others by pg_basebackup from the node
@@ -21,12 +21,12 @@ password() { sed -n "s/^\*:\*:\*:$1://p" "$PGPASSFILE"; }
 query() { psql --no-psqlrc --quiet --tuples-only --no-align --no-password --set ON_ERROR_STOP=1 "$@"; }
 replica_by_data() { [ -e "$data/standby.signal" ] || [ -e "$data/recovery.signal" ]; }
 
-# The name of the node that is primary now; nothing if none answers as one.
+# Print the name of the current primary, or nothing if no node responds as a primary.
 primary() {
   query --dbname 'host=nodes target_session_attrs=read-write' -c "SELECT current_setting('cluster_name')" 2>/dev/null || true
 }
 
-# If any node answers, even a replica, the cluster exists: a second one must not be created beside it.
+# If any node responds, even a replica, the cluster exists: a second one must not be created beside it.
 others_answer() { query --dbname 'host=nodes' -c 'SELECT 1' >/dev/null 2>&1; }
 
 as_root() {
@@ -56,12 +56,12 @@ make_data() {
 make_first() {
   say "making the first primary"
   (umask 077 && password labkit_admin >/run/labkit/admin)
-  # Bytes decide the order of text, the same in every version and on every system.
+  # Text sorts in byte order, the same in every version and on every system.
   initdb --pgdata="$data.new" --username=labkit_admin --pwfile=/run/labkit/admin --auth=scram-sha-256 \
     --data-checksums --encoding=UTF8 --locale=C
   rm /run/labkit/admin
   configure "$data.new" primary
-  # It accepts no connections over the network before its roles exist.
+  # The server accepts no network connections until its roles exist.
   pg_ctl --pgdata="$data.new" --wait --silent --options="-c listen_addresses= -c unix_socket_directories=/tmp" start
   query --host=/tmp <<-SQL
 	\set app \`sed -n 's/^.*:labkit_app://p' "\$PGPASSFILE"\`
@@ -89,7 +89,7 @@ make_replica() {
     sleep 0.2
   done
   say "copying $source"
-  PGCONNECT_TIMEOUT=30 # it has answered: a busy machine must not end this node
+  PGCONNECT_TIMEOUT=30 # the primary has responded: a timeout on a busy machine must not stop this node
   # A slot left over from earlier data may hold WAL that is not needed, or have lost WAL that is.
   query --host="$source" <<-SQL
 	SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots WHERE slot_name = '$node' AND active;
@@ -117,7 +117,7 @@ run() {
   [ "$(id -u)" = 0 ] && as_root
   if [ -e "$rebuild" ]; then rm -rf "$data" && rm "$rebuild" && first=; fi
   if [ -e "$data/PG_VERSION" ]; then check_version; else make_data; fi
-  # Only a copy has this file; pg_rewind leaves it without the other, and it would be a second primary.
+  # Only a base backup or a rewound node has this file. pg_rewind leaves no standby.signal, which would start a second primary.
   if [ -e "$data/backup_label" ]; then touch "$data/standby.signal"; fi
   role=primary
   if replica_by_data; then role=replica; fi

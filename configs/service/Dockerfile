@@ -11,6 +11,6 @@ COPY constraints.txt configs/service/requirements.txt ./
 RUN python -m pip install --no-cache-dir --disable-pip-version-check --root-user-action=ignore \
       --requirement requirements.txt --constraint constraints.txt
 COPY labkit labkit
-# Nothing can be written when it runs.
+# The file system is read-only at run time.
 RUN python -m compileall -q labkit
 USER 10001:10001
