@@ -1,4 +1,4 @@
-"""What a student's solution is judged by, point by point, and what a teacher says before and after."""
+"""The points on which a solution is graded, and the hint and explanation that accompany an exercise."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ Difficulty = Literal["easy", "medium", "hard"]
 
 @dataclass(frozen=True)
 class Point:
-    """One thing that was asked of the servers or a run. The hint, whole sentences, never gives the answer.
+    """One graded requirement of an exercise, and whether the solution meets it.
 
-    `what` is said if it is right, `otherwise` if not. Both are true when they are said, so neither can be mistaken for
-    a correction.
+    The student sees `what` if the requirement is met, and `otherwise` if not. Each is true when it is shown, so neither
+    can be mistaken for a correction. `hint` consists of full sentences and never reveals the answer.
     """
 
     what: str
@@ -28,7 +28,10 @@ class Point:
 
 @dataclass(frozen=True, kw_only=True)
 class Guide:
-    """`hint` says where to begin, when asked for. `explanation`, three sentences, and `solution` follow a success."""
+    """Teaching notes for an exercise.
+
+    `hint` is shown on request. `explanation` (three sentences) and `solution` are shown once the exercise is solved.
+    """
 
     difficulty: Difficulty
     minutes: int

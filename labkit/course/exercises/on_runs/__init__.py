@@ -1,4 +1,8 @@
-"""Exercises on recorded runs: a prediction that was a parameter of one, or a figure to be read from it."""
+"""Exercises that are graded against a recorded run.
+
+The student either enters a prediction as a parameter before the run, or works out an answer from its results. `grading`
+has the shared classes and checks; every other module defines the exercises of one topic.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from labkit.course.exercises.on_runs.judging import RunExercise
 from labkit.experiments.catalogue import EXPERIMENTS
 
 RUN_EXERCISES: Mapping[str, RunExercise] = {
-    each.name: replace(each, lesson=each.lesson or EXPERIMENTS[each.experiment].notebook)
-    for each in (*reads.EXERCISES, *limits.EXERCISES, *users.EXERCISES, *failovers.EXERCISES, *own.EXERCISES)
+    exercise.name: replace(exercise, lesson=exercise.lesson or EXPERIMENTS[exercise.experiment].notebook)
+    for exercise in (*reads.EXERCISES, *limits.EXERCISES, *users.EXERCISES, *failovers.EXERCISES, *own.EXERCISES)
 }
-"""By name, each with its lesson."""
+"""All exercises on recorded runs by name, with `lesson` filled in."""

@@ -1,4 +1,4 @@
-"""What an exercise on a recorded run is, and how a figure, a word or a prediction is judged."""
+"""The `RunExercise` class, and checks that grade a number, a choice or a prediction against a recorded run."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from labkit.course.exercises.points import Guide, Point
 from labkit.errors import BadInput, RunError
 from labkit.results.store import Run, RunStore
 
-NEAR = 2.0
-"""A prediction is right if it is off by no more than this factor: knowing what takes the time gets you closer."""
+PREDICTION_FACTOR = 2.0
+"""A prediction may be off by this factor. A student who knows where the time goes will be closer than that."""
 
 Check = Callable[[Run, Sequence[str]], list[Point]]
 
 
 @dataclass(frozen=True)
 class Worksheet:
-    """The figures of a run from which an answer can be worked out; `choices` are the words that an answer may be."""
+    """A table of a run's results from which to work out the answer. `choices` lists the options per answer field."""
 
     caption: str
     heads: Sequence[str]
@@ -29,9 +29,10 @@ class Worksheet:
 
 @dataclass(frozen=True)
 class Blank:
-    """A parameter that the student fills in before the run. Without a name, it is written as `name=value`.
+    """An input field for a parameter that the student sets before the run.
 
-    Of `choices` any number is taken. With a `file`, the text is written to one of that name, which is the parameter.
+    If `parameter` is empty, the student types `name=value`. Any number of `choices` may be selected. If `file` is set,
+    the text is written to a file of that name, whose path becomes the value. `first` is the initial text.
     """
 
     parameter: str
@@ -43,10 +44,11 @@ class Blank:
 
 @dataclass(frozen=True)
 class RunExercise:
-    """A task that a run of `experiment` is asked about; `answer` names the words that a student gives.
+    """An exercise that is graded against a run of `experiment`.
 
-    `parameters`, as `name=value`: a run without them cannot be used. `caution` is said once it is solved.
-    A lesson shows the `worksheet`, and can make the run: the experiment's short one, with `blanks` and `shorter`.
+    `answer` names the fields of the answer. `parameters` lists the `name=value` pairs that the run must have. `caution`
+    is shown once the exercise is solved. A lesson displays the `worksheet`, and can start a suitable run: the
+    experiment's quick preset, overridden by `shorter` and by the student's input in `blanks`.
     """
 
     name: str
@@ -61,46 +63,49 @@ class RunExercise:
     answer: tuple[str, ...] = ()
     parameters: tuple[str, ...] = ()
     caution: str = ""
-    lesson: str = ""  # the notebook that sets it, where that is not the one of its experiment
+    lesson: str = ""  # the exercise's notebook, if it is not the experiment's notebook
     repeats: bool = False
-    """It asks what its lesson has just answered, so the lesson's other exercise comes first."""
+    """True if the lesson has just answered the same question. The lesson's other exercise is then listed first."""
 
     def judge_own(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[Point]]:
-        """The run that is meant where none is named, and its points. Raises RunError if no run can be judged.
+        """Choose one of the student's runs, and return it with the graded points.
 
-        An answer is about the newest run that can judge it. Where the run itself is the solution, the best one counts:
-        the lesson goes on to further runs.
+        An answer is graded against the newest suitable run. If the run itself is the solution, the best run counts,
+        because the lesson goes on to record more runs. Raises RunError if no run is suitable.
         """
-        judged: list[tuple[Run, list[Point]]] = []
-        refused: list[RunError] = []
-        for name in store.ids(self.experiment)[::-1] or [store.latest(self.experiment).id]:  # which says there is none
+        graded: list[tuple[Run, list[Point]]] = []
+        errors: list[RunError] = []
+        for name in store.ids(self.experiment)[::-1] or [store.latest(self.experiment).id]:  # raises if no run exists
             try:
                 run = store.open(name)
                 made_before(run)
                 points = self.check(run, answer)
             except RunError as error:
-                refused.append(error)
+                errors.append(error)
                 continue
             if self.answer or all(point.right for point in points):
                 return run, points
-            judged.append((run, points))
-        if not judged:
-            raise refused[0]
-        return max(judged, key=lambda each: sum(point.right for point in each[1]))
+            graded.append((run, points))
+        if not graded:
+            raise errors[0]
+        return max(graded, key=lambda candidate: sum(point.right for point in candidate[1]))
 
 
-def figure(said: str, measured: Callable[[Run], tuple[float, float]], hint: str) -> Check:
-    """One number, right if it is one of those from `measured`, the least and the most. `said` has {} in its place."""
+def figure(template: str, measured: Callable[[Run], tuple[float, float]], hint: str) -> Check:
+    """Build a check that accepts a number within the (low, high) bounds that `measured` returns.
+
+    `template` is the feedback text, with {} in place of the number.
+    """
 
     def check(run: Run, answer: Sequence[str]) -> list[Point]:
         given = as_number(answer[0])
         low, high = measured(run)
         return [
             Point(
-                said.format(number(given)),
+                template.format(number(given)),
                 low <= given <= high,
                 hint,
-                f"this run does not show that {said.format(number(given))}",
+                f"this run does not show that {template.format(number(given))}",
             )
         ]
 
@@ -108,14 +113,17 @@ def figure(said: str, measured: Callable[[Run], tuple[float, float]], hint: str)
 
 
 def word(
-    said: str, words: Callable[[Run], Collection[str]], right: Callable[[Run], Collection[str]], hint: str
+    template: str, words: Callable[[Run], Collection[str]], right: Callable[[Run], Collection[str]], hint: str
 ) -> Check:
-    """One of `words`, right if it is among `right`. `said` has {} in its place."""
+    """Build a check that requires one of `words`, and accepts those that `right` returns.
+
+    `template` is the feedback text, with {} in place of the answer.
+    """
 
     def check(run: Run, answer: Sequence[str]) -> list[Point]:
         return [
             Point(
-                said.format(one_of(words(run), answer[0])),
+                template.format(one_of(words(run), answer[0])),
                 answer[0] in right(run),
                 hint,
                 f"`{answer[0]}` is not what this run shows",
@@ -128,9 +136,10 @@ def word(
 def prediction(
     parameter: str, unit: str, measured: Callable[[Run], tuple[float, float]], hint: str, above: float = 0.0
 ) -> Check:
-    """A parameter of the run, set before it; `measured`, the least and the most, is what came of it.
+    """Build a check that compares the prediction in `parameter` with the (low, high) bounds from `measured`.
 
-    What both are `above` that number may be wrong by a factor of `NEAR`; `hint` is where to look.
+    The baseline `above` is subtracted from both, and the remainder may be off by `PREDICTION_FACTOR`. `hint` is offered
+    after a wrong prediction.
     """
 
     def check(run: Run, _: Sequence[str]) -> list[Point]:
@@ -139,22 +148,25 @@ def prediction(
         if high <= above:
             raise not_shown(run, f"more than {number(above)} {unit}")
         expected = float(run.parameters.get(parameter) or 0)
-        made = Point(
+        predicted = Point(
             "a prediction was made before the run",
             expected > 0,
             f"Set the parameter `{parameter}` to what you expect, then make the run.",
             "this run was made without a prediction",
         )
-        if not made.right:
-            return [made]
-        near = expected > above and (low - above) / NEAR <= expected - above <= (high - above) * NEAR
-        helps = f"It was {'less' if expected > high else 'more'}. {hint}"
+        if not predicted.right:
+            return [predicted]
+        is_close = (
+            expected > above
+            and (low - above) / PREDICTION_FACTOR <= expected - above <= (high - above) * PREDICTION_FACTOR
+        )
+        direction_hint = f"It was {'less' if expected > high else 'more'}. {hint}"
         return [
-            made,
+            predicted,
             Point(
                 f"{number(expected)} {unit} is near what was measured",
-                near,
-                helps,
+                is_close,
+                direction_hint,
                 f"{number(expected)} {unit} is too far from what was measured",
             ),
         ]
@@ -163,19 +175,19 @@ def prediction(
 
 
 def made_before(run: Run) -> None:
-    """Raises RunError for a run without the digest of its parameters: they may have been changed since."""
+    """Raise RunError if the run has no digest of its parameters, since they could have been edited afterwards."""
     if run.record.seal is None:
-        helps = Remedy("run", "makes a run that does", experiment=run.experiment)
-        raise RunError(f"{run.id} does not prove when its parameters were set", remedy=helps)
+        remedy = Remedy("run", "makes a run that does", experiment=run.experiment)
+        raise RunError(f"{run.id} does not prove when its parameters were set", remedy=remedy)
 
 
 def around(value: float, share: float) -> tuple[float, float]:
-    """The numbers that differ from `value` by no more than this share of it."""
+    """Return the bounds `value` ± `share` of `value`."""
     return value * (1 - share), value * (1 + share)
 
 
 def as_number(text: str) -> float:
-    """Raises BadInput if it is not a number."""
+    """Parse a number that may have thousands separators. Raises BadInput."""
     try:
         return float(text.replace(",", ""))
     except ValueError:
@@ -183,12 +195,12 @@ def as_number(text: str) -> float:
 
 
 def one_of(words: Collection[str], given: str) -> str:
-    """Raises BadInput, naming them, if it is none of `words`."""
+    """Return `given` if it is one of `words`. Otherwise raise BadInput, which lists them."""
     if given not in words:
         raise BadInput(f"{given!r} is none of {', '.join(words)}")
     return given
 
 
 def not_shown(run: Run, what: str, how: str = "") -> RunError:
-    """The error, not raised, for a run that cannot judge an answer; `how` says which run could."""
+    """Build the error for a run that lacks the data to grade an answer. `how` describes a run that would have it."""
     return RunError(f"{run.id} does not show {what}", remedy=Remedy("run", how, experiment=run.experiment))

@@ -1,4 +1,4 @@
-"""Exercises on runs that look for a limit: of the rate, or of the users."""
+"""Exercises on capacity: the highest sustainable request rate, the throughput plateau and Little's law."""
 
 from __future__ import annotations
 
@@ -6,57 +6,57 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from labkit.analysis.frames.rows import each
+from labkit.analysis.frames.rows import each, matching
 from labkit.analysis.frames.single_blocks import blocks
-from labkit.course.exercises.on_runs import worksheets
-from labkit.course.exercises.on_runs.judging import RunExercise, around, as_number, figure, not_shown, word
-from labkit.course.exercises.on_runs.worksheets import SLOW_PARTS
+from labkit.course.exercises.on_runs.judging import RunExercise, Worksheet, around, as_number, figure, not_shown, word
 from labkit.course.exercises.points import Guide, Point
 from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.results.store import Run
 
+_LATENCY_PARTS = ("query", "connection")
 
-def _promised(run: Run, answer: Sequence[str]) -> list[Point]:
+
+def _check_sustainable_rate(run: Run, answer: Sequence[str]) -> list[Point]:
     given, rate = as_number(answer[0]), run.record.found_per_s
     if rate is None:
-        raise not_shown(run, "a rate that held", "with a higher `p99_limit_ms` may")
+        raise not_shown(run, "a rate that met the latency limit", "with a higher `p99_limit_ms` may")
     return [
         Point(
             "most trials at this rate met the limit",
             given <= rate * 1.001,
-            "At this rate the run has no trials that held, or more that failed.",
-            "this run does not show that this rate holds",
+            "At this rate no trial met the latency limit, or most trials missed it.",
+            "this run does not show that this rate meets the limit",
         ),
         Point(
-            "no higher rate is known to hold",
+            "no higher rate is known to meet the limit",
             given >= rate * 0.9,
-            "A higher rate held too, in most of its trials.",
-            "a clearly higher rate holds too",
+            "A higher rate also met the limit, in most of its trials.",
+            "a clearly higher rate also meets the limit",
         ),
     ]
 
 
-def _what_grew(run: Run) -> set[str]:
-    """Just above the highest rate that held: both words where neither part is clearly the larger one."""
-    every, rate = blocks(run), run.record.found_per_s
-    failed = every[~every["holds"] & (every["offered_per_s"] > (rate or 0))]
+def _dominant_latency_parts(run: Run) -> set[str]:
+    """Return the part that dominates p99 latency at the first rate above capacity, or both if neither clearly does."""
+    trials, rate = blocks(run), run.record.found_per_s
+    failed = trials[~trials["holds"] & (trials["offered_per_s"] > (rate or 0))]
     if failed.empty:
-        raise not_shown(run, "what happens above the rate that holds", "with a higher `rate_high` does")
+        raise not_shown(run, "what happens above the highest sustainable rate", "with a higher `rate_high` does")
     first = next(each(failed.sort_values("offered_per_s")))
     share = first.service_p99_ms / first.p99_ms
-    return {name for name, of_it in (("query", share), ("connection", 1 - share)) if of_it > 0.4}
+    return {name for name, fraction in (("query", share), ("connection", 1 - share)) if fraction > 0.4}
 
 
-def _enough_users(run: Run, answer: Sequence[str]) -> list[Point]:
-    given, every = as_number(answer[0]), sweep.levels(run)
-    mine = every[every["arm"] == every["arm"].iloc[0]].set_index("vus")["requests_per_s"]
-    of_best = np.interp(given, mine.index.to_numpy(dtype=float), (mine / mine.max()).to_numpy())
-    fewer = mine[(mine.index < given) & (mine >= 0.95 * mine.max())]
+def _check_plateau(run: Run, answer: Sequence[str]) -> list[Point]:
+    given, levels = as_number(answer[0]), sweep.levels(run)
+    rates = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")["requests_per_s"]
+    share_of_best = np.interp(given, rates.index.to_numpy(dtype=float), (rates / rates.max()).to_numpy())
+    fewer = rates[(rates.index < given) & (rates >= 0.95 * rates.max())]
     return [
         Point(
             "throughput is not clearly lower than with more users",
-            bool(given >= mine.index.min() and of_best >= 0.85),
-            "More users got more requests per second answered, by more than a tenth.",
+            bool(given >= rates.index.min() and share_of_best >= 0.85),
+            "With more users, throughput was over 10 % higher.",
             "more users get clearly more requests per second",
         ),
         Point(
@@ -68,10 +68,33 @@ def _enough_users(run: Run, answer: Sequence[str]) -> list[Point]:
     ]
 
 
-def _mean_latency(run: Run) -> tuple[float, float]:
-    every = sweep.levels(run)
-    mine = every[every["arm"] == every["arm"].iloc[0]]
-    return around(float(mine.sort_values("vus")["mean_ms"].iloc[-1]), 0.05)
+def _mean_latency_bounds(run: Run) -> tuple[float, float]:
+    levels = sweep.levels(run)
+    first_arm = levels[levels["arm"] == levels["arm"].iloc[0]]
+    return around(float(first_arm.sort_values("vus")["mean_ms"].iloc[-1]), 0.05)
+
+
+def _rates_worksheet(run: Run) -> Worksheet:
+    by_rate = blocks(run).groupby("offered_per_s")["holds"]
+    rows = [[f"{rate:,.0f}", f"{len(group)}", f"{group.sum()}"] for rate, group in by_rate]
+    caption = f"The limit: a p99 latency of at most {run.parameter('p99_limit_ms', float):g} ms."
+    return Worksheet(caption, ["requests/s", "trials", "of them within the limit"], rows)
+
+
+def _latencies_worksheet(run: Run) -> Worksheet:
+    rows = [
+        [f"{row.offered_per_s:,.0f}", "yes" if row.holds else "no", f"{row.p99_ms:,.1f}", f"{row.service_p99_ms:,.1f}"]
+        for row in each(blocks(run).sort_values("offered_per_s"))
+    ]
+    heads = ["requests/s", "within the limit", "p99 latency, ms", "p99 of the query, ms"]
+    return Worksheet("A line for each trial.", heads, rows, {"PART": _LATENCY_PARTS})
+
+
+def _users_worksheet(run: Run) -> Worksheet:
+    levels = sweep.levels(run)
+    arm = levels["arm"].iloc[0]
+    rows = [[f"{row.vus:,.0f}", f"{row.requests_per_s:,.0f}"] for row in each(matching(levels, arm=arm))]
+    return Worksheet(f"The first arm, {arm}.", ["users", "requests/s"], rows)
 
 
 EXERCISES = (
@@ -80,56 +103,55 @@ EXERCISES = (
         task="Your service promises a p99 latency. What is the highest rate, in requests per second, at which this run "
         "shows that the promise is kept?",
         experiment="max-throughput",
-        check=_promised,
+        check=_check_sustainable_rate,
         answer=("RATE",),
-        worksheet=worksheets.trials,
+        worksheet=_rates_worksheet,
         guide=Guide(
             difficulty="easy",
             minutes=2,
-            hint="A rate holds if most of its trials held. One good trial may be luck.",
-            explanation="Capacity is the highest rate at which the promise about latency is kept, not the highest "
-            "that the server can answer at all. Near that rate a small disturbance builds a queue, so the same rate "
-            "holds in one trial and fails in the next. Promise less than you measured, to leave room for bursts and "
-            "for the loss of a server.",
-            solution="Take the highest rate at which most trials held.",
+            hint="A rate is sustainable if most of its trials met the latency limit. One good trial may be luck.",
+            explanation="Capacity is the highest rate at which the latency limit is met, not the highest that the "
+            "server can serve at all. Near that rate a small disturbance builds a queue, so the same rate passes in "
+            "one trial and fails in the next. Promise less than you measured, to leave room for bursts and for the "
+            "loss of a server.",
+            solution="Take the highest rate at which most trials met the limit.",
         ),
     ),
     RunExercise(
         name="say-what-grew",
-        task="Just above the highest rate that holds, the p99 latency is too long. What makes up most of it: the "
+        task="Just above the highest sustainable rate, the p99 latency is too high. What makes up most of it: the "
         "query, or the wait until it is sent on a connection? Answer query or connection.",
         experiment="max-throughput",
         check=word(
             "most of it is the {}",
-            lambda _: SLOW_PARTS,
-            _what_grew,
+            lambda _: _LATENCY_PARTS,
+            _dominant_latency_parts,
             "Compare the time of the query with the whole latency, at the lowest rate that failed.",
         ),
         answer=("PART",),
         caution="The wait counts from when a request was due. On a busy machine the load generator itself may be "
         "late, and then a request waits although a connection is free.",
-        worksheet=worksheets.trial_times,
+        worksheet=_latencies_worksheet,
         guide=Guide(
             difficulty="medium",
             minutes=3,
             hint="Latency is the wait until a request is sent, plus the query. Find the lowest rate that failed above "
-            "the one that holds, and compare the two times there.",
+            "the sustainable one, and compare the two times there.",
             explanation="Requests that arrive at a rate do not slow down when the server does. Once they come about "
-            "as fast as they are answered, they queue for a connection, and that wait can grow without limit while "
+            "as fast as they are served, they queue for a connection, and that wait can grow without limit while "
             "each query takes as long as before. If the query itself grew, the queue is inside the server, where too "
             "many connections share the CPU or a lock.",
-            solution="Just above the rate that holds, divide the p99 of the query by the p99 of the whole latency. "
+            solution="Just above the sustainable rate, divide the p99 of the query by the p99 of the whole latency. "
             "Above a half it is the query; below, the wait until it is sent.",
         ),
     ),
     RunExercise(
         name="find-the-plateau",
-        task="How many users does it take until more of them get no more requests per second? Of several arms, take "
-        "the first.",
+        task="At how many users does throughput stop growing? If the run has several arms, take the first.",
         experiment="concurrency-sweep",
-        check=_enough_users,
+        check=_check_plateau,
         answer=("USERS",),
-        worksheet=worksheets.users_and_rates,
+        worksheet=_users_worksheet,
         guide=Guide(
             difficulty="easy",
             minutes=2,
@@ -147,18 +169,18 @@ EXERCISES = (
         experiment="concurrency-sweep",
         check=figure(
             "the mean latency is {} ms",
-            _mean_latency,
-            "Users who never pause are always waiting for an answer. Little's law gives the rest.",
+            _mean_latency_bounds,
+            "Users who never pause are always waiting for a response. Little's law gives the rest.",
         ),
         answer=("MS",),
-        worksheet=worksheets.users_and_rates,
+        worksheet=_users_worksheet,
         guide=Guide(
             difficulty="medium",
             minutes=3,
-            hint="Little's law: requests under way = requests per second × mean latency. How many requests are "
-            "under way?",
-            explanation="Little's law says that the mean number of requests under way is the throughput times the "
-            "mean latency, in any system that is stable. Users who never pause have one request under way each, so "
+            hint="Little's law: requests in flight = requests per second × mean latency. How many requests are "
+            "in flight?",
+            explanation="Little's law says that the mean number of requests in flight is the throughput times the "
+            "mean latency, in any system that is stable. Users who never pause have one request in flight each, so "
             "the mean latency is the users divided by the throughput. On the plateau twice the users therefore wait "
             "twice as long, and the latency of such a test says more about the test than about the server.",
             solution="1000 × users ÷ requests per second, of the line with the most users. With 512 users and "

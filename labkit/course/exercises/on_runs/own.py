@@ -1,4 +1,4 @@
-"""Exercises on runs that students make for questions of their own."""
+"""Exercises in which students design their own runs: custom SQL scripts, repeated runs and A/B comparisons."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from labkit.results.schema import LoadBlock
 from labkit.results.scripts import script_text
 from labkit.results.store import Run, RunStore
 
-_ALIKE = ("seed",)
-"""Parameters that may differ without counting as a difference: they only change what is random."""
-_LISTED = 8
-_SHORTER = ("interventions_s=0", "arms=primary-only,replicas-round-robin")
+_IGNORED_PARAMETERS = ("seed",)
+"""Parameters that are ignored when runs are compared, because they only affect random values."""
+_MAX_LISTED_RUNS = 8
+_SHORT_RUN = ("interventions_s=0", "arms=primary-only,replicas-round-robin")
 _TABLES = Blank(
     "setup",
     "Your tables",
@@ -35,9 +35,9 @@ _SCRIPT = Blank(
 )
 
 
-def _one_change(_: Run, answer: Sequence[str]) -> list[Point]:
+def _check_single_change(_: Run, answer: Sequence[str]) -> list[Point]:
     a, b = compare.sides(*answer)
-    changed = [name for name in compare.parameters(a, b)["parameter"] if name not in _ALIKE]
+    changed = [name for name in compare.parameters(a, b)["parameter"] if name not in _IGNORED_PARAMETERS]
     rates = compare.runs(a, b, ["requests_per_s"])
     differs = bool(((rates["relative_low"] > 0) | (rates["relative_high"] < 0)).any())
     return [
@@ -52,107 +52,109 @@ def _one_change(_: Run, answer: Sequence[str]) -> list[Point]:
             len(changed) == 1,
             "If two things change, which of them made the difference?"
             if changed
-            else "All runs were asked to do the same.",
+            else "All runs have the same parameters.",
             f"{len(changed)} parameters differ between the sides, not one",
         ),
         Point(
             "requests per second differ by more than chance",
             differs,
-            "Every interval includes zero: try a larger change, or more runs.",
+            "Every confidence interval includes zero: try a larger change, or more runs.",
             "the difference in requests per second could be chance",
         ),
     ]
 
 
-def _own_question(run: Run, _: Sequence[str]) -> list[Point]:
-    found = frames.headline(run)
+def _check_own_script(run: Run, _: Sequence[str]) -> list[Point]:
+    headline = frames.headline(run)
     return [
         Point(
             "the load is a script of yours",
-            bool(_files(run)),
+            bool(_script_names(run)),
             "Set `workload` to a file with the statements that you want to know about; docs/own_queries.md has one.",
-            "the load of this run is no script of yours",
+            "the load of this run is not a script of yours",
         ),
         Point(
-            "it was asked of the primary alone and of replicas",
-            len(found["arm"].unique()) > 1,
+            "the script ran on the primary alone and on replicas",
+            len(headline["arm"].unique()) > 1,
             "Statements that write stay on the primary, so replicas cannot be compared with it.",
             "this run does not compare the primary with replicas",
         ),
-        _all_right(run),
+        _no_errors_point(run),
         Point(
-            "differences have intervals",
+            "differences have confidence intervals",
             bool(compare.arms(run, ["requests_per_s"])["relative_low"].notna().any()),
             "With fewer than three rounds a difference cannot be distinguished from chance.",
-            "this run has too few rounds for an interval",
+            "this run has too few rounds for a confidence interval",
         ),
     ]
 
 
-def _files(run: Run) -> list[str]:
-    """The names of the student's own scripts that were asked for."""
-    # The users table is seeded for labkit's workloads alone.
+def _script_names(run: Run) -> list[str]:
+    """Return the file names of the student's own scripts in the run's `workload` parameter."""
+    # Only labkit's built-in workloads seed the users table, so a dataset identifies them.
     measured = [block.workload.partition(",")[0] for block in run.blocks_of(LoadBlock) if run.record.dataset]
-    asked = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
-    return [Path(name).name for name in asked if name and name not in (*get_args(BuiltInScript), *measured)]
+    requested = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
+    return [Path(name).name for name in requested if name and name not in (*get_args(BuiltInScript), *measured)]
 
 
-def _script(run: Run) -> str:
-    """What was asked, as it was recorded; empty if it was no file of somebody's. Raises RunError, RunDamaged."""
-    return "\n".join(script_text(run, name) for name in _files(run))
+def _recorded_scripts(run: Run) -> str:
+    """Return the recorded text of the student's scripts, or "" if there are none. Raises RunError, RunDamaged."""
+    return "\n".join(script_text(run, name) for name in _script_names(run))
 
 
-def _checked_answers(run: Run, _: Sequence[str]) -> list[Point]:
+def _check_expectations(run: Run, _: Sequence[str]) -> list[Point]:
     return [
         Point(
-            "the script says what an answer must be like",
-            any(expected(line.rpartition("--")[2]) for line in _script(run).splitlines() if "--" in line),
+            "the script checks its query results",
+            any(expected(line.rpartition("--")[2]) for line in _recorded_scripts(run).splitlines() if "--" in line),
             "A comment after a statement tells labkit what to expect of it; docs/own_queries.md has them.",
-            "no script of this run says what an answer must be like",
+            "no script of this run checks its query results",
         ),
-        _all_right(run),
+        _no_errors_point(run),
     ]
 
 
-def _all_right(run: Run) -> Point:
+def _no_errors_point(run: Run) -> Point:
     hint = "Some requests failed; the report says with which SQLSTATE."
     return Point(
-        "every answer was right",
+        "every request succeeded",
         int(frames.headline(run)["errors"].sum()) == 0,
         hint,
-        "some requests failed, or got a wrong answer",
+        "some requests failed, or returned a wrong result",
     )
 
 
-def _repeated(run: Run, answer: Sequence[str]) -> list[Point]:
-    """The run and the one before it: of the first load and arm, requests per second."""
+def _check_repeated_run(run: Run, answer: Sequence[str]) -> list[Point]:
+    """Check the student's throughput difference between this run and the previous one (first workload and arm)."""
     (before,), _ = compare.sides("previous", str(run.path))
-    changed = [name for name in compare.parameters([before], [run])["parameter"] if name not in _ALIKE]
-    first, second = (float(frames.headline(each)["requests_per_s"].iloc[0]) for each in (before, run))
-    differs, given = 100 * abs(second / first - 1), as_number(answer[0])
+    changed = [name for name in compare.parameters([before], [run])["parameter"] if name not in _IGNORED_PARAMETERS]
+    first, second = (float(frames.headline(compared)["requests_per_s"].iloc[0]) for compared in (before, run))
+    difference, given = 100 * abs(second / first - 1), as_number(answer[0])
     return [
         Point(
-            "the last two runs were asked to do the same",
+            "the last two runs have the same parameters",
             not changed,
             "Run the experiment again, without changing a parameter.",
             "the last two runs have different parameters",
         ),
         Point(
             f"their requests per second differ by {answer[0]} %",
-            abs(abs(given) - differs) <= 0.5,
+            abs(abs(given) - difference) <= 0.5,
             "Of the first arm: by how many percent is the later run's figure larger or smaller than the earlier one's?",
             f"their requests per second do not differ by {answer[0]} %",
         ),
     ]
 
 
-def _last_runs(run: Run) -> Worksheet:
-    """This run and those before it, each with the parameters in which it differs from this one."""
+def _recent_runs_worksheet(run: Run) -> Worksheet:
+    """Tabulate this run and its predecessors, each with the parameters in which it differs from this run."""
     store, rows = RunStore(run.path.parents[1]), []
-    for name in [name for name in store.ids(run.experiment) if name <= run.id][-_LISTED:]:
-        with contextlib.suppress(RunError):  # one that was cut off has no figures
+    for name in [name for name in store.ids(run.experiment) if name <= run.id][-_MAX_LISTED_RUNS:]:
+        with contextlib.suppress(RunError):  # an interrupted run has no results
             other = store.open(name)
-            changed = [name for name in compare.parameters([other], [run])["parameter"] if name not in _ALIKE]
+            changed = [
+                name for name in compare.parameters([other], [run])["parameter"] if name not in _IGNORED_PARAMETERS
+            ]
             differs = ", ".join(f"{name}={other.parameters.get(name)}" for name in changed)
             for rate in frames.headline(other)["requests_per_s"].iloc[:1]:
                 rows.append([other.id.rpartition("-")[2], differs or "nothing", f"{rate:,.0f}"])
@@ -165,13 +167,13 @@ EXERCISES = (
         name="change-one-thing",
         lesson="16_compare_runs.ipynb",
         task="Show that one parameter makes a difference. Run read-scaling three times with a change and three times "
-        "without, in turns. Then name both sides, each with its runs separated by commas.",
+        "without, alternating. Then name both sides, each with its runs separated by commas.",
         experiment="read-scaling",
-        check=_one_change,
+        check=_check_single_change,
         answer=("RUNS_A", "RUNS_B"),
-        worksheet=_last_runs,
+        worksheet=_recent_runs_worksheet,
         blanks=(Blank("", "Change for the next run (name=value, or nothing)"),),
-        shorter=(*_SHORTER, "workloads=get-user"),
+        shorter=(*_SHORT_RUN, "workloads=get-user"),
         of_several_runs=True,
         guide=Guide(
             difficulty="hard",
@@ -179,10 +181,10 @@ EXERCISES = (
             hint="Choose a change that is large beside the noise, such as `connections=2` against 16. Make "
             "three runs with it and three without.",
             explanation="Two runs differ even when nothing was changed, so one run on each side cannot tell a change "
-            "from noise. Several runs on each side show how large the noise is, and the interval of the difference "
-            "takes it into account. With exactly one parameter changed there is one suspect, and if the sides take "
-            "turns, a slow quarter of an hour affects both.",
-            solution="Make six runs in turns: without a change, with connections=2, without, with, without, with. "
+            "from noise. Several runs on each side show how large the noise is, and the confidence interval of the "
+            "difference takes it into account. With exactly one parameter changed there is one suspect, and if the "
+            "runs alternate, a slow quarter of an hour affects both.",
+            solution="Make six alternating runs: without a change, with connections=2, without, with, without, with. "
             "Name the first, third and fifth as side A, and the others as side B.",
         ),
     ),
@@ -192,9 +194,9 @@ EXERCISES = (
         task="What would replicas do for a query of yours? A script is the SQL that each user sends again and again. "
         "Write one that reads an order: `\\set` draws a new `:id` each time.",
         experiment="read-scaling",
-        check=_own_question,
+        check=_check_own_script,
         blanks=(_TABLES, _SCRIPT),
-        shorter=_SHORTER,
+        shorter=_SHORT_RUN,
         guide=Guide(
             difficulty="easy",
             minutes=3,
@@ -211,18 +213,19 @@ EXERCISES = (
         name="look-at-the-answers",
         lesson="15_your_own_queries.ipynb",
         task="A query that finds nothing is fast, and proves nothing. Write a script that reads an order, and have "
-        "every answer checked: a comment such as `-- expect rows=3` after a statement says what is right.",
+        "every result checked: a comment such as `-- expect rows=3` after a statement says what is right.",
         experiment="read-scaling",
-        check=_checked_answers,
+        check=_check_expectations,
         blanks=(_TABLES, _SCRIPT),
-        shorter=_SHORTER,
+        shorter=_SHORT_RUN,
         guide=Guide(
             difficulty="medium",
             minutes=4,
             hint="How many rows does a query by the primary key return? Put `-- expect rows=1` on the line after it.",
-            explanation="A load test counts answers, and an error or an empty result is usually the quickest answer "
-            "that a server can give. A wrong key, a missing table or a replica that is behind can therefore look like "
-            "a gain. With an expectation in the script, such answers count as failures and not as throughput.",
+            explanation="A load test counts responses, and an error or an empty result is usually the quickest "
+            "response that a server can give. A wrong key, a missing table or a replica that is behind can therefore "
+            "look like a gain. With an expectation in the script, such responses count as failures and not as "
+            "throughput.",
             solution="\\set id random(1, 10000)\n"
             "SELECT total FROM orders WHERE id = :id;\n"
             "-- expect rows=1\n"
@@ -233,12 +236,12 @@ EXERCISES = (
         name="repeat-a-run",
         lesson="16_compare_runs.ipynb",
         task="Make the same run of read-scaling twice. By how many percent do the requests per second of the primary "
-        "alone differ? To half a percent is right; keep the number in mind when you compare others.",
+        "alone differ? Within half a percentage point is right; keep the number in mind when you compare others.",
         experiment="read-scaling",
-        check=_repeated,
+        check=_check_repeated_run,
         answer=("PERCENT",),
-        worksheet=_last_runs,
-        shorter=(*_SHORTER, "workloads=get-user"),
+        worksheet=_recent_runs_worksheet,
+        shorter=(*_SHORT_RUN, "workloads=get-user"),
         of_several_runs=True,
         guide=Guide(
             difficulty="easy",

@@ -1,4 +1,8 @@
-"""Exercises on live servers: each breaks or changes something on a cluster, and can tell whether it was solved."""
+"""Exercises that are solved on a live cluster.
+
+Each one breaks or reconfigures a new cluster, and then checks the student's repair or diagnosis against the servers.
+`exercise` has the shared class and helpers, and `psql_console` runs the student's SQL from a notebook.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +12,8 @@ from labkit.course.exercises.on_servers import commits, connections, promotion, 
 from labkit.course.exercises.on_servers.exercise import Exercise
 
 EXERCISES: Mapping[str, Exercise] = {
-    each.name: each
-    for each in (
+    exercise.name: exercise
+    for exercise in (
         connections.FIND_PRIMARY,
         replicas.STALE,
         replicas.SLOT,
@@ -22,4 +26,4 @@ EXERCISES: Mapping[str, Exercise] = {
         connections.FAILOVER,
     )
 }
-"""By name, in the order of the course."""
+"""All exercises on live servers by name, in course order."""

@@ -1,4 +1,4 @@
-"""Who is primary after a failover, and connection strings that lead users past a server that hangs or was lost."""
+"""Exercises on finding the primary after a failover, and on libpq connection strings with several hosts."""
 
 from __future__ import annotations
 
@@ -26,15 +26,17 @@ from labkit.course.exercises.on_servers.exercise import (
 from labkit.course.exercises.points import Guide, Point
 from labkit.errors import BadInput, ClusterError
 
-_HANGS = "A server that hangs still takes connections: libpq waits for its answer. For how long, and what then?"
-PATIENCE_S = 4.0
-"""The time in which a new connection has to be answered; up to version 16 libpq gives no server less than 2 s."""
-TRIES = 20
-"""With this many connections, chance misses one of two servers in two out of a million cases."""
+_HANGING_SERVER_HINT = (
+    "A server that hangs still takes connections: libpq waits for its response. For how long, and what then?"
+)
+CONNECT_LIMIT_S = 4.0
+"""The time limit for a new connection. Up to version 16, libpq's connect_timeout is at least 2 s per server."""
+CONNECTION_ATTEMPTS = 20
+"""With this many connections, random balancing misses one of two servers only twice in a million checks."""
 
 
-def _promote_and_follow(cluster: Cluster) -> None:
-    """Promote either replica, after which the other one follows it. The old primary is lost."""
+def _fail_over(cluster: Cluster) -> None:
+    """Kill the primary, promote a random replica, and point the other replica at the new primary."""
     primary, rows = cluster.primary(), ExerciseRows(100 + secrets.randbelow(900))
     with primary.session() as connection:
         rows.create(connection)
@@ -44,7 +46,7 @@ def _promote_and_follow(cluster: Cluster) -> None:
     other.repoint(promoted)
 
 
-def _who_is_primary(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
+def _check_primary(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
     named, rows = node_and_rows(cluster, answer)
     primary = cluster.primary()
     return [
@@ -63,17 +65,17 @@ def _who_is_primary(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
     ]
 
 
-def _reads_go_on(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
-    """Has either replica hang in turn: it is there, and does not answer."""
+def _check_reader_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
+    """Check that the connection string balances over the replicas, and still works while either one is frozen."""
     (conninfo,) = answer
     replicas = cluster.replicas()
     ports = {node.port for node in replicas}
     _reached(cluster, conninfo)
-    reached = _ports(cluster, conninfo)
+    reached = _reached_ports(cluster, conninfo)
     answered = []
     for node in replicas:
         with hanging(node):
-            answered.append(_ports(cluster, conninfo) == ports - {node.port})
+            answered.append(_reached_ports(cluster, conninfo) == ports - {node.port})
         if not answered[-1]:
             break
     return [
@@ -85,58 +87,59 @@ def _reads_go_on(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
             "new connections miss a replica, or reach the primary",
         ),
         Point(
-            f"while either replica hangs, a new connection is answered by the other within {PATIENCE_S:g} s",
+            f"while either replica hangs, a new connection reaches the other within {CONNECT_LIMIT_S:g} s",
             all(answered),
-            _HANGS,
-            f"while a replica hangs, some new connections get no answer within {PATIENCE_S:g} s",
+            _HANGING_SERVER_HINT,
+            f"while a replica hangs, some new connections get no response within {CONNECT_LIMIT_S:g} s",
         ),
     ]
 
 
-def _writes_find_the_primary(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
+def _check_writer_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
     (conninfo,) = answer
     primary, replicas = cluster.primary().port, cluster.replicas()
     reached = {_reached(cluster, conninfo)}
-    keywords = _keywords(conninfo)
+    keywords = _parse_conninfo(conninfo)
     hosts = str(keywords.pop("hostaddr", None) or keywords.get("host") or "").split(",")
     ports = str(keywords.get("port") or "").split(",")
     servers = list(zip(hosts, ports * len(hosts) if len(ports) == 1 else ports, strict=True))
 
-    def naming(servers: Iterable[tuple[str, str]]) -> str:
-        """The same string with these servers, in this order."""
+    def with_servers(servers: Iterable[tuple[str, str]]) -> str:
+        """Return the student's connection string with its hosts and ports replaced by `servers`."""
         hosts, ports = map(",".join, zip(*servers, strict=True))
         return make_conninfo("", **keywords | {"host": hosts, "port": ports})
 
-    reached.add(_reached(cluster, naming(reversed(servers))))
-    refused = [not _answers(cluster, naming([(node.host, str(node.port))])) for node in replicas]
-    primary_last = naming(sorted(servers, key=lambda server: server[1] == str(primary)))
-    found = []
+    reached.add(_reached(cluster, with_servers(reversed(servers))))
+    refused = [not _answers(cluster, with_servers([(node.host, str(node.port))])) for node in replicas]
+    primary_last = with_servers(sorted(servers, key=lambda server: server[1] == str(primary)))
+    connected = []
     for node in replicas:
         with hanging(node):
-            found.append(_answers(cluster, primary_last))
+            connected.append(_answers(cluster, primary_last))
     return [
         Point(
-            "it leads to the primary, in whichever order it names the servers",
+            "the string leads to the primary, in whichever order it names the servers",
             reached == {primary} and all(refused),
-            "Replicas answer too, and libpq takes the first server that does, unless you say which kind you need.",
-            "it can lead writers to a replica",
+            "Replicas accept connections too, and libpq takes the first server that does, unless you say which kind "
+            "you need.",
+            "the string can lead writers to a replica",
         ),
         Point(
-            "it names every server that may become the primary",
+            "the string names every server that may become the primary",
             set(ports) >= {str(node.port) for node in cluster.nodes},
             "Each of the three may be promoted at some time, also the one that is down now.",
-            "it leaves out a server that may become the primary",
+            "the string leaves out a server that may become the primary",
         ),
         Point(
-            f"while another server hangs, it leads to the primary within {PATIENCE_S:g} s",
-            all(found),
-            _HANGS,
-            f"while another server hangs, it does not reach the primary within {PATIENCE_S:g} s",
+            f"while another server hangs, the string leads to the primary within {CONNECT_LIMIT_S:g} s",
+            all(connected),
+            _HANGING_SERVER_HINT,
+            f"while another server hangs, the string does not reach the primary within {CONNECT_LIMIT_S:g} s",
         ),
     ]
 
 
-def _keywords(conninfo: str) -> dict[str, str | int | None]:
+def _parse_conninfo(conninfo: str) -> dict[str, str | int | None]:
     try:
         return dict(conninfo_to_dict(conninfo))
     except ProgrammingError as error:
@@ -144,9 +147,9 @@ def _keywords(conninfo: str) -> dict[str, str | int | None]:
 
 
 def _reached(cluster: Cluster, conninfo: str) -> int:
-    """The port of the server that it leads to. Raises BadInput with libpq's words if it leads to none.
+    """Connect and return the server's port. Raises BadInput with libpq's message if the connection fails.
 
-    Raises ClusterError if another program has the port of a stopped server: libpq would not go on to the next one.
+    Raises ClusterError if another program listens on a stopped server's port, since libpq would not try the next host.
     """
     for node in cluster.nodes:
         if not node.control.running():
@@ -155,43 +158,45 @@ def _reached(cluster: Cluster, conninfo: str) -> int:
             except ClusterError as error:
                 error.remedies = (advice("end that process"), advice("begin the exercise again"))
                 raise
-    asked = _ask(cluster, conninfo)
-    if asked is None or asked.returncode:
-        said = " ".join(asked.stderr.split()) if asked else f"no answer within {PATIENCE_S:g} s"
-        raise BadInput(f"this connection string leads to no server: {said}")
-    return int(asked.stdout)
+    process = _query_port(cluster, conninfo)
+    if process is None or process.returncode:
+        reason = " ".join(process.stderr.split()) if process else f"no response within {CONNECT_LIMIT_S:g} s"
+        raise BadInput(f"this connection string leads to no server: {reason}")
+    return int(process.stdout)
 
 
-def _ports(cluster: Cluster, conninfo: str) -> set[int]:
-    """The ports of the servers that answered `TRIES` new connections; and 0 if one was refused, or not answered in
-    time.
-    """
-    with ThreadPoolExecutor(TRIES) as pool:
-        asked = list(pool.map(lambda _: _ask(cluster, conninfo), range(TRIES)))
-    return {0 if each is None or each.returncode else int(each.stdout) for each in asked}
+def _reached_ports(cluster: Cluster, conninfo: str) -> set[int]:
+    """Open `CONNECTION_ATTEMPTS` connections and return the ports reached, with 0 for a failure or timeout."""
+    with ThreadPoolExecutor(CONNECTION_ATTEMPTS) as pool:
+        processes = list(pool.map(lambda _: _query_port(cluster, conninfo), range(CONNECTION_ATTEMPTS)))
+    return {0 if process is None or process.returncode else int(process.stdout) for process in processes}
 
 
 def _answers(cluster: Cluster, conninfo: str) -> bool:
-    asked = _ask(cluster, conninfo)
-    return asked is not None and asked.returncode == 0
+    process = _query_port(cluster, conninfo)
+    return process is not None and process.returncode == 0
 
 
-def _ask(cluster: Cluster, conninfo: str) -> subprocess.CompletedProcess[str] | None:
-    """Have psql, whose libpq is that of most clients, ask a server for its port; None if that took too long.
+def _query_port(cluster: Cluster, conninfo: str) -> subprocess.CompletedProcess[str] | None:
+    """Query the server's port with psql, which uses libpq as most clients do. Return None on timeout.
 
-    Since version 16 libpq can choose among hosts, also where the servers are older.
+    psql must be version 16 or later for `load_balance_hosts`; the servers may be older.
     """
-    _keywords(conninfo)
-    known = conninfo_to_dict(cluster.nodes[0].conninfo("app"))
-    added = {"PGUSER": known["user"], "PGPASSWORD": known["password"], "PGDATABASE": known["dbname"]}
-    added["PGREQUIREAUTH"] = SCRAM  # whoever has the port of a dead server may ask for the password in clear text
+    _parse_conninfo(conninfo)
+    credentials = conninfo_to_dict(cluster.nodes[0].conninfo("app"))
+    variables = {
+        "PGUSER": credentials["user"],
+        "PGPASSWORD": credentials["password"],
+        "PGDATABASE": credentials["dbname"],
+    }
+    variables["PGREQUIREAUTH"] = SCRAM  # another program on a dead server's port could ask for a cleartext password
     try:
         return subprocess.run(
             [binaries.newer_psql(16), "--dbname", conninfo, "-XAtwc", "SELECT inet_server_port()"],
-            env=os.environ | {name: str(value) for name, value in added.items()},
+            env=os.environ | {name: str(value) for name, value in variables.items()},
             capture_output=True,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=CONNECT_LIMIT_S,
         )
     except subprocess.TimeoutExpired:
         return None
@@ -201,9 +206,9 @@ FIND_PRIMARY = Exercise(
     name="find-the-primary",
     lesson="00_start_here.ipynb",
     task="In the night the primary was lost, and somebody promoted a replica. Which server accepts writes now, and how "
-    "many rows has its table `exercise`?",
-    prepare=_promote_and_follow,
-    check=_who_is_primary,
+    "many rows does its table `exercise` have?",
+    prepare=_fail_over,
+    check=_check_primary,
     answer=("NODE", "ROWS"),
     first_sql="SELECT count(*) FROM exercise;",
     guide=Guide(
@@ -222,11 +227,11 @@ FIND_PRIMARY = Exercise(
 PAUSE = Exercise(
     name="survive-a-pause",
     lesson="09_who_chooses_the_replica.ipynb",
-    task="Readers find the replicas with one connection string of libpq. Write it: both replicas get work, the primary "
-    f"gets none, and while either replica hangs a new connection is answered within {PATIENCE_S:g} s. User, password "
-    "and database are known. This takes libpq 16 or later.",
+    task="Readers find the replicas with one libpq connection string. Write it: both replicas get work, the primary "
+    f"gets none, and while either replica hangs a new connection succeeds within {CONNECT_LIMIT_S:g} s. User, password "
+    "and database are known. This needs libpq 16 or later.",
     prepare=lambda cluster: cluster.wait_for_catchup(20),
-    check=_reads_go_on,
+    check=_check_reader_conninfo,
     caution="connect_timeout helps new connections only: one that is open hangs with its server.",
     answer=("CONNECTION_STRING",),
     first_sql="SELECT inet_server_port(), pg_is_in_recovery();",
@@ -245,11 +250,11 @@ PAUSE = Exercise(
 FAILOVER = Exercise(
     name="follow-the-primary",
     lesson="14_who_should_promote.ipynb",
-    task="Whoever promotes, writers have to notice. One server was lost and another one was promoted. Write a "
-    "connection string of libpq that leads writers to the primary now, and after the next failovers too, also past a "
-    "server that hangs. User, password and database are known.",
-    prepare=_promote_and_follow,
-    check=_writes_find_the_primary,
+    task="Whoever promotes, writers have to notice. One server was lost and another one was promoted. Write a libpq "
+    "connection string that leads writers to the primary now, and after the next failovers too, also past a server "
+    "that hangs. User, password and database are known.",
+    prepare=_fail_over,
+    check=_check_writer_conninfo,
     caution="An open connection still hangs with its server, and an old primary that nobody fenced is read-write too.",
     answer=("CONNECTION_STRING",),
     first_sql="SELECT inet_server_port(), pg_is_in_recovery();",
@@ -260,7 +265,7 @@ FAILOVER = Exercise(
         "kind of server will do; another keyword limits the wait for each.",
         explanation="With `target_session_attrs=read-write`, libpq tries one host after another and keeps the first "
         "session that may write. The string names all three servers, because any of them may be the primary after the "
-        "next failover. A dead server refuses at once, but one that hangs says nothing, and only `connect_timeout` "
+        "next failover. A dead server refuses at once, but one that hangs never responds, and only `connect_timeout` "
         "makes libpq go on past it.",
         solution="host=127.0.0.1,127.0.0.1,127.0.0.1 port=PORT_OF_PG1,PORT_OF_PG2,PORT_OF_PG3 "
         "target_session_attrs=read-write connect_timeout=2",

@@ -1,4 +1,7 @@
-"""Servers for an exercise in a lesson, and psql on them. They end with this process, however that ends."""
+"""A temporary cluster for an exercise in a notebook, and psql sessions on its servers.
+
+The servers stop when this process ends, even if it is killed.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +24,14 @@ from labkit.clusters.system import binaries
 from labkit.course.exercises.on_servers.exercise import REPLICAS, Exercise
 from labkit.ha import leases
 
-PATIENCE_S = 10.0
-_TO_CANCEL_S = 3.0
-_MOST_BYTES = 20_000
+PSQL_TIMEOUT_S = 10.0
+_CANCEL_GRACE_S = 3.0
+_MAX_OUTPUT_BYTES = 20_000
 
 
 @contextlib.contextmanager
 def servers_for(exercise: Exercise) -> Iterator[Cluster]:
-    """A new cluster with the task set. Raises ClusterError."""
+    """Yield a new temporary cluster that is prepared for the exercise. Raises ClusterError."""
     name = leases.unique_name()
     with leases.temporary(EMBEDDED.name, name):
         cluster = providers.provider(EMBEDDED.name).up(ClusterSpec(name, REPLICAS))
@@ -37,14 +40,14 @@ def servers_for(exercise: Exercise) -> Iterator[Cluster]:
         yield cluster
 
 
-def psql(node: Node, typed: str, patience_s: float = PATIENCE_S) -> str:
-    """What psql prints for these lines, errors too. What takes longer than `patience_s` is cancelled, as by Ctrl-C."""
+def psql(node: Node, typed: str, patience_s: float = PSQL_TIMEOUT_S) -> str:
+    """Run the input in psql and return its output, errors included. Cancel it after `patience_s`, as Ctrl-C would."""
     if not node.control.running():
         return "The server is not running."
     keywords = conninfo_to_dict(node.own_conninfo(application_name="psql"))
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
-    environment |= {"PGPASSWORD": str(keywords.pop("password")), "PGCLIENTENCODING": "UTF8"}  # not on a command line
-    # In portions, or psql would hold all rows of a huge result.
+    environment |= {"PGPASSWORD": str(keywords.pop("password")), "PGCLIENTENCODING": "UTF8"}  # hidden from `ps`
+    # Without FETCH_COUNT, psql would buffer all rows of a huge result.
     options = ["-Xw", "--set=ON_ERROR_STOP=1", "--set=FETCH_COUNT=1000", "--dbname", make_conninfo("", **keywords)]
     with tempfile.TemporaryFile() as lines:
         lines.write(typed.encode(errors="replace"))
@@ -57,31 +60,31 @@ def psql(node: Node, typed: str, patience_s: float = PATIENCE_S) -> str:
             stderr=subprocess.STDOUT,
             start_new_session=True,
         ) as process:
-            return _printed(process, patience_s)
+            return _read_output(process, patience_s)
 
 
-def _printed(process: subprocess.Popen[bytes], patience_s: float) -> str:
-    read, is_late = threading.Event(), threading.Event()
+def _read_output(process: subprocess.Popen[bytes], timeout_s: float) -> str:
+    finished, timed_out = threading.Event(), threading.Event()
 
     def send(number: signal.Signals) -> None:
         with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS refuses a group that has ended
             os.killpg(process.pid, number)
 
     def watch() -> None:
-        if not read.wait(patience_s):
-            is_late.set()
+        if not finished.wait(timeout_s):
+            timed_out.set()
             send(signal.SIGINT)
-            read.wait(_TO_CANCEL_S)
+            finished.wait(_CANCEL_GRACE_S)
         send(signal.SIGKILL)
 
     watcher = threading.Thread(target=watch)
     watcher.start()
     assert process.stdout is not None
     try:
-        printed = process.stdout.read(_MOST_BYTES)
+        output = process.stdout.read(_MAX_OUTPUT_BYTES)
     finally:
-        read.set()
+        finished.set()
         watcher.join()
-    notes = [f"Cancelled after {patience_s:g} s."] * is_late.is_set()
-    notes += ["The rest is left out."] * (len(printed) == _MOST_BYTES)
-    return "\n".join([printed.decode(errors="replace").rstrip(), *notes]).strip("\n")
+    notes = [f"Cancelled after {timeout_s:g} s."] * timed_out.is_set()
+    notes += ["The rest is left out."] * (len(output) == _MAX_OUTPUT_BYTES)
+    return "\n".join([output.decode(errors="replace").rstrip(), *notes]).strip("\n")

@@ -1,4 +1,4 @@
-"""What an exercise is: a task, what is done to the servers before it, and what is asked of them afterwards."""
+"""The `Exercise` class for live clusters, the files that track its state, and helpers for setup and checks."""
 
 from __future__ import annotations
 
@@ -26,27 +26,27 @@ from labkit.clusters.waiting import wait_until
 from labkit.course.exercises.points import Guide, Point
 from labkit.errors import BadInput, WaitTimeout
 
-FOLLOW_S = 3.0
-"""For a replica that was told to follow a server, and does not stream from it yet."""
+STREAMING_TIMEOUT_S = 3.0
+"""How long to wait for a repointed replica to start streaming."""
 SETTLED_S = 1.0
 """After a reload it may take this long until every process of a server uses the new settings."""
 REPLICAS = 2
-_RECEIVES = """
+_IS_RECEIVING = """
 SELECT FROM pg_stat_wal_receiver
 WHERE status = 'streaming' AND sender_port = %s AND received_tli = %s AND flushed_lsn >= %s::pg_lsn
 """
-_TRIES_AGAIN = {"wal_retrieve_retry_interval": "1s"}
-"""Retry interval of a refused replica. With the default of 5 s, a repair would be judged too early."""
+_FAST_RETRY = {"wal_retrieve_retry_interval": "1s"}
+"""With the default of 5 s, a repair could be checked before the replica has tried to reconnect."""
 
 
 @dataclass(frozen=True)
 class Exercise:
-    """A task on a cluster of its own, with a primary and two replicas that nothing else uses.
+    """An exercise on a dedicated cluster of one primary and two replicas.
 
-    `prepare` takes the healthy cluster and sets the task. `check` asks the servers and changes nothing that was
-    solved; its second argument is what the student answered, as many words as `answer` names. Both raise ClusterError,
-    `check` BadInput for an invalid answer. `caution` is said once it is solved: what the solution costs where
-    others depend on it. `first_sql` is a statement with which to look around.
+    `prepare` sets up the problem on the healthy cluster. `check` queries the servers without undoing the solution; its
+    second argument is the student's answer, with one value per name in `answer`. Both raise ClusterError, and `check`
+    raises BadInput for an invalid answer. `caution`, shown once the exercise is solved, names the solution's drawbacks
+    in production. `first_sql` is a statement with which to start exploring.
     """
 
     name: str
@@ -60,83 +60,88 @@ class Exercise:
     caution: str = ""
 
     def begin(self, cluster: Cluster) -> None:
-        """Set the task. Raises ClusterError."""
+        """Prepare the cluster for this exercise. Raises ClusterError."""
         for replica in cluster.replicas():
-            replica.configure(_TRIES_AGAIN)
+            replica.configure(_FAST_RETRY)
         note(cluster, _UNFINISHED)
         self.prepare(cluster)
         note(cluster, self.name)
 
     def check_begun(self, cluster: Cluster) -> None:
-        """Raises BadInput unless the cluster is this exercise's, with as many servers as it began with."""
-        begun, servers = begun_on(cluster), 1 + REPLICAS
-        if begun != self.name:
-            found = f"is the exercise {begun}" if begun else "was made for no exercise"
+        """Raise BadInput unless the cluster was prepared for this exercise and still has its original size."""
+        current, servers = begun_on(cluster), 1 + REPLICAS
+        if current != self.name:
+            problem = f"is the exercise {current}" if current else "was made for no exercise"
         elif len(cluster.nodes) != servers:
-            found = f"has {len(cluster.nodes)} servers, and the exercise began with {servers}"
+            problem = f"has {len(cluster.nodes)} servers, and the exercise began with {servers}"
         else:
             return
-        helps = begin(self.name, cluster.name if begun else "", discard=bool(unsolved_on(cluster)))
-        raise BadInput(f"cluster {cluster.name} {found}", remedy=helps)
+        remedy = begin(self.name, cluster.name if current else "", discard=bool(unsolved_on(cluster)))
+        raise BadInput(f"cluster {cluster.name} {problem}", remedy=remedy)
 
 
 _UNFINISHED = "that was cut off while it was set up"
 
 
 def begin(exercise: str, cluster: str = "", *, discard: bool = False) -> Remedy:
-    """The remedy that sets an exercise, which `begun_on` may have named, on that cluster or the usual one."""
+    """Build the remedy that starts an exercise on `cluster`, or on the default cluster.
+
+    `exercise` may be any non-empty result of `current_exercise`, including the marker of an interrupted setup.
+    """
     named = "EXERCISE" if exercise == _UNFINISHED else exercise
-    how: dict[str, str | bool] = {"name": cluster, "discard": discard}
+    options: dict[str, str | bool] = {"name": cluster, "discard": discard}
     effect = "deletes its servers and sets the task" if discard else "sets its task again"
-    return Remedy("begin", effect, exercise=named, **{option: value for option, value in how.items() if value})
+    return Remedy("begin", effect, exercise=named, **{option: value for option, value in options.items() if value})
 
 
 def note(cluster: Cluster, exercise: str) -> None:
-    """Which exercise the cluster's servers are set up for. It is deleted with their data."""
-    _solved(cluster).unlink(missing_ok=True)
-    files.replace(_note(cluster), exercise)
+    """Record which exercise the cluster is prepared for. The file is deleted with the cluster's data."""
+    _solved_marker(cluster).unlink(missing_ok=True)
+    files.replace(_exercise_file(cluster), exercise)
 
 
 def note_solved(cluster: Cluster) -> None:
-    """The next exercise may delete these servers."""
-    _solved(cluster).touch()
+    """Mark the cluster's exercise as solved, which allows the next exercise to delete the cluster."""
+    _solved_marker(cluster).touch()
 
 
 def unsolved_on(cluster: Cluster) -> str:
-    """The exercise that somebody may be working on there; empty if there is none."""
+    """Return the name of the cluster's exercise if it is ready and still unsolved, or "" otherwise."""
     begun = begun_on(cluster)
-    return "" if begun in ("", _UNFINISHED) or _solved(cluster).exists() else begun
+    return "" if begun in ("", _UNFINISHED) or _solved_marker(cluster).exists() else begun
 
 
 def begun_on(cluster: Cluster) -> str:
-    """The exercise that a cluster was set up for; empty if for none."""
+    """Return the name of the exercise that the cluster was prepared for, or "" if there is none."""
     if cluster.provider != EMBEDDED.name:
         return ""
     try:
-        return _note(cluster).read_text(encoding="utf-8")
+        return _exercise_file(cluster).read_text(encoding="utf-8")
     except FileNotFoundError:
         return ""
 
 
 def check_by_hand(cluster: Cluster) -> None:
-    """Raises BadInput where a command would do what an exercise asks for."""
+    """Raise BadInput on an exercise's cluster, so that a labkit command cannot do the student's work."""
     if task := begun_on(cluster):
-        again = begin(task, cluster.name, discard=bool(unsolved_on(cluster)))
-        helps = [advice("ask its servers, and change them, in SQL"), again]
-        raise BadInput(f"cluster {cluster.name} is the exercise {task}, which is done by hand", remedy=helps)
+        restart = begin(task, cluster.name, discard=bool(unsolved_on(cluster)))
+        remedies = [advice("ask its servers, and change them, in SQL"), restart]
+        raise BadInput(f"cluster {cluster.name} is the exercise {task}, which is done by hand", remedy=remedies)
 
 
-def _note(cluster: Cluster) -> Path:
+def _exercise_file(cluster: Cluster) -> Path:
     return state.folder(paths.clusters(), cluster.name) / "exercise"
 
 
-def _solved(cluster: Cluster) -> Path:
-    return _note(cluster).with_suffix(".solved")
+def _solved_marker(cluster: Cluster) -> Path:
+    return _exercise_file(cluster).with_suffix(".solved")
 
 
 class ExerciseRows:
-    """Random words in a table `exercise`. Its comment says how many there are and what they add up to, so that a lost
-    row is missed, and one that was added is not counted."""
+    """Random words for the table `exercise`.
+
+    The table's comment stores their count and SHA-256 digest, so that lost rows are detected and added rows ignored.
+    """
 
     def __init__(self, number: int) -> None:
         self.words = [secrets.token_hex(8) for _ in range(number)]
@@ -144,29 +149,29 @@ class ExerciseRows:
     def create(self, primary: Connection) -> None:
         primary.execute("DROP TABLE IF EXISTS exercise")
         primary.execute("CREATE TABLE exercise (id integer PRIMARY KEY, word text NOT NULL)")
-        total = f"{len(self.words)} {hashlib.sha256(''.join(self.words).encode()).hexdigest()}"
-        primary.execute(SQL("COMMENT ON TABLE exercise IS {}").format(Literal(total)))
+        comment = f"{len(self.words)} {hashlib.sha256(''.join(self.words).encode()).hexdigest()}"
+        primary.execute(SQL("COMMENT ON TABLE exercise IS {}").format(Literal(comment)))
 
     def write(self, primary: Connection, first: int, last: int) -> None:
-        """The words from `first` up to but not including `last`, counted from 0."""
+        """Insert the words `[first:last]`."""
         with primary.cursor() as cursor:
             numbered = list(enumerate(self.words))[first:last]
             cursor.executemany("INSERT INTO exercise VALUES (%s, %s)", numbered)
 
 
 def all_there(connection: Connection) -> bool:
-    """Whether a server has every row that was written, whatever else the table has by now."""
-    asked = """
+    """Return whether the table `exercise` has all of its original rows. Rows added later are ignored."""
+    query = """
         WITH written AS (SELECT string_to_array(obj_description('exercise'::regclass), ' ') AS number_and_total)
         SELECT encode(sha256(convert_to(string_agg(word, '' ORDER BY id), 'UTF8')), 'hex') = number_and_total[2]
         FROM written JOIN exercise ON id >= 0 AND id < number_and_total[1]::integer GROUP BY number_and_total
     """
-    row = connection.execute(asked).fetchone()
+    row = connection.execute(query).fetchone()
     return row is not None and bool(row[0])
 
 
 def promote_one(cluster: Cluster) -> Node:
-    """Lose the primary and promote either replica: both have received all. The other still follows the old one."""
+    """Let the replicas catch up, kill the primary and promote a random replica. The other is not repointed."""
     cluster.wait_for_catchup(20)
     primary, promoted = cluster.primary(), secrets.choice(cluster.replicas())
     assert isinstance(primary.control, Killable)
@@ -176,7 +181,7 @@ def promote_one(cluster: Cluster) -> Node:
 
 
 def node_and_rows(cluster: Cluster, answer: Sequence[str]) -> tuple[str, int]:
-    """An answer that names a node and a number of rows. Raises BadInput with what is wrong with it."""
+    """Parse an answer that consists of a node name and a row count. Raises BadInput with all problems."""
     named, rows = answer
     if problems := [
         *([] if named in {node.name for node in cluster.nodes} else [f"{named!r} is not a node of the cluster"]),
@@ -187,7 +192,7 @@ def node_and_rows(cluster: Cluster, answer: Sequence[str]) -> tuple[str, int]:
 
 
 def count_rows(node: Node) -> int:
-    """The number of rows in the table `exercise`."""
+    """Return the number of rows in the table `exercise`."""
     with node.session() as connection:
         row = connection.execute("SELECT count(*) FROM exercise").fetchone()
         assert row is not None
@@ -195,22 +200,22 @@ def count_rows(node: Node) -> int:
 
 
 def follows(node: Node, primary: Node) -> bool:
-    """Whether a replica receives what `primary` writes from now on; a replica that was told to is given time.
+    """Return whether a replica streams current WAL from `primary`, waiting briefly if it is configured to.
 
-    That it says `streaming` is not enough: it does so also while it is refused.
+    The status in pg_stat_wal_receiver is not enough: it also reads `streaming` while the primary rejects the replica.
     """
     with node.session() as connection:
-        told = conninfo_to_dict(sql.settings(connection, ["primary_conninfo"])["primary_conninfo"])
-        if str(primary.port) not in str(told.get("port")).split(","):  # it may name several servers
+        conninfo = conninfo_to_dict(sql.settings(connection, ["primary_conninfo"])["primary_conninfo"])
+        if str(primary.port) not in str(conninfo.get("port")).split(","):  # it may name several servers
             return False
         with primary.session() as source:
-            asked = (primary.port, sql.timeline(source), lsn_text(sql.flush_wal(source)))
-        return soon(lambda: connection.execute(_RECEIVES, asked).fetchone() is not None, FOLLOW_S)
+            expected = (primary.port, sql.timeline(source), lsn_text(sql.flush_wal(source)))
+        return soon(lambda: connection.execute(_IS_RECEIVING, expected).fetchone() is not None, STREAMING_TIMEOUT_S)
 
 
 @contextlib.contextmanager
 def hanging(node: Node) -> Iterator[None]:
-    """Make a server hang: it keeps its connections, and answers nothing."""
+    """Freeze a server for the duration of the block: its connections stay open, but it does not respond."""
     assert isinstance(node.control, Killable)
     node.control.pause()
     try:
@@ -220,7 +225,7 @@ def hanging(node: Node) -> Iterator[None]:
 
 
 def soon(condition: Callable[[], bool], within_s: float) -> bool:
-    """Whether something comes true in time: servers may still be busy with what a student has just changed."""
+    """Return whether `condition` becomes true within `within_s`. A student's change may take a moment to apply."""
     with contextlib.suppress(WaitTimeout):
         return wait_until(condition, within_s, "what was changed to take effect")
     return False

@@ -1,4 +1,4 @@
-"""Promotion: the replica to choose, and the one that would crash."""
+"""Exercises on promotion: choosing the right replica, and repairing one whose promotion would crash."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from labkit.course.exercises.points import Guide, Point
 from labkit.errors import ClusterError
 from labkit.ha.failover.faults import stop_receiving
 
-_TWO = (
+_SPLIT_BRAIN_HINT = (
     "Two servers accept writes: what is written to one of them will be lost. A promotion cannot be taken back; begin "
     "the exercise again, or make one of the two a replica."
 )
 
 
-def _lose_the_primary(cluster: Cluster) -> None:
-    """One replica, whichever, has not received the last rows; both look for the old primary."""
+def _kill_primary_with_replica_behind(cluster: Cluster) -> None:
+    """Kill the primary while a random replica lacks the last rows. Both replicas still point at the old primary."""
     primary, rows = cluster.primary(), ExerciseRows(400)
     behind = secrets.choice(cluster.replicas())
     source = behind.settings(["primary_conninfo"])
@@ -37,24 +37,28 @@ def _lose_the_primary(cluster: Cluster) -> None:
     behind.configure(source)
 
 
-def _writes_go_on(cluster: Cluster, _: Sequence[str]) -> list[Point]:
+def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[Point]:
     roles = cluster.roles()
     primaries = [node for node in cluster.nodes if roles[node.name] == "primary"]
-    hint = _TWO if primaries else "No server accepts writes: all that run are still in recovery. What ends it?"
-    one = Point(
+    hint = (
+        _SPLIT_BRAIN_HINT
+        if primaries
+        else "No server accepts writes: all that run are still in recovery. What ends it?"
+    )
+    single_primary = Point(
         "one server accepts writes",
         len(primaries) == 1,
         hint,
         "more than one server accepts writes" if primaries else "no server accepts writes",
     )
-    if not one.right:
-        return [one]
+    if not single_primary.right:
+        return [single_primary]
     (primary,) = primaries
     with primary.session() as connection:
-        whole, promoted = all_there(connection), sql.timeline(connection) > 1
+        has_all_rows, promoted = all_there(connection), sql.timeline(connection) > 1
     followers = [node for node in cluster.replicas() if follows(node, primary)]
     return [
-        one,
+        single_primary,
         Point(
             "it is a replica that was promoted",
             promoted,
@@ -62,11 +66,11 @@ def _writes_go_on(cluster: Cluster, _: Sequence[str]) -> list[Point]:
             "the server that accepts writes was never promoted",
         ),
         Point(
-            "it has every row that was confirmed",
-            whole,
+            "it has every row that was acknowledged",
+            has_all_rows,
             "The other replica had more. Before a promotion, ask each survivor how far it has *received* and, if it "
             "was restarted, replayed. A promotion cannot be taken back, so begin the exercise again.",
-            "the new primary lacks rows that were confirmed",
+            "the new primary lacks rows that were acknowledged",
         ),
         Point(
             "another server follows it",
@@ -77,27 +81,27 @@ def _writes_go_on(cluster: Cluster, _: Sequence[str]) -> list[Point]:
     ]
 
 
-def _delete_signal(cluster: Cluster) -> None:
+def _delete_standby_signal(cluster: Cluster) -> None:
     control = secrets.choice(cluster.replicas()).control
     assert isinstance(control, Damageable)
     control.as_root("rm standby.signal")
 
 
-def _both_can_be_promoted(cluster: Cluster, _: Sequence[str]) -> list[Point]:
+def _check_promotable(cluster: Cluster, _: Sequence[str]) -> list[Point]:
     roles = cluster.roles()
-    one = Point(
+    single_primary = Point(
         "one server accepts writes, and the others are its replicas",
         list(roles.values()).count("primary") == 1 and None not in roles.values(),
         "A server that is started looks for a file to learn whether it is a replica. Begin the exercise again.",
         "these are no longer one primary and its two replicas",
     )
-    if not one.right:
-        return [one]
+    if not single_primary.right:
+        return [single_primary]
     return [
-        one,
+        single_primary,
         Point(
             "every replica could be promoted",
-            not any(_problems(node) for node in cluster.replicas()),
+            not any(_preflight_problems(node) for node in cluster.replicas()),
             "Compare the data directories of the two replicas: at the end of a promotion the server deletes a file, "
             "and ends with a crash if it cannot.",
             "the promotion of a replica would still fail",
@@ -105,8 +109,8 @@ def _both_can_be_promoted(cluster: Cluster, _: Sequence[str]) -> list[Point]:
     ]
 
 
-def _problems(node: Node) -> list[str]:
-    """What the preflight of a failover says of a replica."""
+def _preflight_problems(node: Node) -> list[str]:
+    """Return the problems that the promotion preflight check finds on a replica."""
     try:
         with node.session() as connection:
             return promotion.preflight(connection) if sql.role(connection) == "replica" else []
@@ -117,11 +121,11 @@ def _problems(node: Node) -> list[str]:
 BY_HAND = Exercise(
     name="promote-by-hand",
     lesson="11_failover.ipynb",
-    task="The primary was killed and will not come back. Both replicas run, and one of them received less than the "
-    "other. Have one server accept writes again, without losing a confirmed row of the table `exercise`, "
-    "and have the other replica follow it.",
-    prepare=_lose_the_primary,
-    check=_writes_go_on,
+    task="The primary was killed and will not come back. Both replicas run, and one of them received less WAL than the "
+    "other. Make one server accept writes again, without losing a acknowledged row of the table `exercise`, "
+    "and make the other replica follow it.",
+    prepare=_kill_primary_with_replica_behind,
+    check=_check_manual_failover,
     caution="In production, fence the old primary first: started again, it accepts writes too.",
     first_sql="SELECT pg_is_in_recovery(), pg_last_wal_receive_lsn();",
     guide=Guide(
@@ -129,8 +133,8 @@ BY_HAND = Exercise(
         minutes=10,
         hint="Compare `pg_last_wal_receive_lsn()` on both replicas before you call `pg_promote()` on one. The "
         "other one needs a new `primary_conninfo`, and the slot that its `primary_slot_name` names.",
-        explanation="WAL is one sequence, so the replica that has received most has everything that the other one "
-        "has, and a promotion replays all of it first. The promoted server begins a new timeline, which the other "
+        explanation="WAL is one sequence, so the replica that has received the most WAL has everything that the other "
+        "one has, and a promotion replays all of it first. The promoted server begins a new timeline, which the other "
         "replica can follow because it has not gone past the point where that branches off. Neither the replica's "
         "`primary_conninfo` nor its slot moves with a promotion, so you change the one and create the other.",
         solution="-- On both replicas:\n"
@@ -149,8 +153,8 @@ UNPROMOTABLE = Exercise(
     lesson="13_the_promotion_that_crashed.ipynb",
     task="Both replicas stream. If the primary failed now, the promotion of one of them would end with a crash. Find "
     "out which and why, and repair it while the servers run.",
-    prepare=_delete_signal,
-    check=_both_can_be_promoted,
+    prepare=_delete_standby_signal,
+    check=_check_promotable,
     caution="COPY … TO PROGRAM only stands in for a shell here. In production, create the file in a shell, as the "
     "user that the server runs as.",
     first_sql="SELECT pg_is_in_recovery(), current_setting('data_directory');",

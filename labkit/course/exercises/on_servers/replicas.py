@@ -1,4 +1,4 @@
-"""Replicas that are not what they seem: one is stale, one has lost its slot."""
+"""Exercises on broken replicas: one has paused WAL replay, and one has lost its replication slot."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from labkit.errors import ClusterError
 
 
 def _pause_replay(cluster: Cluster) -> None:
-    """Pause the replay of either replica; then write a number of rows that nobody can guess."""
+    """Pause WAL replay on a random replica, then insert a random number of rows."""
     rows = ExerciseRows(100 + secrets.randbelow(900))
     with cluster.primary().session() as primary:
         rows.create(primary)
@@ -35,10 +35,10 @@ def _pause_replay(cluster: Cluster) -> None:
     cluster.without(stale.name).wait_for_catchup(20)
 
 
-def _find_the_stale(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
+def _check_stale_replica(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
     named, missing = node_and_rows(cluster, answer)
-    there = count_rows(cluster.primary())
-    behind = {node.name: there - count_rows(node) for node in cluster.replicas()}
+    on_primary = count_rows(cluster.primary())
+    behind = {node.name: on_primary - count_rows(node) for node in cluster.replicas()}
     if not any(behind.values()):
         raise ClusterError("no replica is stale any more", remedy=advice("begin the exercise again"))
     return [
@@ -46,7 +46,7 @@ def _find_the_stale(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
             f"{named} is stale",
             behind.get(named, 0) > 0,
             "Ask each server how many rows it has, or compare how far each replica has replayed.",
-            f"{named} is not the stale one",
+            f"{named} is not the stale replica",
         ),
         Point(
             f"{missing} rows are missing there",
@@ -58,7 +58,7 @@ def _find_the_stale(cluster: Cluster, answer: Sequence[str]) -> list[Point]:
 
 
 def _drop_slot(cluster: Cluster) -> None:
-    """Drop a slot, as somebody might who sees it hold WAL back while its replica is down."""
+    """Drop a stopped replica's slot, as an administrator might who sees it retaining WAL."""
     replica = secrets.choice(cluster.replicas())
     replica.control.stop()
     with cluster.primary().session() as primary:
@@ -67,22 +67,22 @@ def _drop_slot(cluster: Cluster) -> None:
     replica.wait_ready()
 
 
-# A temporary slot ends with its connection, and keeps nothing while the replica is down.
-_KEEPING = "SELECT count(*) FROM pg_replication_slots WHERE active AND NOT temporary"
+# A temporary slot is dropped with its connection, so it retains no WAL while the replica is down.
+_COUNT_ACTIVE_SLOTS = "SELECT count(*) FROM pg_replication_slots WHERE active AND NOT temporary"
 
 
-def _both_stream_through_slots(cluster: Cluster, _: Sequence[str]) -> list[Point]:
+def _check_slots(cluster: Cluster, _: Sequence[str]) -> list[Point]:
     primary = cluster.primary()
     replicas = [node for node in cluster.nodes if node is not primary]
     streaming = [node.name for node in replicas if node.control.running() and follows(node, primary)]
     with primary.session() as connection:
 
         def through_slots() -> bool:
-            used = connection.execute(_KEEPING).fetchone()
+            used = connection.execute(_COUNT_ACTIVE_SLOTS).fetchone()
             return used is not None and used[0] >= len(replicas)
 
-        # A replica that was given a slot streams on without it for a moment.
-        is_kept = soon(through_slots, SETTLED_S)
+        # After primary_slot_name is set, the replica streams without the slot for a moment.
+        uses_slots = soon(through_slots, SETTLED_S)
     return [
         Point(
             "every replica streams from the primary",
@@ -92,7 +92,7 @@ def _both_stream_through_slots(cluster: Cluster, _: Sequence[str]) -> list[Point
         ),
         Point(
             "the primary keeps for each of them the WAL that it still needs",
-            is_kept,
+            uses_slots,
             "A replica that is down for an hour would come back to a primary without the WAL of that hour. What makes "
             "the primary keep it?",
             "the primary does not keep WAL for every replica",
@@ -106,7 +106,7 @@ STALE = Exercise(
     task="Both replicas stream, and both have received everything. Yet readers of one of them do not see the newest "
     "rows of the table `exercise`. Which replica is it, and how many rows are missing there?",
     prepare=_pause_replay,
-    check=_find_the_stale,
+    check=_check_stale_replica,
     answer=("NODE", "ROWS"),
     first_sql="SELECT application_name, state, flush_lsn FROM pg_stat_replication;",
     guide=Guide(
@@ -125,10 +125,10 @@ STALE = Exercise(
 SLOT = Exercise(
     name="bring-a-replica-back",
     lesson="06_streaming_replication.ipynb",
-    task="A replica was down, and somebody tidied up on the primary meanwhile. The replica runs again and answers "
-    "reads, but it does not follow the primary any more. Have it follow again, as safely as before.",
+    task="A replica was down, and somebody tidied up on the primary meanwhile. The replica runs again and serves "
+    "reads, but it does not follow the primary any more. Make it follow again, as safely as before.",
     prepare=_drop_slot,
-    check=_both_stream_through_slots,
+    check=_check_slots,
     caution="The slot of a replica that never comes back keeps WAL until the primary's disk is full, unless "
     "max_slot_wal_keep_size sets a limit.",
     first_sql="SELECT application_name, state, sync_state FROM pg_stat_replication;",

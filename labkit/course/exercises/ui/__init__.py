@@ -1,1 +1,5 @@
-"""Exercises as a student meets them, in a terminal or in a lesson: their order, their checks, and the progress."""
+"""The student's interface to the exercises.
+
+It has the notebook widget with its controller, and what the widget shares with the CLI: the ordered registry of
+exercises and the log of submissions.
+"""

@@ -1,4 +1,4 @@
-// Draws a CardView (view.py), and sends clicks. All text goes into text nodes.
+// Renders a CardView (view.py), and sends clicks. All text goes into text nodes.
 
 function h(name, attributes, ...content) {
   const [kind, ...classes] = name.split(".");
@@ -16,7 +16,7 @@ const prose = (text) => text.split("`").map((part, n) => (n % 2 ? h("code", {}, 
 const isFigure = (text) => /^[+−-]?[\d,.]+( %)?( … .*)?$|^$/.test(text);
 
 function render({ model, el }) {
-  const typed = {}; // by exercise and field: it outlasts a redraw
+  const typed = {}; // input by exercise and field, kept across redraws
   const root = h("div.lk-ex", { "data-lm-suppress-shortcuts": "true" });
   const body = h("div", {});
   const spoken = h("div.spoken", { role: "status" });
@@ -27,7 +27,7 @@ function render({ model, el }) {
   const filled = () => (typed[view.name] ??= {});
   const send = (verb, target = "") => model.send({ verb, target, filled: filled() });
 
-  // Not `disabled`: that would take the focus from whoever uses the keyboard.
+  // Not `disabled`: a disabled button would lose the keyboard focus.
   function button(look, words, verb, target = "", more = {}) {
     const isOff = view.is_busy && verb !== "hint" && verb !== "stop";
     const onclick = () => isOff || send(verb, target);
@@ -132,7 +132,7 @@ function render({ model, el }) {
     return h("div.reward", {}, earlier, h("div.row", {}, next));
   }
 
-  // JupyterLab opens a link that names its command in a tab of its own, without loading the page again.
+  // With the data-commandlinker attributes, JupyterLab opens the lesson in a new tab without reloading the page.
   function lessonLink({ next_lesson, next_words }) {
     const here = location.pathname.match(/^(.*\/tree\/)(.*\/)?[^/]+\.ipynb$/);
     if (!here) return h("a.next", { href: next_lesson, target: "_blank" }, next_words);

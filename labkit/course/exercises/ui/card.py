@@ -1,4 +1,4 @@
-"""The widget: it hands clicks to the desk, each in a thread, so that the notebook stays usable."""
+"""The exercise widget. It passes each click to the controller in a new thread, so the notebook stays responsive."""
 
 from __future__ import annotations
 
@@ -22,15 +22,17 @@ class ExerciseCard(anywidget.AnyWidget):  # type: ignore[misc]
     view = traitlets.Dict().tag(sync=True)
 
     def __init__(self, notebook: str, run: Run | None) -> None:
-        self._desk = Desk(notebook, run, self._show)
-        super().__init__(view=asdict(self._desk.view()))
-        self.on_msg(self._clicked)
+        self._controller = Desk(notebook, run, self._set_view)
+        super().__init__(view=asdict(self._controller.view()))
+        self.on_msg(self._on_message)
 
-    def _show(self, view: CardView) -> None:
+    def _set_view(self, view: CardView) -> None:
         self.view = asdict(view)
 
-    def _clicked(self, _: object, message: object, __: object) -> None:
+    def _on_message(self, _: object, message: object, __: object) -> None:
         match message:
             case {"verb": str(verb), "target": str(target), "filled": dict(filled)}:
                 click = Click(verb, target, {str(name): str(text) for name, text in filled.items()})
-                threading.Thread(target=self._desk.click, args=(click,), name="labkit-exercise", daemon=True).start()
+                threading.Thread(
+                    target=self._controller.click, args=(click,), name="labkit-exercise", daemon=True
+                ).start()

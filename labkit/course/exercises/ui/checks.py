@@ -1,7 +1,7 @@
-"""checks.jsonl in the data folder: a line for each answer that was judged.
+"""The log of graded submissions: checks.jsonl in the data folder, with one line per submission.
 
-A teacher has the last one judged again, and the lines that say `solved` are the student's progress. Lines are only
-appended, each in one write, so two processes lose nothing of each other's, and damage costs only the lines it hits.
+A teacher can regrade the last submission, and the lines with `solved` are the student's progress. Each line is appended
+in a single write, so concurrent processes lose nothing and corruption affects only the damaged lines.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from labkit._internal.remedies import advice
 from labkit.errors import BadInput
 
 CLUSTER = "exercise"
-_LAST_LINES = 100_000
+_MAX_LINES = 100_000
 
 
 @dataclass(frozen=True)
 class Submission:
-    """A student's answer, and what it is about: the cluster of that name, or a run, if not the newest.
+    """A student's answer, and the cluster or run that it is graded against. Without `run`, labkit chooses one.
 
-    `cluster` is None for the servers of a lesson, which nobody can ask again.
+    `cluster` is None for a notebook's temporary cluster, which is not available for regrading.
     """
 
     answer: Sequence[str]
@@ -34,7 +34,7 @@ class Submission:
 
 
 def file() -> Path:
-    """Raises BadInput if a pipe or the like is in its place, which may never end."""
+    """Return the path of the log. Raises BadInput if it is a special file such as a pipe, which could block."""
     path = paths.data() / "checks.jsonl"
     if path.exists() and not path.is_file():
         raise BadInput(f"{path} is not a regular file", remedy=advice("remove it"))
@@ -42,16 +42,16 @@ def file() -> Path:
 
 
 def note(exercise: str, attempt: Submission, *, solved: bool) -> None:
-    """Raises OSError, BadInput."""
-    with file().open("a+b", buffering=0) as opened:
-        is_torn = opened.tell() and os.pread(opened.fileno(), 1, opened.tell() - 1) != b"\n"
+    """Append a submission to the log. Raises OSError, BadInput."""
+    with file().open("a+b", buffering=0) as log:
+        is_torn = log.tell() and os.pread(log.fileno(), 1, log.tell() - 1) != b"\n"
         line = json.dumps({"exercise": exercise} | asdict(attempt) | {"solved": solved})
-        opened.write((f"\n{line}\n" if is_torn else f"{line}\n").encode())
+        log.write((f"\n{line}\n" if is_torn else f"{line}\n").encode())
 
 
 def last(exercise: str) -> Submission | None:
-    """The last answer that can be judged again. Raises OSError, BadInput."""
-    for line in _newest_first():
+    """Return the exercise's latest submission that can be regraded. Raises OSError, BadInput."""
+    for line in _read_newest_first():
         match line:
             case {"exercise": of, "answer": list(words), "cluster": str(name), "run": str() | None as run}:
                 if of == exercise:
@@ -60,18 +60,18 @@ def last(exercise: str) -> Submission | None:
 
 
 def solved() -> set[str]:
-    """The exercises that were solved at least once; none if the file cannot be read."""
-    found = set()
+    """Return the names of the exercises that were ever solved, or an empty set if the log is unreadable."""
+    names = set()
     with contextlib.suppress(OSError, BadInput):
-        for line in _newest_first():
+        for line in _read_newest_first():
             match line:
                 case {"exercise": str(name), "solved": True}:
-                    found.add(name)
-    return found
+                    names.add(name)
+    return names
 
 
-def _newest_first() -> Iterator[object]:
-    for line in reversed(files.tail(file(), _LAST_LINES).splitlines()):
+def _read_newest_first() -> Iterator[object]:
+    for line in reversed(files.tail(file(), _MAX_LINES).splitlines()):
         try:
             yield json.loads(line)
         except (ValueError, RecursionError):  # a crash or a full disk leaves part of a line

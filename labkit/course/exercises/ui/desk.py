@@ -1,4 +1,4 @@
-"""The exercises of one lesson: what a click does, and what is shown then. It knows no widget."""
+"""The controller of a lesson's exercise card: it handles clicks and builds the view, independently of any widget."""
 
 from __future__ import annotations
 
@@ -19,23 +19,25 @@ from labkit.results.store import Run
 
 _LABELS = {"NODE": "Server", "MS": "Milliseconds", "RATE": "Requests per second", "MODE/LEVEL": "Mode and level"}
 _LABELS |= {"RUNS_A": "Runs of side A", "RUNS_B": "Runs of side B"}
-_WIDE = ("CONNECTION_STRING", "RUNS_A", "RUNS_B")
-_WAITS = {
+_WIDE_FIELDS = ("CONNECTION_STRING", "RUNS_A", "RUNS_B")
+_STATUS_BY_VERB = {
     "open": "Reading the run",
     "sample": "Reading the sample",
     "start": "Creating three servers and setting the task (about 5 s)",
     "end": "Deleting the servers",
-    "sql": "Waiting for the answer (10 s at most for each server)",
+    "sql": "Waiting for the result (10 s at most for each server)",
     "log": "Reading the log",
     "make": "Making a short run on real servers (a minute or two)",
     "check": "Checking",
 }
-_TRYING = "Checking: it tries your solution on the servers, and may stop or freeze one meanwhile (up to 20 s)"
+_SERVER_CHECK_STATUS = (
+    "Checking: it tries your solution on the servers, and may stop or freeze one meanwhile (up to 20 s)"
+)
 
 
 @dataclass(frozen=True)
 class Click:
-    """`target` is an exercise or a server; `filled` is what the fields hold, by their names."""
+    """A button click. `target` names an exercise or a server, and `filled` maps field names to their contents."""
 
     verb: str
     target: str = ""
@@ -43,8 +45,8 @@ class Click:
 
 
 @dataclass
-class _Page:
-    """What the card remembers of one exercise."""
+class _ExerciseState:
+    """The state of one exercise in the card."""
 
     work: ServerWork | RunWork
     points: Sequence[Point] = ()
@@ -57,172 +59,186 @@ class _Page:
 
 
 class Desk:
-    """`show` is given the view whenever it has changed, in the thread that called `click`."""
+    """The state and actions of one lesson's exercises. `show` receives each new view, in the thread of `click`."""
 
     def __init__(self, notebook: str, run: Run | None, show: Callable[[CardView], None]) -> None:
         self._pages = {
-            task.name: _Page(ServerWork(task) if isinstance(task, Exercise) else RunWork(task, run))
+            task.name: _ExerciseState(ServerWork(task) if isinstance(task, Exercise) else RunWork(task, run))
             for task in tasks.of_lesson(notebook)
         }
         solved = checks.solved()
         self._name = min(self._pages, key=lambda name: name in solved)
-        self._show, self._waiting, self._doing = show, "", ""
-        self._busy, self._showing = threading.Lock(), threading.Lock()
+        self._show, self._status, self._running_verb = show, "", ""
+        self._busy, self._view_lock = threading.Lock(), threading.Lock()
 
     def click(self, click: Click) -> None:
-        """Do it to its end. While something other than opening is under way, only Hint and Stop are heeded."""
+        """Handle a click, and return when its action has finished.
+
+        While an action is running, only Hint and Stop are accepted. While a tab is opening, other clicks wait for it.
+        """
         page = self._pages[self._name]
         if click.verb == "hint":
             page.wants_hint = True
         elif click.verb == "stop" and isinstance(page.work, RunWork):
             page.work.stop()
-        elif click.verb in _WAITS and self._busy.acquire(blocking=self._doing == "open"):
+        elif click.verb in _STATUS_BY_VERB and self._busy.acquire(blocking=self._running_verb == "open"):
             try:
                 if click.verb == "open" and click.target in self._pages:
                     self._name = click.target
-                self._attend(self._pages[self._name], click)
+                self._run_action(self._pages[self._name], click)
             finally:
-                self._waiting = self._doing = ""
+                self._status = self._running_verb = ""
                 self._busy.release()
-                self._wait("")
+                self._set_status("")
             return
-        self._wait(self._waiting)
+        self._set_status(self._status)
 
-    def _attend(self, page: _Page, click: Click) -> None:
-        page.problem, self._doing = "", click.verb
-        self._wait(_TRYING if click.verb == "check" and isinstance(page.work, ServerWork) else _WAITS[click.verb])
+    def _run_action(self, page: _ExerciseState, click: Click) -> None:
+        page.problem, self._running_verb = "", click.verb
+        self._set_status(
+            _SERVER_CHECK_STATUS
+            if click.verb == "check" and isinstance(page.work, ServerWork)
+            else _STATUS_BY_VERB[click.verb]
+        )
         try:
-            self._do(page, click)
+            self._dispatch(page, click)
         except (LabkitError, OSError) as error:
-            page.problem = _sentence(str(error))
+            page.problem = _as_sentence(str(error))
         except Exception as error:
-            page.problem = f"This is a bug of labkit: {error!r}"  # a thread's traceback reaches no cell
+            page.problem = f"This is a bug in labkit: {error!r}"  # no cell shows a thread's traceback
             raise
 
-    def _do(self, page: _Page, click: Click) -> None:
+    def _dispatch(self, page: _ExerciseState, click: Click) -> None:
         match click.verb, page.work:
             case "open", RunWork() as work:
-                work.look()
+                work.find_run()
             case "sample", RunWork(sample=Run() as sample) as work:
-                work.take(sample)
+                work.use_run(sample)
             case "make", RunWork() as work:
                 page.points = ()
-                work.make(click.filled, lambda line: self._wait(f"{_WAITS['make']}. {_sentence(line, end='')}"))
+                work.record_run(
+                    click.filled,
+                    lambda line: self._set_status(f"{_STATUS_BY_VERB['make']}. {_as_sentence(line, end='')}"),
+                )
                 if not work.task.answer:
                     self._check(page, {})
             case "start", ServerWork() as work:
                 page.points = ()
                 work.start()
-            case "end", ServerWork(is_begun=True) as work:
+            case "end", ServerWork(is_started=True) as work:
                 work.end()
             case "sql", ServerWork() as work:
-                work.ask(click.target, click.filled.get("sql", ""))
+                work.run_sql(click.target, click.filled.get("sql", ""))
             case "log", ServerWork() as work:
                 work.read_log(click.target)
             case "check", _:
                 self._check(page, click.filled)
 
-    def _check(self, page: _Page, filled: Mapping[str, str]) -> None:
+    def _check(self, page: _ExerciseState, filled: Mapping[str, str]) -> None:
         task, page.points, page.wants_hint = page.work.task, (), False
         answer = [filled.get(name, "").strip() for name in task.answer]
-        if missing := [_label(name).lower() for name, word in zip(task.answer, answer, strict=True) if not word]:
+        if missing := [_field_label(name).lower() for name, word in zip(task.answer, answer, strict=True) if not word]:
             raise BadInput(f"give your answer first: {' and '.join(missing)}")
         attempt, page.points = page.work.check(answer)
         try:
             paths.data().mkdir(parents=True, exist_ok=True)
             checks.note(task.name, attempt, solved=page.is_right)
-        except (OSError, BadInput) as error:  # the verdict stands
-            page.problem = _sentence(f"your progress could not be saved: {error}")
+        except (OSError, BadInput) as error:  # the grade is still shown
+            page.problem = _as_sentence(f"your progress could not be saved: {error}")
 
-    def _wait(self, words: str) -> None:
-        with self._showing:
-            self._waiting = words
+    def _set_status(self, status: str) -> None:
+        with self._view_lock:
+            self._status = status
             self._show(self.view())
 
     def view(self) -> CardView:
         page = self._pages[self._name]
         work, task = page.work, page.work.task
-        solved = checks.solved() | {name for name, each in self._pages.items() if each.is_right}
+        solved = checks.solved() | {name for name, tab_page in self._pages.items() if tab_page.is_right}
         servers = work.servers() if isinstance(work, ServerWork) else []
         worksheet = work.worksheet if isinstance(work, RunWork) else None
         choices = worksheet.choices if worksheet else {"NODE": [server.name for server in servers]}
-        offers = self._offers(work)
+        offers = self._available_actions(work)
         missed = [point.hint for point in page.points if not point.right]
         return CardView(
             tally=f"{tasks.tally(solved)} solved in all lessons",
-            tabs=[_tab(each.work.task, name in solved) for name, each in self._pages.items()],
+            tabs=[_build_tab(tab_page.work.task, name in solved) for name, tab_page in self._pages.items()],
             name=task.name,
             task=task.task,
             offers=offers,
-            about=_about(work),
+            about=_describe_workspace(work),
             servers=servers,
             first_sql=task.first_sql if isinstance(task, Exercise) else "",
             printed=work.printed if isinstance(work, ServerWork) and servers else [],
             worksheet=worksheet,
-            blanks=[_blank(blank) for blank in work.task.blanks] if isinstance(work, RunWork) else [],
-            answers=[_answer(name, choices.get(name, ())) for name in task.answer if "check" in offers],
-            waiting=self._waiting,
-            is_busy=self._doing not in ("", "open"),
+            blanks=[_parameter_field(blank) for blank in work.task.blanks] if isinstance(work, RunWork) else [],
+            answers=[_answer_field(name, choices.get(name, ())) for name in task.answer if "check" in offers],
+            waiting=self._status,
+            is_busy=self._running_verb not in ("", "open"),
             problem=page.problem,
             remarks=[Remark(point.right, point.said) for point in page.points],
             hints=list(dict.fromkeys([*missed, task.guide.hint])) if page.wants_hint else [],
-            reward=_reward(task, solved) if page.is_right or (task.name in solved and not page.points) else None,
+            reward=_build_solved_panel(task, solved)
+            if page.is_right or (task.name in solved and not page.points)
+            else None,
         )
 
-    def _offers(self, work: ServerWork | RunWork) -> dict[str, str]:
+    def _available_actions(self, work: ServerWork | RunWork) -> dict[str, str]:
+        """Return the available actions with their button labels."""
         if isinstance(work, ServerWork):
             begun = {"check": "Check", "start": "Start again", "end": "Delete the servers"}
-            return begun if work.is_begun else {"start": "Start"}
-        offers = {"stop": "Stop"} if self._doing == "make" else {}
+            return begun if work.is_started else {"start": "Start"}
+        offers = {"stop": "Stop"} if self._running_verb == "make" else {}
         if not work.task.answer:
             return offers | {"make": "Run and check", "check": "Check my earlier runs" if work.run is None else "Check"}
         if work.run is not None:
             return offers | {"check": "Check"} | ({"make": "Make another run"} if work.task.of_several_runs else {})
-        if not work.has_looked:
+        if not work.has_searched:
             return offers
         return offers | {"make": "Make a run"} | ({"sample": "Use the recorded sample"} if work.sample else {})
 
 
-def _about(work: ServerWork | RunWork) -> str:
+def _describe_workspace(work: ServerWork | RunWork) -> str:
     if isinstance(work, ServerWork):
-        if work.is_begun:
+        if work.is_started:
             return "These servers are yours to break. They are deleted when the kernel ends."
-        other = f" Those of {work.displaces} are deleted." if work.displaces else ""
+        other = f" Those of {work.replaced_exercise} are deleted." if work.replaced_exercise else ""
         return f"Start makes three servers for this task, in about 5 s.{other}"
     if work.run is not None:
         is_sample = work.run.path.is_relative_to(paths.sample_runs())
         return f"From {'the recorded sample' if is_sample else 'your run'} {work.run.id}."
-    if not work.has_looked:
+    if not work.has_searched:
         return ""
-    if work.lacks:
-        return f"This task needs another run: {work.lacks}."
+    if work.unsuitable_reason:
+        return f"This task needs another run: {work.unsuitable_reason}."
     return "This task needs a short run, which takes a minute or two."
 
 
-def _sentence(text: str, end: str = ".") -> str:
+def _as_sentence(text: str, end: str = ".") -> str:
+    """Format a message as a sentence, but do not capitalise a leading identifier."""
     text = printable(text).rstrip()
     is_name = any(character.isdigit() or character == "_" for character in text.partition(" ")[0])
     return (text if is_name else text[:1].upper() + text[1:]) + end * (text[-1:] not in ".?" and "\n" not in text)
 
 
-def _label(name: str) -> str:
+def _field_label(name: str) -> str:
     return _LABELS.get(name) or name.replace("_", " ").capitalize()
 
 
-def _answer(name: str, choices: Sequence[str]) -> Entry:
-    return Entry(name, _label(name), "one" if choices else "wide" if name in _WIDE else "line", choices)
+def _answer_field(name: str, choices: Sequence[str]) -> Entry:
+    return Entry(name, _field_label(name), "one" if choices else "wide" if name in _WIDE_FIELDS else "line", choices)
 
 
-def _blank(blank: Blank) -> Entry:
+def _parameter_field(blank: Blank) -> Entry:
     kind = "several" if blank.choices else "text" if blank.file else "line"
     return Entry(blank.parameter, blank.label, kind, blank.choices, blank.first)
 
 
-def _tab(task: tasks.Task, is_solved: bool) -> TaskTab:
+def _build_tab(task: tasks.Task, is_solved: bool) -> TaskTab:
     return TaskTab(task.name, tasks.title(task), task.guide.difficulty, task.guide.minutes, is_solved)
 
 
-def _reward(task: tasks.Task, solved: set[str]) -> Reward:
+def _build_solved_panel(task: tasks.Task, solved: set[str]) -> Reward:
     is_code = tasks.is_solved_by_code(task)
     name, words, lesson = "", "You have solved them all.", ""
     if following := tasks.after(task, solved):

@@ -1,4 +1,4 @@
-"""The short run that an exercise needs, made in a process of its own, which ends when its parent does."""
+"""The short run that an exercise needs, executed in a child process that ends with its parent."""
 
 from __future__ import annotations
 
@@ -19,16 +19,19 @@ from labkit.errors import BadInput, LabkitError
 from labkit.experiments import by_name, catalogue, quick
 from labkit.results.store import Run, read_run
 
-_ENDED = "labkit-ended "
-"""Begins the line in which the process says what came of it."""
+_RESULT_PREFIX = "labkit-ended "
+"""Prefix of the output line in which the child reports the run's path or an error, as JSON."""
 
 
 @contextlib.contextmanager
 def parameters(task: RunExercise, filled: Mapping[str, str]) -> Iterator[dict[str, object]]:
-    """Of the run for what the student has `filled` in; its files are there within the block. Raises BadInput."""
+    """Yield the run's parameters, given the student's input. Files among them exist only within the block.
+
+    Raises BadInput.
+    """
     kind = catalogue.experiment(task.experiment).parameters
     values: dict[str, object] = quick.preset(kind)
-    values |= dict(_pair(each) for each in (*task.parameters, *task.shorter))
+    values |= dict(_parse_assignment(each) for each in (*task.parameters, *task.shorter))
     with tempfile.TemporaryDirectory(prefix="labkit-") as folder:
         for blank in task.blanks:
             text = filled.get(blank.parameter, "").strip()
@@ -36,7 +39,7 @@ def parameters(task: RunExercise, filled: Mapping[str, str]) -> Iterator[dict[st
                 values[blank.parameter] = str(Path(folder) / blank.file)
                 (Path(folder) / blank.file).write_text(f"{text}\n", encoding="utf-8", errors="replace")
             elif text:
-                values |= dict([(blank.parameter, text) if blank.parameter else _pair(text)])
+                values |= dict([(blank.parameter, text) if blank.parameter else _parse_assignment(text)])
         needed = [blank for blank in task.blanks if blank.parameter]
         if needed and not any(blank.parameter in values for blank in needed):
             raise BadInput("fill in your answer first: it has to be given before the run")
@@ -44,7 +47,7 @@ def parameters(task: RunExercise, filled: Mapping[str, str]) -> Iterator[dict[st
         yield values
 
 
-def _pair(text: str) -> tuple[str, str]:
+def _parse_assignment(text: str) -> tuple[str, str]:
     name, is_pair, value = text.partition("=")
     if not is_pair:
         raise BadInput(f"{text!r} is not name=value, such as connections=2")
@@ -52,50 +55,50 @@ def _pair(text: str) -> tuple[str, str]:
 
 
 class RunMaker:
-    """Makes one run. `stop` may be called from any thread."""
+    """A child process that executes one run. `stop` may be called from any thread."""
 
     def __init__(self) -> None:
-        self._lifeline: list[int] = []
+        self._stop_pipe: list[int] = []
         self._is_stopped = False
 
-    def make(self, experiment: str, values: Mapping[str, object], says: Callable[[str], None]) -> Run:
-        """`says` is given each line about its progress. Raises LabkitError."""
-        theirs, ours = os.pipe()
-        self._lifeline.append(ours)
-        ended, last = None, ""
+    def make(self, experiment: str, values: Mapping[str, object], on_progress: Callable[[str], None]) -> Run:
+        """Execute the run and return it, passing each progress line to `on_progress`. Raises LabkitError."""
+        read_end, write_end = os.pipe()
+        self._stop_pipe.append(write_end)
+        outcome, last = None, ""
         try:
             with (
-                forks.not_inherited(ours),
+                forks.not_inherited(write_end),
                 subprocess.Popen(
                     [sys.executable, "-P", "-m", __name__, experiment, json.dumps(values)],
                     env=os.environ | {"LABKIT_DATA": str(paths.data())},
-                    stdin=theirs,
+                    stdin=read_end,
                     stdout=subprocess.PIPE,
                     stderr=subprocess.STDOUT,
                     text=True,
                     errors="replace",
-                    start_new_session=True,  # an interrupt of a cell is not meant for it
+                    start_new_session=True,  # interrupting a notebook cell must not stop the run
                 ) as process,
             ):
                 for line in process.stdout or ():
-                    if line.startswith(_ENDED):
-                        ended = json.loads(line.removeprefix(_ENDED))
+                    if line.startswith(_RESULT_PREFIX):
+                        outcome = json.loads(line.removeprefix(_RESULT_PREFIX))
                     elif line.strip():
-                        says(last := line.strip())
+                        on_progress(last := line.strip())
         finally:
-            os.close(theirs)
+            os.close(read_end)
             with contextlib.suppress(IndexError):
-                os.close(self._lifeline.pop())
-        if isinstance(ended, str):
-            return read_run(Path(ended))
+                os.close(self._stop_pipe.pop())
+        if isinstance(outcome, str):
+            return read_run(Path(outcome))
         if self._is_stopped:
             raise LabkitError("the run was stopped")
-        raise LabkitError.from_dict(ended) if ended else LabkitError(f"the run ended early: {last}")
+        raise LabkitError.from_dict(outcome) if outcome else LabkitError(f"the run ended early: {last}")
 
     def stop(self) -> None:
         self._is_stopped = True
-        for descriptor in self._lifeline:
-            with contextlib.suppress(OSError):  # it has just ended
+        for descriptor in self._stop_pipe:
+            with contextlib.suppress(OSError):  # the child has just exited
                 os.write(descriptor, b"\n")
 
 
@@ -104,14 +107,14 @@ def _main(experiment: str, values: str) -> None:
         os.read(0, 1)
         os.kill(os.getpid(), signal.SIGTERM)
 
-    ended: object
+    outcome: object
     with interrupts.sigterm():
         threading.Thread(target=end_with_parent, daemon=True).start()
         try:
-            ended = str(by_name.run(experiment, **json.loads(values)).path)
+            outcome = str(by_name.run(experiment, **json.loads(values)).path)
         except LabkitError as error:
-            ended = error.as_dict()
-    print(f"\n{_ENDED}{json.dumps(ended)}", flush=True)
+            outcome = error.as_dict()
+    print(f"\n{_RESULT_PREFIX}{json.dumps(outcome)}", flush=True)
 
 
 if __name__ == "__main__":

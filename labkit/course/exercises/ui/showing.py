@@ -16,10 +16,11 @@ from labkit.results.store import Run
 
 
 def exercises(lesson: str | int | None = None, run: Run | None = None) -> Exercises:
-    """The exercises of a lesson, to be solved in the notebook: `labkit.exercises("01", run)` as a cell's last line.
+    """Show a lesson's exercises in the notebook. Use `labkit.exercises("01", run)` as a cell's last line.
 
-    Without a lesson: which of all exercises are solved. Answers are judged on `run` if it can judge them, else on your
-    newest run that can. Nothing starts before a button is pressed. Where nobody can press one, it is plain text.
+    Without `lesson`, show which exercises are solved. Answers are graded against `run` if it is suitable, and otherwise
+    against your newest suitable run. Nothing starts until you press a button. Outside an interactive notebook, the
+    output is plain text.
 
     Raises BadInput.
     """
@@ -27,7 +28,7 @@ def exercises(lesson: str | int | None = None, run: Run | None = None) -> Exerci
     notebook = "" if lesson is None else numbers.get(str(lesson).partition("_")[0].zfill(2), "")
     problems = []
     if lesson is not None and not (str(lesson) and tasks.of_lesson(notebook)):
-        problems.append(f"lesson: {lesson!r} has no exercises; these have: {', '.join(_numbers())}")
+        problems.append(f"lesson: {lesson!r} has no exercises; these have: {', '.join(_lesson_numbers())}")
     if not isinstance(run, Run | None):
         problems.append(f"run: this is a {type(run).__name__}, not a run; leave it out, or give the lesson's run")
     if problems:
@@ -35,12 +36,12 @@ def exercises(lesson: str | int | None = None, run: Run | None = None) -> Exerci
     return Exercises(notebook, run)
 
 
-def _numbers() -> list[str]:
+def _lesson_numbers() -> list[str]:
     return list(dict.fromkeys(task.lesson.partition("_")[0] for task in tasks.every().values()))
 
 
 class Exercises:
-    """What a cell shows."""
+    """The result of `labkit.exercises()`, displayed as a widget, a progress overview or plain text."""
 
     def __init__(self, notebook: str, run: Run | None) -> None:
         self._notebook, self._run = notebook, run
@@ -57,23 +58,25 @@ class Exercises:
         if not progress.watched():
             return shown
         if not self._notebook:
-            return shown | {"text/html": _overview()}
+            return shown | {"text/html": _progress_html()}
         from labkit.course.exercises.ui.card import ExerciseCard
 
         bundle, _metadata = ExerciseCard(self._notebook, self._run)._repr_mimebundle_()
         return dict(bundle) | shown
 
 
-def _overview() -> str:
+def _progress_html() -> str:
     solved = checks.solved()
     lessons = [
         tag("a", notebook.partition("_")[0], href=notebook, title=outline.question(notebook))
         + "\N{NO-BREAK SPACE}"
-        + "".join("●" if task.name in solved else "○" for task in own)
+        + "".join("●" if task.name in solved else "○" for task in lesson_tasks)
         for notebook in outline.LESSONS
-        if (own := tasks.of_lesson(notebook))
+        if (lesson_tasks := tasks.of_lesson(notebook))
     ]
-    left = [task for task in tasks.every().values() if task.name not in solved]
-    following = ["Next: " + tag("a", tasks.title(task), href=task.lesson) + f" ({task.guide.tag})" for task in left[:1]]
+    unsolved = [task for task in tasks.every().values() if task.name not in solved]
+    following = [
+        "Next: " + tag("a", tasks.title(task), href=task.lesson) + f" ({task.guide.tag})" for task in unsolved[:1]
+    ]
     heading = tag("b", tasks.tally(solved)) + " exercises solved"
     return str(html_output(heading, Markup(" · ").join(lessons), *following).data["text/html"])

@@ -1,4 +1,4 @@
-"""All exercises in the order of the course."""
+"""The registry of all exercises, in course order."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ Task: TypeAlias = "Exercise | RunExercise"
 
 @cache
 def every() -> Mapping[str, Task]:
-    """By name, lesson by lesson, the easier one first. Those that their lesson has just answered come last in it."""
-    from labkit.course.exercises.on_runs import RUN_EXERCISES  # with pandas
+    """Return all exercises by name, ordered by lesson and difficulty. Those with `repeats` come last in a lesson."""
+    from labkit.course.exercises.on_runs import RUN_EXERCISES  # imported here because it loads pandas
 
-    def place(task: Task) -> tuple[str, bool, int, int]:
+    def sort_key(task: Task) -> tuple[str, bool, int, int]:
         repeats = not isinstance(task, Exercise) and task.repeats
         return task.lesson, repeats, get_args(Difficulty).index(task.guide.difficulty), task.guide.minutes
 
-    both: list[Task] = [*EXERCISES.values(), *RUN_EXERCISES.values()]
-    return {task.name: task for task in sorted(both, key=place)}
+    exercises: list[Task] = [*EXERCISES.values(), *RUN_EXERCISES.values()]
+    return {task.name: task for task in sorted(exercises, key=sort_key)}
 
 
 def named(name: str) -> Task:
-    """Raises BadInput listing those there are."""
+    """Return the exercise with this name. Raises BadInput with a close match or the list of names."""
     if name in EXERCISES:
         return EXERCISES[name]
     if name in every():
@@ -47,9 +47,9 @@ def of_lesson(notebook: str) -> list[Task]:
 
 
 def after(task: Task, solved: Collection[str]) -> Task | None:
-    """What to do next: an unsolved one of the same lesson, else of the lessons after it, else of those before."""
-    left = [other for other in every().values() if other.name != task.name and other.name not in solved]
-    return min(left, key=lambda other: (other.lesson < task.lesson, other.lesson), default=None)
+    """Return the next unsolved exercise: from the same lesson, else from a later one, else from an earlier one."""
+    unsolved = [other for other in every().values() if other.name != task.name and other.name not in solved]
+    return min(unsolved, key=lambda other: (other.lesson < task.lesson, other.lesson), default=None)
 
 
 def title(task: Task) -> str:
@@ -57,17 +57,17 @@ def title(task: Task) -> str:
 
 
 def is_solved_by_code(task: Task) -> bool:
-    """Whether its model solution is lines to type, and not sentences."""
+    """Return whether the model solution is code rather than prose."""
     return isinstance(task, Exercise) or any(blank.file for blank in task.blanks)
 
 
 def tally(solved: Collection[str]) -> str:
-    """`6 of 34`."""
+    """Format the student's progress, such as `6 of 34`."""
     return f"{len(every().keys() & solved)} of {len(every())}"
 
 
 def listing(tasks: Collection[Task], solved: Collection[str]) -> list[str]:
-    """A line for each, for a terminal."""
+    """Format one line per exercise for the terminal."""
     return [
         f"{task.name:<24} {task.lesson.removesuffix('.ipynb'):<30} {task.guide.difficulty:<6} "
         f"{task.guide.minutes:>2} min  {'solved' * (task.name in solved)}".rstrip()

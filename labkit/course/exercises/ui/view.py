@@ -1,4 +1,4 @@
-"""What the card of a lesson's exercises shows. card.js draws it, and decides nothing."""
+"""The view model of the exercise card. card.js renders it and contains no exercise logic."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class TaskTab:
 
 @dataclass(frozen=True)
 class Entry:
-    """Something to fill in: a `line`, a `wide` one, `text` of several lines, `one` of the choices, or `several`."""
+    """An input field. `kind` is `line`, `wide`, `text` (multi-line), `one` (single choice) or `several`."""
 
     name: str
     label: str
@@ -30,7 +30,7 @@ class Entry:
 
 @dataclass(frozen=True)
 class ServerLine:
-    """It does not say the role: that is for the student to find out."""
+    """A server as listed in the card. Its role is omitted, because the student has to find that out."""
 
     name: str
     port: int
@@ -51,7 +51,7 @@ class Remark:
 
 @dataclass(frozen=True)
 class Reward:
-    """What follows a success. The next task is in this card, unless it has a `next_lesson`."""
+    """The panel shown once an exercise is solved. `next_lesson` is set if the next exercise is in another lesson."""
 
     explanation: str
     caution: str
@@ -64,7 +64,7 @@ class Reward:
 
 @dataclass(frozen=True)
 class CardView:
-    """`offers` maps the verbs that can be asked for now to the words of their buttons."""
+    """Everything that the card displays. `offers` maps the available actions to their button labels."""
 
     tally: str
     tabs: Sequence[TaskTab]

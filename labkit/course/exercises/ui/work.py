@@ -1,4 +1,4 @@
-"""A student's work on one exercise in a lesson: on servers of its own, or on a run."""
+"""The resources with which a student works on one exercise in a notebook: a temporary cluster or a recorded run."""
 
 from __future__ import annotations
 
@@ -26,16 +26,19 @@ _LOG_LINES = 8
 
 
 @dataclass(frozen=True)
-class _Begun:
+class _ActiveCluster:
     name: str
     cluster: Cluster
-    ending: contextlib.ExitStack
+    cleanup: contextlib.ExitStack
 
 
 class ServerWork:
-    """A process has the servers of one exercise at a time. They outlive the card: its cell may be run again."""
+    """The temporary cluster of an exercise on live servers.
 
-    _begun: ClassVar[_Begun | None] = None
+    A process has one such cluster at a time. It outlives the widget, because the widget's cell may be run again.
+    """
+
+    _active: ClassVar[_ActiveCluster | None] = None
     _lock: ClassVar[threading.RLock] = threading.RLock()
 
     def __init__(self, task: Exercise) -> None:
@@ -43,34 +46,34 @@ class ServerWork:
         self.printed: list[Printout] = []
 
     @property
-    def is_begun(self) -> bool:
-        return (begun := ServerWork._begun) is not None and begun.name == self.task.name
+    def is_started(self) -> bool:
+        return (active := ServerWork._active) is not None and active.name == self.task.name
 
     @property
-    def displaces(self) -> str:
-        """The other exercise whose servers `start` deletes; empty if there is none."""
-        return begun.name if (begun := ServerWork._begun) and not self.is_begun else ""
+    def replaced_exercise(self) -> str:
+        """The name of the other exercise whose cluster `start` would delete, or "" if there is none."""
+        return active.name if (active := ServerWork._active) and not self.is_started else ""
 
     def start(self) -> None:
-        with self._lock, contextlib.ExitStack() as ending:
+        with self._lock, contextlib.ExitStack() as cleanup:
             self.end()
             self.printed = []
-            cluster = ending.enter_context(console.servers_for(self.task))
-            ServerWork._begun = _Begun(self.task.name, cluster, ending.pop_all())
+            cluster = cleanup.enter_context(console.servers_for(self.task))
+            ServerWork._active = _ActiveCluster(self.task.name, cluster, cleanup.pop_all())
 
     @classmethod
     def end(cls) -> None:
         with cls._lock:
-            begun, cls._begun = cls._begun, None
-            if begun is not None:
-                begun.ending.close()
+            active, cls._active = cls._active, None
+            if active is not None:
+                active.cleanup.close()
 
     def servers(self) -> list[ServerLine]:
-        nodes = begun.cluster.nodes if (begun := ServerWork._begun) and begun.name == self.task.name else ()
+        nodes = active.cluster.nodes if (active := ServerWork._active) and active.name == self.task.name else ()
         return [ServerLine(node.name, node.port, node.control.running()) for node in nodes]
 
-    def ask(self, server: str, typed: str) -> None:
-        """Give psql these lines on one server, or on each that runs if none is named."""
+    def run_sql(self, server: str, typed: str) -> None:
+        """Run the input in psql on the named server, or on every running server if `server` is empty."""
         if not typed.strip():
             raise BadInput("type a statement first")
         with self._lock:
@@ -86,61 +89,63 @@ class ServerWork:
             return Submission(answer, cluster=None), self.task.check(self._cluster(), answer)
 
     def _cluster(self) -> Cluster:
-        if (begun := ServerWork._begun) is None or begun.name != self.task.name:
+        if (active := ServerWork._active) is None or active.name != self.task.name:
             raise BadInput("the servers of this exercise are gone; start it again")
-        return begun.cluster
+        return active.cluster
 
 
 atexit.register(ServerWork.end)
 
 
 class RunWork:
-    """`run` is the one that an answer is judged on, and `worksheet` has its figures. `lacks` says why there is none."""
+    """The run against which an answer is graded, and its worksheet. `unsuitable_reason` explains a missing run."""
 
-    def __init__(self, task: RunExercise, shown: Run | None) -> None:
+    def __init__(self, task: RunExercise, lesson_run: Run | None) -> None:
         self.task = task
         self.run: Run | None = None
         self.worksheet: Worksheet | None = None
-        self.lacks, self.has_looked = "", False
+        self.unsuitable_reason, self.has_searched = "", False
         self.sample: Run | None = None
-        """A run that comes with labkit, and could be taken instead."""
-        self._shown = shown if shown and shown.experiment == task.experiment and not task.of_several_runs else None
-        self._maker: making.RunMaker | None = None
+        """A bundled sample run that the student may use instead."""
+        self._lesson_run = (
+            lesson_run if lesson_run and lesson_run.experiment == task.experiment and not task.of_several_runs else None
+        )
+        self._process: making.RunMaker | None = None
 
-    def look(self) -> None:
-        """Take the lesson's run if it can judge an answer, else the student's newest that can."""
+    def find_run(self) -> None:
+        """Select the lesson's run if it suits the exercise, and otherwise the student's newest suitable run."""
         try:
             if self.task.worksheet is not None and self.run is None:
-                self._find()
+                self._select_run()
         finally:
-            self.has_looked = True
+            self.has_searched = True
 
-    def _find(self) -> None:
-        if self._shown is not None:
+    def _select_run(self) -> None:
+        if self._lesson_run is not None:
             with contextlib.suppress(RunError):
-                self.take(self._shown)
+                self.use_run(self._lesson_run)
                 return
-        if own := self._newest(RunStore(paths.runs())):
-            self.take(own)
+        if own := self._newest_suitable(RunStore(paths.runs())):
+            self.use_run(own)
         elif not self.task.of_several_runs:
-            lacks = self.lacks  # why a sample does not fit is of no interest
-            self.sample = self._newest(RunStore(paths.sample_runs()), declared(self.task.lesson).sample)
-            self.lacks = lacks
+            reason = self.unsuitable_reason  # keep the reason for the student's run, not a sample's
+            self.sample = self._newest_suitable(RunStore(paths.sample_runs()), declared(self.task.lesson).sample)
+            self.unsuitable_reason = reason
 
-    def take(self, run: Run) -> None:
-        """Raises RunError if it cannot judge an answer."""
-        self.worksheet, self.run = self._figures(run), run
-        self.lacks, self.sample = "", None
+    def use_run(self, run: Run) -> None:
+        """Select `run` for grading. Raises RunError if it does not suit the exercise."""
+        self.worksheet, self.run = self._build_worksheet(run), run
+        self.unsuitable_reason, self.sample = "", None
 
-    def make(self, filled: Mapping[str, str], says: Callable[[str], None]) -> None:
-        self._maker = making.RunMaker()
+    def record_run(self, filled: Mapping[str, str], on_progress: Callable[[str], None]) -> None:
+        self._process = making.RunMaker()
         with making.parameters(self.task, filled) as values:
             quiet.make()
-            self.take(self._maker.make(self.task.experiment, values, says))
+            self.use_run(self._process.make(self.task.experiment, values, on_progress))
 
     def stop(self) -> None:
-        if self._maker is not None:
-            self._maker.stop()
+        if self._process is not None:
+            self._process.stop()
 
     def check(self, answer: Sequence[str]) -> tuple[Submission, list[Point]]:
         if self.run is not None:
@@ -151,27 +156,28 @@ class RunWork:
             raise BadInput("there is no run of yours to check; make one first")
         return Submission(answer, run=str(run.path)), points
 
-    def _newest(self, store: RunStore, first: str = "") -> Run | None:
-        """That can judge an answer. One with `first` in its name is tried before the others."""
-        for name in sorted(store.ids(self.task.experiment), key=lambda name: first in name)[::-1]:
+    def _newest_suitable(self, store: RunStore, preferred: str = "") -> Run | None:
+        """Return the newest suitable run in the store, preferring those with `preferred` in their name."""
+        for name in sorted(store.ids(self.task.experiment), key=lambda name: preferred in name)[::-1]:
             with contextlib.suppress(RunError):
                 made_before(run := store.open(name))
-                self._figures(run)
+                self._build_worksheet(run)
                 return run
         return None
 
-    def _figures(self, run: Run) -> Worksheet | None:
+    def _build_worksheet(self, run: Run) -> Worksheet | None:
+        """Build the worksheet, and check with dummy answers that the run can be graded. Raises RunError if not."""
         task = self.task
         if task.worksheet is None:
             return None
         try:
-            if not task.of_several_runs:  # any answer will do: a check first looks whether the run can judge one
+            if not task.of_several_runs:  # any answer will do, since a check validates the run first
                 with contextlib.suppress(BadInput):
                     task.check(run, ["1"] * len(task.answer))
             worksheet = task.worksheet(run)
             if worksheet.choices:
                 task.check(run, [next(iter(worksheet.choices.get(name, ())), "1") for name in task.answer])
         except RunError as error:
-            self.lacks = self.lacks or error.reason
+            self.unsuitable_reason = self.unsuitable_reason or error.reason
             raise
         return worksheet
