@@ -1,4 +1,4 @@
-"""The course: its lessons in the order in which they build on each other, which is that of their file names."""
+"""The list of lessons and labs, and helpers that read their notebooks. Lessons are ordered by file name."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ LABS = ("1_read_replicas.ipynb", "2_quorum_and_failover.ipynb", "3_your_own_expe
 
 
 def notebooks() -> list[Path]:
-    """The originals of all lessons. The names from earlier releases are kept beside them, for users who type those."""
+    """Return the paths of the original lesson notebooks, without the aliases kept for earlier releases."""
     return [paths.notebooks() / lesson for lesson in LESSONS]
 
 
 def labs() -> list[Path]:
-    """Return the originals of the labs, which use only the kit, pandas and matplotlib."""
+    """Return the paths of the original lab notebooks, which use only the kit, pandas and matplotlib."""
     return [paths.notebooks() / paths.LABS / lab for lab in LABS]
 
 
 def question(notebook: str) -> str:
-    """What a lesson asks: the first heading of its notebook."""
-    return _texts(notebook)[0].splitlines()[0].removeprefix("# ")
+    """Return the question that a lesson investigates, which is the first heading of its notebook."""
+    return _markdown_cells(notebook)[0].splitlines()[0].removeprefix("# ")
 
 
 def name(notebook: str) -> str:
@@ -72,13 +72,13 @@ def more(notebook: str) -> Path:
 def defaults(notebook: Path) -> dict[str, Any]:
     """Return the parameters that a notebook lists for papermill, with the values that a batch gets by default."""
     cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
-    listed = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
-    # The comment of a line with None has the values: `vus = None  # [short: 200, full: 1000] …`.
-    lines = re.findall(r"(?m)^(\w+) = (?:None  # \[.*?, (?:full|papermill): (.+?)\] |(.+)$)", html.unescape(listed))
+    source = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
+    # A parameter set to None has its values in the comment: `vus = None  # [short: 200, full: 1000] …`.
+    lines = re.findall(r"(?m)^(\w+) = (?:None  # \[.*?, (?:full|papermill): (.+?)\] |(.+)$)", html.unescape(source))
     return {name: ast.literal_eval(in_batch or value) for name, in_batch, value in lines}
 
 
-def _texts(notebook: str) -> list[str]:
-    """The texts of a notebook, cell by cell. Read as JSON: nbformat takes a second to load."""
+def _markdown_cells(notebook: str) -> list[str]:
+    """Return the source of each Markdown cell. Parse the file as JSON, since nbformat takes a second to import."""
     document: dict[str, Any] = json.loads((paths.notebooks() / notebook).read_text(encoding="utf-8"))
     return ["".join(cell["source"]) for cell in document["cells"] if cell["cell_type"] == "markdown"]

@@ -1,4 +1,4 @@
-"""Lesson 05: once something is used up, more users only wait longer."""
+"""Lesson 05: once a resource is saturated, more users only add latency."""
 
 from __future__ import annotations
 
@@ -19,64 +19,64 @@ from labkit.results.store import Run
 
 
 def _first_arm(run: Run) -> pd.DataFrame:
-    """By number of users."""
+    """Return the first arm's results, indexed by the number of users."""
     levels = findings.levels(run)
-    found: pd.DataFrame = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")
-    if len(found) < 2 or not (found["requests_per_s"] > 0).all():
+    first_arm: pd.DataFrame = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")
+    if len(first_arm) < 2 or not (first_arm["requests_per_s"] > 0).all():
         raise LookupError("levels")
-    return found
+    return first_arm
 
 
-def _enough(levels: pd.DataFrame) -> int:
+def _users_at_plateau(levels: pd.DataFrame) -> int:
     rates = levels["requests_per_s"]
     return int(rates.index[rates >= NEARLY * rates.max()].min())
 
 
 def _plateau(run: Run) -> Told:
     levels = _first_arm(run)
-    rates, enough, most = levels["requests_per_s"], _enough(levels), int(levels.index.max())
+    rates, enough, most = levels["requests_per_s"], _users_at_plateau(levels), int(levels.index.max())
     if enough == most:
         return Told(None, f"Throughput was still rising at {count(most, 'user')}, the most that were tried.")
-    got = [f"{digits.figure(float(rates.loc[users]))} answers a second" for users in (enough, most)]
+    got = [f"{digits.figure(float(rates.loc[users]))} requests a second" for users in (enough, most)]
     return Told(
         enough, f"Of the numbers tried, {enough:,} was the first to do so, with {got[0]}. {most:,} got {got[1]}."
     )
 
 
-def _latency(run: Run) -> Told:
+def _latency_growth(run: Run) -> Told:
     levels = _first_arm(run)
     fewer, most = map(int, levels.index[-2:])
-    if _enough(levels) > fewer:
+    if _users_at_plateau(levels) > fewer:
         return Told(None, "Too few numbers of users were measured beyond that point.")
     before, after = map(float, levels["mean_ms"].iloc[-2:])
-    said = f"From {fewer:,} to {most:,} users the mean went from {digits.duration(before)} to {digits.duration(after)}."
-    law = "Users = answers per second × time of a request. If the answers stay, the time must follow the users."
-    return Told((after / before) ** (1 / math.log2(most / fewer)), f"{said} {law}")
+    text = f"From {fewer:,} to {most:,} users the mean went from {digits.duration(before)} to {digits.duration(after)}."
+    law = "Little's law: users = throughput × latency. If throughput stays flat, latency grows with the users."
+    return Told((after / before) ** (1 / math.log2(most / fewer)), f"{text} {law}")
 
 
-def _left(run: Run) -> Told:
+def _throughput_at_most_users(run: Run) -> Told:
     rates = _first_arm(run)["requests_per_s"]
     most, connections = int(rates.index.max()), run.parameter("connections", int)
     best = int(rates.index[int(rates.argmax())])
-    said = f"The best was {digits.figure(float(rates.max()))} a second, with {count(best, 'user')}."
+    text = f"The best was {digits.figure(float(rates.max()))} a second, with {count(best, 'user')}."
     if most > connections:
-        said += f" Of {most:,} users, no more than {connections} are in the database at once: the pool shields it."
-    return Told(100 * float(rates.iloc[-1] / rates.max()), said)
+        text += f" Of {most:,} users, no more than {connections} are in the database at once: the pool shields it."
+    return Told(100 * float(rates.iloc[-1] / rates.max()), text)
 
 
-def _picture(run: Run) -> Chart:
+def _build_chart(run: Run) -> Chart:
     levels, users = findings.ranges(run), Axis("users", log=True)
     tones, rates, times = arm_tones(levels["arm"]), [], []
     for arm, tone in tones.items():
-        mine, name = levels[levels["arm"] == arm], arm_words(arm)
-        x, low, high = (mine[column].tolist() for column in ("vus", "low", "high"))
-        rates.append(Series(name, x, mine["requests_per_s"].tolist(), tone, "line and dots", low, high))
-        times.append(Series(name, x, mine["mean_ms"].tolist(), tone, "line and dots"))
-    marks = [Mark(f"{digits.percent(NEARLY)} of the best", x=_enough(_first_arm(run)))]
+        rows, name = levels[levels["arm"] == arm], arm_words(arm)
+        x, low, high = (rows[column].tolist() for column in ("vus", "low", "high"))
+        rates.append(Series(name, x, rows["requests_per_s"].tolist(), tone, "line and dots", low, high))
+        times.append(Series(name, x, rows["mean_ms"].tolist(), tone, "line and dots"))
+    marks = [Mark(f"{digits.percent(NEARLY)} of the best", x=_users_at_plateau(_first_arm(run)))]
     return Beside(
         [
-            Plot("Answers per second", rates, users, Axis(unit="requests/s"), marks, "with 95 % range"),
-            Plot("Time of a request, ms", times, users, Axis(unit="ms", log=True), marks, "mean; logarithmic"),
+            Plot("Requests per second", rates, users, Axis(unit="requests/s"), marks, "with 95 % CI"),
+            Plot("Latency, ms", times, users, Axis(unit="ms", log=True), marks, "mean; logarithmic"),
         ]
     )
 
@@ -86,12 +86,14 @@ LESSON = Lesson(
     shown={
         "levels": "numbers of users to try",
         "connections": "database connections that the users share",
-        "arms": "who answers: primary-only, replicas-round-robin, or both",
+        "arms": "where reads go: primary-only, replicas-round-robin, or both",
     },
     questions=(
         Question("How many users does it take to get 90 % of the best throughput?", _plateau, unit="users"),
-        Question("Beyond that, double the users. How many times as long does a request take?", _latency, unit="×"),
-        Question("With the largest crowd, how much of the best throughput is left?", _left, unit="%"),
+        Question(
+            "Beyond that, double the users. How many times as long does a request take?", _latency_growth, unit="×"
+        ),
+        Question("With the most users, how much of the best throughput is left?", _throughput_at_most_users, unit="%"),
     ),
     quick_s=25,
     quick={
@@ -103,5 +105,5 @@ LESSON = Lesson(
         "repeat_disturbed": 0,
         "interventions_s": 0,
     },
-    picture=_picture,
+    picture=_build_chart,
 )

@@ -13,45 +13,48 @@ from labkit.experiments.durability_matrix import findings
 from labkit.experiments.durability_matrix.findings import KINDS
 from labkit.results.store import Run
 
-_NONE, _UNWAITED, _ALSO_WAITED = "none", "only those that wait for no replica", "also those that wait for one"
+_NONE, _ONLY_ASYNC, _ALSO_SYNC = "none", "only those that wait for no replica", "also those that wait for one"
 
 
-def _losers(run: Run) -> Told:
-    every = findings.cells(run)
-    if not every["judged"].any():
+def _commits_that_lose_rows(run: Run) -> Told:
+    results = findings.cells(run)
+    if not results["judged"].any():
         return Told(None, "No trial could be checked.")
-    waits = waiting(every)
-    kinds = {True: every[waits], False: every[~waits]}
-    said = " ".join(
-        f"Commits that {KINDS[waited]} lost rows in {of['losing'].sum()} of {count(int(of['judged'].sum()), 'trial')}."
-        for waited, of in kinds.items()
-        if of["judged"].any()
+    waits = waiting(results)
+    kinds = {True: results[waits], False: results[~waits]}
+    text = " ".join(
+        f"Commits that {KINDS[waited]} lost rows in {group['losing'].sum()} of "
+        f"{count(int(group['judged'].sum()), 'trial')}."
+        for waited, group in kinds.items()
+        if group["judged"].any()
     )
     if kinds[True]["losing"].any():
-        return Told(_ALSO_WAITED, said)
-    if not all(of["judged"].any() for of in kinds.values()):
-        return Told(None, f"{said} It takes trials of commits that wait, and of commits that do not.")
-    if not every["losing"].any():
-        return Told(None, f"{said} Nothing promises that of those that do not wait: try `kill-all-behind`.")
-    return Told(_UNWAITED, said)
+        return Told(_ALSO_SYNC, text)
+    if not all(group["judged"].any() for group in kinds.values()):
+        return Told(None, f"{text} It takes trials of commits that wait, and of commits that do not.")
+    if not results["losing"].any():
+        return Told(None, f"{text} Commits that do not wait have no such guarantee: try `kill-all-behind`.")
+    return Told(_ONLY_ASYNC, text)
 
 
-def _price(run: Run) -> Told:
-    quiet = findings.undisturbed(run).dropna(subset="commit_p50_ms")
-    waits = waiting(quiet)
+def _sync_commit_cost(run: Run) -> Told:
+    undisturbed = findings.undisturbed(run).dropna(subset="commit_p50_ms")
+    waits = waiting(undisturbed)
     if waits.all() or not waits.any():
         return Told(None, "It takes undisturbed trials of commits that wait, and of commits that do not.")
-    with_ms, without_ms = (float(of["commit_p50_ms"].median()) for of in (quiet[waits], quiet[~waits]))
+    with_ms, without_ms = (
+        float(group["commit_p50_ms"].median()) for group in (undisturbed[waits], undisturbed[~waits])
+    )
     return Told(
         with_ms / without_ms,
         f"{digits.duration(with_ms)} instead of {digits.duration(without_ms)}, the medians of the trials. "
-        "Lesson 10 measures it with a range.",
+        "Lesson 10 measures it with a confidence interval.",
     )
 
 
-def _still_possible(run: Run) -> Told:
-    every = findings.cells(run)
-    clean = every[(every["judged"] > 0) & (every["losing"] == 0)]
+def _loss_upper_bound(run: Run) -> Told:
+    results = findings.cells(run)
+    clean = results[(results["judged"] > 0) & (results["losing"] == 0)]
     if clean.empty:
         return Told(None, "No setting came through without a loss.")
     fewest = int(clean["judged"].min())
@@ -66,17 +69,24 @@ def _still_possible(run: Run) -> Told:
 LESSON = Lesson(
     experiment="durability-matrix",
     shown={
-        "modes": "for whom a commit waits: async, FIRST 1, ANY 1, ANY 2",
+        "modes": "which replicas a commit waits for: async, FIRST 1, ANY 1, ANY 2",
         "levels": "on: it waits for a replica's disk; local: for the primary's only",
         "faults": "how the primary dies; explained below",
         "kills": "trials of each combination, a few seconds each",
     },
     questions=(
-        Question("Which commits lose confirmed rows?", _losers, choices=(_NONE, _UNWAITED, _ALSO_WAITED)),
-        Question("How many times as long does a commit take that waits for a replica?", _price, unit="times", same=1),
+        Question(
+            "Which commits lose acknowledged rows?", _commits_that_lose_rows, choices=(_NONE, _ONLY_ASYNC, _ALSO_SYNC)
+        ),
+        Question(
+            "How many times as long does a commit take that waits for a replica?",
+            _sync_commit_cost,
+            unit="times",
+            same=1,
+        ),
         Question(
             "A setting loses nothing in this run. How many of 100 failovers could still lose rows, for all we know?",
-            _still_possible,
+            _loss_upper_bound,
             unit="%",
         ),
     ),

@@ -10,10 +10,10 @@ from labkit.results.store import Run
 
 
 def outage(run: Run) -> Told:
-    """In ms. By hand, the time between the steps is left out."""
+    """Return the outage in milliseconds. For a manual failover, the time between the steps is excluded."""
     rto_ms = findings.facts(run).rto_ms
     if rto_ms is None:
-        return Told(None, "No row was confirmed before the fault or after it, so there is no gap to measure.")
+        return Told(None, "No row was acknowledged before the fault or after it, so there is no gap to measure.")
     if run.parameters.get("by_hand"):
         took_ms = float(findings.steps(run)["took_ms"].sum())
         return Told(
@@ -29,43 +29,45 @@ def outage(run: Run) -> Told:
 
 
 def lost(run: Run) -> Told:
-    """Confirmed rows that the new primary lacks."""
-    trial, judged = findings.facts(run), findings.audits(run)["promoted"]
-    if judged.verdict == "unknown":
-        return Told(None, f"It is unknown, because {judged.reason}.")
-    waited, gone = trial.replication.promises, len(judged.lost)
-    said = f"{count(judged.acknowledged or 0, 'confirmed row was', 'confirmed rows were')} looked up on {trial.new}. "
-    if gone and (better := findings.passed_over(trial)):
-        said += f"You chose it although {better} had received more, and {gone:,} had never reached it."
-    elif gone:
-        said += "Commits were to wait for a replica, yet " if waited else "No commit waited for a replica, and "
-        said += f"{gone:,} never reached {trial.new}."
+    """Return the number of acknowledged rows that the new primary lacks."""
+    trial, audit = findings.facts(run), findings.audits(run)["promoted"]
+    if audit.verdict == "unknown":
+        return Told(None, f"It is unknown, because {audit.reason}.")
+    waited, lost_rows = trial.replication.promises, len(audit.lost)
+    text = (
+        f"{count(audit.acknowledged or 0, 'acknowledged row was', 'acknowledged rows were')} looked up on {trial.new}. "
+    )
+    if lost_rows and (better := findings.passed_over(trial)):
+        text += f"You chose it although {better} had received more, and {lost_rows:,} had never reached it."
+    elif lost_rows:
+        text += "Commits were to wait for a replica, yet " if waited else "No commit waited for a replica, and "
+        text += f"{lost_rows:,} never reached {trial.new}."
     elif waited:
-        said += "Each was on a replica before it was confirmed."
+        text += "Each was on a replica before it was acknowledged."
     elif run.parameters.get("fault") == "switchover":
-        said += "No commit waited, but a primary that is shut down cleanly first sends all its WAL."
+        text += "No commit waited, but a primary that is shut down cleanly first sends all its WAL."
     else:
-        said += "That was luck: no commit waited."
-    if unanswered := len(judged.recovered) + len(judged.gone):
-        there = f"{len(judged.recovered):,}" if len(judged.recovered) else "none"
-        said += f" For {count(unanswered, 'row')} the writer got no answer, and {there} of them survived."
-        said += " Without an answer, a writer has to look: the row may be there or not."
-    return Told(gone, said)
+        text += "That was luck: no commit waited."
+    if indeterminate := len(audit.recovered) + len(audit.gone):
+        survived = f"{len(audit.recovered):,}" if len(audit.recovered) else "none"
+        text += f" For {count(indeterminate, 'row')} the writer got no response, and {survived} of them survived."
+        text += " Without a response, a writer has to check: the row may be there or not."
+    return Told(lost_rows, text)
 
 
-def _lost_with_the_better(run: Run) -> Told:
-    """Confirmed rows that the replica with the most WAL lacked, whether it was promoted or not."""
+def _lost_on_best_replica(run: Run) -> Told:
+    """Return the number of acknowledged rows missing on the replica with the most WAL, promoted or not."""
     trial, other = findings.facts(run), findings.audits(run).get("other")
     if not (better := findings.passed_over(trial)):
         return lost(run)
     if other is None or other.verdict == "unknown":
         return Told(None, f"You chose {trial.new}, and {better} could not be read.")
-    said = f"That would have been {better}, but you chose {trial.new}."
-    return Told(len(other.lost), f"{said} The rows that {trial.old} had confirmed were looked up on {better} too.")
+    text = f"That would have been {better}, but you chose {trial.new}."
+    return Told(len(other.lost), f"{text} The rows that {trial.old} had acknowledged were looked up on {better} too.")
 
 
-def _lost_with_the_other(run: Run) -> Told:
-    """Confirmed rows that the replica with less WAL lacked, whether it was promoted or not."""
+def _lost_on_other_replica(run: Run) -> Told:
+    """Return the number of acknowledged rows missing on the replica with less WAL, promoted or not."""
     trial, other = findings.facts(run), findings.audits(run).get("other")
     if findings.passed_over(trial):
         return lost(run)
@@ -74,7 +76,7 @@ def _lost_with_the_other(run: Run) -> Told:
     more = len(other.lost) - len(findings.audits(run)["promoted"].lost)
     if more > 0:
         return Told(len(other.lost), f"Choosing {trial.new} saved {count(more, 'row')}. So ask every replica first.")
-    return Told(len(other.lost), f"This time it was as good as {trial.new}. One knows that only after asking both.")
+    return Told(len(other.lost), f"This time it was as good as {trial.new}. You know that only after asking both.")
 
 
 LESSON = Lesson(
@@ -92,12 +94,12 @@ LESSON = Lesson(
             parameter="expect_outage_ms",
         ),
         Question(
-            "How many confirmed rows are lost if you choose the better replica?", _lost_with_the_better, unit="rows"
+            "How many acknowledged rows are lost if you choose the better replica?", _lost_on_best_replica, unit="rows"
         ),
-        Question("And how many if you choose the other one?", _lost_with_the_other, unit="rows"),
+        Question("And how many if you choose the other one?", _lost_on_other_replica, unit="rows"),
     ),
     quick_s=15,
-    # The writers go on while the student reads, so they are slow, and patient.
+    # The writers keep running while the student reads, so they write slowly and have a long timeout.
     in_person={"by_hand": True, "fault": "kill-one-behind", "think_s": 0.05, "timeout_s": 600.0},
     sample="422c93",
 )

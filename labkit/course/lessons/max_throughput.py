@@ -13,7 +13,7 @@ _QUERY, _WAIT = "the time of a query", "the wait before it is sent"
 _ALWAYS, _NOT_ALWAYS = "every time", "not every time"
 
 
-def _rate(run: Run) -> Told:
+def _sustainable_rate(run: Run) -> Told:
     rate, trials = run.record.found_per_s, blocks(run)
     if rate is None:
         return Told(None, run.answer.heading)
@@ -24,48 +24,52 @@ def _rate(run: Run) -> Told:
     return Told(rate, f"{failed} That holds for this query, this machine and its load test: measure yours.")
 
 
-def _what_grew(run: Run) -> Told:
-    """From the highest rate that held to the slowest trial: just above the limit, a failure may be bad luck."""
+def _latency_growth_source(run: Run) -> Told:
+    """Compare the best passing rate with the slowest trial, since a failure just above the limit may be noise."""
     trials = blocks(run).dropna(subset=["p99_ms"])
-    held = next(each(trials[trials["holds"]].sort_values("offered_per_s", ascending=False)))
+    passed = next(each(trials[trials["holds"]].sort_values("offered_per_s", ascending=False)))
     worst = next(each(trials.sort_values("p99_ms", ascending=False)))
     if worst.holds:
         return Told(None, "No trial was too slow.")
-    query_ms = worst.service_p99_ms - held.service_p99_ms
-    whole, sent = (
-        " to ".join(digits.duration(getattr(trial, figure)) for trial in (held, worst))
+    query_ms = worst.service_p99_ms - passed.service_p99_ms
+    total_change, query_change = (
+        " to ".join(digits.duration(getattr(trial, figure)) for trial in (passed, worst))
         for figure in ("p99_ms", "service_p99_ms")
     )
-    said = f"In the slowest trial, at {digits.figure(worst.offered_per_s)} a second, the p99 went from {whole}."
-    said += f" Without the wait it went from {sent}."
-    if query_ms > (worst.p99_ms - held.p99_ms) / 2:
-        return Told(_QUERY, f"{said} The queries themselves were held up.")
-    return Told(_WAIT, f"{said} The rest was spent in the queue.")
+    text = f"In the slowest trial, at {digits.figure(worst.offered_per_s)} a second, the p99 went from {total_change}."
+    text += f" Without the wait it went from {query_change}."
+    if query_ms > (worst.p99_ms - passed.p99_ms) / 2:
+        return Told(_QUERY, f"{text} The queries themselves were held up.")
+    return Told(_WAIT, f"{text} The rest was spent in the queue.")
 
 
-def _again(run: Run) -> Told:
+def _repeatability(run: Run) -> Told:
     trials = blocks(run)
     rates = trials["offered_per_s"].round(3)
     repeats = trials.loc[trials["holds"].groupby(rates).cumsum() - trials["holds"] > 0, "holds"]
     if repeats.empty:
-        return Told(None, "No rate that held was tried again.")
-    said = f"A rate that had held was tried again in {count(len(repeats), 'trial')}, and held in {int(repeats.sum())}."
+        return Told(None, "No rate that passed was tried again.")
+    text = (
+        f"A rate that had passed was tried again in {count(len(repeats), 'trial')}, and passed in {int(repeats.sum())}."
+    )
     if repeats.all():
-        return Told(_ALWAYS, f"{said} Leave a margin all the same: a longer trial meets more rare delays.")
-    return Told(_NOT_ALWAYS, f"{said} Near the limit one hiccup is enough, so promise less than you measured.")
+        return Told(_ALWAYS, f"{text} Leave a margin all the same: a longer trial meets more rare delays.")
+    return Told(_NOT_ALWAYS, f"{text} Near the limit one hiccup is enough, so promise less than you measured.")
 
 
 LESSON = Lesson(
     experiment="max-throughput",
     shown={
-        "p99_limit_ms": "the promise: 99 of 100 requests are answered within this time",
+        "p99_limit_ms": "the latency limit: 99 of 100 requests are served within this time",
         "connections": "database connections that the requests share",
         "workload": "get-user: one row by its key; search-users: a search by name",
     },
     questions=(
-        Question("Up to how many requests a second can the promise be kept?", _rate, unit="requests/s"),
-        Question("When it is broken, what has grown more?", _what_grew, choices=(_QUERY, _WAIT)),
-        Question("Will a rate that held once hold again?", _again, choices=(_ALWAYS, _NOT_ALWAYS)),
+        Question(
+            "Up to how many requests a second can the latency limit be met?", _sustainable_rate, unit="requests/s"
+        ),
+        Question("When the limit is exceeded, what has grown more?", _latency_growth_source, choices=(_QUERY, _WAIT)),
+        Question("Will a rate that passed once pass again?", _repeatability, choices=(_ALWAYS, _NOT_ALWAYS)),
     ),
     quick_s=25,
     quick={"users": 20_000, "precision": 0.2, "confirm": 3, "trial_s": 0.8, "warmup_s": 0.2},

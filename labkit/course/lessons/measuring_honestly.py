@@ -1,4 +1,4 @@
-"""Lesson 03: users who wait send nothing, so their test hardly sees a stall."""
+"""Lesson 03: a closed-loop test sends nothing during a stall, so its p99 hides it (coordinated omission)."""
 
 from __future__ import annotations
 
@@ -12,29 +12,32 @@ from labkit.results.store import Run
 
 
 def _p99(run: Run, arm: str) -> Told:
-    if (when := findings.stall(run, arm)) is None:
+    if (stall := findings.stall(run, arm)) is None:
         return Told(None, "The stall did not fall into the measured part.")
-    load, stall_ms = findings.headline(run).set_index("arm").loc[arm].to_dict(), 1e3 * (when[1] - when[0])
-    slow, every = findings.slower(run, arm, answer.SLOW * stall_ms), int(load["requests"])
-    said = f"The server stalled for {digits.duration(stall_ms)}, and {slow:,} of {every:,} requests were slow"
-    said += f": {digits.percent(slow / every)}."
-    if slow < every / 100:
+    load, stall_ms = findings.headline(run).set_index("arm").loc[arm].to_dict(), 1e3 * (stall[1] - stall[0])
+    slow, total = findings.slower(run, arm, answer.SLOW * stall_ms), int(load["requests"])
+    text = f"The server stalled for {digits.duration(stall_ms)}, and {slow:,} of {total:,} requests were slow"
+    text += f": {digits.percent(slow / total)}."
+    if slow < total / 100:
         why = " A user who waits sends nothing." * (arm == CLOSED)
-        return Told(load["p99_ms"], f"{said}{why} The p99 ignores the slowest 1 %, and with them the stall.")
+        return Told(load["p99_ms"], f"{text}{why} The p99 ignores the slowest 1 %, and with them the stall.")
     why = " Requests kept coming, and each had to wait for the stall's end." * (arm == OPEN)
-    return Told(load["p99_ms"], f"{said}{why} That is at least 1 %, so the p99 shows it.")
+    return Told(load["p99_ms"], f"{text}{why} That is at least 1 %, so the p99 shows it.")
 
 
 def _false_alarms(run: Run) -> Told:
-    same = findings.self_comparisons(run)
-    if same.empty:
+    comparisons = findings.self_comparisons(run)
+    if comparisons.empty:
         return Told(None, "No comparison of the server with itself was finished.")
-    wrong = int(same["differs"].sum())
-    said = f"It was {wrong} of {count(len(same), 'comparison')}."
-    if wrong > most_by_chance(len(same)):
-        return Told(100 * wrong / len(same), f"{said} That is more than chance explains. Was the machine steady?")
+    wrong = int(comparisons["differs"].sum())
+    text = f"It was {wrong} of {count(len(comparisons), 'comparison')}."
+    if wrong > most_by_chance(len(comparisons)):
+        return Told(
+            100 * wrong / len(comparisons), f"{text} That is more than chance explains. Was the machine steady?"
+        )
     return Told(
-        100 * wrong / len(same), f"{said} A 95 % range misses once in 20: compare often, and you find something."
+        100 * wrong / len(comparisons),
+        f"{text} A 95 % confidence interval misses once in 20: compare often, and you find something.",
     )
 
 
@@ -42,7 +45,7 @@ LESSON = Lesson(
     experiment="measuring-honestly",
     shown={
         "stall_s": "seconds for which the server is frozen",
-        "vus": "first test: users who wait for their answers",
+        "vus": "first test: users who wait for their responses",
         "rate": "both tests: requests per second",
     },
     questions=(

@@ -18,60 +18,60 @@ from labkit.results.store import Run
 _WAITING, _WORKING = "waiting for a connection", "being answered"
 
 
-def _rows(run: Run) -> list[Row]:
-    """At a rate, both sides answer what was asked for, and there is nothing to compare."""
+def _throughput_changes(run: Run) -> list[Row]:
+    """Return the throughput comparisons. Raises LookupError if there are none, as at a fixed request rate."""
     rows = [] if frames.is_open(run) else changes.of_arms(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
     if not rows:
         raise LookupError(REPLICAS)
     return rows
 
 
-def _times(run: Run) -> Told:
-    row = _rows(run)[0]
+def _speedup(run: Run) -> Told:
+    row = _throughput_changes(run)[0]
     if row.change is None or row.low is None or row.high is None:
         return Told(None, changes.no_range(len(row.rounds)))
     between = f"between {digits.figure(1 + row.low, 3, math.floor)} and {digits.figure(1 + row.high, 3, math.ceil)}"
     if changes.gain([row]).shown == "nothing":
-        return Told(None, f"The measurements disagree: the replicas answered anything {between} times as much.")
-    rates = f"The primary alone answered {digits.figure(row.before)} reads a second"
+        return Told(None, f"The measurements vary too much: the replicas served anywhere {between} times as much.")
+    rates = f"The primary alone served {digits.figure(row.before)} reads a second"
     rates += "" if row.interleaved else f", the replicas {digits.figure(row.value)}"
     return Told(1 + row.change, f"{rates}. The true factor is probably {between}.")
 
 
-def _waiting(run: Run) -> Told:
+def _largest_latency_part(run: Run) -> Told:
     share = float(frames.utilisation(run).set_index("arm").loc[[PRIMARY_ONLY], "wait_share"].iloc[0])
     if math.isnan(share):
         return Told(None, "The wait for a connection was not recorded.")
     users, connections = (int(run.parameters[name] or 0) for name in ("vus", "connections"))
     spent = f"With the primary alone, {digits.percent(share)} of a read's time was spent in the queue."
-    crowd = f" {count(users, 'user')} share {count(connections, 'connection')}, and each carries one read at a time."
-    return Told(_WORKING if share < 0.5 else _WAITING, spent + crowd * (users > connections))
+    sharing = f" {count(users, 'user')} share {count(connections, 'connection')}, and each carries one read at a time."
+    return Told(_WORKING if share < 0.5 else _WAITING, spent + sharing * (users > connections))
 
 
-def _idle(run: Run) -> Told:
+def _idle_cpu(run: Run) -> Told:
     account = account_of(run, [block for block in counted(run) if block.arm == PRIMARY_ONLY])
     if account is None or not account.servers:
-        return Told(None, "It has no account of the servers' CPU.")
+        return Told(None, "The run did not record the servers' CPU use.")
     idle, cores = account.idle / account.cores, count(account.cores, "core")
     used = f"Of {cores}, the servers used {digits.rough(sum(account.servers.values()))}"
-    used += f" and the program that plays the users {digits.rough(account.generator)}."
+    used += f" and the load generator {digits.rough(account.generator)}."
     if account.disturbed:
         used += f" Other programs took {digits.rough(account.taken)}."
     if account.used_up:
-        return Told(100 * idle, f"{used} A replica on this machine brings no core along: it has to share these.")
+        return Told(100 * idle, f"{used} A replica on this machine adds no cores: it has to share these.")
     return Told(100 * idle, f"{used} The primary was free to take what was left, so a replica here has no CPU to add.")
 
 
 def picture(run: Run, *, promise: bool = True) -> Chart:
-    """The replicas' reads beside the primary's; with `promise` also as many times these as there are replicas."""
-    rows, replicas = _rows(run), sum(node.role != "primary" for node in run.record.nodes)
+    """Chart the replicas' throughput against the primary's. With `promise`, add a bar for linear scaling."""
+    rows, replicas = _throughput_changes(run), sum(node.role != "primary" for node in run.record.nodes)
     most = max(replicas if promise else 1, *(1 + (row.high or row.change or 0.0) for row in rows))
-    return Below([_bars(row, replicas, most, promise) for row in rows])
+    return Below([_build_bars(row, replicas, most, promise) for row in rows])
 
 
-def _bars(row: Row, replicas: int, most: float, promise: bool) -> Bars:
+def _build_bars(row: Row, replicas: int, most: float, promise: bool) -> Bars:
     times, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
-    text = "no range" if times is None else f"{digits.figure(times)} ×"
+    text = "no CI" if times is None else f"{digits.figure(times)} ×"
     bars = [
         Bar("the primary alone", 1.0, "1 ×", f"{digits.figure(row.before)}/s", tone="blue"),
         Bar(count(replicas, "replica"), times, text, changes.rate_beside_ratio(row), low, high, "red"),
@@ -84,14 +84,16 @@ def _bars(row: Row, replicas: int, most: float, promise: bool) -> Bars:
 LESSON = Lesson(
     experiment="read-scaling",
     shown={
-        "vus": "users; each asks again as soon as it has its answer",
+        "vus": "users; each sends its next request as soon as it has a response",
         "connections": "database connections that the users share",
-        "replicas": "copies beside the primary",
+        "replicas": "number of replicas",
     },
     questions=(
-        Question("How many times as many reads will the replicas answer as the primary alone?", _times, unit="times"),
-        Question("What will a read spend most of its time on?", _waiting, choices=(_WAITING, _WORKING)),
-        Question("While the primary answers alone, how much of this machine's CPU will be idle?", _idle, unit="%"),
+        Question("How many times as many reads will the replicas serve as the primary alone?", _speedup, unit="times"),
+        Question("What will a read spend most of its time on?", _largest_latency_part, choices=(_WAITING, _WORKING)),
+        Question(
+            "While the primary serves reads alone, how much of this machine's CPU will be idle?", _idle_cpu, unit="%"
+        ),
     ),
     quick_s=35,
     quick={

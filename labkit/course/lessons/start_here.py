@@ -11,12 +11,12 @@ from labkit.results.store import Run
 _BY_NAME, _MOST_WAL, _LEAST_BUSY = "the first by name", "the one that has received most", "the least busy one"
 
 
-def _successor(run: Run) -> Told:
-    """Which replica had to take over, by what each had received."""
+def _promoted_replica(run: Run) -> Told:
+    """Explain which replica was promoted, by comparing the WAL that each had received."""
     trial = findings.facts(run)
     behind = {row.node: row.behind_best_bytes for row in trial.decision if row.node != trial.new and row.answers}
     others = [f"{name} had {count(by, 'byte')} less" if by else f"{name} had as much" for name, by in behind.items()]
-    how = f"; {', '.join(others)}" if others else ", the only one that answered"
+    how = f"; {', '.join(others)}" if others else ", the only one that responded"
     return Told(_MOST_WAL, f"Whatever had not reached the new primary is lost. {trial.new} took over{how}.")
 
 
@@ -24,7 +24,7 @@ LESSON = Lesson(
     experiment="failover",
     shown={
         "mode": 'which replicas a commit waits for: "ANY 1" is any one, "async" is none',
-        "fault": 'how the primary dies: "kill" at once; "kill-all-behind" cuts its replicas off first',
+        "fault": 'how the primary dies: "kill" at once; "kill-all-behind" disconnects its replicas first',
     },
     questions=(
         Question(
@@ -33,10 +33,10 @@ LESSON = Lesson(
             unit="ms",
             parameter="expect_outage_ms",
         ),
-        Question("How many confirmed rows are lost?", lost, unit="rows"),
+        Question("How many acknowledged rows are lost?", lost, unit="rows"),
         Question(
             "Which replica should take over?",
-            _successor,
+            _promoted_replica,
             choices=(_BY_NAME, _MOST_WAL, _LEAST_BUSY),
         ),
     ),

@@ -10,7 +10,7 @@ from labkit.results.store import Run
 
 _FILE = "standby.signal"
 _PROMOTES, _REFUSES, _CRASHES = "it promotes", "it refuses", "the server crashes"
-_NAMED = {(True, False): "the client's message", (False, True): "the server's log", (True, True): "both"}
+_SOURCES = {(True, False): "the client's message", (False, True): "the server's log", (True, True): "both"}
 _NEITHER, _YES, _NO = "neither", "yes", "no"
 
 
@@ -18,7 +18,7 @@ def _crashes(run: Run) -> list[AttemptBlock]:
     return [block for block in findings.tried(run) if block.crashed]
 
 
-def _outcome(run: Run) -> Told:
+def _promotion_outcome(run: Run) -> Told:
     tried = _crashes(run) or findings.tried(run)
     if not tried:
         return Told(None, "This machine or this user allows none of these set-ups.")
@@ -29,26 +29,26 @@ def _outcome(run: Run) -> Told:
     return Told(_PROMOTES if block.promoted else _REFUSES, f"{where} The server kept running.")
 
 
-def _named(run: Run) -> Told:
+def _where_file_is_named(run: Run) -> Told:
     if not (crashes := _crashes(run)):
         return Told(None, "Nothing crashed in this run.")
     block = crashes[0]
     line = next((line.split("  ")[-1] for line in block.log if _FILE in line), "")
-    said = f"The log says: `{line}`. " if line else ""
+    quote = f"The log says: `{line}`. " if line else ""
     return Told(
-        _NAMED.get((_FILE in block.client, bool(line)), _NEITHER),
-        f"{said}A session is only told that some other process has died.",
+        _SOURCES.get((_FILE in block.client, bool(line)), _NEITHER),
+        f"{quote}A session is only told that some other process has died.",
     )
 
 
-def _foreseen(run: Run) -> Told:
+def _preflight_outcome(run: Run) -> Told:
     if not (crashes := _crashes(run)):
         return Told(None, "Nothing crashed in this run.")
     warned = sum(bool(block.preflight) for block in crashes)
     return Told(
         _YES if warned == len(crashes) else _NO,
         f"The preflight warned of {warned} of {count(len(crashes), 'crash', 'crashes')}. It looks for the file and "
-        "tries to replace it, which takes the same right as deleting it.",
+        "tries to replace it, which needs the same permission as deleting it.",
     )
 
 
@@ -61,11 +61,13 @@ LESSON = Lesson(
     questions=(
         Question(
             "Somebody has tampered with standby.signal on a running replica. What does pg_promote() do?",
-            _outcome,
+            _promotion_outcome,
             choices=(_PROMOTES, _REFUSES, _CRASHES),
         ),
-        Question("If it fails, what names the file?", _named, choices=(*_NAMED.values(), _NEITHER)),
-        Question("Can that be found out before the promotion?", _foreseen, choices=(_YES, _NO)),
+        Question(
+            "If it fails, which message names the file?", _where_file_is_named, choices=(*_SOURCES.values(), _NEITHER)
+        ),
+        Question("Can that be found out before the promotion?", _preflight_outcome, choices=(_YES, _NO)),
     ),
     quick_s=10,
 )

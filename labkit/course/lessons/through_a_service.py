@@ -14,52 +14,58 @@ from labkit.results.store import Run
 _POOL, _QUERY, _HTTP = "waiting for a connection", "in the query", "in HTTP and on the way"
 
 
-def _where(run: Run) -> Told:
+def _largest_latency_part(run: Run) -> Told:
     if answer.time_bars(run) is None:
         return Told(None, "The parts of the requests that were timed are missing, or do not add up to the latency.")
     parts = attribution.shares(run)
-    mine = parts[(parts["workload"] == parts["workload"].iloc[0]) & (parts["arm"] == PRIMARY)].set_index("part")["ms"]
-    whole, pool, query = float(mine.sum()), float(mine["pool"]), float(mine["query"])
-    took = {_POOL: pool, _QUERY: query, _HTTP: whole - pool - query}
-    said = ", ".join(f"{digits.duration(ms)} {where}" for where, ms in took.items())
+    part_ms = parts[(parts["workload"] == parts["workload"].iloc[0]) & (parts["arm"] == PRIMARY)].set_index("part")[
+        "ms"
+    ]
+    total, pool, query = float(part_ms.sum()), float(part_ms["pool"]), float(part_ms["query"])
+    took = {_POOL: pool, _QUERY: query, _HTTP: total - pool - query}
+    text = ", ".join(f"{digits.duration(ms)} {where}" for where, ms in took.items())
     longest = max(took, key=took.__getitem__)
-    ahead = " That does not clear the database: a request waits for those that hold the connections."
-    return Told(longest, f"With the primary alone a request spent {said}.{ahead * (longest == _POOL)}")
+    caveat = " That does not clear the database: a request waits for those that hold the connections."
+    return Told(longest, f"With the primary alone a request spent {text}.{caveat * (longest == _POOL)}")
 
 
-def _replicas(run: Run) -> Told:
+def _replica_gain(run: Run) -> Told:
     row = changes.of_arms(run, REPLICAS, PRIMARY, "requests_per_s")[0]
     if row.change is None or changes.gain([row]).shown == "nothing":
-        return Told(None, "The rounds disagree too much.")
-    said = f"The primary alone gave {digits.figure(row.before)} a second, the replicas {digits.figure(row.value)}"
+        return Told(None, "The rounds vary too much.")
+    text = f"The primary alone gave {digits.figure(row.before)} a second, the replicas {digits.figure(row.value)}"
     same = " Every request still passes through the same one process of the service." * (row.shows != "better")
-    return Told(100 * row.change, f"{said} (range: {digits.range_of(row)} %).{same}")
+    return Told(100 * row.change, f"{text} (95 % CI: {digits.range_of(row)} %).{same}")
 
 
-def _lock(run: Run) -> Told:
+def _loss_explained_by_lock(run: Run) -> Told:
     if (pick_ns := mutex.slowest_pick_ns(run)) is None:
         return Told(None, "No pick with a lock was timed.")
     needed_ns = mutex.claim().needed_ns
     pick, needed = digits.figure(pick_ns / 1e3, 2, math.ceil), digits.rough(needed_ns / 1e3)
-    said = f"At most: a pick with a lock takes up to {pick} µs here, and that loss needs {needed} µs a request."
-    return Told(100 * min(pick_ns / needed_ns, 1), f"{said} Time a suspect before you blame it.")
+    text = f"At most: a pick with a lock takes up to {pick} µs here, and that loss needs {needed} µs a request."
+    return Told(100 * min(pick_ns / needed_ns, 1), f"{text} Time a suspect before you blame it.")
 
 
-def _picture(run: Run) -> Chart | None:
+def _build_chart(run: Run) -> Chart | None:
     return answer.time_bars(run) or answer.picture(run)
 
 
 LESSON = Lesson(
     experiment="service",
     shown={
-        "vus": "users; each asks the service again as soon as it has its answer",
+        "vus": "users; each sends its next request as soon as it has a response",
         "connections": "the service's pool: its connections to the database",
         "workloads": "get-user: one row by its key; search-users: a search by name",
     },
     questions=(
-        Question("Where will a request spend most of its time?", _where, choices=(_POOL, _QUERY, _HTTP)),
-        Question("How many percent more will the service answer from two replicas?", _replicas, unit="%"),
-        Question("The report blamed a lock for its loss. How much of that loss can a lock explain?", _lock, unit="%"),
+        Question("Where will a request spend most of its time?", _largest_latency_part, choices=(_POOL, _QUERY, _HTTP)),
+        Question("How many percent more requests will the service handle with two replicas?", _replica_gain, unit="%"),
+        Question(
+            "The report blamed a lock for its loss. How much of that loss can a lock explain?",
+            _loss_explained_by_lock,
+            unit="%",
+        ),
     ),
     quick_s=35,
     quick={
@@ -75,5 +81,5 @@ LESSON = Lesson(
         "step_s": 0,
         "repeat_disturbed": 0,
     },
-    picture=_picture,
+    picture=_build_chart,
 )

@@ -13,8 +13,8 @@ from labkit.experiments.read_consistency.rates import anomalies, costs, first_sc
 from labkit.results.checkers.comparisons import IN_TURN
 from labkit.results.store import Run
 
-_OWN: Anomaly = "stale-own-write"
-_WAITS = "token-wait"
+_STALE_OWN_WRITE: Anomaly = "stale-own-write"
+_TOKEN_WAIT = "token-wait"
 _YES, _NO = "yes", "no"
 
 
@@ -22,60 +22,62 @@ def _by_policy(run: Run, anomaly: Anomaly) -> dict[str, Any]:
     return {row.policy: row for row in each(first_scenario(anomalies(run))) if row.anomaly == anomaly}
 
 
-def _on_primary(run: Run) -> dict[str, float]:
+def _primary_share_by_policy(run: Run) -> dict[str, float]:
     return {row.policy: row.on_primary for row in each(first_scenario(costs(run)))}
 
 
-def _uncounted(policy: str) -> Told:
+def _no_reads_counted(policy: str) -> Told:
     return Told(None, f"This run counted no reads with `{policy}`.")
 
 
-def _missed(run: Run) -> Told:
-    row = _by_policy(run, _OWN).get(IN_TURN)
+def _missed_own_writes(run: Run) -> Told:
+    row = _by_policy(run, _STALE_OWN_WRITE).get(IN_TURN)
     if row is None or not row.chances:
-        return _uncounted(IN_TURN)
-    said = f"With `{IN_TURN}`, {row.count:,} of {row.chances:,} reads missed the user's own write"
+        return _no_reads_counted(IN_TURN)
+    text = f"With `{IN_TURN}`, {row.count:,} of {row.chances:,} reads missed the user's own write"
     if not row.count:
-        return Told(0, f"{said}. That is no promise: a replica that falls behind brings it back.")
-    return Told(100 * row.share, f"{said}, on healthy servers without a network between them.")
+        return Told(0, f"{text}. That is no guarantee: a replica that falls behind brings it back.")
+    return Told(100 * row.share, f"{text}, on healthy servers without a network between them.")
 
 
-def _cured(run: Run) -> Told:
-    row = _by_policy(run, _OWN).get(_WAITS)
+def _missed_with_token_wait(run: Run) -> Told:
+    row = _by_policy(run, _STALE_OWN_WRITE).get(_TOKEN_WAIT)
     if row is None or not row.chances:
-        return _uncounted(_WAITS)
+        return _no_reads_counted(_TOKEN_WAIT)
     return Told(
         _YES if row.count else _NO,
-        f"With `{_WAITS}`, {row.count:,} of {row.chances:,} reads missed it. The primary answered "
-        f"{digits.percent(_on_primary(run)[_WAITS])} of the reads. The price is that some reads wait.",
+        f"With `{_TOKEN_WAIT}`, {row.count:,} of {row.chances:,} reads missed it. The primary served "
+        f"{digits.percent(_primary_share_by_policy(run)[_TOKEN_WAIT])} of the reads. The price is that some reads "
+        "wait.",
     )
 
 
-def _same_order(run: Run) -> Told:
+def _long_forks(run: Run) -> Told:
     rows = _by_policy(run, "long-fork").values()
-    found, looks = sum(row.count for row in rows), sum(row.chances for row in rows)
-    if not found:
+    forks, looks = sum(row.count for row in rows), sum(row.chances for row in rows)
+    if not forks:
         return Told(
-            None, f"None of {looks:,} looks contradicted another one. It is rare, so that does not rule it out."
+            None,
+            f"None of {looks:,} reads contradicted another one. A long fork is rare, so that does not rule it out.",
         )
     return Told(
         _NO,
-        f"Readers looked {looks:,} times at two rows that were being written. In {found:,} of these looks, one reader "
+        f"Readers looked {looks:,} times at two rows that were being written. In {forks:,} of these reads, one reader "
         "saw only the first change, and another only the second. A replica shows commits in the order in which the "
         "primary logged them, the primary in the order in which they finish.",
     )
 
 
-def _picture(run: Run) -> Chart:
+def _build_chart(run: Run) -> Chart:
     missed = [
         Bar(policy, row.share, digits.percent(row.share), f"{row.count:,} of {row.chances:,}", tone="red")
         if row.chances
         else Bar(policy, None, "not counted")
-        for policy, row in _by_policy(run, _OWN).items()
+        for policy, row in _by_policy(run, _STALE_OWN_WRITE).items()
     ]
-    left = [Bar(policy, share, digits.percent(share)) for policy, share in _on_primary(run).items()]
+    left = [Bar(policy, share, digits.percent(share)) for policy, share in _primary_share_by_policy(run).items()]
     return Beside(
-        [Bars("Reads that missed the user's own write", missed), Bars("Reads that the primary answered", left, most=1)]
+        [Bars("Reads that missed the user's own write", missed), Bars("Reads that the primary served", left, most=1)]
     )
 
 
@@ -89,20 +91,20 @@ LESSON = Lesson(
     questions=(
         Question(
             "Users save, and read at once from all servers in turn. How many of 100 reads miss what they saved?",
-            _missed,
+            _missed_own_writes,
             unit="%",
         ),
         Question(
             "Now each read waits until its replica has the user's last write. Can it still be missed?",
-            _cured,
+            _missed_with_token_wait,
             choices=(_YES, _NO),
         ),
         Question(
             "Two commits happen at nearly the same time. Do all servers show them in the same order?",
-            _same_order,
+            _long_forks,
             choices=(_YES, _NO),
         ),
     ),
     quick_s=30,
-    picture=_picture,
+    picture=_build_chart,
 )

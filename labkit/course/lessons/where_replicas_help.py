@@ -1,4 +1,4 @@
-"""Lesson 02: a replica helps as far as it brings CPU along."""
+"""Lesson 02: a replica adds read throughput only if it adds CPU."""
 
 from __future__ import annotations
 
@@ -18,73 +18,79 @@ _SHARED, _LIMITED = "when they share it", "when each has a budget"
 
 
 def _blocks(run: Run, budget: str, arm: str) -> list[LoadBlock]:
-    """Of the first workload. Raises IndexError if there are none."""
-    found = [block for block in counted(run) if (block.budget, block.arm) == (budget, arm)]
-    first = found[0].workload
-    return [block for block in found if block.workload == first]
+    """Return the first workload's blocks for this budget and arm. Raises IndexError if there are none."""
+    blocks = [block for block in counted(run) if (block.budget, block.arm) == (budget, arm)]
+    first = blocks[0].workload
+    return [block for block in blocks if block.workload == first]
 
 
-def _row(run: Run, budget: str) -> Row:
+def _throughput_change(run: Run, budget: str) -> Row:
     workload = _blocks(run, budget, REPLICAS)[0].workload
     rows = changes.of_arms(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
     return next(row for row in rows if row.label.startswith(workload))
 
 
-def _times(row: Row, gain: str, none: str) -> Told:
+def _speedup(row: Row, if_gain: str, if_no_gain: str) -> Told:
     if row.change is None or row.low is None or row.high is None:
         return Told(None, changes.no_range(len(row.rounds)))
     between = f"between {digits.figure(1 + row.low, 2, math.floor)} and {digits.figure(1 + row.high, 2, math.ceil)}"
     if changes.gain([row]).shown == "nothing":
-        return Told(None, f"The measurements disagree: the replicas answered anything {between} times as much.")
+        return Told(None, f"The measurements vary too much: the replicas served anywhere {between} times as much.")
     rates = f"From {digits.figure(row.before)} to {digits.figure(row.value)} reads a second"
     if row.interleaved:
         rates = f"The primary alone served {digits.figure(row.before)} reads a second"
-    why = gain if row.shows == "better" else none
+    why = if_gain if row.shows == "better" else if_no_gain
     return Told(1 + row.change, f"{rates}; the true factor is probably {between}. {why}")
 
 
-def _limited(run: Run) -> Told:
+def _speedup_with_budgets(run: Run) -> Told:
     block = _blocks(run, "limited", REPLICAS)[0]
     cpus = block.node_cpus or 0.0
     budgets = f"In cores, the budget was {cpus:g} for the primary alone, and {cpus * len(block.nodes):g} for"
     budgets += f" {count(len(block.nodes), 'replica')}."
-    return _times(_row(run, "limited"), budgets, f"{budgets} A budget helps only if it is the limit.")
+    return _speedup(_throughput_change(run, "limited"), budgets, f"{budgets} A budget helps only if it is the limit.")
 
 
-def _shared(run: Run) -> Told:
+def _speedup_with_shared_cpu(run: Run) -> Told:
     gain = "The primary alone could have used every core too, so it was not the amount of CPU that helped here."
-    return _times(_row(run, "shared"), gain, "More servers, but the same cores.")
+    return _speedup(_throughput_change(run, "shared"), gain, "More servers, but the same cores.")
 
 
-def _left(run: Run) -> Told:
+def _budget_with_more_idle_cpu(run: Run) -> Told:
     shared, limited = (account_of(run, _blocks(run, budget, PRIMARY_ONLY)) for budget in ("shared", "limited"))
     if shared is None or limited is None:
-        return Told(None, "It has no account of the machine's CPU.")
-    idle = [digits.percent(each.idle / each.cores) for each in (shared, limited)]
-    said = f"With the primary alone, {idle[0]} of the CPU was idle when it was shared, and {idle[1]} under a budget."
+        return Told(None, "The run did not record the machine's CPU use.")
+    idle = [digits.percent(account.idle / account.cores) for account in (shared, limited)]
+    text = f"With the primary alone, {idle[0]} of the CPU was idle when it was shared, and {idle[1]} under a budget."
     if abs(limited.idle - shared.idle) < 0.05 * shared.cores:
-        return Told(None, f"{said} That is too close to call.")
+        return Told(None, f"{text} That is too close to call.")
     if limited.idle < shared.idle:
-        return Told(_SHARED, said)
-    return Told(_LIMITED, f"{said} CPU that the primary may not use is what a replica can add.")
+        return Told(_SHARED, text)
+    return Told(_LIMITED, f"{text} CPU that the primary may not use is what a replica can add.")
 
 
 LESSON = Lesson(
     experiment="cpu-budget",
     shown={
         "node_cpus": "the budget: how much of one core each server may use",
-        "replicas": "copies beside the primary",
-        "vus": "users; each asks again as soon as it has its answer",
+        "replicas": "number of replicas",
+        "vus": "users; each sends its next request as soon as it has a response",
     },
     questions=(
         Question(
-            "Each server has its own CPU budget. How many times as many reads will the replicas answer as the primary?",
-            _limited,
+            "Each server has its own CPU budget. How many times as many reads will the replicas serve as the primary?",
+            _speedup_with_budgets,
             unit="times",
             same=1,
         ),
-        Question("And how many times as many when all servers share the machine's CPU?", _shared, unit="times"),
-        Question("When will more of the machine's CPU be idle?", _left, choices=(_SHARED, _LIMITED)),
+        Question(
+            "And how many times as many when all servers share the machine's CPU?",
+            _speedup_with_shared_cpu,
+            unit="times",
+        ),
+        Question(
+            "When will more of the machine's CPU be idle?", _budget_with_more_idle_cpu, choices=(_SHARED, _LIMITED)
+        ),
     ),
     quick_s=45,
     quick={

@@ -1,4 +1,4 @@
-"""Lesson 09: whoever chooses the replica has to notice when one is gone."""
+"""Lesson 09: whatever routes reads to replicas must also detect a failed replica."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from labkit.results.store import Run
 _YES, _NO = "yes, soon", "no"
 
 
-def _killed(run: Run) -> dict[str, Any]:
-    found = troubles(run)
-    return {row.route: row for row in each(found[found["trouble"] == "killed"])}
+def _kill_results_by_route(run: Run) -> dict[str, Any]:
+    failures = troubles(run)
+    return {row.route: row for row in each(failures[failures["trouble"] == "killed"])}
 
 
-def _failing(run: Run) -> Told:
-    routes = _killed(run)
-    blind, best = routes[IN_TURN], min(routes.values(), key=lambda row: row.bad_s)
-    said = f"Round-robin kept giving the dead replica its turn, and {blind.errors:,.0f} reads failed."
-    if best.bad_s < blind.bad_s:
-        said += f" On the best route, {best.route}, it was {best.errors:,.0f}."
-    return Told(blind.bad_s, said)
+def _round_robin_outage(run: Run) -> Told:
+    routes = _kill_results_by_route(run)
+    round_robin, best = routes[IN_TURN], min(routes.values(), key=lambda row: row.bad_s)
+    text = f"Round-robin kept giving the dead replica its turn, and {round_robin.errors:,.0f} reads failed."
+    if best.bad_s < round_robin.bad_s:
+        text += f" On the best route, {best.route}, it was {best.errors:,.0f}."
+    return Told(round_robin.bad_s, text)
 
 
-def _comes_back(run: Run) -> Told:
-    row = _killed(run)[names.LIBPQ]
+def _libpq_rebalancing(run: Run) -> Told:
+    row = _kill_results_by_route(run)[names.LIBPQ]
     if math.isnan(row.even_s):
         return Told(None, "The replica was not back for long enough.")
     if math.isinf(row.even_s):
@@ -45,27 +45,27 @@ def _comes_back(run: Run) -> Told:
     )
 
 
-def _price(run: Run) -> Told:
-    found = costs(run)
-    alike = found[found["condition"] == "alike"]
+def _balancer_throughput(run: Run) -> Told:
+    route_costs = costs(run)
+    alike = route_costs[route_costs["condition"] == "alike"]
     if (row := next((row for row in each(alike) if is_balancer(row.route)), None)) is None:
-        return Told(None, "It tried no balancer. `labkit doctor` says how to install one.")
+        return Told(None, "The run tested no balancer. `labkit doctor` says how to install one.")
     low, high = row.relative_low, row.relative_high
     if math.isnan(low) or (low < 0 < high and max(-low, high) > changes.TOO_WIDE):
-        return Told(None, "The rounds disagree too much.")
-    limits = digits.change_range(low, high)
-    said = f"{row.route} changed the reads per second by {digits.change(row.relative)} (range: {limits} %)."
+        return Told(None, "The rounds vary too much.")
+    interval = digits.change_range(low, high)
+    text = f"{row.route} changed the reads per second by {digits.change(row.relative)} (95 % CI: {interval} %)."
     why = " Each request passes through one more program, which needs CPU too." * (high < 0)
-    return Told(100 * (1 + row.relative), said + why)
+    return Told(100 * (1 + row.relative), text + why)
 
 
-def _picture(run: Run) -> Chart:
-    found = troubles(run)
-    found = found[found["trouble"].isin(("killed", "paused"))]
-    if found.empty:
+def _build_chart(run: Run) -> Chart:
+    failures = troubles(run)
+    failures = failures[failures["trouble"].isin(("killed", "paused"))]
+    if failures.empty:
         raise LookupError("troubles")
-    most, charts = max(float(found["bad_s"].max()), 1.0), []
-    for kind, rows in found.groupby("trouble", sort=False):
+    most, charts = max(float(failures["bad_s"].max()), 1.0), []
+    for kind, rows in failures.groupby("trouble", sort=False):
         bars = [
             Bar(row.route, row.bad_s, f"{digits.rough(row.bad_s)} s", f"{row.errors:,.0f} failed", tone="red")
             for row in each(rows)
@@ -77,20 +77,20 @@ def _picture(run: Run) -> Chart:
 LESSON = Lesson(
     experiment="routing",
     shown={
-        "routes": "who chooses",
+        "routes": "how a read is routed to a replica",
         "troubles": "what happens to one replica: killed, paused, behind",
         "trouble_s": "seconds until it is started again",
     },
     questions=(
         Question(
             "A replica is killed, and later started again. For how long do round-robin's reads fail?",
-            _failing,
+            _round_robin_outage,
             unit="s",
         ),
-        Question("The replica is back. Will libpq send it reads again?", _comes_back, choices=(_YES, _NO)),
+        Question("The replica is back. Will libpq send it reads again?", _libpq_rebalancing, choices=(_YES, _NO)),
         Question(
-            "While all is well, how many reads does a balancer answer, if round-robin's are 100 %?",
-            _price,
+            "While all is well, how many reads does a balancer serve, if round-robin's are 100 %?",
+            _balancer_throughput,
             unit="%",
             same=100,
         ),
@@ -110,5 +110,5 @@ LESSON = Lesson(
         "trials": 1,
         "after_s": 4,
     },
-    picture=_picture,
+    picture=_build_chart,
 )

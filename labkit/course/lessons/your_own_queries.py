@@ -1,4 +1,4 @@
-"""Lesson 15: what replicas do depends on the query, and EXPLAIN on both servers says why."""
+"""Lesson 15: the benefit of replicas depends on the query, and EXPLAIN on both servers shows why."""
 
 from __future__ import annotations
 
@@ -15,39 +15,39 @@ from labkit.loadgen.workloads.script import examples
 from labkit.results.store import Run
 
 _SAME, _OTHER = "the same plan", "another plan"
-_UNEXPLAINED = Told(None, "No statement of it was run with EXPLAIN on both servers.")
+_UNEXPLAINED = Told(None, "No statement was run with EXPLAIN on both servers.")
 
 
-def _share(run: Run) -> Told:
+def _relative_throughput(run: Run) -> Told:
     if frames.is_open(run):
-        return Told(None, "At a fixed rate both sides answer what was asked for: compare their latencies.")
+        return Told(None, "At a fixed rate both arms have the same throughput: compare their latencies.")
     row = changes.of_arms(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
     if row.change is None or changes.gain([row]).shown == "nothing":
-        return Told(None, "The rounds disagree too much.")
-    rates = f"The primary alone answered {digits.figure(row.before)} a second, the replicas"
+        return Told(None, "The rounds vary too much.")
+    rates = f"The primary alone served {digits.figure(row.before)} a second, the replicas"
     rates += "" if row.interleaved else f" {digits.figure(row.value)}"
-    return Told(100 * (1 + row.change), f"{rates}: {digits.change(row.change)} (range: {digits.range_of(row)} %).")
+    return Told(100 * (1 + row.change), f"{rates}: {digits.change(row.change)} (95 % CI: {digits.range_of(row)} %).")
 
 
-def _longest(run: Run) -> Explanation | None:
-    return max(explanations(run), key=lambda found: min(found.measured.primary.took_ms), default=None)
+def _slowest_statement(run: Run) -> Explanation | None:
+    return max(explanations(run), key=lambda explanation: min(explanation.measured.primary.took_ms), default=None)
 
 
-def _plan(run: Run) -> Told:
-    if (found := _longest(run)) is None:
+def _compare_plans(run: Run) -> Told:
+    if (explanation := _slowest_statement(run)) is None:
         return _UNEXPLAINED
-    sides = found.measured.primary, found.measured.replica
+    sides = explanation.measured.primary, explanation.measured.replica
     named = zip(("primary", "replica"), sides, strict=True)
-    said = " ".join(f"On the {role}: {scans(side)}, {side.hit + side.read:,} pages." for role, side in named)
+    text = " ".join(f"On the {role}: {scans(side)}, {side.hit + side.read:,} pages." for role, side in named)
     if sides[0].plan == sides[1].plan:
-        return Told(_SAME, f"{said} A replica has the primary's tables, indexes and statistics.")
-    return Told(_OTHER, f"{said} Compare the settings of the two.")
+        return Told(_SAME, f"{text} A replica has the primary's tables, indexes and statistics.")
+    return Told(_OTHER, f"{text} Compare the settings of the two.")
 
 
-def _longer(run: Run) -> Told:
-    if (found := _longest(run)) is None:
+def _execution_time_ratio(run: Run) -> Told:
+    if (explanation := _slowest_statement(run)) is None:
         return _UNEXPLAINED
-    return Told(found.ratio if found.is_ratio_known else None, str(found))
+    return Told(explanation.ratio if explanation.is_ratio_known else None, str(explanation))
 
 
 LESSON = Lesson(
@@ -55,16 +55,18 @@ LESSON = Lesson(
     shown={
         "workload": "the query: an example, or a file such as mine.sql",
         "setup": "its tables: an example, a file of SQL statements, or empty if they are there",
-        "vus": "users; each asks again as soon as it has its answer",
+        "vus": "users; each sends its next request as soon as it has a response",
     },
     questions=(
-        Question("In the time that the primary answers 100 queries, how many will the replicas?", _share, same=100),
         Question(
-            "A server finds the rows by a plan. Will a replica choose the primary's?", _plan, choices=(_SAME, _OTHER)
+            "In the time that the primary serves 100 queries, how many will the replicas?",
+            _relative_throughput,
+            same=100,
         ),
+        Question("Will a replica choose the same query plan as the primary?", _compare_plans, choices=(_SAME, _OTHER)),
         Question(
-            "With nobody else there, how many times as long will the query take on a replica?",
-            _longer,
+            "Without other load, how many times as long will the query take on a replica?",
+            _execution_time_ratio,
             unit="×",
             same=1,
         ),
