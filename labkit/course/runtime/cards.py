@@ -1,4 +1,4 @@
-"""The look of a lesson's fields and buttons."""
+"""The styled container for a lesson's input fields and buttons."""
 
 from __future__ import annotations
 

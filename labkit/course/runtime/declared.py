@@ -1,4 +1,4 @@
-"""The record with which a lesson declares itself, as `LESSON` in its module of `lessons/`."""
+"""The classes that declare a lesson. Each module in `lessons/` sets `LESSON` to a `Lesson`."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from labkit.results.schema import Scalar
 
 @dataclass(frozen=True)
 class Told:
-    """What a run says to a question: a number in its unit or one of its choices, and a sentence or two.
+    """A run's answer to a question: a number in the question's unit or one of its choices, with an explanation.
 
-    Without a value the run cannot tell, and the sentence says why.
+    If `value` is None, the run is inconclusive and `says` explains why.
     """
 
     value: float | str | None
@@ -27,52 +27,52 @@ class Told:
 
 @dataclass(frozen=True)
 class Question:
-    """What a student guesses before the run: a number in `unit`, or one of `choices`."""
+    """A question whose answer the student guesses before the run: a number in `unit`, or one of `choices`."""
 
     asks: str
     find: Callable[..., Told]
-    """Of the run; in a lesson without an experiment, of what its notebook passes."""
+    """Computes the answer from the run or, in a lesson without an experiment, from the notebook's arguments."""
     unit: str = ""
     choices: tuple[str, ...] = ()
     parameter: str = ""
-    """A parameter that stands for the guess where it is set."""
+    """A run parameter whose value is used as the guess if the student has not typed one."""
     same: float | None = None
-    """The number that means "no difference". To guess it, or the wrong side of it, is never near a clear difference."""
+    """The value that means "no difference". After a clear difference, a guess at or beyond it never counts as close."""
 
 
 @dataclass(frozen=True)
 class Lesson:
-    """One idea, and the run that shows it. The picture answers the first of its three questions."""
+    """A lesson's experiment, parameters and three questions. Its chart answers the first question."""
 
     experiment: str
-    """Empty if it drives none."""
+    """Empty if the lesson runs no experiment."""
     shown: Mapping[str, str]
-    """The parameters that head its cell after `quick`, each with its comment; an empty one is the experiment's."""
+    """The parameters listed first in the cell, with their comments. An empty comment means the experiment's text."""
     questions: tuple[Question, ...]
     quick_s: int
     """About how long the short version takes on 2 cores."""
     defaults: Mapping[str, Scalar] = field(default_factory=dict)
-    """Where they are not the experiment's."""
+    """Defaults that override the experiment's."""
     quick: Mapping[str, Scalar] | None = None
-    """Its short version, unless that is the experiment's quick.yaml."""
+    """The parameters of the short version. None means the experiment's quick.yaml."""
     in_person: Mapping[str, Scalar] = field(default_factory=dict)
-    """Defaults that hold only where a person works in the notebook."""
+    """Defaults that apply only in an interactive notebook."""
     picture: Callable[..., Chart | None] | None = None
-    """Without it the picture is the experiment's."""
+    """Builds the lesson's chart. None means the experiment's chart."""
     sample: str = ""
-    """The recorded run that stands beside one that cannot tell; else the experiment's newest sample."""
+    """Part of the ID of the sample run shown beside an inconclusive run. Empty means the newest sample."""
 
     @property
     def parameters(self) -> type[OnServers]:
         return catalogue.experiment(self.experiment).parameters
 
     def short(self) -> dict[str, Scalar]:
-        """What `quick` sets."""
+        """Return the parameter values of the short version."""
         if self.quick is not None:
             return dict(self.quick)
-        written = quick.preset(self.parameters)  # as texts
-        parsed = self.parameters.build(written).as_dict()
-        return {name: parsed[name] for name in written}
+        preset = quick.preset(self.parameters)  # unparsed strings
+        parsed = self.parameters.build(preset).as_dict()
+        return {name: parsed[name] for name in preset}
 
     def full(self) -> dict[str, Scalar]:
         """Return the values of the full version."""
@@ -83,26 +83,26 @@ class Lesson:
         return {**self.full(), **self.short(), **self.in_person}
 
     def cell(self) -> dict[str, Scalar | None]:
-        """Return the parameter cell as it comes. A value that depends on the version is None."""
+        """Return the values of the unedited parameter cell. A value that differs between the versions is None."""
         full, first_look = self.full(), self.first_look()
         values = {name: value if first_look[name] == value else None for name, value in full.items()}
         return {"quick": None} | {name: values[name] for name in self.shown} | values
 
     def earlier_cell(self) -> dict[str, Scalar]:
-        """Return the parameter cell of copies that were saved from labkit 0.3."""
+        """Return the values of the parameter cell in notebooks that were saved from labkit 0.3."""
         values = self.first_look()
         return {"quick": True} | {name: values[name] for name in self.shown}
 
 
 def notebook_of(number: str) -> str:
-    """The file of a lesson, by its number. Raises BadInput."""
+    """Return the notebook's file name for a lesson number. Raises BadInput."""
     known = {notebook.partition("_")[0]: notebook for notebook in outline.LESSONS}
-    if (found := known.get(str(number).zfill(2))) is None:
+    if (filename := known.get(str(number).zfill(2))) is None:
         raise BadInput(f"there is no lesson {number!r}; there are: {', '.join(known)}")
-    return found
+    return filename
 
 
 def declared(notebook: str) -> Lesson:
-    """The lesson of a notebook's file."""
+    """Import and return the `Lesson` that belongs to a notebook's file name."""
     lesson: Lesson = importlib.import_module(f"labkit.course.lessons.{outline.name(notebook)}").LESSON
     return lesson

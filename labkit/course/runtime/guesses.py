@@ -1,4 +1,4 @@
-"""The three questions: where a student guesses, and what the run says to each."""
+"""Input fields for the student's guesses, and the display that compares each guess with the run's answer."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from labkit.analysis.charts.notebook import Output
 from labkit.course.runtime.cards import card
 from labkit.course.runtime.declared import Question, Told
 
-_CLOSE = 0.25
-_CLEAR = 0.1
+_CLOSE_GUESS_TOLERANCE = 0.25
+_MIN_CLEAR_DIFFERENCE = 0.1
 
 
 @dataclass(frozen=True)
 class Questions:
-    """The questions alone, where nobody can answer them."""
+    """A plain list of the questions, for notebooks that are not interactive."""
 
     questions: Sequence[Question]
 
@@ -33,11 +33,11 @@ class Questions:
 
 
 def fields(questions: Sequence[Question], guesses: dict[int, str], changed: Callable[[], None]) -> Any:
-    """A widget with a field or buttons for each question, which keeps `guesses` up to date."""
+    """Build a widget with a field or buttons per question. Each edit updates `guesses` and calls `changed`."""
     import ipywidgets
 
     def row(number: int, question: Question) -> list[Any]:
-        def note(change: Any) -> None:
+        def store_guess(change: Any) -> None:
             guesses[number] = change.new or ""
             changed()
 
@@ -48,7 +48,7 @@ def fields(questions: Sequence[Question], guesses: dict[int, str], changed: Call
         else:
             field = ipywidgets.Text(before, placeholder="your guess", layout={"width": "8em"})
             line = [field, ipywidgets.Label(question.unit)]
-        field.observe(note, "value")
+        field.observe(store_guess, "value")
         asks = ipywidgets.HTML(str(tag("span", tag("b", f"{number}. "), with_code(question.asks))))
         return [asks, ipywidgets.HBox(line, layout={"margin": "0 0 0 1em"})]
 
@@ -58,7 +58,7 @@ def fields(questions: Sequence[Question], guesses: dict[int, str], changed: Call
 
 @dataclass(frozen=True)
 class Reply:
-    """A question with the guess, what the run says, and what the sample says where the run cannot tell."""
+    """A question with the student's guess, the run's answer and, if that is inconclusive, the sample run's answer."""
 
     question: Question
     guess: str
@@ -67,17 +67,17 @@ class Reply:
 
     @property
     def heading(self) -> str:
-        """`You guessed 2 s. It was 170 ms.`"""
-        guess = self.guess if self.question.choices or (number := _number(self.guess)) is None else number
-        guessed = f"You guessed {self._words(guess)}. " if self.guess else ""
+        """The guess and the answer in one line, such as `You guessed 2 s. It was 170 ms.`"""
+        guess = self.guess if self.question.choices or (number := _parse_number(self.guess)) is None else number
+        guessed = f"You guessed {self._format_value(guess)}. " if self.guess else ""
         if self.seen.value is None:
-            return f"{guessed}This run cannot tell."
-        was = self._words(self.seen.value)
+            return f"{guessed}This run is inconclusive."
+        actual = self._format_value(self.seen.value)
         if not self.guess:
-            return f"The answer: {was}."
+            return f"The answer: {actual}."
         if self.question.choices:
-            return f"{guessed}{'Right.' if guess == self.seen.value else f'The answer is {was}.'}"
-        return f"{guessed}It was {was}.{' Close!' * self.hit}"
+            return f"{guessed}{'Right.' if guess == self.seen.value else f'The answer is {actual}.'}"
+        return f"{guessed}It was {actual}.{' Close!' * self.hit}"
 
     @property
     def hit(self) -> bool:
@@ -85,14 +85,18 @@ class Reply:
         value = self.seen.value
         if value is None or isinstance(value, str):
             return self.guess == value
-        if (number := _number(self.guess)) is None:
+        if (number := _parse_number(self.guess)) is None:
             return False
         same = self.question.same
-        if same is not None and abs(value - same) > _CLEAR * same and (number - same) * (value - same) <= 0:
+        if (
+            same is not None
+            and abs(value - same) > _MIN_CLEAR_DIFFERENCE * same
+            and (number - same) * (value - same) <= 0
+        ):
             return False
-        return abs(number - value) <= _CLOSE * abs(value)
+        return abs(number - value) <= _CLOSE_GUESS_TOLERANCE * abs(value)
 
-    def _words(self, value: float | str) -> str:
+    def _format_value(self, value: float | str) -> str:
         if isinstance(value, str):
             return f"“{value}”"
         if self.question.unit == "ms" and value >= 0:
@@ -102,20 +106,20 @@ class Reply:
         )
         return f"{figure} {self.question.unit}".strip()
 
-    def _of_sample(self) -> str:
+    def _sample_text(self) -> str:
         if self.recorded is None or self.recorded.value is None:
             return ""
-        return f"The recorded run: {self._words(self.recorded.value)}. {self.recorded.says}"
+        return f"The recorded run: {self._format_value(self.recorded.value)}. {self.recorded.says}"
 
     def plain_html(self) -> Markup:
         """Return a list item that needs no style sheet."""
         lines = [with_code(self.question.asks), tag("strong", with_code(self.heading)), with_code(self.seen.says)]
-        lines += [tag("em", with_code(self._of_sample()))] if self._of_sample() else []
+        lines += [tag("em", with_code(self._sample_text()))] if self._sample_text() else []
         return tag("li", [tag("div", line) for line in lines], style="margin-bottom:1em")
 
     def html(self) -> Markup:
         tone = "grey" if self.seen.value is None else "green" if self.hit else "blue"
-        recorded = self._of_sample()
+        recorded = self._sample_text()
         return tag(
             f"li.{tone}",
             tag("p.asks", with_code(self.question.asks)),
@@ -127,14 +131,14 @@ class Reply:
 
 @dataclass(frozen=True)
 class Replies(Chart):
-    """The questions, answered by number."""
+    """The numbered list of questions with their guesses and answers."""
 
     replies: Sequence[Reply]
 
     @property
     def title(self) -> str:
-        said = (f"{each.question.asks} {each.heading} {each.seen.says}" for each in self.replies)
-        return "\n".join(f"{number}. {line}" for number, line in enumerate(said, start=1))
+        lines = (f"{each.question.asks} {each.heading} {each.seen.says}" for each in self.replies)
+        return "\n".join(f"{number}. {line}" for number, line in enumerate(lines, start=1))
 
     def html(self) -> Markup:
         return tag("ol.replies", [each.html() for each in self.replies])
@@ -148,8 +152,8 @@ class Replies(Chart):
         return [self.output()]
 
 
-def _number(typed: str) -> float | None:
-    """None for what is more than a number, such as `2 s`: that is quoted as it was typed."""
+def _parse_number(typed: str) -> float | None:
+    """Parse a guess as a number. Return None for other text, such as `2 s`, which is then quoted as typed."""
     try:
         number = float(typed.replace("−", "-").removesuffix("%"))
     except ValueError:

@@ -1,4 +1,4 @@
-"""The tables and figures that a lesson leaves out: cells in a Markdown file, computed when somebody asks for them."""
+"""The extra tables and figures of `lesson.more()`: cells from a Markdown file that are executed on request."""
 
 from __future__ import annotations
 
@@ -12,92 +12,96 @@ from labkit.analysis.report.template import NotebookCell
 from labkit.course.runtime.cards import card
 from labkit.errors import LabkitError
 
-_FOR_REPORTS = ("About this experiment", "The run", "Parameters")
-"""Sections that say again what the notebook has said, unless they hold a table or a figure."""
-_BEFOREHAND = ("What you need", *_FOR_REPORTS)
-"""Offered last: who has come this far has made the run."""
-_ANSWERED = "What we learned"
-_WAIT = {"output_type": "display_data", "data": {"text/plain": "computing it from the run …"}, "metadata": {}}
+_REPORT_ONLY_SECTIONS = ("About this experiment", "The run", "Parameters")
+"""Sections that repeat the notebook's text. They are offered only if they contain a table or a figure."""
+_SETUP_SECTIONS = ("What you need", *_REPORT_ONLY_SECTIONS)
+"""Sections about preparing the run. They are offered last, since the run has finished by then."""
+_SUMMARY_SECTION = "What we learned"
+_PLACEHOLDER = {"output_type": "display_data", "data": {"text/plain": "computing it from the run …"}, "metadata": {}}
 
 
-def outputs(cells: Sequence[NotebookCell], executing: Cells) -> Iterator[dict[str, Any]]:
-    """What the cells show, texts too, each as soon as it is computed. Raises what a cell raises."""
+def outputs(cells: Sequence[NotebookCell], executor: Cells) -> Iterator[dict[str, Any]]:
+    """Execute the cells and yield each output, Markdown included, as soon as it is ready. Cell errors propagate."""
     for cell in cells:
-        executing.execute(cell)
-        for each in cell.get("outputs", [{"data": {"text/markdown": cell["source"]}}]):
-            data = each.get("data") or {"text/plain": each["text"]}
-            yield {"output_type": "display_data", "data": data, "metadata": each.get("metadata", {})}
+        executor.execute(cell)
+        for output in cell.get("outputs", [{"data": {"text/markdown": cell["source"]}}]):
+            data = output.get("data") or {"text/plain": output["text"]}
+            yield {"output_type": "display_data", "data": data, "metadata": output.get("metadata", {})}
 
 
 def closed(cells: Sequence[NotebookCell], variables: Mapping[str, Any], note: str = "") -> Any:
-    """A widget with a button for each heading, which opens and closes its section."""
+    """Build a widget with one button per heading, which expands or collapses that section."""
     import ipywidgets
 
-    executing = Cells(variables=variables)
+    executor = Cells(variables=variables)
 
-    def section(heading: str, own: Sequence[NotebookCell]) -> tuple[Any, Any]:
+    def section(heading: str, section_cells: Sequence[NotebookCell]) -> tuple[Any, Any]:
         button = ipywidgets.ToggleButton(description=heading.replace("`", ""))
-        place = ipywidgets.Output(layout={"display": "none"})
+        area = ipywidgets.Output(layout={"display": "none"})
 
         def pressed(change: Any) -> None:
-            place.layout.display = None if change.new else "none"
-            if not place.outputs:
-                place.outputs = (_WAIT,)
-                place.outputs = tuple(_computed(_needed(cells, own), own, executing))
+            area.layout.display = None if change.new else "none"
+            if not area.outputs:
+                area.outputs = (_PLACEHOLDER,)
+                area.outputs = tuple(_execute_section(_prerequisites(cells, section_cells), section_cells, executor))
 
         button.observe(pressed, "value")
-        return button, place
+        return button, area
 
-    offered = sorted(_sections(cells).items(), key=lambda each: each[0] in _BEFOREHAND)
-    made = [section(heading, own) for heading, own in offered if _adds(heading, own)]
-    buttons = ipywidgets.HBox([button for button, _ in made], layout={"flex_flow": "row wrap"})
+    offered = sorted(_split_sections(cells).items(), key=lambda item: item[0] in _SETUP_SECTIONS)
+    widgets = [
+        section(heading, section_cells) for heading, section_cells in offered if _is_offered(heading, section_cells)
+    ]
+    buttons = ipywidgets.HBox([button for button, _ in widgets], layout={"flex_flow": "row wrap"})
     offer = ipywidgets.HTML(f"<b>More</b> tables and figures, if you want them. {with_code(note)}")
     fallback = "More tables and figures open here in JupyterLab. `run.report()` writes a page with all of them."
-    return card([offer, buttons, *(place for _, place in made)], fallback)
+    return card([offer, buttons, *(area for _, area in widgets)], fallback)
 
 
-def _computed(before: Sequence[NotebookCell], own: Sequence[NotebookCell], executing: Cells) -> list[dict[str, Any]]:
-    """An error is among the outputs: that of a widget would go to a log that nobody reads."""
+def _execute_section(
+    before: Sequence[NotebookCell], section: Sequence[NotebookCell], executor: Cells
+) -> list[dict[str, Any]]:
+    """Execute a section and return its outputs, including any error: a widget would only write it to a log."""
     shown: list[dict[str, Any]] = []
     try:
         for cell in before:
-            executing.execute(cell)
-        shown += outputs(own, executing)
+            executor.execute(cell)
+        shown += outputs(section, executor)
     except Exception as error:
-        said = {"output_type": "stream", "name": "stderr", "text": f"{error}\n"}
-        shown.append(said if isinstance(error, LabkitError) or not executing.failed else executing.failed)
+        message = {"output_type": "stream", "name": "stderr", "text": f"{error}\n"}
+        shown.append(message if isinstance(error, LabkitError) or not executor.failed else executor.failed)
     return shown
 
 
-def _sections(cells: Sequence[NotebookCell]) -> dict[str, list[NotebookCell]]:
-    """By their headings; what stands before the first has none."""
-    found: dict[str, list[NotebookCell]] = {}
+def _split_sections(cells: Sequence[NotebookCell]) -> dict[str, list[NotebookCell]]:
+    """Group the cells by heading. Cells before the first heading have the key ""."""
+    sections: dict[str, list[NotebookCell]] = {}
     heading = ""
     for cell in cells:
         if cell["cell_type"] == "markdown" and cell["source"].startswith("## "):
             heading = cell["source"].partition("\n")[0].removeprefix("## ")
-        found.setdefault(heading, []).append(cell)
-    return found
+        sections.setdefault(heading, []).append(cell)
+    return sections
 
 
-def _adds(heading: str, own: Sequence[NotebookCell]) -> bool:
-    has_code = any(cell["cell_type"] == "code" for cell in own)
-    return bool(heading) and heading != _ANSWERED and (has_code or heading not in _FOR_REPORTS)
+def _is_offered(heading: str, section: Sequence[NotebookCell]) -> bool:
+    has_code = any(cell["cell_type"] == "code" for cell in section)
+    return bool(heading) and heading != _SUMMARY_SECTION and (has_code or heading not in _REPORT_ONLY_SECTIONS)
 
 
-def _needed(cells: Sequence[NotebookCell], own: Sequence[NotebookCell]) -> list[NotebookCell]:
-    """Of the cells before a section, only the statements that import or assign what it uses."""
-    wanted, found = _read(own), []
-    for cell in reversed([cell for cell in cells[: cells.index(own[0])] if cell["cell_type"] == "code"]):
+def _prerequisites(cells: Sequence[NotebookCell], section: Sequence[NotebookCell]) -> list[NotebookCell]:
+    """Return the imports in the cells before a section, and the assignments on which the section depends."""
+    wanted, statements = _names_used(section), []
+    for cell in reversed([cell for cell in cells[: cells.index(section[0])] if cell["cell_type"] == "code"]):
         for statement in reversed(ast.parse(cell["source"]).body):
             nodes = list(ast.walk(statement))
-            sets = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-            if sets & wanted or isinstance(statement, ast.Import | ast.ImportFrom):
-                found.append(cell | {"source": ast.unparse(statement)})
-                wanted |= _read(found[-1:])
-    return found[::-1]
+            assigned = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+            if assigned & wanted or isinstance(statement, ast.Import | ast.ImportFrom):
+                statements.append(cell | {"source": ast.unparse(statement)})
+                wanted |= _names_used(statements[-1:])
+    return statements[::-1]
 
 
-def _read(cells: Sequence[NotebookCell]) -> set[str]:
+def _names_used(cells: Sequence[NotebookCell]) -> set[str]:
     trees = (ast.parse(cell["source"]) for cell in cells if cell["cell_type"] == "code")
     return {node.id for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Name)}

@@ -1,4 +1,4 @@
-"""`labkit.lesson`, apart from what it loads: that takes seconds, and a student is told so first."""
+"""The entry point `labkit.lesson()`. Its imports take seconds, so it defers them and shows a progress message."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 
 def lesson(number: str, namespace: Mapping[str, Any]) -> TakenLesson:
-    """The lesson of that number, with the parameters that its notebook's cells have set; pass `globals()`.
+    """Open the lesson with this number, using the parameters that its notebook has set. Pass `globals()`.
 
-    Raises BadInput with all that is wrong, misspelt names too.
+    Raises BadInput with all problems, including misspelt parameter names.
     """
-    is_loaded = f"{__package__}.taken" in sys.modules
+    is_loaded = f"{__package__}.session" in sys.modules
     with contextlib.nullcontext() if is_loaded else waiting("loading the lesson", about_s=3):
         from labkit.course.runtime.declared import declared, notebook_of
         from labkit.course.runtime.taken import TakenLesson
