@@ -1,4 +1,4 @@
-"""A failover as a drill: one verb per step, taken by hand, or all at once and looked at afterwards."""
+"""The failover drill, whose steps are either run one by one through its methods, or all at once and shown later."""
 
 from __future__ import annotations
 
@@ -29,45 +29,45 @@ if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
     from labkit.experiments.failover.trial import Trial, TrialSteps
 
-_LONG = {steps.WRITE: "starting the writers", steps.REJOIN: "reading the old primary, and rewinding it"}
-"""The steps that take seconds, and what is said meanwhile."""
+_SLOW_STEPS = {steps.WRITE: "starting the writers", steps.REJOIN: "reading the old primary, and rewinding it"}
+"""The steps that take seconds -> the progress message shown during each."""
 
 
-def _with_verbs(drill: type[FailoverDrill]) -> type[FailoverDrill]:
-    """A method for each step of a trial that has none yet, and a list of them in the class's docstring."""
+def _add_step_methods(drill: type[FailoverDrill]) -> type[FailoverDrill]:
+    """Add a method for each trial step that lacks one, and list all steps in the class's docstring."""
 
-    def made(step: Step) -> Callable[[FailoverDrill], StepSummary]:
-        def verb(self: FailoverDrill) -> StepSummary:
-            return self._verb(step)
+    def make_method(step: Step) -> Callable[[FailoverDrill], StepSummary]:
+        def method(self: FailoverDrill) -> StepSummary:
+            return self._run_and_summarize(step)
 
-        verb.__name__, verb.__qualname__, verb.__doc__ = step.name, f"{drill.__name__}.{step.name}", step.does
-        return verb
+        method.__name__, method.__qualname__, method.__doc__ = step.name, f"{drill.__name__}.{step.name}", step.does
+        return method
 
     for step in steps.TRIAL:
         if step.name not in vars(drill):
-            setattr(drill, step.name, made(step))
-    listed = "\n".join(f"    {f'{step}()':<16}{step.does}" for step in steps.TRIAL)
-    # Python 3.13 and later have taken the indentation out already.
-    drill.__doc__ = f"{inspect.getdoc(drill)}\n\nThe verbs, in their order:\n\n{listed}\n"
+            setattr(drill, step.name, make_method(step))
+    step_list = "\n".join(f"    {f'{step}()':<16}{step.does}" for step in steps.TRIAL)
+    # getdoc() dedents the docstring; Python 3.13 and later do so at compile time.
+    drill.__doc__ = f"{inspect.getdoc(drill)}\n\nThe step methods, in order:\n\n{step_list}\n"
     return drill
 
 
-@_with_verbs
+@_add_step_methods
 class FailoverDrill:
-    """One failover experiment, a verb for each of its steps.
+    """One failover experiment, with a method for each of its steps.
 
         drill = labkit.FailoverDrill(labkit.Failover.build({"by_hand": True}))
         drill.write()
-        ...                     # the other verbs, in their order
+        ...                     # the other steps, in order
         drill.close()
 
-    A verb takes its step, unless it has been taken, and returns what the step did, to be shown. With `by_hand` false
-    all steps are taken at once when the drill is made; with `run_id` none are, and the recorded ones are shown.
+    Each method runs its step, unless the step has already run, and returns a summary for display. With `by_hand` false,
+    the constructor runs all steps. With `run_id` no step runs, and the methods show the recorded steps.
 
-    `run` is its Run, `cluster` its servers (None for a recorded run). Out of order, a verb raises ClusterError and does
-    nothing. After a step of the failover that failed or was refused, nothing is torn down: look at it, repair it, and
-    go on with `survey`, or with another `decide`. If Python ends before `close` (also by SIGTERM), or another drill
-    begins on the same cluster, the drill is closed as failed. Raises LabkitError.
+    `run` is the Run, and `cluster` the servers (None for a recorded run). A method called out of order raises
+    ClusterError and changes nothing. If a failover step fails or is refused, the servers stay up: inspect and repair
+    them, then continue with `survey` or another `decide`. If Python exits before `close` (also on SIGTERM), or another
+    drill starts on the same cluster, the drill is closed as failed. Raises LabkitError.
     """
 
     @interrupts.sigterm()
@@ -75,26 +75,28 @@ class FailoverDrill:
         self.parameters = parameters
         self.cluster: Cluster | None = None
         self._steps: TrialSteps | None = None
-        self._taken: list[Step] = []
-        self._unseen: list[Step] = []
-        self._trouble = ""
+        self._completed: list[Step] = []
+        self._not_shown: list[Step] = []
+        self._failure = ""
         self._stack = contextlib.ExitStack()
         if parameters.run_id:
             self.run = recorded(parameters)
             return
-        # Not before: a recorded drill is also shown where there is no psycopg.
+        # Imported late, so that a recorded drill can be shown without psycopg.
         from labkit.clusters import logins
         from labkit.experiments.failover.trial import TrialSteps
         from labkit.experiments.run_sampling import sampled
         from labkit.experiments.run_setup import held, replication_restored
         from labkit.loadgen.generator.shards import Generators
 
-        if parameters.cluster in _left_open:
-            _left_open[parameters.cluster].leave()
+        if parameters.cluster in _open_drills:
+            _open_drills[parameters.cluster].leave()
         with contextlib.ExitStack() as stack:
-            begun = functools.cache(lambda: stack.enter_context(Generators(wait=False)))
-            self.run, self.cluster = stack.enter_context(held(parameters, by_hand=parameters.by_hand, beside=begun))
-            generators = stack.enter_context(begun())  # once more, so that they end before the servers
+            start_generators = functools.cache(lambda: stack.enter_context(Generators(wait=False)))
+            self.run, self.cluster = stack.enter_context(
+                held(parameters, by_hand=parameters.by_hand, beside=start_generators)
+            )
+            generators = stack.enter_context(start_generators())  # entered again, to stop before the servers
             generators.wait_ready()
             with logins.shared():
                 stack.enter_context(replication_restored(self.cluster))
@@ -102,79 +104,82 @@ class FailoverDrill:
                 self.cluster.synchronous(replication.mode, replication.k, replication.level)
             sampling = sampled(self.run, self.cluster, parameters.sample_interval_s, generators.pids)
             sampler = stack.enter_context(sampling)
-            taking = TrialSteps(_trial(parameters), self.cluster, self.run, generators, sampler)
-            self._steps = stack.enter_context(taking)
+            trial_steps = TrialSteps(_build_trial(parameters), self.cluster, self.run, generators, sampler)
+            self._steps = stack.enter_context(trial_steps)
             self._stack = stack.pop_all()
-        _left_open[parameters.cluster] = self
-        _see_to_the_end()
+        _open_drills[parameters.cluster] = self
+        _register_exit_handlers()
         if not parameters.by_hand:
             with self:
                 self.take_all()
 
-    # --- the verbs: those that are not here are made of the table --------------------------------------------------
+    # --- step methods (`_add_step_methods` generates the others) --------------------------------------------------
 
     def decide(self, *, to: str | None = None, accept_data_loss: bool = False) -> StepSummary:
-        """Choose the replica `to`, or else the one that has the most. Until `fence`, another one can be named.
+        """Choose the replica `to`, or else the one with the most WAL. The choice can be changed until `fence`.
 
-        Raises BadInput. Raises Refused if rows could be lost, unless `accept_data_loss`; the next try asks the
-        survivors again.
+        Raises BadInput. Raises Refused if rows could be lost, unless `accept_data_loss`; the next call then surveys the
+        replicas again.
         """
         if to is not None:
-            self._make_way_for(to)
-        if self._trouble and self._steps is not None:
-            self._verb(steps.SURVEY)
-        return self._verb(steps.DECIDE, to=to, accept_data_loss=accept_data_loss)
+            self._reset_choice(to)
+        if self._failure and self._steps is not None:
+            self._run_and_summarize(steps.SURVEY)
+        return self._run_and_summarize(steps.DECIDE, to=to, accept_data_loss=accept_data_loss)
 
     def look(self) -> DrillLook:
-        """What the verbs since the last look did. While the servers run, also their picture: that takes a second."""
-        summaries = tuple(step_summary(self.run, step) for step in dict.fromkeys(self._unseen))
-        self._unseen.clear()
-        if self._steps is None or not self._taken:
+        """Return a summary of the steps called since the last `look`.
+
+        While the servers run, it includes a picture of their state, which takes a second to collect.
+        """
+        summaries = tuple(step_summary(self.run, step) for step in dict.fromkeys(self._not_shown))
+        self._not_shown.clear()
+        if self._steps is None or not self._completed:
             return DrillLook(summaries)
         from labkit.experiments.failover import standing
 
-        return DrillLook(summaries, standing.frame(self._steps, self._taken[-1]))
+        return DrillLook(summaries, standing.frame(self._steps, self._completed[-1]))
 
     def close(self) -> Run:
-        """End the run, and take the servers down unless `keep_cluster`. Before `read_back` it ends as failed."""
-        if self._steps is not None and steps.READ_BACK in self._taken and not self._trouble:
-            self._end()
+        """End the run and stop the servers, unless `keep_cluster`. Before `read_back`, mark the run as failed."""
+        if self._steps is not None and steps.READ_BACK in self._completed and not self._failure:
+            self._release()
         else:
             self.leave()
         return self.run
 
-    # --- all of them ----------------------------------------------------------------------------------------------
+    # --- running and ending the drill -----------------------------------------------------------------------------
 
     def take_all(self) -> None:
-        """Take every step that is left, with nothing but a bar shown in between."""
+        """Run all remaining steps, showing only a progress bar."""
         about_s = self.parameters.before_s + self.parameters.after_s + 3
         with Progress("writing, losing the primary, promoting", len(steps.TRIAL), "steps", about_s=about_s) as bar:
             for number, step in enumerate(steps.TRIAL, start=1):
-                if self._steps is not None and step not in self._taken:
-                    self._take(step)
+                if self._steps is not None and step not in self._completed:
+                    self._run_step(step)
                 bar.update(number)
 
     def leave(self, why: str = "") -> None:
-        """Close a drill before its end: the run is marked failed and says how far it came.
+        """Abort the drill: mark the run as failed, and record the last completed step.
 
-        `why` is given as the reason, unless a step has failed. It does nothing if the drill is closed.
+        `why` is recorded as the reason, unless a step has failed. Does nothing if the drill is already closed.
         """
         if self._steps is None:
             return
-        last = f"after {self._taken[-1]}()" if self._taken else "before its first step"
-        because = self._trouble or why
-        left = RunError(f"the drill was left {last}, before its end" + (f"; {because}" if because else ""))
-        if steps.LOSE_PRIMARY in self._taken and steps.REJOIN not in self._taken:
+        last = f"after {self._completed[-1]}()" if self._completed else "before its first step"
+        cause = self._failure or why
+        aborted = RunError(f"the drill was left {last}, before its end" + (f"; {cause}" if cause else ""))
+        if steps.LOSE_PRIMARY in self._completed and steps.REJOIN not in self._completed:
             assert self.cluster is not None
-            helps = self.cluster.remedy("down", "clears it away", purge=True)
-            left = RunError(f"{left.reason}. Its cluster is not whole", remedy=helps)
-        # At once: what ends this process may not wait for the servers to stop.
-        self.run.mark("failed", str(left))
+            remedy = self.cluster.remedy("down", "removes it", purge=True)
+            aborted = RunError(f"{aborted.reason}. Its cluster is not healthy", remedy=remedy)
+        # Mark the run first: the process may be killed before the servers have stopped.
+        self.run.mark("failed", str(aborted))
         try:
-            self._end(left)
+            self._release(aborted)
         except LabkitError as error:
             self.run.note(ClosingFailed(reason=str(error)))
-        self.run.mark("failed", str(left))
+        self.run.mark("failed", str(aborted))
 
     def __enter__(self) -> Self:
         return self
@@ -185,61 +190,61 @@ class FailoverDrill:
         if error is None:
             self.close()
         else:
-            self._end(error)
+            self._release(error)
 
-    # --- parts ----------------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------------
 
-    def _make_way_for(self, to: str) -> None:
-        """Take back the choice of another replica, or say that it is too late for that."""
+    def _reset_choice(self, to: str) -> None:
+        """Undo an earlier choice of a replica other than `to`, or print that it is too late to do so."""
         if self._steps is not None:
             replicas = [node.name for node in self._steps.cluster.nodes if node.name != self._steps.old.name]
             if to not in replicas:
-                raise BadInput(f"to: {to!r} is no replica; there are: {', '.join(replicas)}")
+                raise BadInput(f"to: {to!r} is not a replica; the replicas are: {', '.join(replicas)}")
         decided = self.run.events_of(Decide)
         if not decided or decided[-1].chosen == to:
             return
-        if self._steps is None or steps.FENCE in self._taken:
-            notice(f"It is too late to choose {to}: this failover has gone on with {decided[-1].chosen}.")
+        if self._steps is None or steps.FENCE in self._completed:
+            notice(f"It is too late to choose {to}: this failover has continued with {decided[-1].chosen}.")
         else:
-            self._taken = [step for step in self._taken if step not in (steps.DECIDE, steps.PREFLIGHT)]
+            self._completed = [step for step in self._completed if step not in (steps.DECIDE, steps.PREFLIGHT)]
 
-    def _verb(self, step: Step, **how: Any) -> StepSummary:
-        if self._steps is not None and step not in self._taken:
-            with waiting(_LONG[step], about_s=3) if step in _LONG else contextlib.nullcontext():
-                self._take(step, **how)
-        elif step not in self._taken and not self.parameters.run_id:
+    def _run_and_summarize(self, step: Step, **options: Any) -> StepSummary:
+        if self._steps is not None and step not in self._completed:
+            with waiting(_SLOW_STEPS[step], about_s=3) if step in _SLOW_STEPS else contextlib.nullcontext():
+                self._run_step(step, **options)
+        elif step not in self._completed and not self.parameters.run_id:
             reason = f"{step}() cannot be done any more: the drill is closed"
             raise ClusterError(reason, remedy=advice("begin another"))
-        self._unseen.append(step)
+        self._not_shown.append(step)
         return step_summary(self.run, step)
 
     @interrupts.sigterm()
-    def _take(self, step: Step, **how: Any) -> None:
+    def _run_step(self, step: Step, **options: Any) -> None:
         assert self._steps is not None
-        missing = [earlier for earlier in steps.TRIAL[: steps.TRIAL.index(step)] if earlier not in self._taken]
+        missing = [earlier for earlier in steps.TRIAL[: steps.TRIAL.index(step)] if earlier not in self._completed]
         if missing:
             raise ClusterError(f"{step}() cannot be done yet, and nothing was changed: {missing[0]}() comes first")
         try:
-            self._steps.take(step, **how)
+            self._steps.take(step, **options)
         except BaseException as error:
-            by_hand = isinstance(error, KeyboardInterrupt)
-            how_so = f"ended with {type(error).__name__}{f': {error}' if str(error) else ''}"
-            self._trouble = f"{step}() was {interrupts.reason(error)}" if by_hand else f"{step}() {how_so}"
+            interrupted = isinstance(error, KeyboardInterrupt)
+            ending = f"ended with {type(error).__name__}{f': {error}' if str(error) else ''}"
+            self._failure = f"{step}() was {interrupts.reason(error)}" if interrupted else f"{step}() {ending}"
             if step in steps.FAILOVER:
-                # What was read of the survivors need not hold any more.
-                self._taken = [taken for taken in self._taken if taken not in steps.FAILOVER]
+                # The survey of the replicas may be out of date, so the failover must start over.
+                self._completed = [taken for taken in self._completed if taken not in steps.FAILOVER]
             raise
-        self._trouble = ""
-        self._taken.append(step)
+        self._failure = ""
+        self._completed.append(step)
         if self._steps.facts is not None:
             self.run.note_block(self._steps.facts)
 
-    def _end(self, error: BaseException | None = None) -> None:
-        """Unwind what the drill holds, once."""
+    def _release(self, error: BaseException | None = None) -> None:
+        """Release the drill's resources. Later calls do nothing."""
         self._steps = None
         stack, self._stack = self._stack, contextlib.ExitStack()
-        if _left_open.get(self.parameters.cluster) is self:
-            del _left_open[self.parameters.cluster]
+        if _open_drills.get(self.parameters.cluster) is self:
+            del _open_drills[self.parameters.cluster]
         with interrupts.shielded():
             if error is None:
                 stack.close()
@@ -247,27 +252,27 @@ class FailoverDrill:
                 stack.__exit__(type(error), error, error.__traceback__)
 
 
-def _trial(p: Failover) -> Trial:
+def _build_trial(p: Failover) -> Trial:
     from labkit.experiments.failover.trial import Trial
 
     policy = Policy(p.max_lag_bytes, p.accept_data_loss, hold_writes=p.hold_writes)
     return Trial(p, p.replication, p.fault, policy, p.before_s, p.seed, rejoin=p.rejoin, think_s=p.think_s)
 
 
-_left_open: dict[str, FailoverDrill] = {}
-"""Cluster -> the drill that is under way there."""
+_open_drills: dict[str, FailoverDrill] = {}
+"""Cluster name -> the drill that is open on that cluster."""
 
 
-def _leave_all(why: str = "") -> None:
-    for drill in list(_left_open.values()):
+def _abort_open_drills(why: str = "") -> None:
+    for drill in list(_open_drills.values()):
         drill.leave(why)
 
 
 @functools.cache
-def _see_to_the_end() -> None:
-    """Have open drills closed when this process ends, however it ends, if it has the time."""
-    # Functions of atexit are called after the load generators were waited for, who would go on writing. Those that are
-    # registered here are called in reverse order, so this one must come after the generators' own.
-    getattr(threading, "_register_atexit", atexit.register)(_leave_all)
-    # A notebook server sends SIGTERM to a kernel that does not end at once.
-    interrupts.before_the_end(_leave_all)
+def _register_exit_handlers() -> None:
+    """Register handlers that abort open drills when this process exits or receives SIGTERM."""
+    # atexit handlers run only after Python has joined the load generators, which would keep writing. The handlers of
+    # `threading` run earlier, in reverse order, so this one must be registered after the generators' own handler.
+    getattr(threading, "_register_atexit", atexit.register)(_abort_open_drills)
+    # A notebook server sends SIGTERM to a kernel that does not exit promptly.
+    interrupts.before_the_end(_abort_open_drills)

@@ -1,4 +1,4 @@
-"""One failover under write load, all steps at once."""
+"""The entry point of the `failover` experiment, which runs all steps of the drill at once."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from labkit.results.store import Run
 
 
 def run_failover(parameters: Failover) -> Run:
-    """Write, lose the primary, promote a replica, audit every row, and bring the old primary back.
+    """Start writers, fail the primary, promote a replica, audit every row, and rejoin the old primary.
 
-    With `run_id` nothing is driven: the recorded run is returned. Raises LabkitError; Refused, a ClusterError, if the
-    failover would lose data: the run is then marked failed.
+    With `run_id`, return the recorded run instead. Raises LabkitError. If the failover would lose data, raises Refused
+    (a ClusterError) and marks the run as failed.
     """
     return FailoverDrill(parameters.replace(by_hand=False)).run

@@ -1,4 +1,4 @@
-"""The outage as a figure: acknowledged rows around the loss of the primary."""
+"""The figure of a failover's outage: acknowledged rows around the loss of the primary."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from labkit.results.steps import moments
 
 
 def outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
-    """Acknowledged rows per second around the fault, a line per node, the main steps marked.
+    """Plot acknowledged rows per second around the fault, one line per node, and mark the main steps.
 
-    `rows`: of `findings.acknowledged`; `steps`: of `findings.steps`.
+    `rows` comes from `findings.acknowledged`, and `steps` from `findings.steps`.
     """
     with drawing():
         sheet = Sheet(figsize=(WIDTH_IN, 3.2), layout="constrained")
@@ -23,20 +23,20 @@ def outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
             ax.step(line["at_ms"], line["rows_per_s"], where="mid", label=str(node), **node_style(str(node)))
         top = float(rows["rows_per_s"].max()) if len(rows) else 1.0
         ax.set_ylim(0, top * 1.57)
-        late = float(rows["at_ms"].max()) * 0.55 if len(rows) else np.inf
+        flip_labels_ms = float(rows["at_ms"].max()) * 0.55 if len(rows) else np.inf
         marks = {moment.named(): moment.mark for moment in moments() if moment.mark}
         marked = [row for row in each(steps) if row.step in marks]
-        for place, row in enumerate(marked):
+        for position, row in enumerate(marked):
             ax.axvline(row.at_ms, color=GREY, linewidth=0.8)
             ax.annotate(
                 f"{marks[row.step]} {row.at_ms:,.0f} ms",
-                (row.at_ms, top * (1.5 - 0.1 * place)),
-                (4, 0) if row.at_ms < late else (-4, 0),
+                (row.at_ms, top * (1.5 - 0.1 * position)),
+                (4, 0) if row.at_ms < flip_labels_ms else (-4, 0),
                 textcoords="offset points",
                 color=BLACK,
                 fontsize=SMALL_PT,
                 va="center",
-                ha="left" if row.at_ms < late else "right",
+                ha="left" if row.at_ms < flip_labels_ms else "right",
                 bbox={"facecolor": "white", "edgecolor": "none", "pad": 0.5},
             )
         ax.set_xlabel("time since the primary was lost, ms")

@@ -1,4 +1,4 @@
-"""What a run of `failover` says: the steps with their times, who was chosen, what was written, what was lost."""
+"""Results of a `failover` run: the timed steps, the choice of the new primary, and the rows written and lost."""
 
 from __future__ import annotations
 
@@ -40,89 +40,90 @@ CLASS_WORDS = {
     "unexpected": "there, never attempted",
 }
 ORIGINAL = {"successful_tx_count": 355_766, "failed_tx_count": 350_209}
-"""The figures of the original report's write test: 10 users, 5 minutes, the primary killed on the way."""
+"""The counts of the original report's write test: 10 users for 5 minutes, during which the primary was killed."""
 
 
 def facts(run: Run) -> TrialBlock:
-    """The one trial of a failover run. Raises RunUnreadable if it is not read back yet, or was cut off before that."""
+    """Return the run's only trial. Raises RunUnreadable if the run has not reached `read_back`."""
     trials = run.blocks_of(TrialBlock)
     if not trials:
-        raise _too_early(run, READ_BACK)
+        raise _not_reached_error(run, READ_BACK)
     return trials[0]
 
 
 def passed_over(trial: TrialBlock) -> str | None:
-    """The replica that had more WAL than the promoted one, and could have been promoted in its place."""
+    """Return the replica that had more WAL than the promoted one and could have been promoted instead, if any."""
     best = trial.choices.get("labkit")
     behind = {row.node: row.behind_best_bytes or 0 for row in trial.decision}
     return best if best in behind and behind[best] < behind.get(trial.new, 0) else None
 
 
-def _too_early(run: Run, step: Step) -> RunUnreadable:
-    """The error, not raised, for something that is there only once `step` is taken."""
+def _not_reached_error(run: Run, step: Step) -> RunUnreadable:
+    """Build the error for a result that is only available after `step`."""
     if run.state == "running":
         return RunUnreadable(f"{run.id} has not got that far yet: {step}() comes first")
     return RunUnreadable(f"{run.id} ended before its failover did: {evidence.why_no_end(run)}")
 
 
 def steps(run: Run) -> pd.DataFrame:
-    """One row per step, in order of time: step, words, at_ms since the primary was lost, took_ms (NaN if not timed).
+    """Return one row per step, in order of time, with the columns step, words, at_ms and took_ms.
 
-    Of a failover that is under way, the steps up to now. Raises RunUnreadable if the primary is not lost yet.
+    at_ms counts from the loss of the primary; took_ms is NaN for a step that was not timed. For a failover in progress,
+    return the steps so far. Raises RunUnreadable if the primary has not been lost yet.
     """
     events = run.events_of(Event)
     trial = facts(run) if run.blocks else None
-    fault_ns = trial.fault_ns if trial is not None else _lost_ns(run)
+    fault_ns = trial.fault_ns if trial is not None else _fault_time_ns(run)
     rows = []
     for moment in moments():
-        noted = _noted(moment, events, trial)
-        if noted is not None and (words := noted.label()):
-            at_ms, took_ms = (at_ns(noted) - fault_ns) / 1e6, getattr(noted, "took_ms", np.nan)
+        event = _find_step_event(moment, events, trial)
+        if event is not None and (words := event.label()):
+            at_ms, took_ms = (at_ns(event) - fault_ns) / 1e6, getattr(event, "took_ms", np.nan)
             rows.append({"step": moment.named(), "words": words, "at_ms": at_ms, "took_ms": took_ms})
     return pd.DataFrame(rows).sort_values("at_ms", ignore_index=True)
 
 
-def _noted(
-    moment: type[happened.StepEvent], noted: Sequence[Event], trial: TrialBlock | None
+def _find_step_event(
+    moment: type[happened.StepEvent], events: Sequence[Event], trial: TrialBlock | None
 ) -> happened.StepEvent | None:
-    """The last event of a moment, or one made from its time in the trial's block; None if it has not come."""
+    """Return the last event of type `moment`, or build it from its time in `trial`. Return None if there is none."""
     if moment.fact:
         at = None if trial is None else getattr(trial, moment.fact)
         return None if at is None else moment(kind=moment.named(), t_ns=at)
-    return next((event for event in reversed(noted) if isinstance(event, moment)), None)
+    return next((event for event in reversed(events) if isinstance(event, moment)), None)
 
 
-def _lost_ns(run: Run) -> int:
-    """When the primary was lost, before the rows are read back. Raises RunUnreadable if it is not lost yet."""
+def _fault_time_ns(run: Run) -> int:
+    """Return the time of the fault from the run's events. Raises RunUnreadable if there was no fault yet."""
     lost = run.events_of(happened.Fault)
     if not lost:
-        raise _too_early(run, LOSE_PRIMARY)
+        raise _not_reached_error(run, LOSE_PRIMARY)
     return lost[-1].at_ns
 
 
 def timeline(run: Run) -> pd.DataFrame:
-    """`steps`, formatted for reading."""
-    found = steps(run)
+    """Return `steps`, formatted for display."""
+    frame = steps(run)
     table = Words(
-        {"ms after": found["at_ms"].map(number), "what": found["words"], "took, ms": found["took_ms"].map(number)}
+        {"ms after": frame["at_ms"].map(number), "what": frame["words"], "took, ms": frame["took_ms"].map(number)}
     )
     return Words(table.set_index("ms after"))
 
 
 def decision(run: Run) -> pd.DataFrame:
-    """The decision table: every survivor, what it had, and whose rule chooses it. It is there once it was decided."""
+    """Return each surviving replica's WAL positions and the managers that would choose it. Needs the `decide` step."""
     rows = []
-    for row in facts(run).decision if run.blocks else _decided(run):
+    for row in facts(run).decision if run.blocks else _latest_decision_table(run):
         rows.append(
             {
                 "replica": row.node,
-                "answers": _yes(row.answers),
-                "received": _lsn(row.received),
-                "replayed": _lsn(row.replayed),
+                "answers": _yes_or_no(row.answers),
+                "received": _format_lsn(row.received),
+                "replayed": _format_lsn(row.replayed),
                 "behind the best, bytes": whole(row.behind_best_bytes),
                 "behind the primary's last answer, bytes": whole(row.behind_primary_bytes),
                 "timeline": whole(row.timeline),
-                "replay paused": _yes(row.replay_paused),
+                "replay paused": _yes_or_no(row.replay_paused),
                 "priority": whole(row.priority),
                 "chosen by": row.chosen_by or UNKNOWN,
             }
@@ -130,17 +131,19 @@ def decision(run: Run) -> pd.DataFrame:
     return Words(pd.DataFrame(rows).set_index("replica").T)
 
 
-def _decided(run: Run) -> list[Standing]:
-    """The table of a failover that is under way; a refused one rests on a table too."""
-    made = [event for event in run.events_of(happened.StepEvent) if event.kind in (DECIDE.name, DECIDE.failed)]
-    tables = [event.table for event in made if isinstance(event, happened.Decide | happened.StepFailed) and event.table]
+def _latest_decision_table(run: Run) -> list[Standing]:
+    """Return the latest decision table of a failover in progress. A refused decision has a table too."""
+    decisions = [event for event in run.events_of(happened.StepEvent) if event.kind in (DECIDE.name, DECIDE.failed)]
+    tables = [
+        event.table for event in decisions if isinstance(event, happened.Decide | happened.StepFailed) and event.table
+    ]
     if not tables:
-        raise _too_early(run, DECIDE)
+        raise _not_reached_error(run, DECIDE)
     return tables[-1]
 
 
 def written(run: Run) -> pd.DataFrame:
-    """Transactions and rows by how they ended for the writer, beside what the original report counted."""
+    """Count transactions and rows by the outcome that the writer saw, next to the original report's counts."""
     block, writes = facts(run), ledger.written(run)
     names = {
         "ok": "acknowledged",
@@ -152,8 +155,8 @@ def written(run: Run) -> pd.DataFrame:
     for name, words in names.items():
         ended = writes[writes["outcome"] == name]
         rows[words] = {"transactions": whole(len(ended)), "rows": whole(len(audit.keys_of(ended)))}
-    turned_away = block.sqlstates.get(CANNOT_CONNECT, 0)
-    rows["not sent: no connection"] = {"transactions": whole(turned_away), "rows": UNKNOWN}
+    not_connected = block.sqlstates.get(CANNOT_CONNECT, 0)
+    rows["not sent: no connection"] = {"transactions": whole(not_connected), "rows": UNKNOWN}
     rows["acknowledged rows per second before the fault"] = {"transactions": "", "rows": number(block.rate_per_s)}
     rows["original: successful_tx_count"] = {"transactions": whole(ORIGINAL["successful_tx_count"]), "rows": ""}
     rows["original: failed_tx_count"] = {"transactions": whole(ORIGINAL["failed_tx_count"]), "rows": ""}
@@ -161,61 +164,64 @@ def written(run: Run) -> pd.DataFrame:
 
 
 @read_once
-def _promoted(run: Run) -> audit.Audit:
-    """What the new primary had, judged again."""
+def _audit_new_primary(run: Run) -> audit.Audit:
+    """Audit the rows that were read from the new primary again, from the run's stored tables."""
     return audit.of_run(run, facts(run).block)
 
 
 @read_once
 def audits(run: Run) -> dict[View, audit.Audit]:
-    """View -> audit, for each view that was read. The other replica and the old primary are judged by what was
-    sent to the old primary: they never got what was written after it."""
+    """Return the audit of each server that was read back, by view (`promoted`, `other` or `old`).
+
+    The other replica and the old primary are checked only against the writes sent to the old primary, because they
+    never received the later ones.
+    """
     block = facts(run)
-    found: dict[View, audit.Audit] = {"promoted": _promoted(run)}
+    by_view: dict[View, audit.Audit] = {"promoted": _audit_new_primary(run)}
     writes = ledger.written(run)
     others: tuple[View, ...] = ("other", "old")
     for view in others:
         keys = audit.present_keys(run, view, block.block)
         if keys is not None:
-            found[view] = audit.judge(writes[writes["node"].astype(str) == block.old], keys)
-    return found
+            by_view[view] = audit.judge(writes[writes["node"].astype(str) == block.old], keys)
+    return by_view
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Rows of every class, one column for each server that was read back: the new primary, and the others."""
-    found = audits(run)
-    table = {VIEW_WORDS[view]: {CLASS_WORDS[c]: whole(n) for c, n in a.counts.items()} for view, a in found.items()}
+    """Count the rows in each audit class, with one column for each server that was read back."""
+    by_view = audits(run)
+    table = {VIEW_WORDS[view]: {CLASS_WORDS[c]: whole(n) for c, n in a.counts.items()} for view, a in by_view.items()}
     frame = pd.DataFrame(table)
-    frame.loc["audit"] = {VIEW_WORDS[view]: VERDICT_WORDS[a.verdict] for view, a in found.items()}
+    frame.loc["audit"] = {VIEW_WORDS[view]: VERDICT_WORDS[a.verdict] for view, a in by_view.items()}
     return Words(frame)
 
 
 def lost(run: Run, most: int = 20) -> pd.DataFrame:
-    """The first lost keys with their commits, times since the primary was lost; empty if nothing was lost."""
+    """Return the first `most` lost keys with their commits. Times count from the loss of the primary."""
     block, lost_ms = facts(run).block, facts(run).fault_ns / 1e6
-    found = audit.lost_rows(run, _promoted(run), block).head(most)
-    if "commit_lsn" in found:
-        found = found.assign(commit_lsn=found["commit_lsn"].map(_commit_lsn))
+    rows = audit.lost_rows(run, _audit_new_primary(run), block).head(most)
+    if "commit_lsn" in rows:
+        rows = rows.assign(commit_lsn=rows["commit_lsn"].map(_format_commit_lsn))
     names = {"intent_ms": "sent, ms after", "acknowledged_ms": "acknowledged, ms after"}
-    found = found.assign(**{name: (found[name] - lost_ms).round(3) for name in names})
+    rows = rows.assign(**{name: (rows[name] - lost_ms).round(3) for name in names})
     names |= {"commit_lsn": "commit LSN", "commit_utc": "committed"}
-    return found.rename(columns=names).set_index("key")
+    return rows.rename(columns=names).set_index("key")
 
 
 def ghosts(run: Run) -> pd.DataFrame:
-    """One row per transaction that only the old primary has: xid, commit_lsn, commit_utc, rows, first and last key.
+    """Return one row per transaction that only the old primary has: xid, commit LSN and time, rows and key range.
 
-    Raises RunUnreadable if the old primary is still to be read.
+    Raises RunUnreadable if the old primary has not been read yet.
     """
     if not run.has("ghosts"):
         if run.state == "running" and run.parameters.get(REJOIN.name):
-            raise _too_early(run, REJOIN)
+            raise _not_reached_error(run, REJOIN)
         return pd.DataFrame(columns=["commit LSN", "committed", "rows", "first key", "last key"])
-    found = run.table("ghosts")
-    grouped = found.groupby("xid", sort=True)
+    rows = run.table("ghosts")
+    grouped = rows.groupby("xid", sort=True)
     return pd.DataFrame(
         {
-            "commit LSN": grouped["commit_lsn"].first().map(_commit_lsn),
+            "commit LSN": grouped["commit_lsn"].first().map(_format_commit_lsn),
             "committed": grouped["commit_utc"].first().astype(str),
             "rows": grouped.size(),
             "first key": grouped["key"].min(),
@@ -225,7 +231,7 @@ def ghosts(run: Run) -> pd.DataFrame:
 
 
 def acknowledged(run: Run, bin_ms: float = 20.0) -> pd.DataFrame:
-    """Acknowledged rows around the outage: at_ms (middle of the bin, since the fault), node, rows_per_s."""
+    """Return the write rate around the outage: at_ms (the bin's middle, since the fault), node and rows_per_s."""
     block, writes = facts(run), ledger.written(run)
     ok = writes[writes["outcome"] == "ok"]
     at = (ok["done_ns"] - block.fault_ns) / 1e6
@@ -243,42 +249,45 @@ def acknowledged(run: Run, bin_ms: float = 20.0) -> pd.DataFrame:
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """One row: workload, arm, requests_per_s and p99_ms before the fault, rto_ms, acknowledged, lost, unknown rows
-    (not there and there), verdict. Rows are None where nothing was read back."""
+    """Return the run's key figures as one row.
+
+    Columns: workload, arm, requests_per_s and p99_ms (before the fault), rto_ms, acknowledged, lost, recovered and gone
+    (rows with an unknown outcome that are present and absent), verdict. Row counts are None if nothing was read back.
+    """
     block = facts(run)
-    judged = _promoted(run)
+    audited = _audit_new_primary(run)
     row = {
         "workload": APPEND_ROWS,
         "arm": block.cell,
         "requests_per_s": block.rate_per_s,
         "p99_ms": block.commit_p99_ms,
         "rto_ms": block.rto_ms,
-        "acknowledged": judged.acknowledged,
-        **{name: judged.counts[name] for name in ("lost", "recovered", "gone")},
-        "verdict": judged.verdict,
+        "acknowledged": audited.acknowledged,
+        **{name: audited.counts[name] for name in ("lost", "recovered", "gone")},
+        "verdict": audited.verdict,
     }
     return pd.DataFrame([row])
 
 
 def validity(run: Run) -> list[str]:
-    """What makes the run worthless as a proof, or proves something wrong; a loss that replication allows is neither."""
+    """Return a problem if the audit failed or has no verdict. A loss that the replication mode allows is no problem."""
     block = facts(run)
-    judged = _promoted(run)
+    audited = _audit_new_primary(run)
     other = audits(run).get("other") if passed_over(block) else None
-    # Where the replica that was passed over had every row, the promise was kept, and given up by the choice.
-    promised = Replication() if other is not None and other.verdict == "true" else block.replication
-    fine = judged.verdict == "true" or audit.allowed(judged, promised)
-    return [] if fine else [f"the audit {VERDICT_WORDS[judged.verdict]}: {judged.reason}"]
+    # If the skipped replica had every row, synchronous replication worked, and the choice of replica caused the loss.
+    guarantee = Replication() if other is not None and other.verdict == "true" else block.replication
+    is_valid = audited.verdict == "true" or audit.allowed(audited, guarantee)
+    return [] if is_valid else [f"the audit {VERDICT_WORDS[audited.verdict]}: {audited.reason}"]
 
 
-def _lsn(lsn: int | None) -> str:
+def _format_lsn(lsn: int | None) -> str:
     return UNKNOWN if lsn is None else lsn_text(lsn)
 
 
-def _commit_lsn(lsn: float) -> str:
-    """-1 where the old primary's WAL holds no such commit, NaN where it was not read."""
+def _format_commit_lsn(lsn: float) -> str:
+    """Format a commit LSN. It is -1 if the old primary's WAL lacks the commit, and NaN if the WAL was not read."""
     return lsn_text(int(lsn)) if lsn > 0 else UNKNOWN
 
 
-def _yes(value: bool) -> str:
+def _yes_or_no(value: bool) -> str:
     return "yes" if value else "no"

@@ -1,4 +1,4 @@
-"""Parameters of the experiments about losing a primary."""
+"""Parameters of `failover`, and those that it shares with other experiments in which the primary fails."""
 
 from __future__ import annotations
 
@@ -17,35 +17,35 @@ AnyMode = Annotated[Replication, TextForm(Replication.parse)]
 
 
 class LosesPrimary(OnServers):
-    """Write load under which a primary is lost."""
+    """Parameters of the write load during which the primary fails."""
 
     replicas: int = like(OnACluster, "replicas", 2, low=1)
-    writers: int = param(10, "writers, each waiting for its answer before it writes again", low=1, high=1000)
+    writers: int = param(10, "writers, each waiting for a response before it writes again", low=1, high=1000)
     rows_per_tx: int = param(1, "rows of one transaction", low=1, high=10_000)
     payload_bytes: int = param(64, "length of each row's text", low=1, high=100_000)
     before_s: float = param(3.0, "seconds of writing before the fault", low=0.1, high=3600)
-    behind_s: float = param(0.3, "for the faults that end in -behind: seconds without receiving", low=0.01, high=60)
+    behind_s: float = param(0.3, "for the faults that end in -behind: seconds without WAL", low=0.01, high=60)
     after_s: float = param(2.0, "seconds of writing after the new primary's first row", low=0.1, high=3600)
     hold_writes: bool = param(
-        True, "where commits waited for a replica, the new primary acknowledges no commit until one follows it"
+        True, "with synchronous replication, the new primary acknowledges no commit until a replica follows it"
     )
     seed: int = param(20230604, "seed of the payload and of every random choice", low=0, high=2**31 - 1)
     timeout_s: float = param(30.0, "deadline of one transaction", low=0.1, high=600)
 
 
 class Failover(LosesPrimary, OnACluster):
-    """Write load, the primary lost under it, a replica promoted, and an audit of every row."""
+    """Fail the primary under write load, promote a replica, and audit every row."""
 
     experiment = "failover"
 
     mode: Parsed[AnyMode] = param("ANY 1", "which replicas a commit waits for: async, FIRST k or ANY k")
-    level: Level = param("on", "synchronous_commit: how far the replica must have come")
+    level: Level = param("on", "synchronous_commit: what a commit waits for")
     fault: Parsed[AnyFault] = param("kill", "how the primary is lost; switchover is a clean stop")
     max_lag_bytes: int = param(Policy.max_lag_bytes, "a replica further behind is not promoted", low=0)
     accept_data_loss: bool = param(False, "promote even if committed rows may be lost")
-    rejoin: bool = param(True, "read the old primary's own rows, then make it a replica")
-    by_hand: bool = param(False, "each verb of the drill takes its step; otherwise all are taken at once, then shown")
-    think_s: float = param(0.0, "seconds that a writer waits after each answer; 0: none", low=0, high=10)
+    rejoin: bool = param(True, "read the old primary's unreplicated rows, then make it a replica")
+    by_hand: bool = param(False, "each method of the drill runs its step; otherwise all run at once, then are shown")
+    think_s: float = param(0.0, "seconds that a writer waits after each response; 0: none", low=0, high=10)
     sample_interval_s: float = param(0.5, "seconds between two samples of servers and host", low=0.1, high=60)
     expect_outage_ms: float = param(
         0.0, "your prediction: for how many milliseconds no row will be acknowledged; 0: none", low=0, high=1e6
@@ -59,7 +59,7 @@ class Failover(LosesPrimary, OnACluster):
 
     @property
     def replication(self) -> Replication:
-        """What commits wait for: `mode` at `level`."""
+        """The replication setting that combines `mode` and `level`."""
         return self.mode.at(self.level)
 
 

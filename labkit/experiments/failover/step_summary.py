@@ -1,4 +1,4 @@
-"""What one step of a failover did, read from the run's events: a short table in a notebook, lines in a terminal."""
+"""Summaries of a failover's steps, built from the run's events: a table in a notebook, plain lines in a terminal."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from labkit.results.store import Run
 
 @dataclass(frozen=True)
 class Line:
-    """`at_s` since the run began; `took_ms` is None where the step was not timed."""
+    """One line of a step's summary. `at_s` counts from the start of the run; `took_ms` is None if not timed."""
 
     at_s: float
     words: str
@@ -30,12 +30,12 @@ class Line:
 
 @dataclass(frozen=True)
 class StepSummary(deprecation.Members):
-    """What a step did; shows itself as a table."""
+    """The recorded events of one step, displayed as a table."""
 
     step: Step
     lines: tuple[Line, ...]
     otherwise: str = ""
-    """What is said where there is no line."""
+    """The text to show if there are no lines."""
 
     def __str__(self) -> str:
         rows = [f"{x.at_s:,.3f} s  {x.words}" + (f"  ({number(x.took_ms)} ms)" if x.took_ms else "") for x in self]
@@ -61,7 +61,7 @@ class StepSummary(deprecation.Members):
 
 @dataclass(frozen=True)
 class DrillLook:
-    """What some steps did, and how the servers stand after them, if these still run."""
+    """Summaries of several steps, with the state of the servers after them if the servers still run."""
 
     summaries: tuple[StepSummary, ...]
     frame: Frame | None = None
@@ -79,7 +79,7 @@ class DrillLook:
         return replay_html([Reel("", [self.frame])]) + details
 
     def _ipython_display_(self) -> None:
-        """Show the servers, and below them what was done: that text remains where scripts are removed."""
+        """Show the servers, and below them the events as text, which remains visible without JavaScript."""
         stills = [Output(replay_output([Reel("", [self.frame])]))] if self.frame else []
         done = [tag("li", f"{line.at_s:,.3f} s: {line.words}") for summary in self.summaries for line in summary]
         story = spoken(self.frame.story) if self.frame else ""
@@ -90,20 +90,25 @@ class DrillLook:
 
 
 def step_summary(run: Run, step: Step) -> StepSummary:
-    """What a step did in a run; of one that was taken more than once, every time it was."""
+    """Summarize the events of `step` in a run. If the step ran more than once, include every attempt."""
     kinds = (*(moment.named() for moment in step.moments), step.failed)
-    lines = tuple(line for event in run.events_of(Event) if event.kind in kinds for line in _lines(_whole(event, run)))
-    return StepSummary(step, lines, "This step was not taken, or the run holds no note of it.")
+    lines = tuple(
+        line
+        for event in run.events_of(Event)
+        if event.kind in kinds
+        for line in _event_lines(_with_mode_and_level(event, run))
+    )
+    return StepSummary(step, lines, "This step was not taken, or the run has no record of it.")
 
 
-def _whole(event: Event, run: Run) -> Event:
-    """The event, with what the run's parameters say where an older labkit did not note it."""
+def _with_mode_and_level(event: Event, run: Run) -> Event:
+    """Fill in mode and level from the run's parameters if an older labkit did not record them in the event."""
     if isinstance(event, Synchronous) and event.mode is None:
         return event.model_copy(update={name: run.parameter(name, str) for name in ("mode", "level")})
     return event
 
 
-def _lines(event: Event) -> list[Line]:
+def _event_lines(event: Event) -> list[Line]:
     at_s, took_ms = steps.at_ns(event) / 1e9, getattr(event, "took_ms", None)
     first, *more = event.says().splitlines()
     return [Line(at_s, first, took_ms), *(Line(at_s, text) for text in more)]

@@ -1,4 +1,4 @@
-"""One trial: writers, a fault, a failover, the rows read back and judged. Its facts are one block of a run."""
+"""One failover trial: write load, a fault, the failover, and an audit of the rows. Each trial is one block of a run."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _DEADLINE_S = 60.0
 
 @dataclasses.dataclass(frozen=True)
 class Trial:
-    """What is done in one trial: the parameters that all trials share, and this one's own settings."""
+    """The settings of one trial. `p` holds the parameters that all trials of the run share."""
 
     p: LosesPrimary
     replication: Replication
@@ -53,21 +53,21 @@ class Trial:
 
 
 def run_trial(trial: Trial, cluster: Cluster, run: Run, generators: Generators, sampler: Sampler) -> TrialBlock:
-    """Drive it on a healthy cluster; its facts. Everything read is in the run's tables.
+    """Run all steps of a trial on a healthy cluster, and return its block. Rows read go to the run's tables.
 
     Raises Refused, ClusterError, LoadError, WaitTimeout.
     """
-    with TrialSteps(trial, cluster, run, generators, sampler) as taking:
+    with TrialSteps(trial, cluster, run, generators, sampler) as trial_steps:
         for step in steps.TRIAL:
-            taking.take(step)
-    assert taking.facts is not None
-    return taking.facts
+            trial_steps.take(step)
+    assert trial_steps.facts is not None
+    return trial_steps.facts
 
 
 class TrialSteps:
-    """A trial step by step, on a healthy cluster: `take` takes each of labkit.results.steps.TRIAL, in that order.
+    """A trial on a healthy cluster, run step by step: call `run_step` for each of labkit.results.steps.TRIAL in order.
 
-    A context manager: at its end no writer is left. `facts` are there after `read_back`.
+    As a context manager, it stops all writers on exit. `facts` is set by `read_back`.
     """
 
     def __init__(self, trial: Trial, cluster: Cluster, run: Run, generators: Generators, sampler: Sampler) -> None:
@@ -78,26 +78,26 @@ class TrialSteps:
         self._load: WriteLoad | None = None
         self._failover: FailoverSteps | None = None
         self._readers: survivors.Sessions = {}
-        """To the replicas, opened before the fault: a login for the audit's sake would be part of the outage."""
-        self._noted = readback.TrialRecord(run, trial.block, trial.replication, str(trial.fault), trial.seed)
+        """Replica connections for the audit, opened before the fault to keep logins out of the outage."""
+        self._recorder = readback.TrialRecord(run, trial.block, trial.replication, str(trial.fault), trial.seed)
         self._positions = PositionRecorder(cluster.nodes, run, trial.block)
 
-    def take(self, step: Step, **how: Any) -> None:
-        """Take a step, by the method of its name here, or else of the failover.
+    def take(self, step: Step, **options: Any) -> None:
+        """Run a step by calling the method of that name on this object, or else on the FailoverSteps.
 
-        Every step raises ClusterError and WaitTimeout, those with writers LoadError; `decide`, `preflight` and `fence`
-        raise Refused.
+        Every step can raise ClusterError and WaitTimeout, and steps that involve writers LoadError. `decide`,
+        `preflight` and `fence` can raise Refused.
         """
-        own = getattr(self, step.name, None)
-        (own or getattr(self.failover, step.name))(**how)
+        method = getattr(self, step.name, None)
+        (method or getattr(self.failover, step.name))(**options)
 
     def write(self) -> None:
-        """Writers begin, and `before_s` pass."""
+        """Start the writers, and let them write for `before_s`."""
         trial = self.trial
         if self._load is None:
             workload = AppendRows(trial.p.rows_per_tx, trial.p.payload_bytes)
             self._positions.start()
-            self._noted.prepare(self.cluster, workload, _DEADLINE_S)
+            self._recorder.prepare(self.cluster, workload, _DEADLINE_S)
             self._load = writing.begin(
                 self.cluster,
                 self.run,
@@ -110,26 +110,26 @@ class TrialSteps:
                 block=trial.block,
             )
         self._load.wait_acknowledged(deadline_s=_DEADLINE_S)
-        self._noted.note(happened.Writing, node=self.old.name, writers=trial.p.writers)
+        self._recorder.note(happened.Writing, node=self.old.name, writers=trial.p.writers)
         time.sleep(trial.before_s)
 
     def lose_primary(self) -> None:
-        """Hold replicas back where the fault says so, inject it, and notice that the primary is gone."""
+        """Let replicas fall behind if the fault requires it, inject the fault, and wait until it is detected."""
         known: dict[str, Any] = {"replication": self.trial.replication}
-        if self._noted.done is None:  # an attempt that was cut off later may have lost it already
+        if self._recorder.done is None:  # an interrupted attempt may have injected the fault already
             replicas = self.cluster.replicas()
             with Watch(self.old, replicas) as watch:
                 survivors.connect(replicas, self._readers)
-                self._hold_back()
-                self._sampler.sample_now()  # what a killed server has used cannot be read afterwards
+                self._let_replicas_fall_behind()
+                self._sampler.sample_now()  # a server's resource usage cannot be read after it is killed
                 watch.probe()
-                self._noted.note_fault(self.old, faults.inject(self.old, self.trial.fault.does))
+                self._recorder.note_fault(self.old, faults.inject(self.old, self.trial.fault.does))
                 reason = watch.wait_for_failure(_DEADLINE_S)
-                self._noted.note(happened.Detected, node=self.old.name, reason=reason)
+                self._recorder.note(happened.Detected, node=self.old.name, reason=reason)
                 known = {"primary_lsn": watch.primary_lsn, "replication": watch.replication}
                 known["timeline"] = watch.timeline
                 known["sessions"] = watch.take_sessions()
-        self._failover = FailoverSteps(self.cluster, self.old, self.trial.policy, log=self._noted.event, **known)
+        self._failover = FailoverSteps(self.cluster, self.old, self.trial.policy, log=self._recorder.event, **known)
 
     def decide(self, *, to: str | None = None, accept_data_loss: bool = False) -> None:
         accepted = accept_data_loss or self.trial.policy.accept_data_loss
@@ -140,34 +140,37 @@ class TrialSteps:
         self.failover.route(self.load.follow)
 
     def repoint(self) -> None:
-        """The others follow, and the new primary acknowledges a row. What one of them had before is read."""
-        others, snapshot = self._others(), None
-        with contextlib.suppress(ClusterError, psycopg.Error):  # it has failed: the failover leaves it behind
+        """Repoint the other replicas, and wait until the new primary acknowledges a row.
+
+        Also read the rows that one other replica had before, to show what promoting that replica would have lost.
+        """
+        others, snapshot = self._other_replicas(), None
+        with contextlib.suppress(ClusterError, psycopg.Error):  # the failover skips a failed replica
             for node, received in others[:1]:
-                survivors.connect([node], self._readers)  # again, if it was restarted meanwhile
+                survivors.connect([node], self._readers)  # reconnect if the replica was restarted
                 snapshot = readback.Snapshot(node, received, _DEADLINE_S, self._readers.pop(node.name, None))
         self.failover.repoint()
         self.load.wait_acknowledged(deadline_s=_DEADLINE_S)
-        self._noted.note(happened.WritingAgain, node=self.new.name)
+        self._recorder.note(happened.WritingAgain, node=self.new.name)
         if snapshot is not None:
-            self._noted.views["other"] = (snapshot.node.name, *snapshot.read())
+            self._recorder.views["other"] = (snapshot.node.name, *snapshot.read())
         self.failover.close()
         self._close_readers()
 
     def stop_writing(self) -> None:
-        """`after_s` pass, and the writers end."""
+        """Let the writers continue for `after_s`, then stop them."""
         if self.load.result is None:
             time.sleep(self.trial.p.after_s)
-        self._noted.end(self.load)
+        self._recorder.end(self.load)
 
     def read_back(self) -> None:
-        """Read the rows of the new primary, and judge every row of the ledger."""
-        noted, decision, read_ns = self._noted, self.failover.decision, self.run.now_ns()
+        """Read the new primary's rows, and audit every write in the ledger against them."""
+        recorder, decision, read_ns = self._recorder, self.failover.decision, self.run.now_ns()
         assert decision is not None
-        assert noted.done is not None
-        noted.read_primary(self.new)
-        facts = noted.facts(self.load, self.old, self.new, read_ns)
-        times_ns = {happened.Fault.named(): noted.done.first_ns} | self.failover.times_ns
+        assert recorder.done is not None
+        recorder.read_primary(self.new)
+        facts = recorder.facts(self.load, self.old, self.new, read_ns)
+        times_ns = {happened.Fault.named(): recorder.done.first_ns} | self.failover.times_ns
         times = {f"{step}_ns": at_ns - self.run.epoch_ns for step, at_ns in times_ns.items()}
         self.facts = TrialBlock(
             **facts,
@@ -176,42 +179,48 @@ class TrialSteps:
             overridden=list(decision.refusals),
             times=times,
             promoted_ns=times[f"{steps.PROMOTE}_ns"],
-            lost_late=audit.late(noted.writes, noted.judged.lost, noted.fault_ns) if noted.done.last_ns else None,
+            lost_late=audit.late(recorder.writes, recorder.judged.lost, recorder.fault_ns)
+            if recorder.done.last_ns
+            else None,
         )
-        if "other" in noted.views:
-            here = noted.writes[noted.writes["node"].astype(str) == self.old.name]
-            self.facts = self.facts.changed(other_lost=len(audit.judge(here, noted.views["other"][1]).lost))
+        if "other" in recorder.views:
+            to_old_primary = recorder.writes[recorder.writes["node"].astype(str) == self.old.name]
+            self.facts = self.facts.changed(
+                other_lost=len(audit.judge(to_old_primary, recorder.views["other"][1]).lost)
+            )
 
     def rejoin(self) -> None:
-        """Read the rows that only the old primary has, then make it a replica; only if the trial asks for that."""
+        """If `trial.rejoin` is set, read the rows that only the old primary has, then make it a replica."""
         if self.trial.rejoin:
-            self._bring_back()
-        self._positions.close()  # the last step: the trial is noted next, with the digests of its parts
+            self._rejoin_old_primary()
+        self._positions.close()  # close now: the block is recorded next, with the digests of its files
 
     @logins.shared()
-    def _bring_back(self) -> None:
+    def _rejoin_old_primary(self) -> None:
         decision = self.failover.decision
         assert self.facts is not None
         assert decision is not None
         assert decision.chosen is not None
-        if "old" not in self._noted.views:  # an attempt that was cut off later has read them already
-            own = ghosts.own_rows(self.old, _DEADLINE_S)
-            found = ghosts.find(self.old, own, self._noted.views["promoted"][1], decision.chosen.has)
-            rows, transactions = len(found.keys), len(set(found.xids.tolist()))
-            self._noted.note(happened.GhostsFound, node=self.old.name, rows=rows, transactions=transactions)
-            ghosts.record(self.run, self.trial.block, found)
-            self._noted.views["old"] = (self.old.name, own[0], own[1])
-            readback.record(self.run, self.trial.block, "old", *self._noted.views["old"])
-            self.facts = self.facts.changed(views=list(self._noted.views), ghosts=rows)
+        if "old" not in self._recorder.views:  # an interrupted attempt may have read the rows already
+            old_rows = ghosts.own_rows(self.old, _DEADLINE_S)
+            unreplicated = ghosts.find(self.old, old_rows, self._recorder.views["promoted"][1], decision.chosen.has)
+            rows, transactions = len(unreplicated.keys), len(set(unreplicated.xids.tolist()))
+            self._recorder.note(happened.GhostsFound, node=self.old.name, rows=rows, transactions=transactions)
+            ghosts.record(self.run, self.trial.block, unreplicated)
+            self._recorder.views["old"] = (self.old.name, old_rows[0], old_rows[1])
+            readback.record(self.run, self.trial.block, "old", *self._recorder.views["old"])
+            self.facts = self.facts.changed(views=list(self._recorder.views), ghosts=rows)
         for ahead in rules.ahead_of(decision.chosen, decision.survivors):
-            if ahead.name in self.failover.left_behind and rules.may_be_promoted(ahead):  # it was passed over
+            if ahead.name in self.failover.left_behind and rules.may_be_promoted(ahead):  # it had more WAL
                 rejoining.rejoin(self.cluster, self.cluster.node(ahead.name), self.new, deadline_s=_DEADLINE_S)
-        how = rejoining.rejoin(self.cluster, self.old, self.new, self.trial.replication, _DEADLINE_S, self._noted.event)
+        method = rejoining.rejoin(
+            self.cluster, self.old, self.new, self.trial.replication, _DEADLINE_S, self._recorder.event
+        )
         self.cluster.wait_for_catchup(_DEADLINE_S)
-        self.facts = self.facts.changed(rejoined=how, back_ns=self.run.now_ns())
+        self.facts = self.facts.changed(rejoined=method, back_ns=self.run.now_ns())
 
     def close(self) -> None:
-        """End the writers, and let go of the servers. Commits that wait for a replica then end without an outcome."""
+        """Stop the writers and close all connections. Commits that still wait for a replica get no outcome."""
         with contextlib.closing(self._positions):
             self._close_readers()
             if self._load is not None:
@@ -225,23 +234,23 @@ class TrialSteps:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    # --- parts ----------------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------------
 
     @property
     def failover(self) -> FailoverSteps:
-        """The failover, after `lose_primary`."""
+        """The failover, available after `lose_primary`."""
         assert self._failover is not None
         return self._failover
 
     @property
     def load(self) -> WriteLoad:
-        """The writers, after `write`."""
+        """The write load, available after `write`."""
         assert self._load is not None
         return self._load
 
     @property
     def new(self) -> Node:
-        """The new primary, after `decide`."""
+        """The new primary, available after `decide`."""
         assert self.failover.new is not None
         return self.failover.new
 
@@ -249,8 +258,8 @@ class TrialSteps:
         while self._readers:
             self._readers.popitem()[1].close()
 
-    def _hold_back(self) -> None:
-        """Hold one replica, drawn by the seed, or all of them back for `behind_s` before the fault; never undone."""
+    def _let_replicas_fall_behind(self) -> None:
+        """Stop all replicas, or a random one, from receiving WAL `behind_s` before the fault. This is not undone."""
         if not self.trial.fault.behind:
             return
         replicas = self.cluster.replicas()
@@ -258,13 +267,13 @@ class TrialSteps:
         held = replicas if everyone else [random.Random(self.trial.seed).choice(replicas)]
         for node in held:
             faults.stop_receiving(node, _DEADLINE_S)
-        self._noted.note(happened.HeldBack, nodes=[node.name for node in held])
+        self._recorder.note(happened.HeldBack, nodes=[node.name for node in held])
         time.sleep(self.trial.p.behind_s)
 
-    def _others(self) -> list[tuple[Node, int | None]]:
-        """The survivors that were not promoted and replay at once, with what each has received."""
+    def _other_replicas(self) -> list[tuple[Node, int | None]]:
+        """Return each responding, unpromoted replica whose replay is not paused or delayed, with its received LSN."""
         assert self.failover.decision is not None
-        able = [s for s in self.failover.decision.survivors if not s.replay_paused and not s.delayed]
-        if self.failover.policy.to:  # the one that would have been chosen comes first
-            able.sort(key=lambda s: -s.has)
-        return [(self.cluster.node(s.name), s.received) for s in able if s.answers and s.name != self.new.name]
+        replaying = [s for s in self.failover.decision.survivors if not s.replay_paused and not s.delayed]
+        if self.failover.policy.to:  # put the replica with the most WAL first
+            replaying.sort(key=lambda s: -s.has)
+        return [(self.cluster.node(s.name), s.received) for s in replaying if s.answers and s.name != self.new.name]
