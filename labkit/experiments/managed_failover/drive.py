@@ -1,21 +1,28 @@
-"""Managed clusters under write load and faults: every manager, preset, fault and mode, in rounds."""
+"""The runner of `managed-failover`: it tests every manager, preset, fault and mode under write load, in rounds.
+
+With `at_once`, several clusters are tested in parallel. Each runs in a lane, with its own thread and load generator.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
+from dataclasses import asdict, dataclass, field
 from functools import partial
 
+from labkit._internal import interrupts, paths
 from labkit._internal.names import Manager
 from labkit._internal.progress import Progress, notice
 from labkit._internal.units import count
+from labkit.clusters import providers
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.system import processes
 from labkit.errors import BadInput, ClusterError, LoadError, ProviderUnavailable
-from labkit.experiments.managed_failover import lanes
 from labkit.experiments.managed_failover.external import watch_external
-from labkit.experiments.managed_failover.lanes import Lane, OtherLanes, Plan, Queue
 from labkit.experiments.managed_failover.parameters import EXTERNAL, ManagedFailover, TrialKind
 from labkit.experiments.managed_failover.trial import ManagedTrial
 from labkit.experiments.run_sampling import accounted
@@ -28,18 +35,22 @@ from labkit.results.places import place
 from labkit.results.schema import FaultKind, LeftOut, Watched, events
 from labkit.results.store import Run
 
-_ATTEMPTS = 3
-_ACCOUNT_S = 1.0
-_TRIAL_S, _OWN_TRIAL_S = 50.0, 10.0
-"""About what a trial takes, with a manager at its fastest and with labkit's own steps."""
+_MAX_ATTEMPTS = 3
+_CPU_SAMPLE_INTERVAL_S = 1.0
+_TRIAL_S, _BUILTIN_TRIAL_S = 50.0, 10.0
+"""Approximate duration of a trial with a manager's fastest preset, and with the built-in failover."""
 Recreate = Callable[[TrialKind, str], ManagedCluster]
+Arm = tuple[Manager, str]
+"""A manager and its preset. Each cluster is created for one arm."""
+Plan = Sequence[tuple[int, TrialKind]]
+"""The number and cell of each trial."""
 
 
 def managed_failover(parameters: ManagedFailover) -> Run:
-    """Try every cell `trials` times, each on a whole cluster of its manager; in rounds over all cells.
+    """Test every combination of manager, preset, fault and mode `trials` times, in rounds, on healthy clusters.
 
-    What is not installed is left out by name. Interrupted, it keeps every finished trial, and `resume` continues after
-    the last. Raises LabkitError.
+    Managers that are not installed are reported and skipped. An interrupted run keeps its finished trials, and `resume`
+    continues it. Raises LabkitError.
     """
     p = parameters
     if p.run_id:
@@ -47,22 +58,22 @@ def managed_failover(parameters: ManagedFailover) -> Run:
     resumed = cut_off(p.resume, p.experiment) if p.resume else None
     if resumed is not None:
         if resumed.parameters.get("manager") == EXTERNAL:
-            raise BadInput(f"resume: {resumed.id} watched servers of others, and what was done to them is over")
+            raise BadInput(f"resume: {resumed.id} watched attached servers, and their fault cannot be resumed")
         p = ManagedFailover.build(resumed.parameters)
     elif EXTERNAL in p.manager:
         return watch_external(p)
-    versions, missing = _installed(p)
+    versions, missing = _check_installed(p)
     plan = [(number, cell) for number, cell in enumerate(p.cells * p.trials) if cell.manager in versions]
-    names = lanes.cluster_names(p)
+    names = cluster_names(p)
     doing = f"{count(len(plan), 'trial')}: a fault, then waiting for the manager"
-    about_s = sum(_OWN_TRIAL_S if cell.manager == "labkit" else _TRIAL_S for _, cell in plan) / len(names)
+    about_s = sum(_BUILTIN_TRIAL_S if cell.manager == "labkit" else _TRIAL_S for _, cell in plan) / len(names)
     with (
-        made_clusters(p, partial(_up, p), resumed, names[1:]) as (run, recreate),
+        made_clusters(p, partial(_start_cluster, p), resumed, names[1:]) as (run, recreate),
         contextlib.ExitStack() as workers,
         Progress(doing, len(plan), "trials", about_s=about_s) as bar,
     ):
         run.drop_unfinished()
-        _note_plan(run, p, plan, versions, missing)
+        _record_plan(run, p, plan, versions, missing)
         done = {block.block for block in run.blocks}
         bar.update(len(done))
         queue = Queue([(number, cell) for number, cell in plan if number not in done], len(p.cells), len(names))
@@ -75,68 +86,72 @@ def managed_failover(parameters: ManagedFailover) -> Run:
                     _try(p, number, cell, run, lane, recreate)
                     bar.update(len(run.blocks))
 
-        lanes.drive([Lane(name, workers.enter_context(Generators())) for name in names], work, queue)
+        run_lanes([Lane(name, workers.enter_context(Generators())) for name in names], work, queue)
     return run
 
 
-def _up(p: ManagedFailover, name: str, cell: TrialKind) -> ManagedCluster:
-    """A whole cluster, which the cell's manager runs with the cell's preset."""
-    links = any(each.fault.kind.links for each in p.cells if each.manager == cell.manager)
+def _start_cluster(p: ManagedFailover, name: str, cell: TrialKind) -> ManagedCluster:
+    """Start a healthy cluster under the cell's manager and preset."""
+    links = any(other.fault.kind.links for other in p.cells if other.manager == cell.manager)
     stores = p.stores if cell.manager == "patroni" else 1
     return managers.manager(cell.manager).up(ManagedSpec(name, p.replicas, cell.preset, stores=stores, links=links))
 
 
 def _try(p: ManagedFailover, number: int, cell: TrialKind, run: Run, lane: Lane, recreate: Recreate) -> None:
-    """Drive a trial and note it. One that breaks before its fault is begun again on a new cluster, as is one whose
-    cluster did not come up."""
-    for attempt in range(1, _ATTEMPTS + 1):
+    """Run a trial and record it. Retry on a new cluster if the cluster or the trial fails before the fault."""
+    for attempt in range(1, _MAX_ATTEMPTS + 1):
         began = time.monotonic()
-        taking: ManagedTrial | None = None
+        trial: ManagedTrial | None = None
         try:
             if lane.cluster is None or lane.arm != cell.arm:
                 lane.cluster, lane.arm = recreate(cell, lane.name), cell.arm
             cluster = lane.cluster
             with accounted(
-                run, cluster, lane.generators.pids, interval_s=_ACCOUNT_S, beside=OtherLanes(lane), block=number
+                run,
+                cluster,
+                lane.generators.pids,
+                interval_s=_CPU_SAMPLE_INTERVAL_S,
+                beside=OtherLanes(lane),
+                block=number,
             ) as sampler:
-                taking = ManagedTrial(p, run, number, cell, cluster)
-                block = taking.drive(lane.generators, sampler)
+                trial = ManagedTrial(p, run, number, cell, cluster)
+                block = trial.drive(lane.generators, sampler)
                 run.note_block(block.changed(took_s=time.monotonic() - began))
         except (ClusterError, LoadError) as error:
-            if lane.ended or attempt == _ATTEMPTS or (taking is not None and taking.done):
+            if lane.ended or attempt == _MAX_ATTEMPTS or (trial is not None and trial.done):
                 raise
             run.note(events.TrialBroken(block=number, reason=str(error)))
             run.drop_unfinished(number)
             lane.cluster = None
             continue
-        if block.split_brain or not taking.whole or (block.verdict == "false" and cell.replication.promises):
+        if block.split_brain or not trial.healthy or (block.verdict == "false" and cell.replication.promises):
             keep_logs(run, cluster, f"trial-{number}-")
-        if not taking.whole:
+        if not trial.healthy:
             lane.cluster = None
         return
 
 
-def _installed(p: ManagedFailover) -> tuple[dict[Manager, str], list[LeftOut]]:
-    """The managers that are there, with versions, and those that are not. Raises ProviderUnavailable if none is."""
-    there: dict[Manager, str] = {}
+def _check_installed(p: ManagedFailover) -> tuple[dict[Manager, str], list[LeftOut]]:
+    """Return the installed managers' versions, and the missing ones. Raises ProviderUnavailable if all are missing."""
+    versions: dict[Manager, str] = {}
     missing: dict[Manager, ProviderUnavailable] = {}
     for name in p.manager:
         try:
-            there[name] = managers.manager(name).check()
+            versions[name] = managers.manager(name).check()
         except ProviderUnavailable as error:
             missing[name] = error
-    if not there:
+    if not versions:
         raise next(iter(missing.values()))
-    return there, [LeftOut(what=DECLARED[name].title, reason=error.reason) for name, error in missing.items()]
+    return versions, [LeftOut(what=DECLARED[name].title, reason=error.reason) for name, error in missing.items()]
 
 
-def _note_plan(
+def _record_plan(
     run: Run, p: ManagedFailover, plan: Plan, versions: Mapping[Manager, str], missing: Sequence[LeftOut]
 ) -> None:
-    """What is to be tried, and what cannot be: the latter also where the command was typed."""
+    """Record the planned trials and the skipped combinations in the run, and print the skipped ones."""
     left_out = [*missing, *p.left_out]
-    for each in left_out:
-        notice(f"not tried: {each.what} ({each.reason})")
+    for skipped in left_out:
+        notice(f"not tried: {skipped.what} ({skipped.reason})")
     run.update(
         planned=Counter(str(cell) for _, cell in plan),
         managers=[_watched(*arm, versions[arm[0]]) for arm in dict.fromkeys(cell.arm for _, cell in plan)],
@@ -151,3 +166,99 @@ def _watched(manager: Manager, preset: str, version: str) -> Watched:
     return Watched(
         manager=manager, preset=preset, title=declared.title, store=declared.store, version=place(version), **known
     )
+
+
+class Queue:
+    """The remaining trials, handed out round by round. Within a round, all cells of an arm go to one cluster.
+
+    If there is a lane for every arm, each cluster stays with its arm across rounds. Slow periods of the machine then
+    affect all arms anyway, and creating a cluster would take CPU from the failovers in other lanes.
+    """
+
+    def __init__(self, plan: Plan, cells: int, lanes: int = 1) -> None:
+        self._sticky_arms = lanes >= len({cell.arm for _, cell in plan})
+        self._lock, self._remaining = threading.Lock(), dict[tuple[int, Arm], list[tuple[int, TrialKind]]]()
+        for number, cell in plan:
+            self._remaining.setdefault((number // cells, cell.arm), []).append((number, cell))
+        self.closed = False
+
+    def take(self, arm: Arm | None) -> Plan:
+        """Return the next trials, preferring those of `arm`. Return none if the queue is empty or closed."""
+        with self._lock:
+            if self.closed or not self._remaining:
+                return []
+            if self._sticky_arms and (own := [key for key in self._remaining if key[1] == arm]):
+                return self._remaining.pop(own[0])
+            first = min(number for number, _ in self._remaining)
+            return self._remaining.pop(
+                (first, arm) if arm and (first, arm) in self._remaining else next(iter(self._remaining))
+            )
+
+    def close(self) -> None:
+        """Stop handing out trials."""
+        self.closed = True
+
+
+@dataclass
+class Lane:
+    """A worker that runs trials on one cluster at a time. The cluster is recreated if a trial leaves it unhealthy."""
+
+    name: str
+    generators: Generators
+    cluster: ManagedCluster | None = None  # None: the next trial creates a new cluster
+    arm: Arm | None = None
+    others: list[Lane] = field(default_factory=list)
+    ended: bool = False
+    """True once another lane has failed or the run was interrupted. The cluster is then removed and not recreated."""
+
+
+class OtherLanes(Sequence[int]):
+    """The postmaster PIDs of the other lanes' clusters, including those still starting. Read anew on every access."""
+
+    def __init__(self, lane: Lane) -> None:
+        self._lane = lane
+
+    def _pids(self) -> Iterator[int]:
+        for other in self._lane.others:
+            known = state.read(paths.clusters(), other.name)
+            for node in known.nodes if known else ():
+                if running := processes.postmaster(node.data):
+                    yield running.pid
+
+    def __getitem__(self, index: int) -> int:  # type: ignore[override]
+        return list(self._pids())[index]
+
+    def __iter__(self) -> Iterator[int]:
+        return self._pids()
+
+    def __len__(self) -> int:
+        return len(list(self._pids()))
+
+
+def cluster_names(p: ManagedFailover) -> list[str]:
+    """Return the names of the clusters that are tested in parallel."""
+    return [p.cluster, *(f"{p.cluster}-{number}" for number in range(2, p.at_once + 1))]
+
+
+def run_lanes(lanes: Sequence[Lane], work: Callable[[Lane], None], queue: Queue) -> None:
+    """Call `work` for all lanes in parallel. If one fails, stop the others, wait for them, and re-raise its error."""
+    if len(lanes) == 1:
+        work(lanes[0])
+        return
+    for lane in lanes:
+        lane.others = [other for other in lanes if other is not lane]
+    with ThreadPoolExecutor(len(lanes), "labkit-lane") as threads:
+        futures = [threads.submit(work, lane) for lane in lanes]
+        try:
+            for future in wait(futures, return_when=FIRST_EXCEPTION).done:
+                future.result()
+        except BaseException:
+            queue.close()
+            with interrupts.shielded():  # unblock the lanes that still wait for a cluster or a writer
+                for lane in lanes:
+                    lane.ended = True
+                    lane.generators.kill()
+                for lane in lanes:
+                    with contextlib.suppress(ClusterError):  # still starting; removed at the end of the run
+                        providers.provider("embedded").down(lane.name, purge=True)
+            raise

@@ -1,72 +1,89 @@
-"""What a run of `managed-failover` says: how long writes stopped, what was lost, and if there were two primaries."""
+"""Results of a `managed-failover` run: outages, lost rows, split brain, and the managers that they recommend."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import pandas as pd
 
 from labkit._internal import deprecation
+from labkit._internal.units import count
 from labkit.analysis.frames.cells import as_headline, by_cell, losses, problems, waiting
 from labkit.analysis.frames.managed import FLOOR, PHASES, overlap_ns, trials, watched
 from labkit.analysis.frames.per_run_cache import once_a_run
 from labkit.analysis.frames.rows import each
 from labkit.analysis.statistics import intervals
-from labkit.analysis.words import UNKNOWN, Words, number
+from labkit.analysis.statistics.intervals import share_at_most
+from labkit.analysis.words import UNKNOWN, Words, number, percent
 from labkit.results.schema import ManagedBlock, Watched
 from labkit.results.store import Run
 
 deprecation.names(__name__)
 
 __all__ = ["arms", "cells", "headline", "most_divided", "outcomes", "restarts", "table", "trials", "validity"]
-_KEY = ["manager", "preset", "arm", "fault", "mode", "level"]
-_PRECISION_MS = 100.0
-"""Promises are in whole seconds, so they are checked to a tenth of a second."""
-_STOP_MS = 1000.0
-"""A shorter pause between two rows, where the old primary goes on, is no outage."""
+_CELL_COLUMNS = ["manager", "preset", "arm", "fault", "mode", "level"]
+_TOLERANCE_MS = 100.0
+"""Tolerance when an outage is compared with a documented range, which is given in whole seconds."""
+_MIN_OUTAGE_MS = 1000.0
+"""If the old primary survives the fault, a shorter pause between two rows does not count as an outage."""
 _SINCE_FAULT = ("silent", *PHASES, "writable", "written", "back")
-_RTO = ("rto_p50_ms", "rto_low_ms", "rto_high_ms")
-_NET = ("net_p50_ms", "net_low_ms", "net_high_ms")
+_RTO_COLUMNS = ("rto_p50_ms", "rto_low_ms", "rto_high_ms")
+_NET_COLUMNS = ("net_p50_ms", "net_low_ms", "net_high_ms")
+_NOT_RECOMMENDED = (FLOOR, "external")
+"""Never recommended: the built-in failover is only a lower bound, and an attached cluster's manager is given."""
+
+SOONEST = "Writes back soonest"
+UNDECIDED = "these trials cannot tell"
+_NOTABLE_DELAY_MS = 50.0
 
 
 @once_a_run
 def cells(run: Run) -> pd.DataFrame:
-    """One row per manager, preset, fault, mode and level, in the order of the plan.
+    """Return one row per manager, preset, fault, mode and level, in the order of the plan.
 
-    The columns of `labkit.analysis.frames.cells.losses`. fatal: bool, the fault left the old primary unable to serve.
-    stopped: bool, that, or writes stopped all the same for more than a second in the median. Numbers of trials:
-    disturbed; timed, the others whose outage is known; endless, of these without a row afterwards; divided, in which
-    two nodes acknowledged rows at the same time; claimed_by_two, in which two were primary at the same time by their
-    own word, and claims, of which that is known; watched_over, of which it is known whether a failover was false;
-    false_failovers, of these; awaited, of which it is known whether the old primary came back by itself; returned, of
-    these.
+    It has the columns of `labkit.analysis.frames.cells.losses`, and the following.
 
-    Of the timed trials: rto_p50_ms, rto_low_ms and rto_high_ms (its 95 % interval, NaN with fewer than six),
-    rto_min_ms, rto_max_ms; inf: no end was seen. Medians since the fault, NaN if not known: silent_ms (writes stopped),
-    detected_ms, elected_ms, promoted_ms, written_ms (the first row afterwards), back_ms. promised_low_s and
-    promised_high_s, NaN without a promise; shorter and longer, the trials outside. In rows: by_two and
-    by_two_survived (NaN: not read back), of the divided trials.
+    Flags: fatal (the fault left the old primary unable to serve), stopped (fatal, or the median pause exceeded one
+    second), able (the old primary could still acknowledge commits).
 
-    able: bool, the old primary could go on acknowledging. failovers: judged trials in which another node became
-    primary; failovers_losing, of these; failovers_bound: as bound, of these alone. writable_ms, client_ms: medians of
-    `trials`. net_p50_ms, net_low_ms, net_high_ms, net_min_ms, net_max_ms: the outage without client_ms, which is what
-    promises are compared with; with `through` the whole outage, as the user's proxy is part of what is tested.
-    Where only some trials were plain promotions, the medians since the fault are of those.
+    Numbers of trials: disturbed (by other programs), timed (undisturbed, with a known outage), endless (timed, and
+    writes never resumed), divided (two nodes acknowledged rows at the same time), claimed_by_two (two nodes reported
+    themselves as primary at the same time) out of claims, false_failovers out of watched_over, and returned (the old
+    primary came back by itself) out of awaited. Each total counts the trials for which the fact is known. failovers
+    counts the audited trials in which another node became primary, and failovers_losing those that lost rows;
+    failovers_bound is `bound` for the failovers alone.
+
+    Outage of the timed trials, inf if no end was seen: rto_p50_ms, rto_low_ms and rto_high_ms (its 95 % confidence
+    interval, NaN with fewer than six trials), rto_min_ms, rto_max_ms. net_p50_ms, net_low_ms, net_high_ms, net_min_ms
+    and net_max_ms exclude client_ms, except with `through`, where the user's proxy is part of the test. The net outage
+    is compared with the documented range, promised_low_s to promised_high_s (NaN without one); shorter and longer count
+    the trials outside it.
+
+    Median times since the fault, NaN if unknown: silent_ms (writes stopped), detected_ms, elected_ms, promoted_ms,
+    writable_ms, written_ms (the first row afterwards), back_ms. If some trials were plain promotions, only those are
+    used. client_ms is the median of that column of `trials`.
+
+    Rows in the divided trials: by_two, and by_two_survived (NaN if they were not read back).
     """
     known = watched(run)
-    return by_cell(trials(run).sort_values("block"), _KEY, lambda group: _counts(group) | _times(group, known))
+    return by_cell(
+        trials(run).sort_values("block"),
+        _CELL_COLUMNS,
+        lambda group: _count_columns(group) | _time_columns(group, known),
+    )
 
 
-def _counts(group: pd.DataFrame) -> dict[str, Any]:
-    moved = losses(group[group["failed_over"]])
+def _count_columns(group: pd.DataFrame) -> dict[str, Any]:
+    failover_losses = losses(group[group["failed_over"]])
     return {
         "fatal": bool(group["fatal"].iloc[0]),
         "able": bool(group["able"].iloc[0]),
-        "failovers": moved["judged"],
-        "failovers_losing": moved["losing"],
-        "failovers_bound": moved["bound"],
+        "failovers": failover_losses["judged"],
+        "failovers_losing": failover_losses["losing"],
+        "failovers_bound": failover_losses["bound"],
         "disturbed": int(group["disturbed"].sum()),
         "divided": int(group["divided"].sum()),
         "claims": int(group["claimed_by_two"].notna().sum()),
@@ -80,59 +97,61 @@ def _counts(group: pd.DataFrame) -> dict[str, Any]:
     }
 
 
-def _times(group: pd.DataFrame, managers: dict[tuple[str, str], Watched]) -> dict[str, Any]:
-    known = managers.get((group["manager"].iloc[0], group["preset"].iloc[0]))
+def _time_columns(group: pd.DataFrame, managers: dict[tuple[str, str], Watched]) -> dict[str, Any]:
+    declaration = managers.get((group["manager"].iloc[0], group["preset"].iloc[0]))
     timed = group[~group["disturbed"] & group["rto_ms"].notna()]
     rto = timed["rto_ms"].to_numpy(dtype=float)
-    least, most = (known.promises if known else {}).get(str(group["fault"].iloc[0]), (np.nan, np.nan))
+    least, most = (declaration.promises if declaration else {}).get(str(group["fault"].iloc[0]), (np.nan, np.nan))
     p50, low, high = map(float, intervals.median(rto))
     net = rto - timed["client_ms"].mask(timed["through"]).fillna(0).to_numpy(dtype=float)
     promoted = timed[timed["failed_over"] & ~timed["restarted"]]
-    alike = timed if promoted.empty else promoted
+    comparable = timed if promoted.empty else promoted
     return {
         "timed": len(rto),
-        "stopped": bool(group["fatal"].iloc[0] or p50 > _STOP_MS),
+        "stopped": bool(group["fatal"].iloc[0] or p50 > _MIN_OUTAGE_MS),
         "endless": int(np.isinf(rto).sum()),
-        **dict(zip(_RTO, (p50, low, high), strict=True)),
+        **dict(zip(_RTO_COLUMNS, (p50, low, high), strict=True)),
         "rto_min_ms": float(rto.min()) if len(rto) else np.nan,
         "rto_max_ms": float(rto.max()) if len(rto) else np.nan,
-        **dict(zip(_NET, map(float, intervals.median(net)), strict=True)),
+        **dict(zip(_NET_COLUMNS, map(float, intervals.median(net)), strict=True)),
         "net_min_ms": float(net.min()) if len(net) else np.nan,
         "net_max_ms": float(net.max()) if len(net) else np.nan,
         "client_ms": float(timed["client_ms"].median()),
-        **{f"{name}_ms": float(alike[f"{name}_ms"].median()) for name in _SINCE_FAULT},
+        **{f"{name}_ms": float(comparable[f"{name}_ms"].median()) for name in _SINCE_FAULT},
         "promised_low_s": float(least),
         "promised_high_s": float(most),
-        "shorter": int((net < least * 1e3 - _PRECISION_MS).sum()),
-        "longer": int((net > most * 1e3 + _PRECISION_MS).sum()),
+        "shorter": int((net < least * 1e3 - _TOLERANCE_MS).sum()),
+        "longer": int((net > most * 1e3 + _TOLERANCE_MS).sum()),
     }
 
 
 @once_a_run
 def arms(run: Run) -> pd.DataFrame:
-    """One row per manager and preset, in the order of the plan: how long its outages are, and what that costs.
+    """Return one row per manager and preset, in plan order, with its outage, needless failovers and losses.
 
-    manager, arm: str. fault, mode, level, timed, rto_p50_ms, rto_low_ms, rto_high_ms, net_p50_ms, net_low_ms,
-    net_high_ms: those of its worst cell; empty, 0 and NaN without one. That is the cell with the longest net_p50_ms
-    among those that left the old primary unable to serve, and that every manager and preset was tried with.
+    manager and arm name the row. fault, mode, level, timed, rto_p50_ms, rto_low_ms, rto_high_ms, net_p50_ms, net_low_ms
+    and net_high_ms describe its worst cell (empty, 0 and NaN without one). The worst cell has the longest net_p50_ms
+    among the fatal faults that every manager and preset was tested with.
 
-    Numbers of trials: watched_over and false_failovers, of faults that left it able to serve; judged and losing, where
-    commits waited for no replica; judged_waiting and losing_waiting, where they did, and failovers_waiting, those of
-    them with a failover. Only faults that all managers were tried with count for false_failovers.
+    Numbers of trials: watched_over and false_failovers, for the faults that left the old primary able to serve and that
+    all managers were tested with; judged and losing, where commits waited for no replica; judged_waiting and
+    losing_waiting, where commits waited; failovers_waiting, where commits waited and a failover happened.
     """
     groups = [group for _, group in cells(run).groupby(["manager", "preset"], sort=False)]
-    common = set.intersection(*(_tried(group[group["fatal"]]) for group in groups))
-    rivals = [group for group in groups if group["manager"].iloc[0] != FLOOR] or groups
-    survived = set.intersection(*(_tried(group[group["able"]]) for group in rivals))
-    return pd.DataFrame([_arm(group, common, survived) for group in groups])
+    common = set.intersection(*(_tested_settings(group[group["fatal"]]) for group in groups))
+    managers = [group for group in groups if group["manager"].iloc[0] != FLOOR] or groups
+    survived = set.intersection(*(_tested_settings(group[group["able"]]) for group in managers))
+    return pd.DataFrame([_summarize_arm(group, common, survived) for group in groups])
 
 
-def _arm(group: pd.DataFrame, common: set[tuple[str, str, str]], survived: set[tuple[str, str, str]]) -> dict[str, Any]:
+def _summarize_arm(
+    group: pd.DataFrame, common: set[tuple[str, str, str]], survived: set[tuple[str, str, str]]
+) -> dict[str, Any]:
     able, waits = group[[(row.fault, row.mode, row.level) in survived for row in each(group)]], waiting(group)
     return {
         "manager": group["manager"].iloc[0],
         "arm": group["arm"].iloc[0],
-        **_worst(group, common),
+        **_worst_cell(group, common),
         "watched_over": int(able["watched_over"].sum()),
         "false_failovers": int(able["false_failovers"].sum()),
         "judged": int(group.loc[~waits, "judged"].sum()),
@@ -143,41 +162,43 @@ def _arm(group: pd.DataFrame, common: set[tuple[str, str, str]], survived: set[t
     }
 
 
-def _tried(group: pd.DataFrame) -> set[tuple[str, str, str]]:
+def _tested_settings(group: pd.DataFrame) -> set[tuple[str, str, str]]:
     return {(row.fault, row.mode, row.level) for row in each(group)}
 
 
-def _worst(group: pd.DataFrame, common: set[tuple[str, str, str]]) -> dict[str, Any]:
-    """The common cell with the longest median outage; one whose outage is not known counts as the longest."""
-    found = [row for row in each(group) if (row.fault, row.mode, row.level) in common]
-    if not found:
-        return {"fault": "", "mode": "", "level": "", "timed": 0} | dict.fromkeys((*_RTO, *_NET), np.nan)
-    worst = max(found, key=lambda row: np.inf if np.isnan(row.net_p50_ms) else row.net_p50_ms)
-    return {name: getattr(worst, name) for name in ("fault", "mode", "level", "timed", *_RTO, *_NET)}
+def _worst_cell(group: pd.DataFrame, common: set[tuple[str, str, str]]) -> dict[str, Any]:
+    """Return the cell in `common` with the longest median outage. An unknown outage counts as the longest."""
+    candidates = [row for row in each(group) if (row.fault, row.mode, row.level) in common]
+    if not candidates:
+        return {"fault": "", "mode": "", "level": "", "timed": 0} | dict.fromkeys(
+            (*_RTO_COLUMNS, *_NET_COLUMNS), np.nan
+        )
+    worst = max(candidates, key=lambda row: np.inf if np.isnan(row.net_p50_ms) else row.net_p50_ms)
+    return {name: getattr(worst, name) for name in ("fault", "mode", "level", "timed", *_RTO_COLUMNS, *_NET_COLUMNS)}
 
 
 def outcomes(rows: pd.DataFrame) -> list[str]:
-    """What the manager did in each of these trials, in a word or three."""
+    """Return, for each trial, whether the manager restarted the old primary, promoted a replica, both, or neither."""
     words = {(True, True): "restart, then promotion", (True, False): "restart", (False, True): "promotion"}
     return [words.get((row.restarted, row.failed_over), "neither") for row in each(rows)]
 
 
 @once_a_run
 def restarts(run: Run) -> pd.DataFrame:
-    """Of each arm and fault with a restart of the old primary, one row per outcome.
+    """Return one row per outcome, for each arm and fault in which the manager restarted the old primary.
 
-    arm, fault, outcome: str. Numbers of trials: trials; judged; losing. lost_max: rows. rto_min_ms, rto_max_ms: of the
-    undisturbed ones.
+    Columns: arm, fault, outcome; trials, judged and losing (numbers of trials); lost_max (rows); rto_min_ms and
+    rto_max_ms (undisturbed trials only).
     """
-    every = trials(run)
-    every = every.assign(
-        outcome=outcomes(every),
-        judged=every["verdict"] != "unknown",
-        losing=every["lost"] > 0,
-        rto_ms=every["rto_ms"].mask(every["disturbed"]),
+    all_trials = trials(run)
+    all_trials = all_trials.assign(
+        outcome=outcomes(all_trials),
+        judged=all_trials["verdict"] != "unknown",
+        losing=all_trials["lost"] > 0,
+        rto_ms=all_trials["rto_ms"].mask(all_trials["disturbed"]),
     )
-    mixed = every[every.groupby(["arm", "fault"])["restarted"].transform("any")]
-    return mixed.groupby(["arm", "fault", "outcome"], as_index=False).agg(
+    with_restarts = all_trials[all_trials.groupby(["arm", "fault"])["restarted"].transform("any")]
+    return with_restarts.groupby(["arm", "fault", "outcome"], as_index=False).agg(
         trials=("block", "size"),
         judged=("judged", "sum"),
         losing=("losing", "sum"),
@@ -188,8 +209,11 @@ def restarts(run: Run) -> pd.DataFrame:
 
 
 def most_divided(run: Run) -> ManagedBlock:
-    """The trial to look at: with the most rows that two nodes acknowledged at the same time; without any, the one in
-    which two were primary the longest by their own word. Raises RunUnreadable if the run has no trial."""
+    """Return the trial with the worst split brain: the most rows acknowledged by two nodes at the same time.
+
+    If there are no such rows, return the trial in which two nodes claimed to be primary for longest. Raises
+    RunUnreadable if the run has no trial.
+    """
 
     def divided(block: ManagedBlock) -> tuple[int, int]:
         both = block.split_brain.acknowledged.values() if block.split_brain else ()
@@ -200,7 +224,7 @@ def most_divided(run: Run) -> ManagedBlock:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """The outage, and in how many trials acknowledged rows were lost."""
+    """Return each cell's outage, and the number of trials that lost acknowledged rows."""
     return as_table(
         run,
         lambda row: {
@@ -215,39 +239,126 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def as_table(run: Run, words: Callable[[Any], dict[str, str]]) -> pd.DataFrame:
-    """A table with what `words` makes of each row of `cells`."""
+    """Build a table by formatting each row of `cells` with the function `words`."""
     rows = {(row.arm, row.fault, f"{row.mode}/{row.level}"): words(row) for row in each(cells(run))}
     return Words(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def seconds(ms: float) -> str:
-    """A time in seconds; a dash for what is unknown, `no end` where none was seen."""
+    """Format milliseconds as seconds, with a dash for NaN and `no end` for infinity."""
     return "no end" if np.isinf(ms) else number(ms / 1e3)
 
 
 def in_words(ms: float) -> str:
-    """The same with its unit."""
+    """Format milliseconds like `format_seconds`, and append the unit."""
     return seconds(ms) if np.isinf(ms) or np.isnan(ms) else f"{seconds(ms)} s"
 
 
 def median_outage(row: Any) -> str:
-    """The median, or `disturbed` if other programs disturbed all trials."""
+    """Format a cell's median outage, or return `disturbed` if other programs disturbed all its trials."""
     return "disturbed" if row.disturbed == row.trials else seconds(row.rto_p50_ms)
 
 
-def so_many(found: int, tried: int) -> str:
-    """`2 of 5`."""
-    return f"{found} of {tried}" if tried else UNKNOWN
+def so_many(hits: int, total: int) -> str:
+    """Format a count as `2 of 5`, or as a dash if the total is 0."""
+    return f"{hits} of {total}" if total else UNKNOWN
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """`cells` with the columns that every experiment's headline has: workload, arm, requests_per_s, p99_ms. An outage
-    whose end was not seen is NaN."""
-    found = cells(run)
-    who = found["arm"] + " " + found["fault"] + " " + found["mode"] + "/" + found["level"]
-    return as_headline(found, who).replace(np.inf, np.nan)
+    """Return `cells` with the common headline columns: workload, arm, requests_per_s and p99_ms.
+
+    An outage whose end was not seen is NaN.
+    """
+    frame = cells(run)
+    labels = frame["arm"] + " " + frame["fault"] + " " + frame["mode"] + "/" + frame["level"]
+    return as_headline(frame, labels).replace(np.inf, np.nan)
 
 
 def validity(run: Run) -> list[str]:
-    """What makes the run worthless: rows that were never written, or trials without a verdict."""
+    """Return the problems that invalidate the run: rows that were never written, or trials without a verdict."""
     return problems(trials(run))
+
+
+@dataclass(frozen=True)
+class ManagerChoice:
+    """A recommendation: a goal (`want`), the managers and presets that meet it (`take`), and the evidence."""
+
+    want: str
+    take: str
+    because: str
+
+
+def choices(arms: pd.DataFrame) -> list[ManagerChoice]:
+    """Recommend managers for each goal, given the result of `arms`. Return none if fewer than two arms compete."""
+    candidates = arms[~arms["manager"].isin(_NOT_RECOMMENDED)]
+    if len(candidates) < 2:
+        return []
+    return [*_recommend_fastest(candidates), *_recommend_lossless(candidates), *_recommend_stable(candidates)]
+
+
+def _recommend_fastest(candidates: pd.DataFrame) -> list[ManagerChoice]:
+    """Recommend by the median outage after each arm's worst fault, among the faults that all were tested with."""
+    timed = list(each(candidates[candidates["timed"] > 0].sort_values("net_p50_ms", kind="stable")))
+    if len(timed) < 2:
+        return []
+    best, worst = timed[0], timed[-1]
+    tied = [row for row in timed if not best.net_high_ms < row.net_low_ms]
+    because = (
+        f"median outage after its worst fault: {in_words(best.net_p50_ms)} with {best.arm} "
+        f"({best.fault}), {in_words(worst.net_p50_ms)} with {worst.arm} ({worst.fault})"
+    )
+    if any(row.rto_p50_ms - row.net_p50_ms >= _NOTABLE_DELAY_MS for row in (best, worst)):
+        because += ", without the time that writers took to find the new primary"
+    return [ManagerChoice(SOONEST, _name_best_arms(tied, timed, candidates), because)]
+
+
+def _recommend_lossless(candidates: pd.DataFrame) -> list[ManagerChoice]:
+    """Recommend the arms that lost no acknowledged row under synchronous replication."""
+    tried = list(each(candidates[(candidates["failovers_waiting"] > 0) | (candidates["losing_waiting"] > 0)]))
+    safe = [row for row in tried if not row.losing_waiting]
+    want = "No acknowledged row lost"
+    if not tried:
+        return []
+    if not safe:
+        return [ManagerChoice(want, "none of them", "each lost some, although commits waited for a replica")]
+    fewest = min(row.failovers_waiting for row in safe)
+    bound = percent(share_at_most(0, fewest), signed=False)
+    because = (
+        f"where commits waited for a replica, in {count(fewest, 'failover')} or more of each: at most {bound} lose any"
+    )
+    return [ManagerChoice(want, "any of them" if len(safe) == len(candidates) else _join_arm_names(safe), because)]
+
+
+def _recommend_stable(candidates: pd.DataFrame) -> list[ManagerChoice]:
+    """Recommend by the share of trials that failed over although the old primary could still serve."""
+    tried = [row for row in each(candidates) if row.watched_over]
+    if len(tried) < 2:
+        return []
+    ordered = sorted(tried, key=lambda row: row.false_failovers / row.watched_over)
+    best, worst = ordered[0], ordered[-1]
+    at_most = share_at_most(best.false_failovers, best.watched_over)
+    tied = [row for row in ordered if at_most >= _share_at_least(row.false_failovers, row.watched_over)]
+    because = (
+        f"of trials in which the old primary could serve: {best.false_failovers} of {best.watched_over} with "
+        f"{best.arm}, {worst.false_failovers} of {worst.watched_over} with {worst.arm}"
+    )
+    return [ManagerChoice("No needless failover", _name_best_arms(tied, ordered, candidates), because)]
+
+
+def _share_at_least(hits: int, total: int) -> float:
+    """Return the lower confidence bound of a proportion, the counterpart of `share_at_most`."""
+    return 1 - share_at_most(total - hits, total)
+
+
+def _name_best_arms(tied: Sequence[Any], tried: Sequence[Any], candidates: pd.DataFrame) -> str:
+    """Name the arms that are not significantly worse than the best. Untested arms are never recommended."""
+    if len(tied) == len(tried):
+        return UNDECIDED
+    others = [row for row in tried if row not in tied]
+    name_the_others = len(others) < len(tied) and len(tried) == len(candidates)
+    return f"any but {_join_arm_names(others, 'and')}" if name_the_others else _join_arm_names(tied)
+
+
+def _join_arm_names(rows: Sequence[Any], between: str = "or") -> str:
+    *first, last = [row.arm for row in rows]
+    return f"{', '.join(first)} {between} {last}" if first else str(last)

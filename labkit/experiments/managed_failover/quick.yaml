@@ -1,4 +1,4 @@
-# Two trials of labkit's own steps, in about a minute; add other managers with -p manager=labkit,patroni.
+# Two trials of the built-in failover, in about a minute; add other managers with -p manager=labkit,patroni.
 #   labkit run managed-failover -f configs/experiments/quick/managed-failover.yaml
 manager: labkit
 faults: postgres-killed,node-killed

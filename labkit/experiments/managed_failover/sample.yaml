@@ -1,5 +1,5 @@
 # A sample of managed-failover for data/sample: every manager, repmgr with and without a fence, primaries that are lost
-# and primaries that are cut off. With LABKIT_PG_BIN=/usr/lib/postgresql/15/bin all of them run one version.
+# and primaries that are partitioned. With LABKIT_PG_BIN=/usr/lib/postgresql/15/bin all of them run one version.
 presets: fastest,fastest-fenced
 faults: postgres-killed,node-killed,host-silent,primary-cut-off
 trials: 1

@@ -1,4 +1,4 @@
-"""One trial: writers, a fault, whatever the manager makes of it, and the rows read back and judged."""
+"""One managed-failover trial: write load, a fault, the manager's reaction, and an audit of the rows."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ from labkit.results.schema import ManagedBlock, PhaseReached, events
 from labkit.results.schema import trial_events as happened
 from labkit.results.store import Run
 
-_PREPARED_S, _BEGUN_S = 60.0, 40.0
-_SLICE_S, _AGAIN_S = 5.0, 0.5
-_SEARCH_S = 10.0
-"""A writer that has given up on a transaction finds a primary within that time, if there is one."""
+_SETUP_TIMEOUT_S, _FIRST_WRITE_TIMEOUT_S = 60.0, 40.0
+_WAIT_SLICE_S, _RETRY_PAUSE_S = 5.0, 0.5
+_RECONNECT_S = 10.0
+"""The time within which a writer finds the primary, if there is one, after a transaction has timed out."""
 
 
 class Observed(readback.TrialRecord):
-    """Writers on a cluster that others fail over, who claims to be its primary meanwhile, and what came of the rows.
+    """The write load, role monitoring and audit of a trial in which a manager or an operator performs the failover.
 
-    `old`, `load` and `claims` are there once `writing` has begun.
+    `old`, `load` and `claims` are set once `writing` has been entered.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class Observed(readback.TrialRecord):
 
     @contextlib.contextmanager
     def writing(self, cluster: Cluster, generators: Generators, workload: AppendRows) -> Iterator[None]:
-        """The writers begin, on a table that is there already; at the end of the with-block none is left."""
+        """Run the writers for the duration of the with-block. Their table must already exist."""
         p, self.old = self.p, cluster.primary()
         self._table, self._version = workload.table, cluster.version
         with (
@@ -67,31 +67,31 @@ class Observed(readback.TrialRecord):
                 block=self.block,
             )
             try:
-                self.load.wait_acknowledged(deadline_s=_BEGUN_S)
+                self.load.wait_acknowledged(deadline_s=_FIRST_WRITE_TIMEOUT_S)
                 self.note(happened.Writing, node=self.old.name, writers=p.writers)
                 yield
             finally:
                 self.load.abandon()
 
     def go_on(self, duration_s: float, show: Callable[[float], None] = lambda _: None) -> None:
-        """Let time go by under load; `show` is told how much has. Raises LoadError if the load ends meanwhile."""
-        give_up = time.monotonic() + duration_s
-        while (left_s := give_up - time.monotonic()) > 0:
+        """Keep writing for `duration_s`, passing the elapsed time to `show`. Raises LoadError if the load ends."""
+        deadline = time.monotonic() + duration_s
+        while (left_s := deadline - time.monotonic()) > 0:
             show(duration_s - left_s)
             if self.load.future.done():
                 self.load.stop()
-                raise LoadError("the write load ended before its time")
+                raise LoadError("the write load ended early")
             time.sleep(min(left_s, 0.25))
 
     def read_second(self, node: Node) -> None:
-        """Read what a node has that is not the last primary: before its manager takes that back. It may be gone."""
+        """Read the rows of a second primary before its manager rewinds it. Do nothing if it is unreachable."""
         with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
             self.views["old"] = (node.name, *readback.rows(connection, self._table))
 
     def read_back(self, last: Node | None, why_none: str, **more: Any) -> ManagedBlock:
-        """After `end`: the trial's facts, with `more`. `last`: the last primary; None: that is unknown.
+        """Audit the rows after `stop_writers`, and return the trial's block with the extra fields `more`.
 
-        Raises RunUnreadable.
+        `last` is the final primary, or None if that is unknown for the reason `why_none`. Raises RunUnreadable.
         """
         read_ns = self.run.now_ns()
         if last is not None:
@@ -110,39 +110,42 @@ class Observed(readback.TrialRecord):
 
 
 class ManagedTrial(Observed):
-    """The trial of that number, on a whole cluster. `whole`: whether the cluster is whole at its end.
+    """One trial on a healthy managed cluster. `healthy` says whether the cluster is healthy again at the end.
 
-    Until its fault is `done`, nothing is lost if it is begun again.
+    The trial can safely be restarted until its fault is injected, which sets `done`.
     """
 
     def __init__(self, p: ManagedFailover, run: Run, block: int, cell: TrialKind, cluster: ManagedCluster) -> None:
         self._before_s, seed = p.drawn(block, cell)
         super().__init__(p, run, block, cell.replication, str(cell.fault), seed)
-        self.cell, self.cluster, self.whole = cell, cluster, False
+        self.cell, self.cluster, self.healthy = cell, cluster, False
 
     def drive(self, generators: Generators, sampler: Sampler) -> ManagedBlock:
-        """Its facts. Raises ClusterError and LoadError before the fault, and after it LoadError if the load ends."""
+        """Run the trial and return its block.
+
+        Raises ClusterError or LoadError before the fault. After the fault, raises only LoadError, if the load ends.
+        """
         cell, cluster, workload = self.cell, self.cluster, AppendRows()
-        self.prepare(cluster, workload, _PREPARED_S)
+        self.prepare(cluster, workload, _SETUP_TIMEOUT_S)
         with self.writing(cluster, generators, workload):
             self.go_on(self._before_s)
             old, node = self.old, cluster.concerned(cell.fault)
-            sampler.sample_now()  # what a killed server has used cannot be read afterwards
+            sampler.sample_now()  # a server's resource usage cannot be read after it is killed
             began_s = time.time()
             self.note_fault(node, cluster.inject(cell.fault, node))
-            self._let_it_last()
+            self._wait_out_fault()
             self._read_second_primary(old)
-            lacks, healed_ns = self._heal(node)
-            lacks = lacks or self._becomes_whole(old)
-            back_ns, returned = self.run.now_ns(), not lacks or self._follows(old)
-            self._write_again(self.p.timeout_s + _SEARCH_S)
+            problem, healed_ns = self._heal(node)
+            problem = problem or self._wait_until_healthy(old)
+            back_ns, returned = self.run.now_ns(), not problem or self._is_streaming(old)
+            self._wait_for_writes(self.p.timeout_s + _RECONNECT_S)
             self._read_second_primary(old)
             self.end(self.load)
-        if lacks:
-            self.run.note(events.Whole(block=self.block, lacks=lacks))
-            self._help(old)
-        last, why_none = self._last_primary()
-        moved = last is not None and last is not old
+        if problem:
+            self.run.note(events.Whole(block=self.block, lacks=problem))
+            self._rejoin_manually(old)
+        last, why_none = self._final_primary()
+        failed_over = last is not None and last is not old
         others = [claim for claim in self.claims.found() if claim.node != old.name and claim.to_ns > self.fault_ns]
         return self.read_back(
             last,
@@ -151,37 +154,37 @@ class ManagedTrial(Observed):
             preset=cell.preset,
             timings=DECLARED[cell.manager].timings(cell.preset),
             healed_ns=healed_ns,
-            phases=self._phases(began_s),
+            phases=self._logged_phases(began_s),
             false_failover=cell.fault.kind.serves and bool(others),
-            by_itself=returned if moved else None,
-            back_ns=back_ns if moved and not lacks else None,
+            by_itself=returned if failed_over else None,
+            back_ns=back_ns if failed_over and not problem else None,
         )
 
     # --- while writers write ------------------------------------------------------------------------------------------
 
-    def _let_it_last(self) -> None:
-        """A fault that the primary survives for a time, any other until writes are back."""
+    def _wait_out_fault(self) -> None:
+        """Keep writing for a fixed time if the primary survives the fault, and otherwise until writes resume."""
         fault = self.cell.fault
         if fault.kind.serves:
             self.go_on(fault.amount if fault.kind.unit == "s" else self.p.watched_s)
-        elif self._write_again(self.p.outage_s):
+        elif self._wait_for_writes(self.p.outage_s):
             self.go_on(self.p.after_s)
 
-    def _write_again(self, deadline_s: float) -> bool:
-        """Wait for more answers than were under way; whether they came."""
+    def _wait_for_writes(self, deadline_s: float) -> bool:
+        """Wait for more acknowledgements than there were writes in flight, and return whether they arrived."""
         with contextlib.suppress(WaitTimeout):
             self.load.wait_acknowledged(self.p.writers + 1, deadline_s)
             return True
         return False
 
     def _read_second_primary(self, old: Node) -> None:
-        """What the old primary has, if it goes on beside another: its manager may take that back at any moment."""
+        """Read the old primary's rows if it is one of two primaries: its manager may rewind it at any moment."""
         claiming = self.claims.now()
         if old.name in claiming and len(claiming) > 1:
             self.read_second(old)
 
     def _heal(self, node: Node) -> tuple[str, int | None]:
-        """Take the cause away; why that failed, and when it was done, None where there is nothing to do."""
+        """Undo the fault. Return the error text (empty on success) and the time, None if nothing was undone."""
         fault = self.cell.fault
         if fault.name == "postgres-killed":
             return "", None
@@ -192,42 +195,42 @@ class ManagedTrial(Observed):
         self.run.note(events.Healed(block=self.block, node=node.name))
         return "", self.run.now_ns()
 
-    def _becomes_whole(self, old: Node) -> str:
-        """Wait until the cluster is whole without anybody's help; empty, or what it lacks."""
-        give_up = time.monotonic() + self.p.return_s
+    def _wait_until_healthy(self, old: Node) -> str:
+        """Wait until the cluster is healthy without help. Return the remaining problem, or an empty string."""
+        deadline = time.monotonic() + self.p.return_s
         while True:
-            left_s = give_up - time.monotonic()
+            left_s = deadline - time.monotonic()
             try:
-                self.cluster.wait_whole(max(0.0, min(left_s, _SLICE_S)))
+                self.cluster.wait_whole(max(0.0, min(left_s, _WAIT_SLICE_S)))
             except ClusterError as error:
-                if left_s <= _SLICE_S or is_abandoned(self.cluster, old):
+                if left_s <= _WAIT_SLICE_S or is_abandoned(self.cluster, old):
                     return error.reason
-                time.sleep(_AGAIN_S)  # not every reason takes its time
+                time.sleep(_RETRY_PAUSE_S)  # some errors are raised immediately, so avoid a busy loop
             else:
-                self.whole = True
+                self.healthy = True
                 self.run.note(events.Whole(block=self.block))
                 return ""
 
-    def _follows(self, node: Node) -> bool:
-        """Whether a node streams from the primary: the cluster may lack something else."""
+    def _is_streaming(self, node: Node) -> bool:
+        """Return whether `node` streams from the primary, even if the cluster has other problems."""
         with contextlib.suppress(ClusterError):
             return node.application_name in streaming_from(self.cluster.primary())
         return False
 
     # --- afterwards ---------------------------------------------------------------------------------------------------
 
-    def _help(self, old: Node) -> None:
-        """Bring the old primary back as the manager's operator would."""
+    def _rejoin_manually(self, old: Node) -> None:
+        """Rejoin the old primary as the manager's operator would."""
         try:
-            self.cluster.rejoin(old.name, _PREPARED_S)
-            self.cluster.wait_whole(_PREPARED_S / 2)
+            self.cluster.rejoin(old.name, _SETUP_TIMEOUT_S)
+            self.cluster.wait_whole(_SETUP_TIMEOUT_S / 2)
         except ClusterError as error:
             self.run.note(events.Whole(block=self.block, lacks=error.reason))
         else:
-            self.whole = True
+            self.healthy = True
 
-    def _last_primary(self) -> tuple[Node | None, str]:
-        """The primary at the end, where there are two the manager's; or why there is none."""
+    def _final_primary(self) -> tuple[Node | None, str]:
+        """Return the final primary (the manager's leader if there are two), or None and the reason."""
         try:
             return self.cluster.primary(), ""
         except ClusterError as error:
@@ -238,17 +241,17 @@ class ManagedTrial(Observed):
             return None, f"{why_none}; {error.reason}"
         return (self.cluster.node(leader), "") if leader else (None, why_none)
 
-    def _phases(self, since_s: float) -> list[PhaseReached]:
-        """What the manager's log says, on the run's clock."""
+    def _logged_phases(self, since_s: float) -> list[PhaseReached]:
+        """Return the failover phases from the manager's log, converted to the run's clock."""
         ahead_ns = time.time_ns() - self.run.now_ns()
         return [
-            PhaseReached(phase=said.phase, at_ns=int(said.at_s * 1e9) - ahead_ns, node=said.node, text=said.text)
-            for said in self.cluster.said(since_s)
+            PhaseReached(phase=entry.phase, at_ns=int(entry.at_s * 1e9) - ahead_ns, node=entry.node, text=entry.text)
+            for entry in self.cluster.said(since_s)
         ]
 
 
 def is_abandoned(cluster: ManagedCluster, node: Node) -> bool:
-    """Whether a node's server is down, and with it whatever could start it: its agent, or who watches all nodes."""
+    """Return whether a node is down, and so is the agent or cluster-wide watcher that could restart it."""
     agent = cluster.agents.get(node.name)
     watching = cluster.stores if agent is None else [agent]
     return not any(each.running() for each in watching) and not node.control.running()
