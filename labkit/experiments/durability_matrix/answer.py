@@ -1,4 +1,4 @@
-"""The answer of durability-matrix: which commits survive a failover."""
+"""The summary of a `durability-matrix` run: which commits survive a failover."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from labkit.results.schema.answer import Answer, Doubt, Next, Row
 from labkit.results.store import Run
 
 QUESTION = "Which commits survive a failover?"
-_LOST = "What is lost, and what does it cost?"
-_MOST_FAULTS = 3
-"""With more of them the rows hold all faults together."""
-_MEANINGS: dict[Tone, str] = {
+_LOSS_SECTION = "What is lost, and what does it cost?"
+_MAX_FAULTS = 3
+"""With more faults than this, each summary row combines all faults."""
+_LEGEND: dict[Tone, str] = {
     "green": "waited for a replica, none lost",
     "grey": "did not wait, none lost this time",
-    "red": "confirmed rows lost",
+    "red": "acknowledged rows lost",
 }
-_FAULTS = {
+_FAULT_TITLES = {
     "kill": "Primary killed",
     "kill-one-behind": "Primary killed, one replica behind",
     "kill-all-behind": "Primary killed, all replicas behind",
@@ -36,43 +36,47 @@ _FAULTS = {
 
 
 def answer(run: Run) -> Answer:
-    """Commits that waited for a replica, and the others. Rows are counted, so other programs cast no doubt on them."""
-    every = _cells(run)
-    kinds = _kinds(every)
+    """Compare the losses of commits that waited for a replica with the others. CPU noise does not affect the counts."""
+    all_cells = _cells(run)
+    kinds = _split_by_waiting(all_cells)
     (first, cells), *others = kinds.items()
-    most = int(cells["lost_max"].max())
-    adds = f"The largest loss was {count(most, 'row')}." if most else ""
-    if not first and not most and cells["judged"].any():
-        adds = "That is no promise: another failover may lose some."
+    largest_loss = int(cells["lost_max"].max())
+    adds = f"The largest loss was {count(largest_loss, 'row')}." if largest_loss else ""
+    if not first and not largest_loss and cells["judged"].any():
+        adds = "That is no guarantee: another failover may lose some."
     return Answer(
         question=QUESTION,
-        says=f"Commits that {KINDS[first]} {_fate(cells)}.",
-        adds=f"The others {_fate(others[0][1])}." if others else adds,
-        short="; ".join(f"{'waiting' if waited else 'not waiting'}: {_in_short(of)}" for waited, of in kinds.items()),
-        setup=f"{count(int(every['trials'].sum()), 'failover')}: {', '.join(dict.fromkeys(every['fault']))}",
-        rows=tuple(_rows(every)),
-        doubts=(*_killed_in_turn(run), *unflushed_commits(run)),
-        next=(_how_sure(every), _cost(run), _power_cut(every)),
-        notes=tuple(_notes(run, every)),
+        says=f"Commits that {KINDS[first]} {_describe_losses(cells)}.",
+        adds=f"The others {_describe_losses(others[0][1])}." if others else adds,
+        short="; ".join(
+            f"{'waiting' if waited else 'not waiting'}: {_describe_losses_briefly(group)}"
+            for waited, group in kinds.items()
+        ),
+        setup=f"{count(int(all_cells['trials'].sum()), 'failover')}: {', '.join(dict.fromkeys(all_cells['fault']))}",
+        rows=tuple(_rows(all_cells)),
+        doubts=(*_slow_kill_warning(run), *unflushed_commits(run)),
+        next=(_confidence_follow_up(all_cells), _latency_follow_up(run), _machine_crash_follow_up(all_cells)),
+        notes=tuple(_notes(run, all_cells)),
     )
 
 
 def _cells(run: Run) -> pd.DataFrame:
-    every = findings.cells(run)
-    return every.assign(waited=waiting(every))
+    all_cells = findings.cells(run)
+    return all_cells.assign(waited=waiting(all_cells))
 
 
-def _kinds(rows: pd.DataFrame) -> dict[bool, pd.DataFrame]:
-    """Those that waited for a replica first."""
+def _split_by_waiting(rows: pd.DataFrame) -> dict[bool, pd.DataFrame]:
+    """Split the rows by whether commits waited for a replica, with those that waited first."""
     return {waited: rows[rows["waited"] == waited] for waited in KINDS if (rows["waited"] == waited).any()}
 
 
-def _counts(cells: pd.DataFrame) -> tuple[int, int, int]:
+def _count_trials(cells: pd.DataFrame) -> tuple[int, int, int]:
+    """Return the numbers of trials that lost rows, that have a verdict, and that have none."""
     return int(cells["losing"].sum()), int(cells["judged"].sum()), int(cells["unknown"].sum())
 
 
-def _fate(cells: pd.DataFrame) -> str:
-    losing, judged, unknown = _counts(cells)
+def _describe_losses(cells: pd.DataFrame) -> str:
+    losing, judged, unknown = _count_trials(cells)
     if losing:
         return f"lost rows in {losing:,} of {count(judged, 'failover')}"
     if not judged:
@@ -81,20 +85,20 @@ def _fate(cells: pd.DataFrame) -> str:
     return f"survived {'all ' * (judged > 2 and not unknown)}{count(judged, 'failover')}{rest}"
 
 
-def _in_short(cells: pd.DataFrame) -> str:
-    losing, judged, _ = _counts(cells)
+def _describe_losses_briefly(cells: pd.DataFrame) -> str:
+    losing, judged, _ = _count_trials(cells)
     return f"{losing:,} of {judged:,} lost rows" if judged else "unknown"
 
 
-def _rows(every: pd.DataFrame) -> list[Row]:
-    found = []
-    for waited, cells in _kinds(every).items():
-        by_fault = cells["fault"] if every["fault"].nunique() <= _MOST_FAULTS else ["all faults"] * len(cells)
+def _rows(all_cells: pd.DataFrame) -> list[Row]:
+    rows = []
+    for waited, cells in _split_by_waiting(all_cells).items():
+        by_fault = cells["fault"] if all_cells["fault"].nunique() <= _MAX_FAULTS else ["all faults"] * len(cells)
         for fault, group in cells.assign(fault=by_fault).groupby("fault", sort=False):
-            losing, judged, _ = _counts(group)
+            losing, judged, _ = _count_trials(group)
             lost = f"up to {count(int(group['lost_max'].max()), 'row')}"
             kept = f"{count(int(group['acknowledged'].sum()), 'row')} kept"
-            found.append(
+            rows.append(
                 Row(
                     label=f"{KINDS[waited]}, {fault}",
                     measure="trials with loss",
@@ -102,100 +106,104 @@ def _rows(every: pd.DataFrame) -> list[Row]:
                     remark=f"of {judged:,}, {lost if losing else kept}" if judged else "not checked",
                 )
             )
-    return found
+    return rows
 
 
-def _killed_in_turn(run: Run) -> list[Doubt]:
-    """Runs without `signalled_ms` killed the processes that send WAL first, and the others up to some 15 ms later."""
-    if run.parameters.get("provider") != "embedded" or not _lost_by_kill(run)["signalled_ms"].isna().any():
+def _slow_kill_warning(run: Run) -> list[Doubt]:
+    """Warn about older runs, without `signalled_ms`: they killed WAL senders up to 15 ms before other processes."""
+    if run.parameters.get("provider") != "embedded" or not _losing_kill_trials(run)["signalled_ms"].isna().any():
         return []
     phrase = "This run killed a server's processes one by one, which loses rows more often than a crash"
     return [Doubt(phrase=phrase, tag="slow kill")]
 
 
-def _lost_by_kill(run: Run) -> pd.DataFrame:
+def _losing_kill_trials(run: Run) -> pd.DataFrame:
     return trials(run).query("lost > 0 and fault in ('kill', 'server-killed')")
 
 
-def _how_sure(every: pd.DataFrame) -> Next:
-    """A bound belongs to one mode, level and fault, not to all trials together."""
-    safe = every[(every["judged"] > 0) & (every["losing"] == 0)]
-    said = "Every confirmed row was looked up by its key on the new primary."
+def _confidence_follow_up(all_cells: pd.DataFrame) -> Next:
+    """State the upper bound of the loss rate. It holds per mode, level and fault, so cells are not pooled."""
+    safe = all_cells[(all_cells["judged"] > 0) & (all_cells["losing"] == 0)]
+    text = "Every acknowledged row was looked up by its key on the new primary."
     if len(safe):
         fewest = int(safe["judged"].min())
         bound = digits.percent(share_at_most(0, fewest), math.ceil)
-        said = (
+        text = (
             f"Rows were looked up by key. But no loss in {count(fewest, 'trial')} of a setting only shows that at most "
-            f"{bound} of its failovers lose rows (95 % sure)."
+            f"{bound} of its failovers lose rows (95 % confidence)."
         )
-    elif unknown := int(every["unknown"].sum()):
-        said = f"{count(unknown, 'trial has', 'trials have')} no verdict, so more rows may be lost."
-    return Next(question="How sure is this?", answer=said, section=_LOST)
+    elif unknown := int(all_cells["unknown"].sum()):
+        text = f"{count(unknown, 'trial has', 'trials have')} no verdict, so more rows may be lost."
+    return Next(question="How sure is this?", answer=text, section=_LOSS_SECTION)
 
 
-def _cost(run: Run) -> Next:
-    quiet = findings.undisturbed(run).dropna(subset="commit_p50_ms")
+def _latency_follow_up(run: Run) -> Next:
+    undisturbed = findings.undisturbed(run).dropna(subset="commit_p50_ms")
     spans = []
-    for waited, group in _kinds(quiet.assign(waited=waiting(quiet))).items():
+    for waited, group in _split_by_waiting(undisturbed.assign(waited=waiting(undisturbed))).items():
         ms = group.groupby(["mode", "level"])["commit_p50_ms"].median()
         spans.append(f"{digits.span(ms.tolist(), digits.rough)} ms {'with' if waited else 'without'} waiting")
-    said = f"A commit took {' and '.join(spans)}." if spans else "No undisturbed trial timed its commits."
-    return Next(question="What does waiting cost?", answer=f"{said} For ranges:", command="labkit run quorum-commit")
+    text = f"A commit took {' and '.join(spans)}." if spans else "No undisturbed trial timed its commits."
+    return Next(
+        question="What does waiting cost?",
+        answer=f"{text} For confidence intervals:",
+        command="labkit run quorum-commit",
+    )
 
 
-def _power_cut(every: pd.DataFrame) -> Next:
-    losing, judged, _ = _counts(every[(every["level"] == "remote_write") & every["waited"]])
+def _machine_crash_follow_up(all_cells: pd.DataFrame) -> Next:
+    losing, judged, _ = _count_trials(all_cells[(all_cells["level"] == "remote_write") & all_cells["waited"]])
     weaker = " `remote_write` lost nothing here, but it may then." if judged and not losing else ""
-    said = f"Killing processes cannot show that.{weaker}"
-    return Next(question="What if the machines crash too?", answer=said, section=_LOST)
+    text = f"Killing processes cannot show that.{weaker}"
+    return Next(question="What if the machines crash too?", answer=text, section=_LOSS_SECTION)
 
 
-def _notes(run: Run, every: pd.DataFrame) -> list[str]:
-    found = []
-    if late := int(_lost_by_kill(run)["lost_late"].fillna(0).sum()):
-        found.append(
-            f"For {count(late, 'lost row')}, writers read the answer after the first signal of the kill. "
-            "These answers may have been on their way already."
+def _notes(run: Run, all_cells: pd.DataFrame) -> list[str]:
+    notes = []
+    if late := int(_losing_kill_trials(run)["lost_late"].fillna(0).sum()):
+        notes.append(
+            f"For {count(late, 'lost row')}, writers read the response after the first signal of the kill. "
+            "These responses may already have been in flight."
         )
-    if any(fault.endswith("all-behind") for fault in every.loc[every["waited"], "fault"]):
-        found.append(
+    if any(fault.endswith("all-behind") for fault in all_cells.loc[all_cells["waited"], "fault"]):
+        notes.append(
             f"Replicas that are held behind receive nothing for {digits.figure(run.parameter('behind_s', float))} s "
             "before the kill. Commits that wait for them stop then, so their outage includes that time."
         )
-    if run.parameters.get("hold_writes") and len(_kinds(every)) > 1:
-        found.append(
+    if run.parameters.get("hold_writes") and len(_split_by_waiting(all_cells)) > 1:
+        notes.append(
             "Where commits waited, the new primary also held writes until a replica followed it (`hold_writes`): "
-            "two things differ between these outages and the others."
+            "these outages differ from the others in two ways."
         )
-    return found
+    return notes
 
 
 def picture(run: Run) -> Chart | None:
-    """Modes against levels, a grid for each fault; with more than two faults, the kinds of commits against faults."""
-    every = _cells(run)
+    """Return a grid of modes by levels for each fault, or with more than two faults, one grid of waiting by fault."""
+    all_cells = _cells(run)
     hint = "trials that lost rows"
-    if every["fault"].nunique() <= 2:
+    if all_cells["fault"].nunique() <= 2:
         grids = [
-            _grid(_FAULTS.get(str(fault), f"Fault: {fault}"), hint, cells, "mode", "level")
-            for fault, cells in every.groupby("fault", sort=False)
+            _grid(_FAULT_TITLES.get(str(fault), f"Fault: {fault}"), hint, cells, "mode", "level")
+            for fault, cells in all_cells.groupby("fault", sort=False)
         ]
     else:
-        grids = [_grid("Commits that …", hint, every.assign(kind=every["waited"].map(KINDS)), "kind", "fault")]
+        grids = [_grid("Commits that …", hint, all_cells.assign(kind=all_cells["waited"].map(KINDS)), "kind", "fault")]
     tones = {cell.tone for grid in grids for cells in grid.rows.values() for cell in cells}
-    return Below([Beside(grids), Legend({words: tone for tone, words in _MEANINGS.items() if tone in tones})])
+    return Below([Beside(grids), Legend({words: tone for tone, words in _LEGEND.items() if tone in tones})])
 
 
 def _grid(title: str, hint: str, cells: pd.DataFrame, down: str, across: str) -> Grid:
     columns = list(dict.fromkeys(cells[across]))
     rows = {
-        str(name): [_cell(group[group[across] == column]) for column in columns]
+        str(name): [_grid_cell(group[group[across] == column]) for column in columns]
         for name, group in cells.groupby(down, sort=False)
     }
     return Grid(title, columns, rows, hint)
 
 
-def _cell(cells: pd.DataFrame) -> GridCell:
-    losing, judged, unknown = _counts(cells)
+def _grid_cell(cells: pd.DataFrame) -> GridCell:
+    losing, judged, unknown = _count_trials(cells)
     if not judged:
         return GridCell("unknown" if unknown else "not tried")
     if losing:

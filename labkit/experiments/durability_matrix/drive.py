@@ -1,4 +1,4 @@
-"""Many failovers, each of a fresh cluster: every mode, level and fault, in rounds."""
+"""The runner of `durability-matrix`: a failover on a new cluster for every mode, level and fault, in rounds."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from labkit.ha.failover.fault import PrimaryFault
 from labkit.loadgen.generator.shards import Generators
 from labkit.results.store import Run
 
-_BESIDES_S = 2.0
-"""What a trial takes besides its writing."""
+_TRIAL_OVERHEAD_S = 2.0
+"""Approximate duration of a trial, excluding the time spent writing."""
 
 
 def durability_matrix(parameters: DurabilityMatrix) -> Run:
-    """Every mode, level and fault, `kills` times, each on a cluster made for it; in rounds over all cells.
+    """Test every combination of mode, level and fault `kills` times, in rounds, on a new cluster each time.
 
     An interrupted run keeps its finished trials, and `resume` continues it. Raises LabkitError.
     """
@@ -38,14 +38,14 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
     with (
         fresh_clusters(p, resumed) as (run, recreate),
         Generators() as generators,
-        Progress(doing, len(plan), "trials", about_s=len(plan) * (p.before_s + p.after_s + _BESIDES_S)) as bar,
+        Progress(doing, len(plan), "trials", about_s=len(plan) * (p.before_s + p.after_s + _TRIAL_OVERHEAD_S)) as bar,
     ):
         run.drop_unfinished()
         run.update(planned=Counter(f"{replication}/{replication.level} {fault}" for _, replication, fault in plan))
         done = {block.block for block in run.blocks}
         for number, replication, fault in plan:
             if number not in done:
-                trial = _trial(p, number, replication, fault)
+                trial = _build_trial(p, number, replication, fault)
                 began = time.monotonic()
                 cluster = recreate(p.replicas)
                 with accounted(run, cluster, generators.pids) as sampler:
@@ -55,9 +55,9 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
     return run
 
 
-def _trial(p: DurabilityMatrix, number: int, replication: Replication, fault: PrimaryFault) -> Trial:
+def _build_trial(p: DurabilityMatrix, number: int, replication: Replication, fault: PrimaryFault) -> Trial:
     rng = random.Random(f"{p.seed}:{number}")
-    # What is lost is what is measured here; a refusal would only hide it.
+    # This experiment measures data loss, which a refused failover would hide.
     policy = Policy(accept_data_loss=True, hold_writes=p.hold_writes)
     before_s = p.before_s * (1 + rng.random() / 2)
     return Trial(p, replication, fault, policy, before_s, rng.randrange(2**31), number)

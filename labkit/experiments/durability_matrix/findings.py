@@ -1,4 +1,4 @@
-"""What a run of `durability-matrix` says: what each mode and level lost, how sure that is, and what it cost."""
+"""Results of a `durability-matrix` run: the losses of each mode and level, their upper bounds, and the latency cost."""
 
 from __future__ import annotations
 
@@ -19,29 +19,32 @@ from labkit.results.store import Run
 
 deprecation.names(__name__)
 
-_TAIL = 30
-"""Fewer trials give no 99th percentile: it would lie between the two longest."""
+_MIN_TRIALS_FOR_P99 = 30
+"""With fewer trials no 99th percentile is reported: it would fall between the two longest outages."""
 KINDS = {True: "waited for a replica", False: "waited for no replica"}
 
 
 def cells(run: Run) -> pd.DataFrame:
-    """One row per mode, level and fault: the columns of `labkit.analysis.frames.cells.losses`, and rto_p50_ms,
-    rto_p99_ms (NaN with fewer than 30 trials), rto_max_ms, commit_p50_ms."""
-    return by_cell(trials(run), ["mode", "level", "fault"], _times)
+    """Return one row per mode, level and fault.
+
+    It has the columns of `labkit.analysis.frames.cells.losses`, plus rto_p50_ms, rto_p99_ms (NaN with fewer than 30
+    trials), rto_max_ms and commit_p50_ms.
+    """
+    return by_cell(trials(run), ["mode", "level", "fault"], _time_columns)
 
 
-def _times(group: pd.DataFrame) -> dict[str, Any]:
+def _time_columns(group: pd.DataFrame) -> dict[str, Any]:
     rto = group["rto_ms"].dropna().astype(float)
     return {
         "rto_p50_ms": percentile(rto, 50),
-        "rto_p99_ms": percentile(rto, 99) if len(rto) >= _TAIL else np.nan,
+        "rto_p99_ms": percentile(rto, 99) if len(rto) >= _MIN_TRIALS_FOR_P99 else np.nan,
         "rto_max_ms": float(rto.max()),
         "commit_p50_ms": float(group["commit_p50_ms"].median()),
     }
 
 
 def table(run: Run) -> pd.DataFrame:
-    """`cells` to read."""
+    """Return `cells`, formatted for display."""
     rows = {}
     for row in each(cells(run)):
         rows[f"{row.mode}/{row.level}", row.fault] = {
@@ -59,17 +62,19 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def outages(run: Run) -> pd.DataFrame:
-    """How long writes stopped, by fault and by whether commits waited for a replica, in the undisturbed trials."""
-    every, quiet = trials(run), set(undisturbed(run)["block"])
+    """Return the outages of the undisturbed trials, by fault and by whether commits waited for a replica."""
+    all_trials, undisturbed_blocks = trials(run), set(undisturbed(run)["block"])
     rows = {}
-    for (fault, waited), group in every.assign(waited=waiting(every)).groupby(["fault", "waited"], sort=False):
-        timed = group[group["block"].isin(quiet)]
+    for (fault, waited), group in all_trials.assign(waited=waiting(all_trials)).groupby(
+        ["fault", "waited"], sort=False
+    ):
+        timed = group[group["block"].isin(undisturbed_blocks)]
         rto = timed["rto_ms"].dropna().astype(float)
         rows[fault, KINDS[bool(waited)]] = {
             "trials": f"{len(group)}",
             "timed": f"{len(rto)}",
             "outage p50, ms": number(percentile(rto, 50)) if len(rto) > 1 else UNKNOWN,
-            "p99, ms": number(percentile(rto, 99)) if len(rto) >= _TAIL else UNKNOWN,
+            "p99, ms": number(percentile(rto, 99)) if len(rto) >= _MIN_TRIALS_FOR_P99 else UNKNOWN,
             "longest, ms": number(float(rto.max())),
             "a whole trial, p50, s": number(percentile(timed["took_s"].dropna(), 50)),
         }
@@ -77,17 +82,17 @@ def outages(run: Run) -> pd.DataFrame:
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """`cells` with the columns that every experiment's headline has: workload, arm, requests_per_s, p99_ms."""
-    found = cells(run)
-    return as_headline(found, found["mode"] + "/" + found["level"] + " " + found["fault"])
+    """Return `cells` with the common headline columns: workload, arm, requests_per_s and p99_ms."""
+    frame = cells(run)
+    return as_headline(frame, frame["mode"] + "/" + frame["level"] + " " + frame["fault"])
 
 
 def undisturbed(run: Run) -> pd.DataFrame:
-    """The trials whose times count: as far as is known, other programs took no CPU from them."""
-    every = trials(run)
-    return every[~every["block"].isin(frames.disturbed_blocks(run))]
+    """Return the trials whose timings are usable: other programs are not known to have taken CPU from them."""
+    all_trials = trials(run)
+    return all_trials[~all_trials["block"].isin(frames.disturbed_blocks(run))]
 
 
 def validity(run: Run) -> list[str]:
-    """What makes the matrix worthless: rows that were never written, or trials without a verdict."""
+    """Return the problems that invalidate the run: rows that were never written, or trials without a verdict."""
     return problems(trials(run))

@@ -15,17 +15,17 @@ from labkit.results.schema import TrialBlock
 
 
 class DurabilityMatrix(LosesPrimary):
-    """Many failovers, each of a fresh cluster: what every mode and level of replication loses, and what it costs."""
+    """Fail over many new clusters, to measure the data loss and cost of every replication mode and level."""
 
     experiment = "durability-matrix"
 
     resume: str = param("", "an interrupted run to continue; its own parameters apply")
     cluster: str = param("matrix", "name of the cluster that is recreated for every trial")
     modes: Several[Mode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
-    levels: Several[Level] = param(joined(LEVELS[1:]), "how far a replica must have come")
+    levels: Several[Level] = param(joined(LEVELS[1:]), "levels of synchronous_commit")
     faults: Several[AnyFault] = param("kill,kill-all-behind", "how the primary is lost")
     kills: int = param(2, "trials of every mode, level and fault", low=1, high=10_000)
-    before_s: float = param(0.7, "seconds of writing before the fault; up to half of it more at random", low=0.1)
+    before_s: float = param(0.7, "seconds of writing before the fault, plus up to 50 % at random", low=0.1)
     behind_s: float = like(LosesPrimary, "behind_s", 0.2)
     after_s: float = like(LosesPrimary, "after_s", 0.3, low=0.05)
     timeout_s: float = like(LosesPrimary, "timeout_s", 20.0)
@@ -43,7 +43,7 @@ class DurabilityMatrix(LosesPrimary):
 
     @property
     def cells(self) -> list[tuple[Replication, PrimaryFault]]:
-        """Every mode at every level, with every fault."""
+        """All combinations of mode, level and fault."""
         return [(mode.at(level), fault) for mode in self.modes for level in self.levels for fault in self.faults]
 
 
