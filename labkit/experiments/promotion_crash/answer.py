@@ -1,4 +1,4 @@
-"""The answer of promotion-crash: why pg_promote() crashes, and in which set-ups."""
+"""The summary of a `promotion-crash` run: why pg_promote() crashes, and in which set-ups."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from labkit.results.schema.answer import Answer, Doubt, Next, Row
 from labkit.results.store import Run
 
 QUESTION = "Why does pg_promote() say that another server process crashed?"
-_LABELS: dict[Cause, str] = {
+_CAUSE_LABELS: dict[Cause, str] = {
     "deleted": "file deleted by hand",
     "mounted": "file bind-mounted",
     "immutable": "file immutable",
@@ -19,7 +19,7 @@ _LABELS: dict[Cause, str] = {
     "unwritable": "directory not writable",
     "foreign": "file of another user",
 }
-_AVOID = Next(
+_AVOIDANCE_FOLLOW_UP = Next(
     question="How do I avoid it?",
     answer="Mount whole directories, never a single file. Do not delete `standby.signal` by hand.",
     section="How to avoid it",
@@ -27,9 +27,9 @@ _AVOID = Next(
 
 
 def answer(run: Run) -> Answer:
-    """The cause is named only where the server's log names it."""
-    every, tried = run.blocks_of(AttemptBlock), findings.tried(run)
-    crashed, left_out = [block for block in tried if block.crashed], [block for block in every if not block.tried]
+    """Summarize the crashes. Blame standby.signal only if the server log names it for every crash."""
+    attempts, tried = run.blocks_of(AttemptBlock), findings.tried(run)
+    crashed, left_out = [block for block in tried if block.crashed], [block for block in attempts if not block.tried]
     how_often = f"crashed in {len(crashed) or 'none'} of {count(len(tried), 'set-up')}"
     says, adds, short = f"pg_promote() {how_often}.", "", how_often
     if not tried:
@@ -39,58 +39,60 @@ def answer(run: Run) -> Answer:
         short = f"cannot delete standby.signal: {how_often}"
     elif crashed:
         adds = "The log does not always name the cause."
-    skipped = f"{len(left_out)} of {count(len(every), 'set-up')} could not be tried here"
+    skipped = f"{len(left_out)} of {count(len(attempts), 'set-up')} could not be tried here"
     return Answer(
         question=QUESTION,
         says=says,
         adds=adds,
         short=short,
-        setup=count(len(every), "state of standby.signal", "states of standby.signal"),
-        rows=tuple(_row(block) for block in every),
+        setup=count(len(attempts), "state of standby.signal", "states of standby.signal"),
+        rows=tuple(_row(block) for block in attempts),
         doubts=(Doubt(phrase=skipped, tag=f"{len(left_out)} not tried"),) if left_out else (),
-        next=(_message(crashed), _foreseen(tried), _AVOID) if tried else (_AVOID,),
-        notes=tuple(f"Not tried, {_LABELS[block.cause]}: {block.reason}." for block in left_out),
+        next=(_client_message_follow_up(crashed), _preflight_follow_up(tried), _AVOIDANCE_FOLLOW_UP)
+        if tried
+        else (_AVOIDANCE_FOLLOW_UP,),
+        notes=tuple(f"Not tried, {_CAUSE_LABELS[block.cause]}: {block.reason}." for block in left_out),
     )
 
 
 def _row(block: AttemptBlock) -> Row:
     crashes, remark = (int(block.crashed), findings.outcome(block)) if block.tried else (None, "not tried")
-    return Row(label=_LABELS[block.cause], measure="crashes", value=crashes, remark=remark)
+    return Row(label=_CAUSE_LABELS[block.cause], measure="crashes", value=crashes, remark=remark)
 
 
-def _message(crashed: list[AttemptBlock]) -> Next:
+def _client_message_follow_up(crashed: list[AttemptBlock]) -> Next:
     same = sum(findings.ORIGINAL in block.client for block in crashed)
-    said = f"In {same} of {count(len(crashed), 'crash', 'crashes')}: “{findings.ORIGINAL}”."
+    text = f"In {same} of {count(len(crashed), 'crash', 'crashes')}: “{findings.ORIGINAL}”."
     return Next(
         question="What does the client see?",
-        answer=said if same else "The message of the original report did not appear.",
+        answer=text if same else "The message of the original report did not appear.",
         section="What the client sees, and what the log says",
     )
 
 
-def _foreseen(tried: list[AttemptBlock]) -> Next:
+def _preflight_follow_up(tried: list[AttemptBlock]) -> Next:
     failed = [block for block in tried if not block.promoted]
     warned, repaired = sum(bool(b.preflight) for b in failed), sum(b.repaired == "primary" for b in failed)
-    said = (
+    text = (
         f"labkit's preflight warned of {warned} of {count(len(failed), 'failure')}. "
         f"After a repair, {count(repaired, 'replica was', 'replicas were')} promoted."
     )
     return Next(
         question="Can I know beforehand?",
-        answer=said if failed else "No promotion failed here, so this run does not show it.",
+        answer=text if failed else "No promotion failed here, so this run does not show it.",
         section="How to know beforehand",
     )
 
 
 def picture(run: Run) -> Chart | None:
-    """What happened in each set-up."""
-    rows = {_LABELS[block.cause]: _cells(block) for block in run.blocks_of(AttemptBlock)}
+    """Return a grid with the outcome of each set-up."""
+    rows = {_CAUSE_LABELS[block.cause]: _grid_cells(block) for block in run.blocks_of(AttemptBlock)}
     return Grid(
         "What was done to standby.signal, and what happened", ["pg_promote()", "preflight", "after a repair"], rows
     )
 
 
-def _cells(block: AttemptBlock) -> list[GridCell]:
+def _grid_cells(block: AttemptBlock) -> list[GridCell]:
     if not block.tried:
         return [GridCell("not tried"), GridCell(UNKNOWN), GridCell(UNKNOWN)]
     tone: Tone = "green" if block.promoted else "red" if block.crashed else "yellow"

@@ -1,30 +1,34 @@
-"""The promotion that crashes: set up in each way that makes it crash, tried, explained and repaired.
+"""The runner of `promotion-crash`: it damages standby.signal, attempts a promotion, and repairs the replica.
 
-pg_promote ends with "terminating connection because of crash of another server process" whenever the server cannot
-delete standby.signal at the end of recovery; the replica then shuts down.
+pg_promote() fails with "terminating connection because of crash of another server process" whenever the server cannot
+delete standby.signal at the end of recovery. The replica then shuts down.
 """
 
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterator
+from dataclasses import dataclass
+
+import psycopg
 
 from labkit._internal.progress import Progress
 from labkit._internal.remedies import advice
 from labkit._internal.units import count
-from labkit.clusters import promotion
+from labkit.clusters import promotion, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.powers import Damageable, Repairable
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.experiments.promotion_crash.attempt import attempt
 from labkit.experiments.promotion_crash.parameters import CAUSES, PromotionCrash
 from labkit.experiments.run_setup import fresh_clusters, recorded
 from labkit.results.schema import AttemptBlock, Cause
 from labkit.results.store import Run
 
-_DAMAGES: dict[Cause, tuple[str, str]] = {
-    # cause: what sets it up, and what sets it right again, whether or not the server has crashed meanwhile
+_DAMAGE_COMMANDS: dict[Cause, tuple[str, str]] = {
+    # cause -> (command that does the damage, command that undoes it whether or not the server has crashed)
     "deleted": ("rm standby.signal", ""),
     "mounted": (
         "touch ../mounted.signal; chown {owner} ../mounted.signal; mount --bind ../mounted.signal standby.signal",
@@ -32,9 +36,9 @@ _DAMAGES: dict[Cause, tuple[str, str]] = {
         "rm -f ../mounted.signal",
     ),
     "immutable": ("chattr +i standby.signal", "chattr -i standby.signal"),
-    # Not the server's own directory: its owner may delete whatever is in it. The server refuses to start in such a
-    # directory, but one that runs already goes on: if the group may use it before the owner changes. In between, the
-    # startup process would end with "PANIC: could not open file pg_wal/…: Permission denied".
+    # The directory must change owner too, because its owner may delete any file in it. A server refuses to start in
+    # such a directory, but a running one continues if the group gets access before the chown. Otherwise the
+    # startup process would exit with "PANIC: could not open file pg_wal/…: Permission denied".
     "sticky": ("chmod 1770 .; chown 0 standby.signal .", "chown {owner} .; chmod 700 .; rm -f standby.signal"),
     "unwritable": ("chmod 500 .", "chmod 700 ."),
     "foreign": ("chown 0 standby.signal", ""),
@@ -42,9 +46,9 @@ _DAMAGES: dict[Cause, tuple[str, str]] = {
 
 
 def promotion_crash(parameters: PromotionCrash) -> Run:
-    """Try each set-up on a cluster of its own; one that this machine does not allow is noted with the reason.
+    """Test each set-up on a new cluster. Record the reason for any set-up that this machine does not allow.
 
-    With `run_id` nothing is driven: the recorded run is returned. Raises LabkitError.
+    With `run_id`, return the recorded run instead. Raises LabkitError.
     """
     p = parameters
     if p.run_id:
@@ -54,38 +58,38 @@ def promotion_crash(parameters: PromotionCrash) -> Run:
     with fresh_clusters(p) as (run, recreate), bar:
         run.update(planned=dict.fromkeys(p.causes, 1))
         for number, cause in enumerate(p.causes):
-            run.note_block(_try(number, cause, recreate(1)))
+            run.note_block(_test_cause(number, cause, recreate(1)))
             bar.update(number + 1)
     return run
 
 
-def _try(number: int, cause: Cause, cluster: Cluster) -> AttemptBlock:
+def _test_cause(number: int, cause: Cause, cluster: Cluster) -> AttemptBlock:
     replica = cluster.replicas()[0]
     try:
         with damaged(replica, cause):
             with replica.session() as connection:
-                warned = [f"{replica.name}: {problem}" for problem in promotion.preflight(connection)]
-            if not warned:  # it has put an ordinary file in the place of the damaged one
+                warnings = [f"{replica.name}: {problem}" for problem in promotion.preflight(connection)]
+            if not warnings:  # the preflight has replaced the damaged file with an ordinary one
                 damage(replica, cause)
-            found = attempt(replica)
+            result = attempt(replica)
             alive = replica.control.running()
     except NotAllowed as reason:
         return AttemptBlock(block=number, cause=cause, tried=False, reason=str(reason))
-    made = AttemptBlock(
+    block = AttemptBlock(
         block=number,
         cause=cause,
         tried=True,
-        preflight=warned,
-        promoted=found.promoted,
+        preflight=warnings,
+        promoted=result.promoted,
         survived=alive,
-        client=found.client,
-        log=list(found.log),
+        client=result.client,
+        log=list(result.log),
     )
-    return made if found.promoted else made.changed(repaired=_repair(replica))
+    return block if result.promoted else block.changed(repaired=_restart_and_promote(replica))
 
 
-def _repair(replica: Node) -> str:
-    """Start it again, and promote it; the role it ends in."""
+def _restart_and_promote(replica: Node) -> str:
+    """Restart and promote the replica, and return its final role."""
     start_as_replica(replica)
     replica.promote()
     return replica.role()
@@ -100,38 +104,78 @@ def start_as_replica(replica: Node) -> None:
 
 
 class NotAllowed(Exception):
-    """This machine or this user may not set the damage up: the reason."""
+    """This machine or user is not permitted to damage standby.signal in the requested way."""
 
 
 @contextlib.contextmanager
 def damaged(replica: Node, cause: Cause) -> Iterator[None]:
-    """A replica whose standby.signal is in one of the states that CAUSES names, set right afterwards.
+    """Damage the replica's standby.signal as `cause` says, and undo the damage when the with-block ends.
 
-    Raises NotAllowed, BadInput, ClusterError if it cannot be set right.
+    Raises NotAllowed or BadInput, and ClusterError if the damage cannot be undone.
     """
     if cause not in CAUSES:
         raise BadInput(f"cause: {cause!r} is not among {', '.join(CAUSES)}")
     if not isinstance(replica.control, Damageable):
-        helps = advice("take provider embedded or docker")
-        raise BadInput(f"{replica.name}: its data is out of this lab's reach", remedy=helps)
+        remedy = advice("use provider embedded or docker")
+        raise BadInput(f"{replica.name}: labkit cannot access its data directory", remedy=remedy)
     try:
         damage(replica, cause)
     except ClusterError as error:
-        with contextlib.suppress(ClusterError):  # a part of it may have been done
-            _set_right(replica, cause)
+        with contextlib.suppress(ClusterError):  # the damage may have been applied in part
+            _undo_damage(replica, cause)
         raise NotAllowed(error.reason) from error
     try:
         yield
     finally:
-        _set_right(replica, cause)
+        _undo_damage(replica, cause)
 
 
 def damage(replica: Node, cause: Cause) -> None:
-    """Put standby.signal into that state. Raises ClusterError."""
+    """Put standby.signal into the state that `cause` names. Raises ClusterError."""
     assert isinstance(replica.control, Damageable)
-    replica.control.as_root(_DAMAGES[cause][0].format(owner=replica.control.owner))
+    replica.control.as_root(_DAMAGE_COMMANDS[cause][0].format(owner=replica.control.owner))
 
 
-def _set_right(replica: Node, cause: Cause) -> None:
+def _undo_damage(replica: Node, cause: Cause) -> None:
     assert isinstance(replica.control, Damageable)
-    replica.control.as_root(_DAMAGES[cause][1].format(owner=replica.control.owner))
+    replica.control.as_root(_DAMAGE_COMMANDS[cause][1].format(owner=replica.control.owner))
+
+
+@dataclass(frozen=True)
+class SeenPromotion:
+    """The result of one pg_promote(): the output that psql would print, and the relevant server log lines."""
+
+    promoted: bool
+    client: str
+    log: tuple[str, ...]
+
+
+def attempt(node: Node, deadline_s: float = 30.0) -> SeenPromotion:
+    """Run SELECT pg_promote() without any checks, and return the result even if it crashes. Raises WaitTimeout."""
+    output: list[str] = []
+    before = node.control.log_tail(5000).splitlines()
+    with node.connect() as connection:
+        connection.add_notice_handler(lambda notice: output.append(_format_like_psql(notice)))
+        try:
+            row = connection.execute("SELECT pg_promote(true, %s)", (max(1, round(deadline_s)),)).fetchone()
+            output.append(f" pg_promote \n------------\n {'t' if row and row[0] else 'f'}")
+            promoted = sql.role(connection) == "primary"
+        except psycopg.OperationalError as error:
+            # Remove psycopg's prefix, to match what psql prints for a lost connection.
+            output.append(str(error).removeprefix("consuming input failed: ").strip())
+            promoted = False
+        except psycopg.Error as error:
+            output.append(f"{error.diag.severity}:  {error.diag.message_primary}")
+            promoted = False
+    if not promoted and any("server closed the connection" in line for line in output):
+        wait_until(lambda: not node.control.running(), deadline_s, "the server to end after the crash", node)
+    new_lines = node.control.log_tail(5000).splitlines()[len(before) :]
+    relevant = tuple(line for line in new_lines if re.search(r"FATAL|ERROR|PANIC|standby\.signal|promot", line))
+    return SeenPromotion(promoted, "\n".join(output), relevant)
+
+
+def _format_like_psql(notice: psycopg.errors.Diagnostic) -> str:
+    lines = [f"{notice.severity}:  {notice.message_primary}"]
+    lines += [f"DETAIL:  {notice.message_detail}"] if notice.message_detail else []
+    lines += [f"HINT:  {notice.message_hint}"] if notice.message_hint else []
+    return "\n".join(lines)

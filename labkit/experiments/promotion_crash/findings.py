@@ -1,4 +1,4 @@
-"""What a run of `promotion-crash` says: the client's message beside the log line that explains it."""
+"""Results of a `promotion-crash` run: the client's error message, next to the log line that explains it."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ MEANING: dict[Cause, str] = {
     "foreign": "standby.signal belongs to another user, its directory to the server",
 }
 ORIGINAL = "terminating connection because of crash of another server process"
-"""The first line of what the original report's author saw, and could not explain."""
+"""The first line of the error that the original report's author saw and could not explain."""
 
 
 def tried(run: Run) -> list[AttemptBlock]:
-    """The set-ups that this machine allowed."""
+    """Return the set-ups that this machine allowed."""
     return [block for block in run.blocks_of(AttemptBlock) if block.tried]
 
 
 def outcome(block: AttemptBlock) -> str:
-    """What pg_promote() did."""
+    """Describe the result of pg_promote(): promoted, crashed or refused."""
     return "promoted" if block.promoted else "crashed" if block.crashed else "refused; it stays a replica"
 
 
 def table(run: Run) -> pd.DataFrame:
-    """One row per set-up: whether the preflight warned, what pg_promote() did, and the role after the repair."""
+    """Return one row per set-up: the preflight's verdict, the result of pg_promote(), and the role after repair."""
     rows = {}
     for block in run.blocks_of(AttemptBlock):
         if not block.tried:
@@ -50,7 +50,7 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def messages(run: Run) -> pd.DataFrame:
-    """What the person at psql sees, line by line, and what the server's log says at that moment."""
+    """Return the psql output of each set-up, next to the server log line that explains it."""
     rows = {}
     for block in tried(run):
         reason = [line for line in block.log if "standby.signal" in line or "ERROR" in line]
@@ -62,13 +62,16 @@ def messages(run: Run) -> pd.DataFrame:
 
 
 def warnings(run: Run) -> pd.DataFrame:
-    """What preflight says beforehand."""
+    """Return the preflight's warnings for each set-up."""
     rows = {MEANING[block.cause]: "; ".join(block.preflight) or "no objection" for block in tried(run)}
     return Words(pd.DataFrame({"preflight": rows}))
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """One row: workload, arm, requests_per_s and p99_ms (nothing is loaded here), crashes, warned, repaired."""
+    """Return one row: workload, arm, requests_per_s and p99_ms (NaN, as there is no load), and counts of set-ups.
+
+    The counts are tried, crashes, warned and repaired.
+    """
     blocks = tried(run)
     row = {"workload": "pg_promote", "arm": "set-ups", "requests_per_s": float("nan"), "p99_ms": float("nan")}
     row |= {
@@ -81,7 +84,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 
 def validity(run: Run) -> list[str]:
-    """A crash that the preflight did not name, or a replica that could not be repaired."""
+    """Return a problem for each crash that the preflight missed, and each replica that could not be repaired."""
     problems = []
     for block in tried(run):
         if block.crashed and not block.preflight:

@@ -16,7 +16,7 @@ CAUSES: tuple[Cause, ...] = get_args(Cause)
 
 
 class PromotionCrash(OnServers):
-    """pg_promote in every set-up that makes it crash, beside two that look alike and do not."""
+    """Run pg_promote() in every set-up that makes it crash, and in two similar ones that do not."""
 
     experiment = "promotion-crash"
 
