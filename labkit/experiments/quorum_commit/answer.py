@@ -1,4 +1,4 @@
-"""The answer of quorum-commit: how much longer a commit takes that waits for a replica."""
+"""The summary of a `quorum-commit` run: how much longer a commit takes when it waits for a replica."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from labkit.results.store import Run
 
 QUESTION = "What does it cost to wait for a replica?"
 _MEASURE = "commit p50, ms"
-_BUYS = Next(
+_BENEFIT_FOLLOW_UP = Next(
     question="What does waiting buy?",
     answer="The commit is on a second server, so it can survive a failover.",
     section="What can each level lose?",
@@ -30,11 +30,11 @@ _BUYS = Next(
 
 
 def answer(run: Run) -> Answer:
-    """Every setting that waits, against a commit that is only on the primary's disk, round by round."""
-    wide, waiting = findings.paired(run), _waiting(run)
+    """Compare each synchronous setting with `async/local`, paired by round."""
+    wide, waiting = findings.paired(run), _synchronous_rows(run)
     rows = waiting or [Row(label=name, measure=_MEASURE, value=changes.typical(wide[name])) for name in wide.columns]
     rows = sorted(rows, key=lambda row: row.value or 0.0)
-    says, adds, short = cost(rows) if waiting else _uncompared(rows)
+    says, adds, short = cost(rows) if waiting else _describe_latency_only(rows)
     few_rounds = [doubts.no_range(len(wide))] if len(wide) < intervals.FEWEST and not waiting else []
     return Answer(
         question=QUESTION,
@@ -42,93 +42,95 @@ def answer(run: Run) -> Answer:
         adds=adds,
         short=short,
         setup=f"{count(len(wide.columns), 'setting')}, {count(len(wide), 'round')}",
-        rows=_chosen(rows),
+        rows=_limit_rows(rows),
         sides=("no waiting", "waiting") if waiting else ("", ""),
         doubts=(*few_rounds, *unflushed_commits(run)),
-        next=(_largest_step(run), *(_stopped(run) or [_BUYS])),
-        notes=_expected(run),
+        next=(_largest_step_follow_up(run), *(_stopped_replica_follow_ups(run) or [_BENEFIT_FOLLOW_UP])),
+        notes=_prediction_note(run),
     )
 
 
-def _waiting(run: Run) -> list[Row]:
+def _synchronous_rows(run: Run) -> list[Row]:
     wide = findings.paired(run)
     names = [name for name in wide.columns if not name.startswith(ASYNC)] if ALONE in wide else []
     return [changes.paired(name, _MEASURE, "less", wide[ALONE], wide[name]) for name in names]
 
 
 def cost(rows: Sequence[Row]) -> tuple[str, str, str]:
-    """`says`, `adds` and `short` of these comparisons. Only a cost whose range excludes zero gets a figure."""
+    """Return `says`, `adds` and `short`. Quantify a cost only if its confidence interval excludes zero."""
     if open_ended := [row for row in rows if row.low is None]:
-        return "Cannot tell.", changes.no_range(len(open_ended[0].rounds)), "waiting for a replica: cannot tell"
+        return "Inconclusive.", changes.no_range(len(open_ended[0].rounds)), "waiting for a replica: inconclusive"
     if slower := [row for row in rows if row.shows == "worse"]:
         by = digits.span((row.change or 0.0 for row in slower), digits.points)
-        adds, where = f"That is {_times(slower)} instead of {digits.figure(slower[0].before, 2)} ms.", ""
+        adds, where = f"That is {_format_latencies(slower)} instead of {digits.figure(slower[0].before, 2)} ms.", ""
         if rest := len(rows) - len(slower):
-            adds, where = f"For the other {rest} no cost is shown.", f" in {len(slower)} of {len(rows)} settings"
+            adds, where = f"The other {rest} show no significant cost.", f" in {len(slower)} of {len(rows)} settings"
         return f"A commit takes {by} % longer{where}.", adds, f"commits that wait take {by} % longer{where}"
     most = max(row.high or 0.0 for row in rows)
     says, adds, short = changes.not_shown("cost", rows, most, "here")
     return says, adds if most >= 0 else "Commits that waited were faster.", short
 
 
-def _uncompared(rows: Sequence[Row]) -> tuple[str, str, str]:
-    needs = f"The cost of waiting is unknown: it takes {ALONE} and a setting that waits."
+def _describe_latency_only(rows: Sequence[Row]) -> tuple[str, str, str]:
+    """Return `says`, `adds` and `short` for a run that lacks the baseline or a synchronous setting."""
+    needs = f"The cost of waiting is unknown: it needs {ALONE} and a setting that waits."
     if not (known := [row for row in rows if row.value is not None]):
-        return "Cannot tell.", "No round measured a commit in every setting.", "cannot tell"
-    return f"A commit took {_times(known)}.", needs, f"a commit took {_times(known)}"
+        return "Inconclusive.", "No round measured a commit in every setting.", "inconclusive"
+    return f"A commit took {_format_latencies(known)}.", needs, f"a commit took {_format_latencies(known)}"
 
 
-def _times(rows: Sequence[Row]) -> str:
+def _format_latencies(rows: Sequence[Row]) -> str:
     return f"{digits.span((row.value or 0.0 for row in rows), digits.rough)} ms"
 
 
-def _chosen(rows: Sequence[Row]) -> tuple[Row, ...]:
-    """Of too many: the fastest, the slowest, and those at PostgreSQL's default level."""
+def _limit_rows(rows: Sequence[Row]) -> tuple[Row, ...]:
+    """Limit the rows: if there are too many, keep the fastest, the slowest, and those at the default level `on`."""
     if len(rows) <= MOST_ROWS:
         return tuple(rows)
     return rows[0], *[row for row in rows[1:-1] if row.label.endswith("/on")][: MOST_ROWS - 2], rows[-1]
 
 
-def _largest_step(run: Run) -> Next:
-    every = list(each(findings.steps(run)))
-    said = "No step from one level to the next is shown to cost time."
-    if costly := [step for step in every if step.low > 1]:
+def _largest_step_follow_up(run: Run) -> Next:
+    steps = list(each(findings.steps(run)))
+    text = "No step from one level to the next has a significant cost."
+    if costly := [step for step in steps if step.low > 1]:
         step = max(costly, key=lambda step: step.ratio)
-        said = (
+        text = (
             f"From {step.before} to {step.after} a commit takes {digits.figure(step.ratio, 2)} times as long "
-            f"({digits.value_range(step.low, step.high)}). {len(costly)} of {count(len(every), 'step')} show a cost."
+            f"({digits.value_range(step.low, step.high)}). {len(costly)} of {count(len(steps), 'step')} show a cost."
         )
-    elif all(np.isnan(step.low) for step in every):
-        said = f"Unknown: it takes {intervals.FEWEST} rounds of two settings that are one step apart."
-    return Next(question="Where is the largest step?", answer=said, section="What does each level cost?")
+    elif all(np.isnan(step.low) for step in steps):
+        text = f"Unknown: it needs {intervals.FEWEST} rounds of two settings that are one step apart."
+    return Next(question="Where is the largest step?", answer=text, section="What does each level cost?")
 
 
-def _stopped(run: Run) -> list[Next]:
-    """What the commits with stopped replicas showed; nothing of a run that ended before them."""
-    shown, found = run.record.demonstrations, []
-    if one := [commit for commit in shown if len(commit.stopped) == 1]:
+def _stopped_replica_follow_ups(run: Run) -> list[Next]:
+    """Return follow-up questions about the commits with stopped replicas; none if the run ended before them."""
+    demonstrations, follow_ups = run.record.demonstrations, []
+    if one_stopped := [commit for commit in demonstrations if len(commit.stopped) == 1]:
         deadline = digits.duration(1000 * run.parameter("deadline_s", float))
-        went_on, waited = (
-            " and ".join(commit.mode for commit in one if (commit.commit_ms is None) == waits)
+        continued, waited = (
+            " and ".join(commit.mode for commit in one_stopped if (commit.commit_ms is None) == waits)
             for waits in (False, True)
         )
-        said = [f"Commits went on with {went_on}."] * bool(went_on)
-        said += [f"With {waited} a commit still waited after {deadline}."] * bool(waited)
+        sentences = [f"Commits continued with {continued}."] * bool(continued)
+        sentences += [f"With {waited} a commit still waited after {deadline}."] * bool(waited)
         section = "What happens when replicas stop?"
-        found.append(Next(question="What if one replica stops?", answer=" ".join(said), section=section))
-    if cancelled := [commit for commit in shown if commit.cancelled is not None]:
+        follow_ups.append(Next(question="What if one replica stops?", answer=" ".join(sentences), section=section))
+    if cancelled := [commit for commit in demonstrations if commit.cancelled is not None]:
         stays = all(commit.on_primary for commit in cancelled)
-        found.append(
+        follow_ups.append(
             Next(
                 question="Does a cancel undo a waiting commit?",
                 answer="No. The row stays committed on the primary." if stays else "The row was not on the primary.",
                 section="What does cancelling a wait do?",
             )
         )
-    return found
+    return follow_ups
 
 
-def _expected(run: Run) -> tuple[str, ...]:
+def _prediction_note(run: Run) -> tuple[str, ...]:
+    """Return a note that compares the user's prediction, `expect_times`, with the measurement."""
     expected = float(run.parameters.get("expect_times") or 0)
     if not expected or frames.disturbed_blocks(run) or not (times := findings.waiting(run)):
         return ()
@@ -137,13 +139,13 @@ def _expected(run: Run) -> tuple[str, ...]:
 
 
 def picture(run: Run) -> Chart | None:
-    """The commit latency of every setting in a typical round, with its range."""
-    wide, change = findings.paired(run), {row.label: row for row in _waiting(run)}
+    """Chart each setting's commit latency in a typical round, with its confidence interval."""
+    wide, change = findings.paired(run), {row.label: row for row in _synchronous_rows(run)}
     bars = []
     for name in wide.columns if len(wide) else ():
         _, low, high = map(float, intervals.ratio_of_pairs(np.ones(len(wide)), wide[name]))
         ms, row = changes.typical(wide[name]), change.get(name)
         small = digits.change(row.change) if row and row.shows != "nothing" else ""
         bars.append(Bar(name, ms, digits.duration(ms), small, low, high, "grey" if name.startswith(ASYNC) else "blue"))
-    hint = "median, with its 95 % range; grey: waits for no replica" + f"; % against {ALONE}" * bool(change)
+    hint = "median, with its 95 % CI; grey: waits for no replica" + f"; % against {ALONE}" * bool(change)
     return Bars("How long a commit takes", bars, hint) if bars else None

@@ -1,4 +1,4 @@
-"""What synchronous replication costs, and what waits: every mode and level under load, then replicas that stop."""
+"""The runner of `quorum-commit`: it measures every mode and level under load, then commits with replicas stopped."""
 
 from __future__ import annotations
 
@@ -27,36 +27,42 @@ from labkit.results.schema import CostBlock, Demonstration, WriteFigures
 from labkit.results.store import Run
 
 _DEADLINE_S = 60.0
-_BETWEEN_S = 0.3
-"""What a block takes besides its load."""
-_WRITE = f"INSERT INTO {AppendRows.table} (key, payload) VALUES ({{key}}, 'lone')"
+_BLOCK_OVERHEAD_S = 0.3
+"""Approximate duration of a block, excluding its load."""
+_INSERT_SQL = f"INSERT INTO {AppendRows.table} (key, payload) VALUES ({{key}}, 'lone')"
 
 
 def quorum_commit(parameters: QuorumCommit) -> Run:
-    """Commit latency and throughput of every mode and level, in interleaved rounds; then what stopped replicas do.
+    """Measure commit latency and throughput of every mode and level in interleaved rounds, then stop replicas.
 
-    With `run_id` nothing is driven: the recorded run is returned. Raises LabkitError.
+    With `run_id`, return the recorded run instead. Raises LabkitError.
     """
     p = parameters
     if p.run_id:
         return recorded(p)
     with on_cluster(p) as (run, cluster), replication_restored(cluster), Generators() as generators:
-        plan = [(r, arm) for r in range(p.rounds) for arm in in_round(r, p.arms)]
+        plan = [(round_number, arm) for round_number in range(p.rounds) for arm in in_round(round_number, p.arms)]
         run.update(planned=Counter(f"{replication}/{replication.level}" for _, replication in plan))
         doing = f"measuring {count(p.rounds, 'round')} of {count(len(p.arms), 'setting')}"
-        bar = Progress(doing, len(plan), "blocks", about_s=len(plan) * (p.warmup_s + p.block_s + _BETWEEN_S))
+        bar = Progress(doing, len(plan), "blocks", about_s=len(plan) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S))
         with accounted(run, cluster, generators.pids), bar:
-            for number, (r, replication) in enumerate(plan):
-                run.note_block(_measure(p, cluster, run, generators, number, r, replication))
+            for number, (round_number, replication) in enumerate(plan):
+                run.note_block(_measure_block(p, cluster, run, generators, number, round_number, replication))
                 bar.update(number + 1)
         with waiting("stopping replicas, to see which commits hang", about_s=4 * p.deadline_s + 5):
-            shown = _demonstrate(p, cluster)
-        run.update(comparisons=comparisons(run.experiment, run.blocks), demonstrations=shown)
+            demonstrations = _commit_with_stopped_replicas(p, cluster)
+        run.update(comparisons=comparisons(run.experiment, run.blocks), demonstrations=demonstrations)
     return run
 
 
-def _measure(
-    p: QuorumCommit, cluster: Cluster, run: Run, generators: Generators, number: int, r: int, replication: Replication
+def _measure_block(
+    p: QuorumCommit,
+    cluster: Cluster,
+    run: Run,
+    generators: Generators,
+    number: int,
+    round_number: int,
+    replication: Replication,
 ) -> CostBlock:
     workload = AppendRows()
     states = cluster.synchronous(replication.mode, replication.k, replication.level, _DEADLINE_S)
@@ -75,90 +81,93 @@ def _measure(
         load.future.result(_DEADLINE_S + p.warmup_s + p.block_s)
     assert load.result is not None
     writes = run.table("writes", block=number)
-    begun = load.result.from_ns + int(p.warmup_s * 1e9)
-    found = acknowledged.outage(writes[writes["intent_ns"] >= begun], load.result.to_ns)
+    warm_until_ns = load.result.from_ns + int(p.warmup_s * 1e9)
+    figures = acknowledged.outage(writes[writes["intent_ns"] >= warm_until_ns], load.result.to_ns)
     return CostBlock(
         block=number,
-        round=r,
+        round=round_number,
         mode=str(replication),
         level=replication.level,
         sync_states=states,
         from_ns=load.result.from_ns,
-        warm_until_ns=begun,
+        warm_until_ns=warm_until_ns,
         to_ns=load.result.to_ns,
-        **found.model_dump(include=set(WriteFigures.model_fields)),
+        **figures.model_dump(include=set(WriteFigures.model_fields)),
     )
 
 
-def _demonstrate(p: QuorumCommit, cluster: Cluster) -> list[Demonstration]:
-    """One commit each with none, the first, and all replicas stopped; then the wait of a lone primary is cancelled."""
+def _commit_with_stopped_replicas(p: QuorumCommit, cluster: Cluster) -> list[Demonstration]:
+    """Commit a row in each mode with no, one and all replicas stopped. Cancel the blocked commit under `ANY 1`."""
     primary = cluster.primary()
     replicas = cluster.replicas()
     writing.prepare(cluster, AppendRows(), _DEADLINE_S)
-    shown: list[Demonstration] = []
+    results: list[Demonstration] = []
     key = 0
     for replication in (Replication("FIRST", 1), Replication("ANY", 1), Replication("ANY", 2)):
         for stopped in (replicas[:0], replicas[:1], replicas):
             cluster.synchronous(replication.mode, replication.k, replication.level, _DEADLINE_S)
             try:
-                _stop(stopped, primary)
+                _stop_replicas(stopped, primary)
                 key += 1
-                commit = _Commit(primary, key)
+                commit = _PendingCommit(primary, key)
                 waited_ms = commit.wait(p.deadline_s)
-                one = Demonstration(
+                result = Demonstration(
                     mode=str(replication),
                     stopped=[node.name for node in stopped],
-                    states=_states(primary),
+                    states=_sync_states(primary),
                     commit_ms=waited_ms,
                     key=key,
                 )
                 if waited_ms is None and len(stopped) == len(replicas) and replication == Replication("ANY", 1):
-                    one = one.changed(cancelled=commit.cancel(_DEADLINE_S), on_primary=_has(primary, key))
+                    result = result.changed(cancelled=commit.cancel(_DEADLINE_S), on_primary=_has_row(primary, key))
                 commit.close()
-                shown.append(one)
+                results.append(result)
             finally:
-                _start(stopped, cluster)
-    return [one.changed(later_on_replicas=[node.name for node in replicas if _has(node, one.key)]) for one in shown]
+                _start_replicas(stopped, cluster)
+    return [
+        result.changed(later_on_replicas=[node.name for node in replicas if _has_row(node, result.key)])
+        for result in results
+    ]
 
 
-class _Commit:
-    """One INSERT under way on a connection of its own."""
+class _PendingCommit:
+    """One INSERT in flight on its own connection."""
 
     def __init__(self, node: Node, key: int) -> None:
         self._connection = node.connect("app")
-        self._said: list[str] = []
+        self._notices: list[str] = []
         self._connection.add_notice_handler(
-            lambda notice: self._said.append(f"{notice.severity}:  {notice.message_primary}")
+            lambda notice: self._notices.append(f"{notice.severity}:  {notice.message_primary}")
         )
         self._began = time.monotonic()
-        self._connection.pgconn.send_query(_WRITE.format(key=key).encode())
+        self._connection.pgconn.send_query(_INSERT_SQL.format(key=key).encode())
 
     def wait(self, deadline_s: float) -> float | None:
-        """Milliseconds until the server answered; None if it has not within the deadline."""
+        """Return the milliseconds until the server responded, or None if it did not within the deadline."""
         answered = sql.answered(self._connection, deadline_s)
         return (time.monotonic() - self._began) * 1e3 if answered else None
 
     def cancel(self, deadline_s: float) -> str:
-        """Ask the server to cancel, and what it says to that."""
+        """Cancel the statement, and return the server's notices followed by the command tag or `ERROR`."""
         self._connection.pgconn.get_cancel().cancel()
         self.wait(deadline_s)
         result = self._connection.pgconn.get_result()
         status = result.status if result is not None else None
         answer = result.command_status if result is not None and status == pq.ExecStatus.COMMAND_OK else None
-        return "\n".join([*self._said, answer.decode() if answer else "ERROR"])
+        return "\n".join([*self._notices, answer.decode() if answer else "ERROR"])
 
     def close(self) -> None:
         self._connection.close()
 
 
-def _stop(nodes: list[Node], primary: Node) -> None:
+def _stop_replicas(nodes: list[Node], primary: Node) -> None:
     for node in nodes:
         node.control.stop("fast")
     names = {node.name for node in nodes}
-    wait_until(lambda: not names & _states(primary).keys(), _DEADLINE_S, "the primary to notice", primary)
+    wait_until(lambda: not names & _sync_states(primary).keys(), _DEADLINE_S, "the primary to notice", primary)
 
 
-def _start(nodes: list[Node], cluster: Cluster) -> None:
+def _start_replicas(nodes: list[Node], cluster: Cluster) -> None:
     for node in nodes:
         node.control.start()
     for node in nodes:
@@ -167,12 +176,12 @@ def _start(nodes: list[Node], cluster: Cluster) -> None:
     cluster.wait_for_catchup(_DEADLINE_S)
 
 
-def _states(primary: Node) -> dict[str, str]:
+def _sync_states(primary: Node) -> dict[str, str]:
     with primary.session() as connection:
         return {row["application_name"]: row["sync_state"] for row in sql.replication(connection)}
 
 
-def _has(node: Node, key: int) -> bool:
+def _has_row(node: Node, key: int) -> bool:
     with node.session() as connection:
         row = connection.execute(f"SELECT count(*) FROM {AppendRows.table} WHERE key = %s", (key,)).fetchone()
         return row is not None and row[0] > 0

@@ -1,4 +1,4 @@
-"""What each mode and level of replication costs, as a figure."""
+"""The figure of `quorum-commit`: commit latency and throughput of each replication mode and level."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from labkit.analysis.plots.style import Sheet, counts, mode_colour, new_sheet
 
 
 def quorum(costs: pd.DataFrame) -> Sheet:
-    """Commit latency and rows per second of each mode and level, with 95 % intervals of the mean over rounds.
+    """Plot each setting's mean commit latency and rows per second, with 95 % confidence intervals over rounds.
 
-    `costs`: of `findings.costs`.
+    `costs` comes from `findings.costs`.
     """
     columns = {"commit_p50_ms": "commit latency p50, ms", "rate_per_s": "acknowledged rows/s"}
     with new_sheet(0.4 * len(costs) + 1.0) as sheet:

@@ -1,4 +1,4 @@
-"""What a run of `quorum-commit` says: the price of every mode and level, and what waits when replicas stop."""
+"""Results of a `quorum-commit` run: the cost of each mode and level, and which commits block when replicas stop."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ _FAILURES = (
 )
 
 ALONE = "async/local"
-"""A commit that is on the primary's disk, and waits for no replica."""
+"""The baseline setting: a commit is flushed to the primary's disk and waits for no replica."""
 
 
 def rounds(run: Run) -> pd.DataFrame:
-    """One row per block: label (mode/level), mode, level, round, commit_p50_ms, commit_p99_ms, rate_per_s.
+    """Return one row per block: label (mode/level), mode, level, round, commit_p50_ms, commit_p99_ms, rate_per_s.
 
-    Raises RunUnreadable if there is none.
+    Raises RunUnreadable if the run has no finished block.
     """
     if not run.blocks:
-        raise RunUnreadable(f"{run.id} has no finished block: it was cut off before anything was measured")
+        raise RunUnreadable(f"{run.id} has no finished block: it was interrupted before anything was measured")
     names = ("mode", "level", "round", "commit_p50_ms", "commit_p99_ms", "rate_per_s")
     return pd.DataFrame(
         [
@@ -54,11 +54,10 @@ def rounds(run: Run) -> pd.DataFrame:
 
 
 def costs(run: Run) -> pd.DataFrame:
-    """One row per mode and level: means over rounds with their 95 % intervals (low, high; NaN for fewer than
-    three rounds).
+    """Return one row per mode and level, with means over rounds and their 95 % confidence intervals.
 
-    label: str, mode/level.
-    commit_p99_ms is the median of the rounds' p99s: one slow moment must not stand for all of them.
+    label is `mode/level`. The columns ending in _low and _high are NaN with fewer than three rounds. commit_p99_ms is
+    the median of the rounds' p99s, so that one slow moment does not dominate it.
     """
     rows = []
     for (label, mode, level), group in rounds(run).groupby(["label", "mode", "level"], sort=False):
@@ -72,12 +71,13 @@ def costs(run: Run) -> pd.DataFrame:
 
 
 def steps(run: Run) -> pd.DataFrame:
-    """What each step of safety costs: before, after (labels), ratio of the commits' medians, low, high (95 %).
+    """Return the latency cost of each step to a safer setting: before, after (labels), ratio, low and high.
 
-    From async/off to async/local, from there to each mode's first level, and from level to level: one thing changes in
-    each step, as where no replica is waited for the levels that name one mean `local`. Geometric mean over paired
-    rounds, with its interval; all NaN for fewer than three rounds. See `labkit.analysis.statistics.intervals`. Of a run
-    that was cut off there are the steps that were measured.
+    The steps go from async/off to async/local, from there to each mode's first level, and then from level to level.
+    Each step changes one thing, because in async mode all remote levels behave like `local`. ratio is the geometric
+    mean, over paired rounds, of the ratio of median commit latencies; low and high are its 95 % confidence interval
+    (see `labkit.analysis.statistics.intervals`). All three are NaN with fewer than three rounds. For an interrupted
+    run, return the steps that were measured.
     """
     wide, rows = paired(run), []
     for step in compare.comparisons(run):
@@ -88,17 +88,17 @@ def steps(run: Run) -> pd.DataFrame:
 
 
 def paired(run: Run) -> pd.DataFrame:
-    """The rounds that measured every mode and level: their median commits, ms, a column for each."""
+    """Return the median commit latency in ms, with a column per setting and a row per round that measured them all."""
     return rounds(run).pivot_table(index="round", columns="label", values="commit_p50_ms", sort=False).dropna()
 
 
 def step_table(run: Run) -> pd.DataFrame:
-    """`steps` to read."""
+    """Return `steps`, formatted for display."""
     rows = {
         (row.before, row.after): {
             "a commit takes, times": number(row.ratio),
             "95 % interval": span(row.low, row.high),
-            "slower": _slower(row.low, row.high),
+            "slower": _describe_slowdown(row.low, row.high),
         }
         for row in each(steps(run))
     }
@@ -106,14 +106,14 @@ def step_table(run: Run) -> pd.DataFrame:
     return Words(pd.DataFrame(rows.values(), index=index))
 
 
-def _slower(low: float, high: float) -> str:
+def _describe_slowdown(low: float, high: float) -> str:
     if np.isnan(low):
         return "too few rounds to tell"
     return "yes" if low > 1 else "no, faster" if high < 1 else "not shown"
 
 
 def table(run: Run) -> pd.DataFrame:
-    """`costs` to read."""
+    """Return `costs`, formatted for display."""
     rows = {
         row.label: {
             "commit p50, ms": number(row.commit_p50_ms),
@@ -129,57 +129,63 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def stopped(run: Run) -> pd.DataFrame:
-    """One row per mode and number of stopped replicas: what the primary's view says, and whether a commit returns."""
+    """Return one row per mode and set of stopped replicas, with each sync_state and whether a commit returned."""
     rows = []
-    for shown in run.record.demonstrations:
+    for demonstration in run.record.demonstrations:
         rows.append(
             {
-                "mode": shown.mode,
-                "stopped": ", ".join(shown.stopped) or "none",
-                "sync_state": ", ".join(f"{node} {state}" for node, state in shown.states.items()) or "no replica",
-                "a commit": f"{number(shown.commit_ms)} ms"
-                if shown.commit_ms is not None
+                "mode": demonstration.mode,
+                "stopped": ", ".join(demonstration.stopped) or "none",
+                "sync_state": ", ".join(f"{node} {state}" for node, state in demonstration.states.items())
+                or "no replica",
+                "a commit": f"{number(demonstration.commit_ms)} ms"
+                if demonstration.commit_ms is not None
                 else f"still waits after {number(run.parameter('deadline_s', float))} s",
-                "row is later on": ", ".join(shown.later_on_replicas) or "no replica",
+                "row is later on": ", ".join(demonstration.later_on_replicas) or "no replica",
             }
         )
     return Words(pd.DataFrame(rows).set_index(["mode", "stopped"]))
 
 
 def cancelled(run: Run) -> pd.DataFrame:
-    """What the server says when the wait of a lone primary is cancelled, and where the row is then."""
+    """Return the server's response to cancelling a blocked commit, and whether the row is on the primary."""
     rows = [
         {
-            "the client sees": shown.cancelled.replace("\n", " ⏎ "),
-            "row on the primary": "yes" if shown.on_primary else "no",
+            "the client sees": demonstration.cancelled.replace("\n", " ⏎ "),
+            "row on the primary": "yes" if demonstration.on_primary else "no",
         }
-        for shown in run.record.demonstrations
-        if shown.cancelled is not None
+        for demonstration in run.record.demonstrations
+        if demonstration.cancelled is not None
     ]
     return Words(pd.DataFrame(rows, index=[s.mode for s in run.record.demonstrations if s.cancelled is not None]))
 
 
 def safety() -> pd.DataFrame:
-    """What each level of synchronous_commit can lose, by failure; the replica that received most is promoted."""
+    """Return which failures can lose commits at each synchronous_commit level, if the best replica is promoted.
+
+    The best replica is the one that has received the most WAL.
+    """
     return Words(pd.DataFrame.from_dict(_SAFETY, orient="index", columns=list(_FAILURES)))
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """`costs` with the columns that every experiment's headline has."""
-    found = costs(run)
-    found.insert(0, "workload", APPEND_ROWS)
-    return found.assign(arm=found["label"], requests_per_s=found["rate_per_s"], p99_ms=found["commit_p99_ms"])
+    """Return `costs` with the headline columns that all experiments share."""
+    frame = costs(run)
+    frame.insert(0, "workload", APPEND_ROWS)
+    return frame.assign(arm=frame["label"], requests_per_s=frame["rate_per_s"], p99_ms=frame["commit_p99_ms"])
 
 
 def waiting(run: Run) -> tuple[float, float] | None:
-    """The lowest and the highest limit of the factor by which waiting for a replica lengthens a commit; None if there
-    are too few rounds."""
+    """Return the lowest and highest confidence limit of the factor by which waiting for a replica slows a commit.
+
+    Return None if there are too few rounds.
+    """
     first = [row for row in each(steps(run)) if row.before == ALONE and row.low > 0]
     return (min(row.low for row in first), max(row.high for row in first)) if first else None
 
 
 def validity(run: Run) -> list[str]:
-    """A block in which a commit was not plainly acknowledged."""
+    """Return a problem for each block in which a transaction had an outcome other than `ok`."""
     return [
         f"block {b.block} ({b.mode}/{b.level}): {count(n, 'transaction')} ended as {how}"
         for b in run.blocks_of(CostBlock)

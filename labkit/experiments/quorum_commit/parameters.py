@@ -14,22 +14,22 @@ from labkit.results.schema import CostBlock
 
 
 class QuorumCommit(OnACluster):
-    """What each level of synchronous replication costs, and what waits when replicas stop."""
+    """Measure the cost of each level of synchronous replication, and show which commits block when replicas stop."""
 
     experiment = "quorum-commit"
 
     replicas: int = like(OnACluster, "replicas", 2, low=2)
     modes: Several[Mode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
-    levels: Several[Level] = param(joined(LEVELS), "how far a replica must have come")
+    levels: Several[Level] = param(joined(LEVELS), "levels of synchronous_commit")
     rounds: int = param(4, "rounds over all modes and levels", low=1, high=1000)
     block_s: float = param(0.6, "measured seconds of one mode and level in one round", low=0.1, high=3600)
     warmup_s: float = param(0.2, "seconds at the start of every block that are not counted", low=0, high=600)
-    writers: int = param(10, "writers, each waiting for its answer before it writes again", low=1, high=1000)
-    deadline_s: float = param(1.0, "how long a client waits for a commit that no replica confirms", low=0.1, high=60)
+    writers: int = param(10, "writers, each waiting for a response before it writes again", low=1, high=1000)
+    deadline_s: float = param(1.0, "seconds to wait for a commit that no replica acknowledges", low=0.1, high=60)
     seed: int = param(20230604, "seed of the payload", low=0, high=2**31 - 1)
     expect_times: float = param(
         0.0,
-        "your prediction: how many times as long a commit takes that waits for a replica; 0: none",
+        "your prediction: by what factor waiting for a replica slows a commit; 0: none",
         low=0,
         high=1000,
     )
@@ -42,7 +42,7 @@ class QuorumCommit(OnACluster):
 
     @property
     def arms(self) -> list[Replication]:
-        """Each mode at the levels that matter for it: async at the local ones, the others at the remote ones."""
+        """The settings to measure: async mode at the local levels, and the other modes at the remote levels."""
         return [
             mode.at(level)
             for mode in self.modes
