@@ -1,4 +1,4 @@
-"""The answer of streaming-replication: how often a read on a replica misses a row that was just committed."""
+"""The summary of a `streaming-replication` run: how often a read on a replica misses a row that was just committed."""
 
 from __future__ import annotations
 
@@ -22,14 +22,20 @@ from labkit.results.store import Run
 
 E = TypeVar("E", bound=Event)
 _QUESTION = "Does a read on a replica find the row that was just committed?"
-_DEFAULT, _APPLY = "on", "remote_apply"
-_TONES: dict[str, Tone] = {"off": "red", "local": "yellow", "remote_write": "purple", _DEFAULT: "blue", _APPLY: "green"}
-_FROM_MS = 0.01
+_DEFAULT_LEVEL, _REMOTE_APPLY = "on", "remote_apply"
+_TONES: dict[str, Tone] = {
+    "off": "red",
+    "local": "yellow",
+    "remote_write": "purple",
+    _DEFAULT_LEVEL: "blue",
+    _REMOTE_APPLY: "green",
+}
+_AXIS_START_MS = 0.01
 
 
 @dataclass(frozen=True)
-class _Level:
-    """The rows that were committed at one level, once for each replica."""
+class _LevelReads:
+    """The reads at one synchronous_commit level. `missed_ms` has one entry per committed row and replica."""
 
     name: str
     commit_ms: float
@@ -50,17 +56,19 @@ class _Level:
 
 
 def answer(run: Run) -> Answer:
-    """At PostgreSQL's default level if that was measured, else at the first."""
-    levels = _levels(run)
-    asked = (*_remote_apply(run), *_conflict(run), *_slot(run))
+    """Summarize the stale reads at PostgreSQL's default level, `on`, or else at the first level measured."""
+    levels = _reads_by_level(run)
+    follow_ups = (*_remote_apply_follow_up(run), *_conflict_follow_up(run), *_slot_follow_up(run))
     if not levels:
-        return Answer(question=_QUESTION, says="Unknown: the run ended before any read.", short="unknown", next=asked)
-    main = next((level for level in levels if level.name == _DEFAULT), levels[0])
+        return Answer(
+            question=_QUESTION, says="Unknown: the run ended before any read.", short="unknown", next=follow_ups
+        )
+    main = next((level for level in levels if level.name == _DEFAULT_LEVEL), levels[0])
     at = f"synchronous_commit = {main.name}"
     no = "No" if main.missed == len(main.missed_ms) else "Not always"
     says, adds = f"{no}: {main.counted} reads missed it, at {at}.", f"The longest delay was {main.longest}."
     if not main.missed:
-        says, adds = f"All {len(main.missed_ms):,} reads found it, at {at}.", "That is no promise for other reads."
+        says, adds = f"All {len(main.missed_ms):,} reads found it, at {at}.", "That is no guarantee for other reads."
     return Answer(
         question=_QUESTION,
         says=says,
@@ -69,25 +77,25 @@ def answer(run: Run) -> Answer:
         setup=count(len({seen.node for seen in run.events_of(Visibility)}), "replica"),
         rows=tuple(map(_row, levels)),
         doubts=tuple(unflushed_commits(run)),
-        next=asked,
+        next=follow_ups,
     )
 
 
 def picture(run: Run) -> Chart | None:
-    """How many reads missed the row at each level, and for how long."""
-    if not (levels := _levels(run)):
+    """Chart how many reads missed the row at each level, and for how long."""
+    if not (levels := _reads_by_level(run)):
         return None
     bars = [
         Bar(level.name, level.missed / len(level.missed_ms), level.counted, _remark(level), tone=_TONES[level.name])
         for level in levels
     ]
     until_ms = 2 * max(1.0, *(level.missed_ms.max() for level in levels))
-    after = np.geomspace(_FROM_MS, until_ms, 80).tolist()
+    after = np.geomspace(_AXIS_START_MS, until_ms, 80).tolist()
     lines = [
         Series(level.name, after, [100 * float((level.missed_ms > ms).mean()) for ms in after], _TONES[level.name])
         for level in levels
     ]
-    time = Axis("time since the commit", "ms", log=True, low=_FROM_MS, high=until_ms)
+    time = Axis("time since the commit", "ms", log=True, low=_AXIS_START_MS, high=until_ms)
     return Beside(
         [
             Bars("Reads that missed the new row", bars, hint="by synchronous_commit", most=1.0),
@@ -96,47 +104,60 @@ def picture(run: Run) -> Chart | None:
     )
 
 
-def _noted(run: Run, kind: type[E]) -> Sequence[E]:
-    """A run that was cut off answers with what it has; in a complete one nothing may be missing."""
+def _events(run: Run, kind: type[E]) -> Sequence[E]:
+    """Return the events of one kind. They may be missing from an interrupted run, but not from a complete one."""
     return noted(run, kind) if run.status == "complete" else run.events_of(kind)
 
 
-def _levels(run: Run) -> list[_Level]:
-    every, found = _noted(run, Visibility), []
-    for commits in _noted(run, Commits):
-        if missed := {seen.node: missed_for_ms(seen) for seen in every if seen.level == commits.level}:
-            there = any(ms.any() for node, ms in missed.items() if node == commits.synchronous)
-            found.append(
-                _Level(commits.level, percentile(commits.latency_ms, 50), np.hstack([*missed.values()]), there)
+def _reads_by_level(run: Run) -> list[_LevelReads]:
+    visibilities, levels = _events(run, Visibility), []
+    for commits in _events(run, Commits):
+        if missed := {
+            visibility.node: missed_for_ms(visibility)
+            for visibility in visibilities
+            if visibility.level == commits.level
+        }:
+            missed_on_synchronous = any(ms.any() for node, ms in missed.items() if node == commits.synchronous)
+            levels.append(
+                _LevelReads(
+                    commits.level,
+                    percentile(commits.latency_ms, 50),
+                    np.hstack([*missed.values()]),
+                    missed_on_synchronous,
+                )
             )
-    return found
+    return levels
 
 
-def _remark(level: _Level) -> str:
-    if level.name == _APPLY and level.missed and not level.missed_on_synchronous:
+def _remark(level: _LevelReads) -> str:
+    if level.name == _REMOTE_APPLY and level.missed and not level.missed_on_synchronous:
         return "on async replicas"
     return f"for up to {level.longest}" if level.missed else ""
 
 
-def _row(level: _Level) -> Row:
+def _row(level: _LevelReads) -> Row:
     missed = f"of {len(level.missed_ms):,} {_remark(level)}".strip()
     remark = f"{missed}; a commit takes {digits.duration(level.commit_ms)}"
     return Row(label=level.name, measure="reads that missed it", value=level.missed, better="less", remark=remark)
 
 
-def _remote_apply(run: Run) -> list[Next]:
-    question = "Which level promises the row?"
-    promise = f"Only `{_APPLY}`, on the synchronous replica."
-    waited_for = {commits.synchronous for commits in run.events_of(Commits) if commits.level == _APPLY}
-    for seen in run.events_of(Visibility):
-        if seen.level == _APPLY and seen.node in waited_for:
-            missed = missed_for_ms(seen)
-            said = f"{promise} There, on {seen.node}, {(missed > 0).sum():,} of {len(missed):,} reads missed it."
-            return [Next(question=question, answer=said, section="How stale is a read on a replica?")]
-    return [Next(question=question, answer=promise, command=f"labkit run streaming-replication -p levels={_APPLY}")]
+def _remote_apply_follow_up(run: Run) -> list[Next]:
+    question = "Which level guarantees the row?"
+    guarantee = f"Only `{_REMOTE_APPLY}`, on the synchronous replica."
+    waited_for = {commits.synchronous for commits in run.events_of(Commits) if commits.level == _REMOTE_APPLY}
+    for visibility in run.events_of(Visibility):
+        if visibility.level == _REMOTE_APPLY and visibility.node in waited_for:
+            missed = missed_for_ms(visibility)
+            text = (
+                f"{guarantee} There, on {visibility.node}, {(missed > 0).sum():,} of {len(missed):,} reads missed it."
+            )
+            return [Next(question=question, answer=text, section="How stale is a read on a replica?")]
+    return [
+        Next(question=question, answer=guarantee, command=f"labkit run streaming-replication -p levels={_REMOTE_APPLY}")
+    ]
 
 
-def _conflict(run: Run) -> list[Next]:
+def _conflict_follow_up(run: Run) -> list[Next]:
     return [
         Next(
             question="What happens to a long read?",
@@ -144,16 +165,16 @@ def _conflict(run: Run) -> list[Next]:
             f"vacuumed its rows (SQLSTATE {read.sqlstate}).",
             section="What happens to a long read on a replica?",
         )
-        for read in _noted(run, Conflict)[:1]
+        for read in _events(run, Conflict)[:1]
     ]
 
 
-def _slot(run: Run) -> list[Next]:
-    if not (steps := _noted(run, SlotStep)):
+def _slot_follow_up(run: Run) -> list[Next]:
+    if not (steps := _events(run, SlotStep)):
         return []
     kept = [step.retained_bytes / MIB for step in steps if step.retained_bytes is not None]
-    said = f"Its slot kept {digits.figure(max(kept))} MiB of WAL and" if kept else "Its slot"
-    said += " was then lost." if steps[-1].wal_status == "lost" else " was not lost."
-    for rebuilt in _noted(run, Rebuilt)[:1]:
-        said += f" Rebuilding {rebuilt.node} took {digits.duration(1e3 * rebuilt.seconds)}."
-    return [Next(question="What if a replica is down?", answer=said, section="What happens while a replica is down?")]
+    text = f"Its slot kept {digits.figure(max(kept))} MiB of WAL and" if kept else "Its slot"
+    text += " was then lost." if steps[-1].wal_status == "lost" else " was not lost."
+    for rebuilt in _events(run, Rebuilt)[:1]:
+        text += f" Rebuilding {rebuilt.node} took {digits.duration(1e3 * rebuilt.seconds)}."
+    return [Next(question="What if a replica is down?", answer=text, section="What happens while a replica is down?")]

@@ -1,4 +1,4 @@
-"""What streaming replication does, step by step on a running cluster: every step notes what it sees as events."""
+"""The runner of `streaming-replication`. Each step acts on a running cluster and records its observations as events."""
 
 from __future__ import annotations
 
@@ -43,16 +43,16 @@ from labkit.results.store import Run
 DEADLINE_S = 60.0
 WATCH_INTERVAL_S = 0.05
 MOST_STEPS = 400
-_SLOT = """
+_SLOT_SQL = """
 SELECT wal_status, safe_wal_size, pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint AS retained_bytes
 FROM pg_replication_slots WHERE slot_name = %s"""
-_BROKEN = ("can no longer", "been removed", "been invalidated")
+_MISSING_WAL_PHRASES = ("can no longer", "been removed", "been invalidated")
 
 
 def streaming_replication(parameters: StreamingReplication) -> Run:
-    """Drive every step and return the run. Settings that a step changes are put back.
+    """Run every step and return the run. Settings that a step changes are restored.
 
-    With `run_id` nothing is driven: the recorded run is returned. Raises LabkitError; the run is then marked failed.
+    With `run_id`, return the recorded run instead. Raises LabkitError, and then marks the run as failed.
     """
     p = parameters
     if p.run_id:
@@ -64,9 +64,9 @@ def streaming_replication(parameters: StreamingReplication) -> Run:
             connection.execute("DROP TABLE IF EXISTS replication_lesson")
             connection.execute("CREATE TABLE replication_lesson (id bigint PRIMARY KEY, filling text NOT NULL)")
         cluster.wait_for_catchup(DEADLINE_S)
-        _note_topology(run, cluster, "before")
+        _record_topology(run, cluster, "before")
         with waiting("writing, and watching the WAL move", about_s=p.write_load_s + 1):
-            _watch_positions(run, cluster, p.write_load_s)
+            _record_wal_positions(run, cluster, p.write_load_s)
         about_s = len(p.levels) * (0.5 + p.commits * p.interval_ms / 1e3)
         with accounted(run, cluster), waiting("committing rows, and reading them on the replicas", about_s=about_s):
             for number, level in enumerate(p.levels):
@@ -75,19 +75,19 @@ def streaming_replication(parameters: StreamingReplication) -> Run:
             _provoke_conflict(run, cluster)
         with waiting("leaving a replica down for too long, and rebuilding it", about_s=5):
             _lose_slot(run, cluster, p)
-        _note_topology(run, cluster, "after")
+        _record_topology(run, cluster, "after")
         run.mark("measured")
     return run
 
 
-def _note_topology(run: Run, cluster: Cluster, when: str) -> None:
-    """Roles, positions, pg_stat_replication and slots."""
+def _record_topology(run: Run, cluster: Cluster, when: str) -> None:
+    """Record each node's role and WAL position, and the rows of pg_stat_replication and pg_replication_slots."""
     for node in cluster.nodes:
         position = node.lsn()
         run.note(NodeSeen(when=when, node=node.name, role=position.role, position=str(position)))
     for row in cluster.replication():
-        seen = {name: row[name] for name in ("application_name", "state", "sync_state")}
-        run.note(FollowerSeen(when=when, **seen))
+        columns = {name: row[name] for name in ("application_name", "state", "sync_state")}
+        run.note(FollowerSeen(when=when, **columns))
     with cluster.primary().session() as connection:
         rows = connection.execute(
             "SELECT slot_name, active, wal_status FROM pg_replication_slots ORDER BY 1"
@@ -96,18 +96,18 @@ def _note_topology(run: Run, cluster: Cluster, when: str) -> None:
         run.note(SlotSeen(when=when, slot=slot, active=active, wal_status=status))
 
 
-def _watch_positions(run: Run, cluster: Cluster, load_s: float) -> None:
-    """Write for some seconds; how far each position of each replica is behind the primary, every 50 ms."""
+def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
+    """Write for `load_s`, and record every 50 ms how far each replica's WAL positions are behind the primary."""
     primary = cluster.primary()
-    ending = threading.Event()
-    writer = threading.Thread(target=_write, args=(primary, ending), daemon=True)
+    stop = threading.Event()
+    writer = threading.Thread(target=_write_until_stopped, args=(primary, stop), daemon=True)
     begun = time.monotonic()
     with primary.session() as connection:
         writer.start()
         # A second after the load shows how the replicas catch up.
         while (elapsed := time.monotonic() - begun) < load_s + 1:
             if elapsed >= load_s:
-                ending.set()
+                stop.set()
             position = sql.wal_position(connection)
             now = position.written or 0
             for row in sql.replication(connection):
@@ -122,20 +122,20 @@ def _watch_positions(run: Run, cluster: Cluster, load_s: float) -> None:
                         second=elapsed,
                         node=row["application_name"],
                         wal_bytes=now,
-                        loaded=not ending.is_set(),
+                        loaded=not stop.is_set(),
                         **behind,
                         **lags,
                     )
                 )
-            time.sleep(WATCH_INTERVAL_S)  # the pace of the samples
+            time.sleep(WATCH_INTERVAL_S)  # the sampling interval
     writer.join(DEADLINE_S)
     cluster.wait_for_catchup(DEADLINE_S)
 
 
-def _write(primary: Node, ending: threading.Event) -> None:
+def _write_until_stopped(primary: Node, stop: threading.Event) -> None:
     with primary.connect() as connection:
         first = 1
-        while not ending.is_set():
+        while not stop.is_set():
             connection.execute(
                 "INSERT INTO replication_lesson SELECT i, repeat('x', 500) FROM generate_series(%s::bigint, %s) i",
                 (first, first + 499),
@@ -144,27 +144,30 @@ def _write(primary: Node, ending: threading.Event) -> None:
 
 
 def _time_visibility(run: Run, cluster: Cluster, p: StreamingReplication, number: int, level: Level) -> None:
-    """Commit rows one by one; when the client knew of each commit, and when each replica first showed its row."""
+    """Commit rows one by one, and record how long after its acknowledgement each row appears on each replica."""
     primary = cluster.primary()
     replicas = [node for node in cluster.nodes if node is not primary]
     names = ", ".join(node.name for node in replicas)
-    with _changed(primary, {"synchronous_standby_names": f"FIRST 1 ({names})"}), primary.session() as connection:
+    with (
+        _temporary_settings(primary, {"synchronous_standby_names": f"FIRST 1 ({names})"}),
+        primary.session() as connection,
+    ):
         _wait_synchronous(cluster, replicas[0])
         connection.execute("TRUNCATE replication_lesson")
         cluster.wait_for_catchup(DEADLINE_S)
-        watchers = [_Watcher(node, p.commits) for node in replicas]
+        watchers = [_VisibilityPoller(node, p.commits) for node in replicas]
         connection.execute(SQL("SET synchronous_commit = {}").format(Literal(level)))
-        asked, known = [], []
+        sent_ns, acknowledged_ns = [], []
         from_ns = run.now_ns()
         for i in range(1, p.commits + 1):
-            asked.append(time.monotonic_ns())
+            sent_ns.append(time.monotonic_ns())
             connection.execute("INSERT INTO replication_lesson VALUES (%s, 'x')", (i,))
-            known.append(time.monotonic_ns())
-            time.sleep(p.interval_ms / 1000)  # the pace of the load
+            acknowledged_ns.append(time.monotonic_ns())
+            time.sleep(p.interval_ms / 1000)  # the interval between commits
         to_ns = run.now_ns()
         for watcher in watchers:
             watcher.join()
-    latency_ms = [(done - begun) / 1e6 for begun, done in zip(asked, known, strict=True)]
+    latency_ms = [(done - begun) / 1e6 for begun, done in zip(sent_ns, acknowledged_ns, strict=True)]
     seconds = (to_ns - from_ns) / 1e9
     run.note(Commits(level=level, synchronous=replicas[0].name, latency_ms=latency_ms, seconds=seconds))
     for watcher in watchers:
@@ -172,8 +175,8 @@ def _time_visibility(run: Run, cluster: Cluster, p: StreamingReplication, number
             Visibility(
                 level=level,
                 node=watcher.node.name,
-                stale_ms=[(watcher.seen[i] - done) / 1e6 for i, done in enumerate(known, start=1)],
-                missed_ms=[(watcher.missed[i] - done) / 1e6 for i, done in enumerate(known, start=1)],
+                stale_ms=[(watcher.seen[i] - done) / 1e6 for i, done in enumerate(acknowledged_ns, start=1)],
+                missed_ms=[(watcher.missed[i] - done) / 1e6 for i, done in enumerate(acknowledged_ns, start=1)],
                 resolution_ms=watcher.resolution_ms,
             )
         )
@@ -191,62 +194,71 @@ def _time_visibility(run: Run, cluster: Cluster, p: StreamingReplication, number
     )
 
 
-class _Watcher:
-    """Asks one replica as fast as it answers which rows it shows; `seen` and `missed` bound when each appeared.
+class _VisibilityPoller:
+    """A thread that polls one replica as fast as possible, to bound the time at which each row became visible.
 
-    seen: row -> when the first answer that had it came. missed: row -> when the last question was asked whose answer
-    did not have it: at that time it was not visible yet.
+    `seen` maps a row to the arrival of the first response that contained it. `missed` maps a row to the start of the
+    last query that did not return it, when the row was not visible yet.
     """
 
     def __init__(self, node: Node, last: int) -> None:
         self.node, self.seen, self.missed = node, dict[int, int](), dict[int, int]()
         self.resolution_ms = 0.0
         self._last = last
-        self._problem: Exception | None = None
+        self._error: Exception | None = None
         self._ready = threading.Event()
-        self._thread = threading.Thread(target=self._watch, daemon=True)
+        self._thread = threading.Thread(target=self._poll, daemon=True)
         self._thread.start()
         self._ready.wait(DEADLINE_S)
 
-    def _watch(self) -> None:
+    def _poll(self) -> None:
         try:
             with self.node.connect() as connection, connection.cursor() as cursor:
-                asked, began = 0, time.monotonic()
+                queries, began = 0, time.monotonic()
                 before_ns = time.monotonic_ns()
-                give_up = began + DEADLINE_S + self._last
-                while len(self.seen) < self._last and time.monotonic() < give_up:
-                    asked_ns = time.monotonic_ns()
+                deadline = began + DEADLINE_S + self._last
+                while len(self.seen) < self._last and time.monotonic() < deadline:
+                    sent_ns = time.monotonic_ns()
                     row = cursor.execute("SELECT coalesce(max(id), 0) FROM replication_lesson", prepare=True).fetchone()
-                    answered = time.monotonic_ns()
+                    received_ns = time.monotonic_ns()
                     self._ready.set()
-                    asked += 1
+                    queries += 1
                     for i in range(len(self.seen) + 1, (row[0] if row else 0) + 1):
-                        self.seen[i], self.missed[i] = answered, before_ns
-                    before_ns = asked_ns
-                self.resolution_ms = (time.monotonic() - began) / asked * 1e3
+                        self.seen[i], self.missed[i] = received_ns, before_ns
+                    before_ns = sent_ns
+                self.resolution_ms = (time.monotonic() - began) / queries * 1e3
         except (ClusterError, psycopg.Error) as error:
-            self._problem = error
+            self._error = error
             self._ready.set()
 
     def join(self) -> None:
-        """Until every row was seen. Raises ClusterError if one never was."""
+        """Wait until every row has been seen. Raises ClusterError if a row never appears."""
         self._thread.join(2 * DEADLINE_S)
-        if self._problem is not None or len(self.seen) < self._last:
+        if self._error is not None or len(self.seen) < self._last:
             raise ClusterError(
                 f"only {len(self.seen)} of {count(self._last, 'commit')} became visible: "
-                f"{self._problem or 'it is behind'}",
+                f"{self._error or 'it is behind'}",
                 node=self.node.name,
                 log_tail=self.node.control.log_tail(),
             )
 
 
 def _provoke_conflict(run: Run, cluster: Cluster) -> None:
-    """A long read on a replica against VACUUM on the primary, without the protection that labkit's settings give."""
+    """Cause a recovery conflict: VACUUM on the primary during a long replica read, with hot_standby_feedback off."""
     primary = cluster.primary()
     replica = next(node for node in cluster.nodes if node is not primary)
-    exposed = {"hot_standby_feedback": "off", "max_standby_streaming_delay": "200ms"}
-    with _changed(replica, exposed), contextlib.closing(replica.connect()) as reader, primary.session() as writer:
-        wait_until(lambda: replica.settings(list(exposed)) == exposed, DEADLINE_S, "the settings to hold", replica)
+    unprotected = {"hot_standby_feedback": "off", "max_standby_streaming_delay": "200ms"}
+    with (
+        _temporary_settings(replica, unprotected),
+        contextlib.closing(replica.connect()) as reader,
+        primary.session() as writer,
+    ):
+        wait_until(
+            lambda: replica.settings(list(unprotected)) == unprotected,
+            DEADLINE_S,
+            "the settings to take effect",
+            replica,
+        )
         reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         reader.execute("SELECT count(*) FROM replication_lesson")
         # Keep a statement in flight. A conflict would terminate an idle transaction's session instead, and the
@@ -272,23 +284,23 @@ def _provoke_conflict(run: Run, cluster: Cluster) -> None:
                 sqlstate=error.sqlstate,
                 message=error.message_primary,
                 detail=error.message_detail or "",
-                hot_standby_feedback=exposed["hot_standby_feedback"],
-                max_standby_streaming_delay=exposed["max_standby_streaming_delay"],
+                hot_standby_feedback=unprotected["hot_standby_feedback"],
+                max_standby_streaming_delay=unprotected["max_standby_streaming_delay"],
             )
         )
 
 
 def _lose_slot(run: Run, cluster: Cluster, p: StreamingReplication) -> None:
-    """Stop a replica and write until its slot is lost; start it, see what it says, and rebuild it."""
+    """Stop a replica and write WAL until its slot is lost. Then start it, record its error, and rebuild it."""
     primary = cluster.primary()
     replica = cluster.nodes[-1] if cluster.nodes[-1] is not primary else cluster.nodes[0]
     keeper = providers.provider(p.provider)
     assert isinstance(keeper, ReplicaKeeper)
     replica.control.stop()
     limits = {"max_slot_wal_keep_size": f"{p.slot_keep_mb}MB", "wal_keep_size": "0"}
-    with _changed(primary, limits), primary.session() as connection:
+    with _temporary_settings(primary, limits), primary.session() as connection:
         for _ in range(MOST_STEPS):
-            status, safe, retained = connection.execute(_SLOT, (replica.name,)).fetchone() or (None, None, None)
+            status, safe, retained = connection.execute(_SLOT_SQL, (replica.name,)).fetchone() or (None, None, None)
             run.note(SlotStep(node=replica.name, wal_status=status, safe_wal_bytes=safe, retained_bytes=retained))
             if status in ("lost", None):
                 break
@@ -297,7 +309,7 @@ def _lose_slot(run: Run, cluster: Cluster, p: StreamingReplication) -> None:
             connection.execute("CHECKPOINT")
         replica.control.start()
         replica.wait_ready(DEADLINE_S)
-        line = wait_until(lambda: _complaint(replica), DEADLINE_S, "the replica to miss its WAL", replica)
+        line = wait_until(lambda: _find_missing_wal_error(replica), DEADLINE_S, "the replica to miss its WAL", replica)
         assert line is not None
         run.note(Broken(node=replica.name, line=line, role=replica.role()))
     begun = time.monotonic()
@@ -306,10 +318,11 @@ def _lose_slot(run: Run, cluster: Cluster, p: StreamingReplication) -> None:
     cluster.wait_for_catchup(DEADLINE_S)
 
 
-def _complaint(replica: Node) -> str | None:
+def _find_missing_wal_error(replica: Node) -> str | None:
+    """Return the replica's latest log line about missing WAL or an invalidated slot, if any."""
     lines = replica.control.log_tail(50).splitlines()
-    refused = [line for line in lines if "ERROR:" in line or "FATAL:" in line]
-    return next((line for line in reversed(refused) if any(words in line for words in _BROKEN)), None)
+    errors = [line for line in lines if "ERROR:" in line or "FATAL:" in line]
+    return next((line for line in reversed(errors) if any(words in line for words in _MISSING_WAL_PHRASES)), None)
 
 
 def _wait_synchronous(cluster: Cluster, replica: Node) -> None:
@@ -321,8 +334,8 @@ def _wait_synchronous(cluster: Cluster, replica: Node) -> None:
 
 
 @contextlib.contextmanager
-def _changed(node: Node, settings: Mapping[str, str]) -> Iterator[None]:
-    """Settings that hold while the with-block runs."""
+def _temporary_settings(node: Node, settings: Mapping[str, str]) -> Iterator[None]:
+    """Apply settings for the duration of the with-block, then reset them."""
     node.configure(settings)
     try:
         yield

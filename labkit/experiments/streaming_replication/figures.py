@@ -1,4 +1,4 @@
-"""Positions, lag and visibility over time, as figures."""
+"""Figures of `streaming-replication`: WAL positions, replication lag, and the visibility of new rows over time."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from labkit.results.schema.events import Commits, Position, Visibility
 from labkit.results.store import Run
 
 T = TypeVar("T")
-_POSITIONS = {"sent": (BLUE, "-"), "write": (ORANGE, "--"), "flush": (GREEN, "-."), "replay": (VERMILLION, ":")}
+_LINE_STYLES = {"sent": (BLUE, "-"), "write": (ORANGE, "--"), "flush": (GREEN, "-."), "replay": (VERMILLION, ":")}
 
 
 def behind(frame: pd.DataFrame, ax: Axes) -> Axes:
-    """How far the positions of one replica are behind the end of the primary's WAL. `frame`: its `position` events."""
-    for name, (colour, dashes) in _POSITIONS.items():
+    """Plot how far one replica's WAL positions are behind the primary. `frame` holds its `position` events."""
+    for name, (colour, dashes) in _LINE_STYLES.items():
         ax.plot(frame["second"], frame[f"{name}_behind_bytes"] / MIB, dashes, label=name, color=colour)
     ax.set_ylabel("MiB behind")
     ax.set_ylim(bottom=0)
@@ -31,49 +31,50 @@ def behind(frame: pd.DataFrame, ax: Axes) -> Axes:
 
 
 def positions(run: Run) -> Sheet:
-    """Sent, written, flushed and replayed WAL under write load, one panel per replica."""
-    what = "WAL positions of each replica behind the primary under write load"
-    return _panels(_positions(run), behind, _SECOND, what)
+    """Plot sent, written, flushed and replayed WAL under write load, one panel per replica."""
+    alt = "WAL positions of each replica behind the primary under write load"
+    return _stack_panels(_positions_by_replica(run), behind, _TIME_LABEL, alt)
 
 
 def lags(run: Run) -> Sheet:
-    """write_lag, flush_lag and replay_lag as the primary measures them, one panel per replica."""
+    """Plot write_lag, flush_lag and replay_lag from pg_stat_replication, one panel per replica."""
 
-    def draw(mine: pd.DataFrame, ax: Axes) -> Axes:
+    def draw(of_node: pd.DataFrame, ax: Axes) -> Axes:
         for name in ("write", "flush", "replay"):
-            colour, dashes = _POSITIONS[name]
-            ax.plot(mine["second"], 1e3 * mine[f"{name}_lag_s"], dashes, label=name, color=colour)
+            colour, dashes = _LINE_STYLES[name]
+            ax.plot(of_node["second"], 1e3 * of_node[f"{name}_lag_s"], dashes, label=name, color=colour)
         ax.set_ylabel("lag, ms")
         ax.set_ylim(bottom=0)
         return ax
 
-    return _panels(_positions(run), draw, _SECOND, "Write, flush and replay lag of each replica")
+    return _stack_panels(_positions_by_replica(run), draw, _TIME_LABEL, "Write, flush and replay lag of each replica")
 
 
-_SECOND = "seconds since the writing began"
+_TIME_LABEL = "seconds since the writing began"
 
 
-def _positions(run: Run) -> list[tuple[str, pd.DataFrame]]:
-    """Replica -> its positions over time; what the primary did not say is NaN."""
+def _positions_by_replica(run: Run) -> list[tuple[str, pd.DataFrame]]:
+    """Return each replica's name and WAL positions over time. Values that the primary did not report are NaN."""
     frame = pd.DataFrame([position.model_dump() for position in noted(run, Position)])
     numbers = [name for name in frame if str(name).endswith(("_behind_bytes", "_lag_s"))]
-    return [(str(node), mine) for node, mine in frame.astype(dict.fromkeys(numbers, float)).groupby("node")]
+    return [(str(node), of_node) for node, of_node in frame.astype(dict.fromkeys(numbers, float)).groupby("node")]
 
 
 def visible(run: Run) -> Sheet:
-    """The share of rows that a read found, by how long after the commit it was sent.
+    """Plot the share of rows that a read found, by the time between the commit and the read.
 
-    One panel per replica, one line per level, from `missed_for_ms`: what lies at 0 is found at once, as the table says.
+    There is one panel per replica and one line per level, based on `missed_for_ms`. The value at 0 is the share that
+    the table reports as found at once.
     """
-    longest_ms = max(1.0, *(missed_for_ms(seen).max() for seen in noted(run, Visibility)))
+    longest_ms = max(1.0, *(missed_for_ms(visibility).max() for visibility in noted(run, Visibility)))
 
-    def draw(mine: Sequence[Visibility], ax: Axes) -> Axes:
-        for seen in mine:
-            missed = np.sort(missed_for_ms(seen))
+    def draw(of_node: Sequence[Visibility], ax: Axes) -> Axes:
+        for visibility in of_node:
+            missed = np.sort(missed_for_ms(visibility))
             at_once = int((missed == 0).sum())
             share = np.arange(at_once, len(missed) + 1) / len(missed)
             x, y = [0.0, *missed[at_once:], longest_ms], [*share, 1.0]
-            ax.step(x, y, where="post", label=seen.level, **level_style(seen.level))
+            ax.step(x, y, where="post", label=visibility.level, **level_style(visibility.level))
         ax.axvline(0, color=BLACK, linewidth=0.8)
         ax.set_xscale("symlog", linthresh=1)
         ax.xaxis.set_major_formatter(PLAIN)
@@ -83,21 +84,21 @@ def visible(run: Run) -> Sheet:
         return ax
 
     synchronous = {commits.synchronous for commits in noted(run, Commits)}
-    nodes = grouped(noted(run, Visibility), lambda seen: seen.node)
-    panels = [(f"{node} ({'' if node in synchronous else 'a'}synchronous)", mine) for node, mine in nodes.items()]
+    nodes = grouped(noted(run, Visibility), lambda visibility: visibility.node)
+    panels = [(f"{node} ({'' if node in synchronous else 'a'}synchronous)", of_node) for node, of_node in nodes.items()]
     words = "ms from the commit to the read (linear to 1 ms, then logarithmic)"
     alt = "Share of rows that reads found on each replica, by the time between commit and read"
-    return _panels(panels, draw, words, alt)
+    return _stack_panels(panels, draw, words, alt)
 
 
-def _panels(groups: Sequence[tuple[str, T]], draw: Callable[[T, Axes], Axes], below: str, alt: str) -> Sheet:
-    """One panel per group, one above the other, on the same axes; `below` says what the horizontal one is."""
+def _stack_panels(groups: Sequence[tuple[str, T]], draw: Callable[[T, Axes], Axes], xlabel: str, alt: str) -> Sheet:
+    """Stack one panel per group, with shared axes."""
     with new_sheet(1.9 * len(groups) + 0.8) as sheet:
         axes = sheet.subplots(len(groups), 1, squeeze=False, sharex=True, sharey=True)[:, 0]
-        for ax, (name, mine) in zip(axes, groups, strict=True):
-            draw(mine, ax)
+        for ax, (name, data) in zip(axes, groups, strict=True):
+            draw(data, ax)
             ax.set_title(name, loc="left")
-        axes[-1].set_xlabel(below)
+        axes[-1].set_xlabel(xlabel)
         handles, labels = axes[0].get_legend_handles_labels()
         sheet.legend(handles, labels, loc="outside upper center", ncols=len(labels), columnspacing=1.2)
     sheet.alt = alt

@@ -1,4 +1,4 @@
-"""What a run of streaming-replication says: frames and tables."""
+"""Results of a `streaming-replication` run, as DataFrames and formatted tables."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from labkit.results.schema.events import (
 from labkit.results.store import Run
 
 E = TypeVar("E", bound=Event)
-_STATUS = {
+_WAL_STATUS_MEANINGS = {
     "reserved": "within max_wal_size",
     "extended": "beyond max_wal_size, still kept",
     "unreserved": "may go at the next checkpoint",
@@ -39,50 +39,57 @@ _STATUS = {
 
 
 def noted(run: Run, kind: type[E]) -> list[E]:
-    """The events of one kind, in order. Raises RunUnreadable if there are none, RunDamaged if there must have been."""
-    found, name = run.events_of(kind), kind.model_fields["kind"].default
-    if not found and run.status == "complete":
-        raise RunDamaged(f"{run.id} is complete, and its events.jsonl holds nothing of {name!r}: events are missing")
-    if not found:
-        raise RunUnreadable(f"{run.id} was cut off before it noted anything of {name!r}")
-    return found
+    """Return the events of one kind, in order.
+
+    If there are none, raises RunDamaged for a complete run and RunUnreadable for any other.
+    """
+    events, name = run.events_of(kind), kind.model_fields["kind"].default
+    if not events and run.status == "complete":
+        raise RunDamaged(f"{run.id} is complete, and its events.jsonl has no {name!r} event: events are missing")
+    if not events:
+        raise RunUnreadable(f"{run.id} was interrupted before it recorded any {name!r} event")
+    return events
 
 
 def differences(run: Run) -> pd.DataFrame:
-    """One row per level of synchronous_commit and replica: for how long after its commit a row was missed there.
+    """Return how long rows stayed invisible after their commit, with one row per synchronous_commit level and replica.
 
-    level, node: str. synchronous: bool, whether commits may wait for this replica. commits: int. visible_share: float,
-    rows that no read missed that was sent after the client knew of the commit: a client that reads its own write found
-    them at once. p50_ms, p95_ms, p99_ms, max_ms: float, over all rows, the time from that moment to the last read that
-    was sent and missed the row; 0 if none did. resolution_ms: float, between two reads: a row may have been missed for
-    so much longer. answered_p50_ms: float, to the first answer that had the row, its way and the pause before it
-    included: no row was there later.
+    Columns: level, node, synchronous (whether commits may wait for this replica) and commits. visible_share is the
+    share of rows that every read after the acknowledgement found, so that a client would have read its own write.
+    p50_ms, p95_ms, p99_ms and max_ms give, over all rows, the time from the acknowledgement to the start of the last
+    read that missed the row (0 if none did). resolution_ms is the time between two reads, by which these times may be
+    too low. answered_p50_ms is an upper bound: the time to the first response that contained the row, including the
+    round trip and the pause before it.
     """
     synchronous = {commits.level: commits.synchronous for commits in noted(run, Commits)}
     rows = []
-    for seen in noted(run, Visibility):
-        missed = missed_for_ms(seen)
+    for visibility in noted(run, Visibility):
+        missed = missed_for_ms(visibility)
         p50, p95, p99, slowest = percentiles(missed, 50, 95, 99, 100).tolist()
         rows.append(
-            {"level": seen.level, "node": seen.node, "synchronous": synchronous[seen.level] == seen.node}
+            {
+                "level": visibility.level,
+                "node": visibility.node,
+                "synchronous": synchronous[visibility.level] == visibility.node,
+            }
             | {"commits": len(missed), "visible_share": float((missed == 0).mean())}
             | {"p50_ms": p50, "p95_ms": p95, "p99_ms": p99, "max_ms": slowest}
-            | {"resolution_ms": seen.resolution_ms, "answered_p50_ms": percentile(seen.stale_ms, 50)}
+            | {"resolution_ms": visibility.resolution_ms, "answered_p50_ms": percentile(visibility.stale_ms, 50)}
         )
     return pd.DataFrame(rows)
 
 
 def missed_for_ms(seen: Visibility) -> npt.NDArray[np.float64]:
-    """How long after its commit each row was still missed by a read; 0 where every read sent after it found the row.
+    """Return how long after its commit each row was still missed by a read, or 0 if no later read missed it.
 
-    Not `stale_ms`, the first answer that had the row: every read takes its time and comes a while after the one before,
-    so the first answer comes after the commit also where no read can miss the row.
+    This differs from `stale_ms`, the time of the first response that contained the row. Reads take time and run one
+    after another, so `stale_ms` is positive even where no read can miss the row.
     """
     return np.asarray(seen.missed_ms, dtype=np.float64).clip(0)
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """One row per level: what a commit costs. workload: `commit`. arm: the level. requests_per_s, p50_ms, p99_ms."""
+    """Return the commit cost of each level: workload (`commit`), arm (the level), requests_per_s, p50_ms, p99_ms."""
     rows = []
     for commits in noted(run, Commits):
         count = len(commits.latency_ms)
@@ -95,12 +102,12 @@ def headline(run: Run) -> pd.DataFrame:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """`differences` to read, beside what the commit itself took."""
+    """Return `differences` formatted for display, next to the commit latency."""
     cost = {row.arm: row.p50_ms for row in each(headline(run))}
     rows = {
         (row.level, f"{row.node}{' (synchronous)' if row.synchronous else ''}"): {
             "commit, p50 ms": number(cost[row.level]),
-            "own write found at once": _at_once(row),
+            "own write found at once": _format_found_at_once(row),
             "still missed after, p50 ms": number(row.p50_ms),
             "p95 ms": number(row.p95_ms),
             "p99 ms": number(row.p99_ms),
@@ -113,64 +120,64 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def topology(run: Run, when: str = "before") -> pd.DataFrame:
-    """Roles and positions, and what the primary says of each replica. when: `before` or `after` the lesson."""
+    """Return each node's role, WAL position, replication state and slot. `when` is `before` or `after` the steps."""
     rows: dict[str, dict[str, object]] = {}
     for node in noted(run, NodeSeen):
         if node.when == when:
             rows[node.node] = {"role": node.role, "position": node.position}
-    for other in noted(run, FollowerSeen):
-        if other.when == when and other.application_name in rows:
-            rows[other.application_name] |= {"state": other.state, "sync_state": other.sync_state}
+    for follower in noted(run, FollowerSeen):
+        if follower.when == when and follower.application_name in rows:
+            rows[follower.application_name] |= {"state": follower.state, "sync_state": follower.sync_state}
     for slot in noted(run, SlotSeen):
         if slot.when == when and slot.slot in rows:
             rows[slot.slot] |= {"slot active": slot.active, "slot wal_status": slot.wal_status}
     columns = ["role", "position", "state", "sync_state", "slot active", "slot wal_status"]
-    found = pd.DataFrame.from_dict(rows, orient="index", columns=columns, dtype=object)
-    return Words(found.rename_axis("node").fillna(UNKNOWN))
+    frame = pd.DataFrame.from_dict(rows, orient="index", columns=columns, dtype=object)
+    return Words(frame.rename_axis("node").fillna(UNKNOWN))
 
 
 def slot_steps(run: Run) -> pd.DataFrame:
-    """What the slot of a replica that is down keeps, step by step."""
+    """Return the WAL retained by a stopped replica's slot, and its wal_status, as the WAL grows."""
     rows = [
         {
-            "kept by the slot, MiB": _mib(step.retained_bytes),
-            "left until it is lost, MiB": _mib(step.safe_wal_bytes),
+            "kept by the slot, MiB": _format_mib(step.retained_bytes),
+            "left until it is lost, MiB": _format_mib(step.safe_wal_bytes),
             "wal_status": step.wal_status,
-            "meaning": _STATUS.get(step.wal_status or "", ""),
+            "meaning": _WAL_STATUS_MEANINGS.get(step.wal_status or "", ""),
         }
         for step in noted(run, SlotStep)
     ]
     return Words(rows)
 
 
-def _mib(size_bytes: int | None) -> str:
+def _format_mib(size_bytes: int | None) -> str:
     return UNKNOWN if size_bytes is None else number(size_bytes / MIB)
 
 
 def broken(run: Run) -> pd.DataFrame:
-    """What the replica without its slot wrote, and how long rebuilding it took."""
-    said, rebuilt = noted(run, Broken)[0], noted(run, Rebuilt)[0]
-    facts = {"node": said.node, "its log": said.line.strip(), "role meanwhile": said.role}
+    """Return the error that the replica logged after it lost its slot, and how long rebuilding it took."""
+    failure, rebuilt = noted(run, Broken)[0], noted(run, Rebuilt)[0]
+    facts = {"node": failure.node, "its log": failure.line.strip(), "role meanwhile": failure.role}
     return Words({"": facts | {"rebuilt in": f"{number(rebuilt.seconds)} s"}})
 
 
 def conflict(run: Run) -> pd.DataFrame:
-    """The read that replay cancelled."""
+    """Return the details of the read that a recovery conflict cancelled."""
     cancelled = noted(run, Conflict)[0]
-    said = {name: getattr(cancelled, name) for name in ("node", "sqlstate", "message", "detail")}
+    error = {name: getattr(cancelled, name) for name in ("node", "sqlstate", "message", "detail")}
     settings = {name: getattr(cancelled, name) for name in ("hot_standby_feedback", "max_standby_streaming_delay")}
-    return Words({"": said | {"after": f"{number(cancelled.after_s)} s"} | settings})
+    return Words({"": error | {"after": f"{number(cancelled.after_s)} s"} | settings})
 
 
-def _at_once(row: Any) -> str:
-    """How many of its own writes a client found: counted, as a share would round 1,999 of 2,000 to all of them."""
+def _format_found_at_once(row: Any) -> str:
+    """Format the writes found at once as a count, because a percentage would round 1,999 of 2,000 to 100 %."""
     return f"{round(row.visible_share * row.commits):,} of {row.commits:,}"
 
 
 def validity(run: Run) -> list[str]:
-    """What makes the run worthless: that it did not come to its end, or a slot that was never lost."""
-    if found := evidence.problems(run):
-        return found
+    """Return the problems that invalidate the run: it did not finish, or the slot was never lost."""
+    if problems := evidence.problems(run):
+        return problems
     last = noted(run, SlotStep)[-1].wal_status
     return [] if last == "lost" else [f"the slot was never lost, its status stayed {last}"]
 

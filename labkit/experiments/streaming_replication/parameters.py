@@ -14,7 +14,7 @@ from labkit.results.schema import LessonBlock
 
 
 class StreamingReplication(OnACluster):
-    """What streaming replication does: positions, lag, staleness, a conflict, and a slot that is lost."""
+    """Observe streaming replication: WAL positions, lag, stale reads, a recovery conflict, and a lost slot."""
 
     experiment = "streaming-replication"
 
