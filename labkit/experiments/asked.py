@@ -1,4 +1,4 @@
-"""What can be asked of every run, whatever its experiment and however far it came. `Run` has these as its members."""
+"""The implementation of `Run.answer`, `Run.table()` and the other methods that work on any run, even a failed one."""
 
 from __future__ import annotations
 
@@ -24,27 +24,27 @@ from labkit.results.schema.answer import Answer
 from labkit.results.schema.base import VerdictText
 from labkit.results.store import Run
 
-_HEADLINE = ["workload", "arm", "requests_per_s", "p99_ms"]
+_HEADLINE_COLUMNS = ["workload", "arm", "requests_per_s", "p99_ms"]
 
 
 def answer(run: Run) -> Answer:
-    """What a run found. If no block was finished, or a table that it needs is missing, the answer says so, and why."""
+    """Return the run's answer. If no block finished or a required table is missing, the answer explains that."""
     try:
         return catalogue.answer(run)
     except RunDamaged:
         raise
     except RunUnreadable as error:
-        says = "Nothing was measured." if evidence.nothing_finished(run) else "What it found is unknown."
+        conclusion = "Nothing was measured." if evidence.nothing_finished(run) else "Its result is unknown."
         return Answer(
             question=catalogue.kind_of(run).question,
-            says="It is still running." if run.state == "running" else says,
+            says="It is still running." if run.state == "running" else conclusion,
             short="no answer",
             problems=tuple(evidence.problems(run)) or (error.reason,),
         )
 
 
 def problem(run: Run) -> str | None:
-    """Why a run did not pass; None if it did."""
+    """Return the reason why a run did not pass, or None if it passed."""
     if run.record.problem:
         return run.record.problem
     try:
@@ -55,7 +55,7 @@ def problem(run: Run) -> str | None:
 
 
 def losses(run: Run) -> list[str]:
-    """That acknowledged rows were lost, as part of a sentence; empty if none was."""
+    """Return a list with one phrase that counts the lost acknowledged rows, or an empty list if none were lost."""
     trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedBlock)]
     lost = [trial.counts.lost for trial in trials if trial.counts is not None and trial.counts.lost]
     if not lost:
@@ -65,16 +65,19 @@ def losses(run: Run) -> list[str]:
 
 
 def text(run: Run) -> str:
-    """What `print` shows of a run: its name and its answer, and why if it did not pass."""
+    """Return the text for `print(run)`: the run's name, its answer, and the reason if it did not pass."""
     try:
-        said = answer(run).heading
-    except LabkitError:  # `problem` says why
-        said = "It has no answer."
-    return f"{run.label or run.id}: {said}" + (f"\nNot passed: {why}" if (why := problem(run)) else "")
+        heading = answer(run).heading
+    except LabkitError:  # `problem` gives the reason below
+        heading = "It has no answer."
+    return f"{run.label or run.id}: {heading}" + (f"\nNot passed: {why}" if (why := problem(run)) else "")
 
 
 def report(run: Run, path: str | Path | None) -> Path:
-    """See `Run.report`."""
+    """Render the report to `path`, else into the run's directory, or into the data directory if that is read-only.
+
+    A run inside the installed package counts as read-only.
+    """
     if path is not None:
         return catalogue.report_at(run, Path(path).expanduser())
     derived = run.path / layout.DERIVED
@@ -85,84 +88,84 @@ def report(run: Run, path: str | Path | None) -> Path:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """The figures of a run's report, one row per workload and arm, of a sweep per step; warns if there is none."""
-    found = _figures(run, steps) if any_blocks.is_sweep(run) else _reported(run)
-    if found.empty:
+    """Return the report's figures, one row per workload and arm (and per step of a sweep). Warn if there are none."""
+    frame = _figures_or_block_medians(run, steps) if any_blocks.is_sweep(run) else _experiment_headline(run)
+    if frame.empty:
         warnings.warn(f"{run.id} has no figures: {problem(run)}", stacklevel=4)
-    if "vus" not in found:
+    if "vus" not in frame:
         users = any_blocks.blocks(run).groupby(["workload", "arm"])["vus"].first().to_dict()
-        found["vus"] = [users.get(key, float("nan")) for key in zip(found["workload"], found["arm"], strict=True)]
-    if "verdict" in found:  # pandas' own type for text would make "false" true
-        found["verdict"] = pd.Series([VerdictText(word) for word in found["verdict"]], found.index, dtype=object)
-    return found.assign(passed=_passed(run, found))
+        frame["vus"] = [users.get(key, float("nan")) for key in zip(frame["workload"], frame["arm"], strict=True)]
+    if "verdict" in frame:  # with pandas' string dtype, the verdict "false" would be truthy
+        frame["verdict"] = pd.Series([VerdictText(word) for word in frame["verdict"]], frame.index, dtype=object)
+    return frame.assign(passed=_passed_column(run, frame))
 
 
-def _passed(run: Run, rows: pd.DataFrame) -> pd.Series[bool] | bool:
-    """Where lost rows are all that is wrong, the arms that lost none pass."""
+def _passed_column(run: Run, rows: pd.DataFrame) -> pd.Series[bool] | bool:
+    """Return the `passed` column. If lost rows are the run's only problem, the arms that lost no rows pass."""
     if "losing" in rows and rows["losing"].any() and problem(run) == "".join(losses(run)):
         return rows["losing"] == 0
     return problem(run) is None
 
 
-def _reported(run: Run) -> pd.DataFrame:
-    return _figures(run, lambda run: catalogue.kind_of(run).findings.headline(run))
+def _experiment_headline(run: Run) -> pd.DataFrame:
+    return _figures_or_block_medians(run, lambda run: catalogue.kind_of(run).findings.headline(run))
 
 
-def _figures(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
-    """The figures. If a table that they need is not kept, it warns and gives medians of the blocks in run.json."""
+def _figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
+    """Return `figures_of(run)`. If a required table is missing, warn and use the medians of the blocks in run.json."""
     if evidence.nothing_finished(run):
-        return pd.DataFrame(columns=_HEADLINE)
+        return pd.DataFrame(columns=_HEADLINE_COLUMNS)
     try:
-        found = figures_of(run)
+        frame = figures_of(run)
     except RunDamaged:
         raise
     except RunUnreadable as error:
         warnings.warn(f"{error.reason}; only the figures in its run.json are known", stacklevel=2)
         keys = ["workload", "arm", *["vus"] * (figures_of is steps)]
-        found = any_blocks.blocks(run).groupby(keys, sort=False)[any_blocks.FIGURES].median().reset_index()
-    return pd.DataFrame(columns=_HEADLINE) if found.empty else found
+        frame = any_blocks.blocks(run).groupby(keys, sort=False)[any_blocks.FIGURES].median().reset_index()
+    return pd.DataFrame(columns=_HEADLINE_COLUMNS) if frame.empty else frame
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """The main figures of a run of any experiment, one row per workload and arm; no row if nothing was measured.
+    """Return the main figures of any run, one row per workload and arm. The frame is empty if nothing was measured.
 
     workload, arm: str. requests_per_s, p99_ms: float. The other columns depend on the experiment; `frames.headline`
-    lists those of a read load. Unlike `run.table()` it pools all rates of max-throughput and all steps of a sweep.
+    lists those of a read load. Unlike `run.table()`, this pools all rates of max-throughput and all steps of a sweep.
     """
     is_load = any(isinstance(block, LoadBlock) for block in run.blocks)
-    return _figures(run, frames.headline) if is_load else _reported(run)
+    return _figures_or_block_medians(run, frames.headline) if is_load else _experiment_headline(run)
 
 
 def requests(run: Run) -> pd.DataFrame:
-    """Every measured request; warns if there is none."""
-    found = single_requests.requests(run)
-    _warn_if_empty(run, found)
-    return found
+    """Return one row per measured request. Warn if there are none."""
+    frame = single_requests.requests(run)
+    _warn_if_empty(run, frame)
+    return frame
 
 
 def per_second(run: Run) -> pd.DataFrame:
-    """The measured requests second by second; warns if there is none."""
-    found = single_requests.per_second(run)
-    _warn_if_empty(run, found)
-    return found
+    """Return the measured requests aggregated by second. Warn if there are none."""
+    frame = single_requests.per_second(run)
+    _warn_if_empty(run, frame)
+    return frame
 
 
 def resources(run: Run) -> pd.DataFrame:
-    """See `Run.resources`."""
-    if (found := frames.by_node(run)).empty:
+    """Return each node's resource usage during the load. Warn if there are no samples."""
+    if (frame := frames.by_node(run)).empty:
         warnings.warn(f"{run.id} has no samples of its nodes during a load", stacklevel=3)
-    return found
+    return frame
 
 
 def plot(run: Run, metrics: str | Sequence[str] | None, options: Mapping[str, Any]) -> Any:
-    """See `Run.plot`."""
+    """Plot the given metrics over time, with the arms side by side."""
     from labkit.analysis import plots  # loads matplotlib
 
     return plots.side_by_side(run, metrics, **options)
 
 
 def mime_bundle(run: Run) -> dict[str, Any]:
-    """Return what a notebook shows of a run, by MIME type."""
+    """Return the run's notebook representations, by MIME type."""
     return catalogue.shown(run)
 
 
@@ -171,13 +174,18 @@ def display(run: Run, bundle: Mapping[str, Any]) -> None:
     catalogue.display(run, bundle)
 
 
-def _warn_if_empty(run: Run, found: pd.DataFrame) -> None:
-    """Whatever is asserted of all rows of an empty frame is true, so it must not go unnoticed."""
-    if not found.empty:
+def _warn_if_empty(run: Run, frame: pd.DataFrame) -> None:
+    """Warn about an empty frame, because any assertion about all of its rows would pass silently."""
+    if not frame.empty:
         return
     if nothing := evidence.nothing_finished(run):
         warnings.warn(nothing.reason, stacklevel=4)
         return
-    there = ["run.answer", "run.table()", "run.blocks", *(f'run.table("{name}")' for name in layout.tables(run.path))]
+    available = [
+        "run.answer",
+        "run.table()",
+        "run.blocks",
+        *(f'run.table("{name}")' for name in layout.tables(run.path)),
+    ]
     why = single_requests.why_none(run)
-    warnings.warn(f"{run.id} has no single requests: {why}. It has {', '.join(there)}", stacklevel=4)
+    warnings.warn(f"{run.id} has no per-request data: {why}. It has {', '.join(available)}", stacklevel=4)

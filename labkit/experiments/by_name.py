@@ -1,4 +1,4 @@
-"""Any experiment by its name: its parameters from a notebook, and a run of it."""
+"""`labkit.run` and `labkit.from_notebook`, which look an experiment up by its name."""
 
 from __future__ import annotations
 
@@ -33,20 +33,20 @@ def run(
         run = labkit.run("failover", mode="ANY 1")
         assert run.passed, run.problem
 
-    The experiments and their parameters are those of the command `labkit run`. `name` may also be what `from_notebook`
-    returns. With `run_id` nothing is driven: the recorded run is returned. `quick=True` is the short version.
-    `executor` is where the load generators run, if they can be spread: docs/more_load.md. `label` names the run, and
-    `note` is kept with it. `expect` takes thresholds: RunError is raised if one is broken.
+    The experiments and their parameters are the same as for the command `labkit run`. `name` may also be the result of
+    `from_notebook`. With `run_id`, nothing is executed and that recorded run is returned. `quick=True` runs the short
+    version. `executor` runs the load generators elsewhere, if the experiment supports it: see docs/more_load.md.
+    `label` names the run, and `note` is stored with it. `expect` takes thresholds; RunError is raised if one is broken.
 
-    Raises BadInput with all that is wrong before anything starts, and another LabkitError if the run cannot be driven
-    to its end. A run that ends but does not pass is returned, unless `fail_if` is given here: see `verdicts`.
+    Raises BadInput, listing every problem, before anything starts, and another LabkitError if the run cannot finish. A
+    run that finishes but does not pass is returned, unless `fail_if` is given here: see `verdicts`.
     """
     values = {key: os.fspath(value) if isinstance(value, os.PathLike) else value for key, value in parameters.items()}
     if isinstance(name, OnServers):
         checked = name.replace(**values) if values else name
     elif isinstance(name, str):
-        kind = catalogue.experiment(name).parameters
-        checked = kind.build(quick.shortened(kind, values))
+        parameter_class = catalogue.experiment(name).parameters
+        checked = parameter_class.build(quick.shortened(parameter_class, values))
     else:
         raise BadInput(f"{name!r} is not the name of an experiment; there are: {', '.join(catalogue.EXPERIMENTS)}")
     thresholds, problems = written.read([expect] if isinstance(expect, str) else expect)
@@ -54,26 +54,30 @@ def run(
     if problems := [*problems, *labels.problems(label, note), *labels.ignored(checked.as_dict(), label, note)]:
         raise BadInput(problems)
     with labels.given(label, note):
-        made = recorded(checked) if checked.run_id else _drive(checked, executor)
+        result = recorded(checked) if checked.run_id else _execute(checked, executor)
     if thresholds:
-        expecting.demand(thresholds, made)
-    if "fail_if" in values:  # a notebook shows its figures first, and asks in its last cell
-        catalogue.verdicts(made, checked.fail_if)
-    return made
+        expecting.demand(thresholds, result)
+    if "fail_if" in values:  # only if passed here: a notebook shows its figures first, and fails in its last cell
+        catalogue.verdicts(result, checked.fail_if)
+    return result
 
 
-def _drive(parameters: OnServers, executor: Executor | None) -> Run:
-    kind = catalogue.experiment(parameters.experiment)
-    drive = getattr(importlib.import_module(f"{kind.package}.drive"), kind.drive or kind.package.rpartition(".")[2])
+def _execute(parameters: OnServers, executor: Executor | None) -> Run:
+    """Import the experiment's drive.py and call its entry function."""
+    experiment = catalogue.experiment(parameters.experiment)
+    drive = getattr(
+        importlib.import_module(f"{experiment.package}.drive"),
+        experiment.drive or experiment.package.rpartition(".")[2],
+    )
     if executor is not None and "executor" not in inspect.signature(drive).parameters:
-        raise BadInput(f"executor: {kind.name} runs its load on this machine; leave it out")
-    made: Run = drive(parameters) if executor is None else drive(parameters, executor=executor)
-    return made
+        raise BadInput(f"executor: {experiment.name} runs its load on this machine; leave it out")
+    result: Run = drive(parameters) if executor is None else drive(parameters, executor=executor)
+    return result
 
 
 def from_notebook(name: str, namespace: Mapping[str, Any]) -> Any:
-    """The parameters of an experiment as a notebook's cells have set them, each as an attribute; pass `globals()`.
+    """Return an experiment's parameters as set by a notebook's cells, each as an attribute. Pass `globals()`.
 
-    Raises BadInput with all that is wrong, misspelt names too.
+    Raises BadInput listing every problem, including misspelt names.
     """
     return catalogue.experiment(name).parameters.from_notebook(namespace)

@@ -1,4 +1,4 @@
-"""The experiments by name, and the answer and the report that each makes of a run."""
+"""The registry of experiments, and the functions that build a run's answer and report through its experiment."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from labkit.analysis.answers import html, text
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook import Output, display_outputs, html_output
-from labkit.analysis.report import findings as in_short
+from labkit.analysis.report import findings as summaries
 from labkit.analysis.words import Sentences
 from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
 from labkit.experiments import collected, from_caller
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from labkit.analysis.thresholds.results import Decisions
 
 T = TypeVar("T")
-_KEPT: WeakKeyDictionary[Run, dict[object, object]] = WeakKeyDictionary()
+_CACHE: WeakKeyDictionary[Run, dict[object, object]] = WeakKeyDictionary()
 
 _FOLDERS = (
     # generated: experiments
@@ -55,7 +55,7 @@ EXPERIMENTS = {experiment.name: experiment for experiment in _ALL}
 
 
 def experiment(name: str) -> Experiment:
-    """The experiment of that name. Raises BadInput listing those that exist."""
+    """Return the experiment with this name. Raises BadInput with a close match or the list of experiments."""
     if name in EXPERIMENTS:
         return EXPERIMENTS[name]
     near = difflib.get_close_matches(name, EXPERIMENTS, n=1)
@@ -64,107 +64,109 @@ def experiment(name: str) -> Experiment:
 
 
 def kind_of(run: Run) -> Experiment | RunKind:
-    """What reads a recorded run. Raises BadInput if it is of an experiment that this labkit does not have."""
+    """Return the declaration whose modules analyse this run. Raises BadInput if its experiment is unknown."""
     return RUN_KINDS.get(run.experiment) or experiment(run.experiment)
 
 
 def answer(run: Run) -> Answer:
-    """What a run found: the question, the answer, the rows that carry it, the doubt, and what to ask next.
+    """Return a run's answer: the question, the conclusion, the supporting rows, warnings and follow-up questions.
 
-    Raises RunUnreadable if nothing of the run was finished.
+    Raises RunUnreadable if no block of the run finished.
     """
     if nothing := evidence.nothing_finished(run):
         raise nothing
     kind = kind_of(run)
-    return in_short.completed(run, kind.findings, _kept(run, kind.answers.answer))
+    return summaries.completed(run, kind.findings, _cached(run, kind.answers.answer))
 
 
 def picture(run: Run) -> Chart | None:
-    """The one figure that shows the answer of a run; None if there is nothing to draw."""
-    return _kept(run, kind_of(run).answers.picture)
+    """Return the chart that illustrates a run's answer, or None if there is nothing to plot."""
+    return _cached(run, kind_of(run).answers.picture)
 
 
-def _kept(run: Run, make: Callable[[Run], T]) -> T:
-    """Made once for a finished run, as long as its record stays the same: one report asks for it several times."""
+def _cached(run: Run, build: Callable[[Run], T]) -> T:
+    """Return `build(run)`, cached while a finished run's record is unchanged. One report needs it several times."""
     if run.status == "started":
-        return make(run)
-    made, key = _KEPT.setdefault(run, {}), (make, run.record.model_dump_json())
-    if key not in made:
-        made[key] = make(run)
-    return cast(T, made[key])
+        return build(run)
+    cache, key = _CACHE.setdefault(run, {}), (build, run.record.model_dump_json())
+    if key not in cache:
+        cache[key] = build(run)
+    return cast(T, cache[key])
 
 
 def verdicts(run: Run, fail_if: FailIf = "never") -> Sentences:
-    """The answer of a run as a list of sentences.
+    """Return the answer of a run as a list of sentences.
 
-    With `fail_if` "invalid" it raises RunError for a run that is not valid; with "disturbed" also for one in which
-    other programs took CPU.
+    With `fail_if="invalid"`, raise RunError for an invalid run. With "disturbed", also raise it if other programs used
+    CPU during the measurement.
     """
     if fail_if not in get_args(FailIf):
         raise BadInput(f"fail_if: {fail_if!r} is not among {', '.join(get_args(FailIf))}")
-    found = run.answer
-    reasons = [f"is not valid: {'; '.join(found.problems)}"] if found.problems and fail_if != "never" else []
-    if fail_if == "disturbed" and in_short.disturbed(run):
-        reasons.append("was disturbed: other programs took CPU while it was measured")
+    run_answer = run.answer
+    reasons = [f"is not valid: {'; '.join(run_answer.problems)}"] if run_answer.problems and fail_if != "never" else []
+    if fail_if == "disturbed" and summaries.disturbed(run):
+        reasons.append("was disturbed: other programs used CPU during the measurement")
     if reasons:
         error = RunError(f"run {run.id} {', and '.join(reasons)} (fail_if is {fail_if})")
         error.exit_code = 1
         raise error
-    return text.sentences(found)
+    return text.sentences(run_answer)
 
 
 def summary(run: Run) -> Summary:
-    """What a script wants to know of a run."""
-    return in_short.summary(run, kind_of(run).findings, answer(run))
+    """Return the machine-readable summary of a run."""
+    return summaries.summary(run, kind_of(run).findings, answer(run))
 
 
 def shown(run: Run) -> dict[str, Any]:
-    """What a notebook shows of a run, by MIME type: its answer, or its state as long as it has none."""
-    state = _state(run)
+    """Return a run's notebook representations by MIME type: its answer, or its state while it has no answer."""
+    state = _status_line(run)
     if run.state == "running":
         return {"text/plain": state}
     try:
-        found, figure = answer(run), picture(run)
-    except LabkitError:  # the cells that read it say what is wrong
+        run_answer, figure = answer(run), picture(run)
+    except LabkitError:  # the cells that read the run will report the error
         return {"text/plain": state}
     return {
-        "text/plain": f"{text.text(found)}\n\n{state}",
-        "text/html": html.in_notebook(found, figure, state),
-        collected.FIGURES_MIME: collected.figures(run, found, changed(run)),
+        "text/plain": f"{text.text(run_answer)}\n\n{state}",
+        "text/html": html.in_notebook(run_answer, figure, state),
+        collected.FIGURES_MIME: collected.figures(run, run_answer, changed(run)),
     }
 
 
 def display(run: Run, bundle: Mapping[str, Any]) -> None:
     """Show a run in a notebook's cell, with text and images in place of the styled HTML of its MIME bundle."""
-    if "text/html" not in bundle:  # it has no answer
+    if "text/html" not in bundle:  # the run has no answer
         display_outputs([Output(bundle)])
         return
-    found, figure = answer(run), picture(run)
-    question = Output({**bundle, **html_output(tag("em", found.question)).data})
+    run_answer, figure = answer(run), picture(run)
+    question = Output({**bundle, **html_output(tag("em", run_answer.question)).data})
     images = figure.outputs() if figure else []
-    display_outputs([question, html.summary_output(found), *images, html.next_output(found, _state(run))])
+    display_outputs(
+        [question, html.summary_output(run_answer), *images, html.next_output(run_answer, _status_line(run))]
+    )
 
 
-def _state(run: Run) -> str:
+def _status_line(run: Run) -> str:
     return f"run {run.id}{f' ({run.label})' * bool(run.label)}: {run.state}"
 
 
 def changed(run: Run) -> dict[str, Scalar]:
-    """The parameters of a run that differ from their defaults. One that labkit no longer has is left out."""
-    usual = {} if run.experiment in RUN_KINDS else defaults(run.experiment)
-    given = {name: value for name, value in run.parameters.items() if name in usual and name != "run_id"}
-    # labkit records no command. One in a run.json is somebody else's, and the line that repeats a run gets pasted.
+    """Return the run's parameters that differ from their defaults, omitting any that labkit no longer has."""
+    default_values = {} if run.experiment in RUN_KINDS else defaults(run.experiment)
+    given = {name: value for name, value in run.parameters.items() if name in default_values and name != "run_id"}
+    # labkit never records shell commands, so one in run.json is untrusted. Mask it: users paste the rerun command.
     given |= {name: from_caller.NOT_RECORDED for name in from_caller.COMMANDS if given.get(name)}
-    return {name: value for name, value in given.items() if value != usual[name]}
+    return {name: value for name, value in given.items() if value != default_values[name]}
 
 
 def defaults(name: str) -> dict[str, Scalar]:
-    """The parameters of an experiment, with their defaults."""
+    """Return the default value of each parameter of an experiment."""
     return {row["name"]: row["default"] for row in experiment(name).parameters.table()}
 
 
 def command(run: Run) -> str:
-    """The line for a shell that drives a run of the same parameters; empty if no experiment made it."""
+    """Return the shell command that repeats a run with the same parameters; empty for a load test or an import."""
     if run.experiment in RUN_KINDS:
         return ""
     words = [f"-p {shlex.quote(f'{name}={value}')}" for name, value in changed(run).items()]
@@ -183,13 +185,14 @@ def report_notebook(run: Run) -> dict[str, Any]:
 def report(run: Run, judged: Decisions | None = None) -> Path:
     """Render the report of a recorded run as one HTML page, and return the page's path.
 
-    A notebook shows the path as a link. The verdicts `judged` stand at the top of the page. The page lies in the run's
-    `derived/`, beside the executed notebook.
+    A notebook shows the path as a link. The threshold verdicts `judged` appear at the top of the page. The page is
+    written to the run's `derived/` directory, next to the executed notebook.
 
-    Raises LabkitError, as the report's cells do, and RunUnreadable if no block was finished. If a part of the run is
-    damaged or missing, the error names it, the run's summary says that all is unknown, and an older page is removed.
+    Raises any LabkitError from the report's cells, and RunUnreadable if no block finished. If a part of the run is
+    damaged or missing, the error names it, the run's summary marks all results as unknown, and an older page is
+    removed.
     """
-    # Only here: the lists of experiments do without it.
+    # Imported lazily, because listing the experiments does not need it.
     from labkit.analysis.report import report as pages
 
     notebook = report_notebook(run)
@@ -204,15 +207,15 @@ def report(run: Run, judged: Decisions | None = None) -> Path:
             for problem in missing:
                 if problem != error.reason:
                     error.add_note(f"Not valid: {problem}.")
-            run.keep_summary(in_short.unknown(run, error.reason))
-            run.page.unlink(missing_ok=True)  # one from before would still claim what it showed
+            run.keep_summary(summaries.unknown(run, error.reason))
+            run.page.unlink(missing_ok=True)  # an older page would still show results that are now unknown
         raise
 
 
 def report_at(run: Run, html: Path) -> Path:
-    """The page of `report` in a file of one's choice; nothing is written into the run's directory.
+    """Render the same page as `report` to the file `html`, without writing to the run's directory.
 
-    Raises BadInput if that file cannot be written, and what `report` raises.
+    Raises BadInput if the file cannot be written, and the same errors as `report`.
     """
     from labkit.analysis.report import report as pages
 

@@ -1,4 +1,4 @@
-"""What a notebook's parameter cell and papermill have set, read from the cells that were executed."""
+"""Reading of parameters from a notebook's executed cells: its parameter cell and the cell that papermill injects."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from typing import Any
 from labkit._internal import tracebacks
 from labkit.errors import BadInput
 
-_INJECTED = "# Parameters"
-_EARLIER_CELL = re.compile(r"(?m)^quick = .*# (the short version|record six short runs now), about")
+_PAPERMILL_HEADER = "# Parameters"
+_V03_PARAMETER_CELL = re.compile(r"(?m)^quick = .*# (the short version|record six short runs now), about")
 RELEASED_DEFAULTS: Mapping[str, Mapping[str, object]] = {
     "failover": {"writers": 4, "before_s": 1.0, "after_s": 0.5},
     "read-scaling": {
@@ -27,69 +27,84 @@ RELEASED_DEFAULTS: Mapping[str, Mapping[str, object]] = {
         "interventions_s": 10.0,
     },
 }
-"""By experiment: values that released notebooks set in place of its defaults. They do not count as a user's edits."""
+"""Values that released notebooks set instead of the defaults, by experiment. They do not count as user edits."""
 
 
 @dataclass(frozen=True)
 class Given:
-    """`values` has the parameters, and the names that were meant to be some. The others say who set them; null
-    sets nothing."""
+    """The parameters found in a notebook, and where each was set.
+
+    `values` also holds names that look like misspelt parameters. `in_cell` are the names set in the parameter cell, and
+    `injected` those that papermill set to a value other than null.
+    """
 
     values: dict[str, Any]
     in_cell: frozenset[str]
     injected: frozenset[str]
     stale: frozenset[str]
-    """Variables from before the parameter cell was last run: a line that was deleted there leaves one."""
+    """Variables left over from an earlier execution of the parameter cell, whose lines have since been deleted."""
     is_earlier_copy: bool
-    """Whether the cell is a lesson's of labkit 0.3. It shows the short version, although a batch runs the full one."""
+    """Whether the cell is from a labkit 0.3 lesson, which shows the quick values even when a batch runs in full."""
 
 
 def read(namespace: Mapping[str, Any], known: Sequence[str]) -> Given:
-    """The parameters among a notebook's variables. Its parameter cell is the last executed one that sets `known[0]`.
+    """Extract the parameters from a notebook's variables.
 
-    papermill only warns about a parameter that the notebook does not have, and Python not at all. A name in the
-    parameter cell that is unlike any parameter may be a variable of one's own: it gets a warning, not an error.
+    The parameter cell is the last executed cell that sets `known[0]`. Misspelt names are detected here, because
+    papermill only warns about an unknown parameter and Python accepts any name. A name that resembles no parameter may
+    be the user's own variable, so it gets a warning instead of an error.
     """
     tracebacks.shorten()
     sources = [source for source in reversed(namespace.get("In", ())) if isinstance(source, str)]
-    injected = _assigned(next((source for source in sources if source.startswith(_INJECTED)), ""))
-    own = [source for source in sources if not source.startswith(_INJECTED)]
-    source = next((each for names in (known[:1], known) for each in own if _assigned(each).keys() & names), "")
-    cell = _assigned(source)
-    misspelt = _misspelt(source, namespace, known)
+    injected = _assignments(next((source for source in sources if source.startswith(_PAPERMILL_HEADER)), ""))
+    user_cells = [source for source in sources if not source.startswith(_PAPERMILL_HEADER)]
+    source = next(
+        (code for names in (known[:1], known) for code in user_cells if _assignments(code).keys() & names), ""
+    )
+    cell = _assignments(source)
+    misspelt = _find_misspelt(source, namespace, known)
     if sources and not namespace.keys() & known:
         warn("No parameter is set, so all have labkit's defaults. Did you skip the parameter cell?")
     values = {name: namespace[name] for name in (*known, *misspelt, *injected) if name in namespace}
     for name in cell.keys() & values.keys():
-        if values[name] is None:  # a notebook may have other defaults than its experiment
+        if values[name] is None:  # use the cell's default, which may differ from the experiment's
             with contextlib.suppress(ValueError):
                 values[name] = ast.literal_eval(cell[name])
-    since = own[: own.index(source) + 1] if source else []
-    stale = values.keys() - {name for each in since for name in _stored(each)} - injected.keys() if source else ()
+    cells_since = user_cells[: user_cells.index(source) + 1] if source else []
+    stale = (
+        values.keys() - {name for code in cells_since for name in _bound_names(code)} - injected.keys()
+        if source
+        else ()
+    )
     by_papermill = frozenset(name for name in injected if namespace.get(name) is not None)
-    return Given(values, frozenset(cell), by_papermill, frozenset(stale), bool(_EARLIER_CELL.search(source)))
+    return Given(values, frozenset(cell), by_papermill, frozenset(stale), bool(_V03_PARAMETER_CELL.search(source)))
 
 
-def _misspelt(source: str, namespace: Mapping[str, Any], known: Sequence[str]) -> list[str]:
-    """The names in a parameter cell that can only have been meant as parameters. Those that may be get a warning."""
+def _find_misspelt(source: str, namespace: Mapping[str, Any], known: Sequence[str]) -> list[str]:
+    """Return the names in a parameter cell that are certainly misspelt parameters, and warn about doubtful ones."""
     tree = ast.parse(source)
-    feeding = {(name, own) for own, value in _assigned(source).items() for name in _names(value, ast.Load)}
-    used, misspelt = _names(tree, ast.Load), []
-    for name in _names(tree, ast.Store):
+    dependencies = {
+        (name, target) for target, value in _assignments(source).items() for name in _variable_names(value, ast.Load)
+    }
+    used, misspelt = _variable_names(tree, ast.Load), []
+    for name in _variable_names(tree, ast.Store):
         if name in known or name not in namespace or name[0] == "_":
             continue
         near = difflib.get_close_matches(name.lower(), known, n=1)
-        is_idle = name not in used and isinstance(namespace[name], str | int | float)
-        if is_idle and difflib.get_close_matches(name, known):
+        is_unused = name not in used and isinstance(namespace[name], str | int | float)
+        if is_unused and difflib.get_close_matches(name, known):
             misspelt.append(name)
-        elif is_idle or (near and (name, near[0]) not in feeding):
+        elif is_unused or (near and (name, near[0]) not in dependencies):
             hint = f" Did you mean `{near[0]}`?" if near else ""
             warn(f"`{name}` is not a parameter of this notebook: labkit does not use it.{hint}")
     return misspelt
 
 
 def given(namespace: Mapping[str, Any], *names: str) -> list[str]:
-    """The parameters of a notebook that drives no experiment, as texts. Raises BadInput."""
+    """Return the values of `names` as strings, for a notebook that runs no experiment.
+
+    Raises BadInput if one is unset or misspelt.
+    """
     values = read(namespace, names).values
     problems = [unknown(name, names) for name in values if name not in names]
     problems += [f"{name}: it is not set; run the parameter cell first" for name in names if values.get(name) is None]
@@ -99,7 +114,7 @@ def given(namespace: Mapping[str, Any], *names: str) -> list[str]:
 
 
 def unknown(name: str, known: Iterable[str]) -> str:
-    """The problem of a name that is no parameter."""
+    """Return the error message for an unknown parameter name, with a suggestion."""
     near = difflib.get_close_matches(name, known, n=1)
     hint = f", did you mean {near[0]!r}?" if near else f"; there are: {', '.join(known)}"
     return f"unknown parameter {name!r}{hint}"
@@ -109,25 +124,25 @@ def warn(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def _names(tree: ast.AST, how: type[ast.expr_context]) -> list[str]:
-    """The names that are read, or those that are set."""
-    names = (node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, how))
+def _variable_names(tree: ast.AST, context: type[ast.expr_context]) -> list[str]:
+    """Return the variable names that `tree` reads (`ast.Load`) or assigns (`ast.Store`)."""
+    names = (node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, context))
     return list(dict.fromkeys(names))
 
 
-def _stored(source: str) -> list[str]:
-    """The names that a cell sets, in whatever way."""
+def _bound_names(source: str) -> list[str]:
+    """Return every name that a cell binds, by any kind of statement."""
     try:
-        return _names(ast.parse(source), ast.Store)
+        return _variable_names(ast.parse(source), ast.Store)
     except SyntaxError:
         return []
 
 
-def _assigned(source: str) -> dict[str, ast.expr]:
-    """What a cell assigns to plain names."""
+def _assignments(source: str) -> dict[str, ast.expr]:
+    """Return a cell's top-level assignments to plain names, as name -> expression."""
     try:
         statements = ast.parse(source).body
-    except SyntaxError:  # IPython keeps such a cell too
+    except SyntaxError:  # IPython's history includes cells with syntax errors
         return {}
     return {
         target.id: statement.value

@@ -1,4 +1,4 @@
-"""Two runs of any experiment, or two sets of runs, as one frame of changes."""
+"""`labkit.compare`: the changes between two runs, or two sets of runs, of any experiment."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from labkit.results.store import Run
 if TYPE_CHECKING:
 
     class ByMetric(pd.DataFrame):
-        """pandas' stubs take `.loc[metric, column]` for one value; here it has one for each workload and arm."""
+        """A DataFrame whose `.loc[metric, column]` is typed as Any: it is a Series, but pandas' stubs say scalar."""
 
         @property
         def loc(self) -> Any: ...
@@ -37,76 +37,82 @@ else:
     ByMetric = pd.DataFrame
 
 Key = tuple[str, str, float]
-"""A workload, an arm, and the users of a sweep's step, else 0."""
+"""Workload, arm, and the number of users in a sweep's step (0 outside a sweep)."""
 _METRICS = (*METRICS, "rto_ms", "lost", "losing", "crashes")
-_SAME = (("p50_ms", "read_p50_ms"), ("p50_ms", "commit_p50_ms"), ("rto_ms", "rto_p50_ms"))
-"""A metric, and what some experiments call it; the first that a table has counts."""
+_METRIC_ALIASES = (("p50_ms", "read_p50_ms"), ("p50_ms", "commit_p50_ms"), ("rto_ms", "rto_p50_ms"))
+"""Pairs of a metric and another column name that some experiments use for it. The first match in a table wins."""
 
 
 def compare(before: Given | Sequence[Given], after: Given | Sequence[Given]) -> ByMetric:
-    """How the figures of `run.table()` changed. A side is a run, its name, several runs, or their label.
+    """Return the changes in the figures of `run.table()`. Each side is a run, its name, several runs, or their label.
 
         assert labkit.compare(before, after).loc["p99_ms", "relative_high"].max() < 0.1
 
-    One row per metric, workload and arm that both sides have; the index is the metric: requests_per_s, p99_ms, rto_ms,
-    lost and others. Sides with one arm each, as failovers have, are compared even if the arms differ. Otherwise a
-    warning names the arms that a run lacks. A sweep has a row for each step, and the column vus.
+    There is one row per metric, workload and arm that both sides have. The index is the metric: requests_per_s, p99_ms,
+    rto_ms, lost and others. Sides with one arm each, such as failovers, are compared even if the arms differ. Otherwise
+    a warning names the arms that a run lacks. A sweep has one row per step, and the column vus.
 
-    workload, arm: str. before, after: float, in the metric's unit; of several runs their geometric mean, or their mean
-    if one is 0. difference: after − before. relative: float, after ÷ before − 1. relative_low, relative_high: its
-    limits. unit: str, what they rest on; n: int, how many of these the smaller side has.
+    workload, arm: str. before, after: float, in the metric's unit; for several runs, their geometric mean, or their
+    arithmetic mean if one is 0. difference: after − before. relative: float, after ÷ before − 1. relative_low,
+    relative_high: its confidence limits. unit: str, the unit of repetition behind the limits. n: int, the number of
+    such units on the smaller side.
 
-    With three runs a side the unit is "run", and the limits are a 95 % interval. With fewer it is "round", which is a
-    round or a trial, and a warning says that the limits leave out the noise between runs. The limits are -1 and inf, so
-    that an assertion on them fails, where a side has fewer than three units, the units are rounds and a run was
-    disturbed, or a figure is 0.
+    With three or more runs per side, the unit is "run" and the limits are a 95 % confidence interval. With fewer, the
+    unit is "round" (a round or a trial), and a warning says that the limits exclude the noise between runs. The limits
+    are -1 and inf, so that an assertion on them fails, if a side has fewer than three units, if the units are rounds
+    and a run was disturbed, or if a figure is 0.
 
-    Raises BadInput if the runs are of different experiments, have nothing in common, are incomplete or are not valid. A
-    run that lost rows is compared even if it is not valid; the limits are then -1 and inf.
+    Raises BadInput if the runs belong to different experiments, have nothing in common, or are incomplete or invalid. A
+    run that lost rows is compared even if it is invalid; the limits are then -1 and inf.
     """
     sides = [as_runs(before), as_runs(after)]
-    _check(*sides)
-    every = [run for side in sides for run in side]
-    of_runs = [[_table(run) for run in side] for side in sides]
-    tables = [pd.concat(side) for side in of_runs]
-    pairs = _pairs(sides, tables)
+    _check_comparable(*sides)
+    all_runs = [run for side in sides for run in side]
+    run_tables = [[_normalized_table(run) for run in side] for side in sides]
+    tables = [pd.concat(side) for side in run_tables]
+    pairs = _match_rows(sides, tables)
     by_run = min(map(len, sides)) >= intervals.FEWEST
-    units = tables if by_run else [pd.concat([_rounds(run) for run in side]) for side in sides]
-    unfit = _unfit(every, by_run)
-    for doubt in (*_left_out(sides, of_runs, pairs), *_doubt(unfit, by_run)):
-        warnings.warn(doubt, stacklevel=_caller())
+    units = tables if by_run else [pd.concat([_per_round_table(run) for run in side]) for side in sides]
+    distrust_reasons = _distrust_reasons(all_runs, by_run)
+    for message in (*_missing_arm_warnings(sides, run_tables, pairs), *_interval_warnings(distrust_reasons, by_run)):
+        warnings.warn(message, stacklevel=_caller_stacklevel())
     metrics = [name for name in _METRICS if all(name in table and table[name].notna().any() for table in tables)]
-    loads = [block for run in every for block in run.blocks if isinstance(block, LoadBlock) and not by_run]
+    loads = [block for run in all_runs for block in run.blocks if isinstance(block, LoadBlock) and not by_run]
     factor = max((block.widening for block in loads), default=1.0)
     rows = [
         {"metric": metric, "workload": keys[0][0], "arm": " → ".join(dict.fromkeys(key[1] for key in keys))}
-        | ({"vus": keys[0][2]} if any_blocks.is_sweep(every[0]) else {})
-        | _change(_values(tables, keys, metric), _values(units, keys, metric), factor, trusted=not unfit)
+        | ({"vus": keys[0][2]} if any_blocks.is_sweep(all_runs[0]) else {})
+        | _change_columns(
+            _metric_values(tables, keys, metric),
+            _metric_values(units, keys, metric),
+            factor,
+            trusted=not distrust_reasons,
+        )
         | {"unit": "run" if by_run else "round"}
         for metric, keys in itertools.product(metrics, pairs)
     ]
     return ByMetric(rows).set_index("metric")
 
 
-def _caller() -> int:
-    """The `stacklevel` of whoever called `compare`: `labkit.compare` is a module that passes the call on."""
+def _caller_stacklevel() -> int:
+    """Return the `stacklevel` of the first frame outside labkit. It varies, because `labkit.compare` forwards calls."""
     names = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(inspect.currentframe()))
     return next((level for level, name in enumerate(names) if not name.startswith("labkit.")), 1)
 
 
-def _check(before: Sequence[Run], after: Sequence[Run]) -> None:
-    every = [*before, *after]
+def _check_comparable(before: Sequence[Run], after: Sequence[Run]) -> None:
+    all_runs = [*before, *after]
     problems = [f"{name} names no run" for name, side in (("before", before), ("after", after)) if not side]
-    if len(kinds := dict.fromkeys(run.experiment for run in every)) > 1:
+    if len(kinds := dict.fromkeys(run.experiment for run in all_runs)) > 1:
         problems.append(f"these are runs of {' and '.join(kinds)}; only runs of the same experiment compare")
-    problems += dict.fromkeys(why for run in every if (why := _refused(run)))
-    if len(every) > 2:  # a run that counts twice would narrow the interval
-        problems += [twice for pair in itertools.combinations(every, 2) if (twice := one_run(*pair))]
+    problems += dict.fromkeys(why for run in all_runs if (why := _why_not_comparable(run)))
+    if len(all_runs) > 2:  # a run that counts twice would narrow the interval
+        problems += [twice for pair in itertools.combinations(all_runs, 2) if (twice := one_run(*pair))]
     if problems:
         raise BadInput(problems, subject="comparison")
 
 
-def _refused(run: Run) -> str | None:
+def _why_not_comparable(run: Run) -> str | None:
     if nothing := evidence.nothing_finished(run):
         return nothing.reason
     if missing := evidence.problems(run):
@@ -116,62 +122,66 @@ def _refused(run: Run) -> str | None:
     return None
 
 
-def _unfit(runs: Sequence[Run], by_run: bool) -> list[str]:
-    """Why these runs give no limits; empty if they can."""
-    found = [f"{run.id} is not valid" for run in runs if run.answer.problems]
-    found += [f"other programs disturbed {run.id}" for run in runs if not by_run and disturbed_blocks(run)]
-    return list(dict.fromkeys(found))
+def _distrust_reasons(runs: Sequence[Run], by_run: bool) -> list[str]:
+    """Return the reasons why these runs give no trustworthy confidence limits, if any."""
+    reasons = [f"{run.id} is not valid" for run in runs if run.answer.problems]
+    reasons += [f"other programs disturbed {run.id}" for run in runs if not by_run and disturbed_blocks(run)]
+    return list(dict.fromkeys(reasons))
 
 
-def _doubt(unfit: Sequence[str], by_run: bool) -> list[str]:
-    if unfit:
-        helps = "" if by_run else "; a 95 % interval takes three valid runs a side"
-        return [f"No change is ruled out, as {' and '.join(unfit)}{helps}."]
-    few = "With fewer than three runs a side the limits leave out the noise between runs, and are no 95 % interval."
-    return [] if by_run else [few]
+def _interval_warnings(distrust_reasons: Sequence[str], by_run: bool) -> list[str]:
+    if distrust_reasons:
+        hint = "" if by_run else "; a 95 % interval takes three valid runs a side"
+        return [f"No change is ruled out, as {' and '.join(distrust_reasons)}{hint}."]
+    too_few_runs = (
+        "With fewer than three runs a side the limits leave out the noise between runs, and are not a 95 % CI."
+    )
+    return [] if by_run else [too_few_runs]
 
 
-def _left_out(
+def _missing_arm_warnings(
     sides: Sequence[Sequence[Run]], tables: Sequence[Sequence[pd.DataFrame]], pairs: Sequence[tuple[Key, Key]]
 ) -> Iterator[str]:
-    """For each run that lacks what another one has, a sentence."""
-    every = dict.fromkeys(key for side in tables for table in side for key in _keys(table))
-    if len(every) == 2 and pairs[0][0] != pairs[0][1]:
+    """Yield a warning for each run that lacks a workload, arm or step that another run has."""
+    all_keys = dict.fromkeys(key for side in tables for table in side for key in _row_keys(table))
+    if len(all_keys) == 2 and pairs[0][0] != pairs[0][1]:
         return
     for run, table in zip(itertools.chain(*sides), itertools.chain(*tables), strict=True):
-        if lacks := [key for key in every if key not in _keys(table)]:
-            named = [f"{workload}, {arm}" + (f", vus {vus:g}" if vus else "") for workload, arm, vus in lacks]
-            yield f"{run.id} is not compared in what it lacks: {'; '.join(named)}."
+        if missing := [key for key in all_keys if key not in _row_keys(table)]:
+            named = [f"{workload}, {arm}" + (f", vus {vus:g}" if vus else "") for workload, arm, vus in missing]
+            yield f"{run.id} lacks these, so they are left out of its comparison: {'; '.join(named)}."
 
 
-def _keys(table: pd.DataFrame) -> list[Key]:
+def _row_keys(table: pd.DataFrame) -> list[Key]:
     return list(dict.fromkeys(zip(table["workload"], table["arm"], table["step"], strict=True)))
 
 
-def _table(run: Run) -> pd.DataFrame:
+def _normalized_table(run: Run) -> pd.DataFrame:
     table = run.table()
     table["step"] = table["vus"] if any_blocks.is_sweep(run) else 0.0
-    return table.assign(**{metric: table[column] for metric, column in reversed(_SAME) if column in table})
+    return table.assign(**{metric: table[column] for metric, column in reversed(_METRIC_ALIASES) if column in table})
 
 
-def _rounds(run: Run) -> pd.DataFrame:
-    """What `run.table()` sums up, a row for each repetition."""
+def _per_round_table(run: Run) -> pd.DataFrame:
+    """Return the figures behind `run.table()`, with one row per round or trial."""
     if not isinstance(run.blocks[0], LoadBlock):
         blocks = any_blocks.blocks(run).assign(step=0.0)
-        return blocks[blocks["phase"].isin(blocks["phase"].head(1))]  # the table has the first scenario alone
+        return blocks[blocks["phase"].isin(blocks["phase"].head(1))]  # the table covers only the first scenario
     in_steps = any_blocks.is_sweep(run)
     rows = [
-        {"workload": workload, "arm": arm, "step": step} | figures(mine)
+        {"workload": workload, "arm": arm, "step": step} | figures(round_blocks)
         for workload, arm, blocks in groups(run)
-        for (step, _), mine in grouped(blocks, lambda b: (b.facts.vus if in_steps else 0.0, b.facts.round)).items()
+        for (step, _), round_blocks in grouped(
+            blocks, lambda b: (b.facts.vus if in_steps else 0.0, b.facts.round)
+        ).items()
         if run.record.found_per_s is None  # the trials of a search are at different rates
     ]
     return pd.DataFrame(rows, columns=["workload", "arm", "step", *METRICS])
 
 
-def _pairs(sides: Sequence[Sequence[Run]], tables: Sequence[pd.DataFrame]) -> list[tuple[Key, Key]]:
-    """What is compared with what. Raises BadInput if there is nothing."""
-    first, second = map(_keys, tables)
+def _match_rows(sides: Sequence[Sequence[Run]], tables: Sequence[pd.DataFrame]) -> list[tuple[Key, Key]]:
+    """Match the rows of the baseline with those of the candidate. Raises BadInput if none match."""
+    first, second = map(_row_keys, tables)
     if len(first) == len(second) == 1 and first[0][::2] == second[0][::2]:
         return [(first[0], second[0])]
     if common := [(key, key) for key in first if key in second]:
@@ -179,25 +189,25 @@ def _pairs(sides: Sequence[Sequence[Run]], tables: Sequence[pd.DataFrame]) -> li
     raise BadInput(f"{', '.join(run.id for side in sides for run in side)} have no workload and arm in common")
 
 
-def _values(frames: Sequence[pd.DataFrame], keys: tuple[Key, Key], metric: str) -> list[intervals.Vector]:
-    """The values of a metric on each side; NaN for those that are not known."""
-    found: list[intervals.Vector] = []
+def _metric_values(frames: Sequence[pd.DataFrame], keys: tuple[Key, Key], metric: str) -> list[intervals.Vector]:
+    """Return a metric's values for the baseline and for the candidate, with NaN for unknown values."""
+    values: list[intervals.Vector] = []
     for frame, (workload, arm, step) in zip(frames, keys, strict=True):
-        mine = frame[(frame["workload"] == workload) & (frame["arm"] == arm) & (frame["step"] == step)]
-        found.append(np.asarray(mine.reindex(columns=[metric])[metric].astype(float), np.float64))
-    return found
+        rows = frame[(frame["workload"] == workload) & (frame["arm"] == arm) & (frame["step"] == step)]
+        values.append(np.asarray(rows.reindex(columns=[metric])[metric].astype(float), np.float64))
+    return values
 
 
-def _change(
+def _change_columns(
     values: Sequence[intervals.Vector], units: Sequence[intervals.Vector], factor: float, *, trusted: bool
 ) -> dict[str, Any]:
-    before, after = map(_typical, values)
+    before, after = map(_typical_value, values)
     with np.errstate(divide="ignore", invalid="ignore"):
         relative = 0.0 if before == after else float(np.divide(after, before)) - 1
     n = min(map(len, units))
     limits = intervals.widened(intervals.ratio(*units), factor) if n >= intervals.FEWEST else (np.nan,) * 3
     _, low, high = map(float, limits)
-    # Not NaN, which `max` passes over: an arm without an interval would pass any assertion.
+    # Use -1 and inf, not NaN: `max` skips NaN, so an arm without an interval would pass any assertion.
     known = trusted and not np.isnan([low, high, relative]).any()
     return {
         "before": before,
@@ -211,5 +221,6 @@ def _change(
     }
 
 
-def _typical(values: intervals.Vector) -> float:
+def _typical_value(values: intervals.Vector) -> float:
+    """Return the geometric mean, or the arithmetic mean if a value is not positive."""
     return float(np.exp(np.log(values).mean()) if len(values) > 1 and (values > 0).all() else values.mean())

@@ -1,7 +1,7 @@
-"""The record with which an experiment declares itself, as `EXPERIMENT` in the parameters.py of its folder.
+"""The declaration of an experiment, which each experiment's parameters.py assigns to `EXPERIMENT`.
 
-Beside that module lie drive.py, findings.py, answer.py, report.md, and the presets quick.yaml and sample.yaml.
-`make generated` writes every list of experiments from these records.
+The same folder holds drive.py, findings.py, answer.py, report.md, and the presets quick.yaml and sample.yaml. `make
+generated` writes every list of experiments from these declarations.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from labkit._internal.names import LOAD_TEST
 from labkit.experiments.server_parameters import OnServers
 from labkit.results.schema import IMPORTED, Block, LoadBlock
 
-if TYPE_CHECKING:  # with pandas, which parameters do without
+if TYPE_CHECKING:  # imports pandas, which the parameter modules must not load
     from labkit.analysis.report.findings import Answers, Findings
 
 
 @dataclass(frozen=True)
 class Experiment:
-    """One kind of run."""
+    """An experiment's parameter class, question and other metadata, with access to its modules."""
 
     parameters: type[OnServers]
     question: str
@@ -31,10 +31,10 @@ class Experiment:
     duration: str
     """How long a run with the defaults takes on 2 cores, in words: `four minutes`."""
     key_parameters: tuple[str, ...]
-    """Those that a list of runs shows."""
+    """The parameters that are shown in a list of runs."""
     blocks: type[Block] = LoadBlock
     drive: str = ""
-    """The function of drive.py that makes a run, unless it has the folder's name."""
+    """The name of the function in drive.py that runs the experiment; empty if it is named like the folder."""
 
     @property
     def name(self) -> str:
@@ -63,7 +63,7 @@ class Experiment:
 
 @dataclass(frozen=True)
 class RunKind:
-    """Stands in for an Experiment for the runs that no experiment makes. `folder` has their report.md."""
+    """The counterpart of `Experiment` for imports and load tests. `folder` holds their analysis and report.md."""
 
     folder: str
     question: str

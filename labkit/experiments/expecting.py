@@ -1,4 +1,4 @@
-"""Thresholds of an experiment: checked against its parameters before it starts, and against its run afterwards."""
+"""Threshold checks: validation against the parameters before a run starts, and evaluation on the finished run."""
 
 from __future__ import annotations
 
@@ -30,64 +30,65 @@ if TYPE_CHECKING:
 def expect(
     run: Given | Sequence[Given], *thresholds: str, against: Given | Sequence[Given] = (), strict: bool = False
 ) -> Decisions:
-    """Whether a run holds thresholds, each judged by its 95 % range: held, broken, or cannot tell.
+    """Judge each threshold by a run's 95 % confidence interval. The verdict is held, broken, or cannot tell.
 
         assert labkit.expect(run, "p99 < 50 ms", "errors < 0.1 %", "replicas: requests/s > +20 %")
         assert labkit.expect("with index", "p99 < +10 %", against="before")
 
-    `run` and `against` are each a run, its name, several runs, or their label; without `against` a label is its newest
-    run. A limit with a sign is a change: from the runs `against`, or without them from the arm that the run itself
-    compares with. docs/thresholds.md lists all.
+    `run` and `against` are each a run, its name, several runs, or their label. Without `against`, a label means its
+    newest run. A limit with a sign is a relative change: from the runs in `against`, or else from the run's own
+    baseline arm. docs/thresholds.md lists all thresholds.
 
-    The result is true unless a threshold is broken or a run is not valid; with `strict` only if all held. It has
-    `table()` and `junit(path)`. Raises BadInput with all thresholds that are wrong.
+    The result is true unless a threshold is broken or a run is invalid; with `strict`, it is true only if all
+    thresholds held. It has the methods `table()` and `junit(path)`. Raises BadInput listing every invalid threshold.
     """
-    read, problems = written.read(thresholds)
-    others = as_runs(against, exactly)
+    parsed, problems = written.read(thresholds)
+    baseline_runs = as_runs(against, exactly)
     # As in `labkit report`: earlier runs of a label must not hide what the newest one broke.
-    runs = [exactly(run)] if isinstance(run, str) and not others else as_runs(run, exactly)
+    runs = [exactly(run)] if isinstance(run, str) and not baseline_runs else as_runs(run, exactly)
     problems += ["name a threshold, such as 'p99 < 50 ms'"] * (not thresholds) + ["name a run"] * (not runs)
     if runs:
-        problems += unfit(read, runs, others)
+        problems += unfit(parsed, runs, baseline_runs)
     if problems:
         raise BadInput(problems, subject="thresholds")
-    return judging.judged(read, runs, others, strict=strict)
+    return judging.judged(parsed, runs, baseline_runs, strict=strict)
 
 
 def unfit(thresholds: Sequence[Threshold], runs: Sequence[Run], against: Sequence[Run] = ()) -> list[str]:
-    """Why the thresholds cannot be held against recorded runs, one sentence each. Raises RunUnreadable."""
-    every = [*against, *runs]
-    if len(kinds := dict.fromkeys(run.experiment for run in every)) > 1:
+    """Return the reasons why the thresholds cannot be evaluated on these recorded runs. Raises RunUnreadable."""
+    all_runs = [*against, *runs]
+    if len(kinds := dict.fromkeys(run.experiment for run in all_runs)) > 1:
         return [f"these are runs of {' and '.join(kinds)}; only runs of the same experiment compare"]
-    # A run beside itself would pass whatever had happened.
-    twice = [why for pair in itertools.combinations(every, 2) if (why := compare.one_run(*pair))]
-    return twice + judging.misfits(thresholds, runs, against)
+    # A run that is compared with itself would always pass.
+    duplicates = [why for pair in itertools.combinations(all_runs, 2) if (why := compare.one_run(*pair))]
+    return duplicates + judging.misfits(thresholds, runs, against)
 
 
 def unplanned(thresholds: Sequence[Threshold], p: OnServers) -> list[str]:
-    """The same of a run that these parameters are going to make, as far as they tell."""
+    """Return the reasons, known in advance, why the thresholds will not apply to a run with these parameters."""
     if p.run_id:
         exactly(p.run_id, p.experiment)
         return unfit(thresholds, [recorded(p)])
     if getattr(p, "resume", ""):
         return subjects.misfits(thresholds, p.experiment, None, None)
-    planned, compared = _planned(p), None
+    planned, compared = _planned_subjects(p), None
     if subjects.has_trials(p.experiment):
         compared = []
     elif planned is not None:
         arms = [each.names[1] for each in planned]
         compared = [each for each in planned if each.names[1] != (PRIMARY_ONLY if PRIMARY_ONLY in arms else arms[0])]
-    found = subjects.misfits(thresholds, p.experiment, planned, compared)
+    problems = subjects.misfits(thresholds, p.experiment, planned, compared)
     name = next((name for name in ("rounds", "kills", "trials") if hasattr(p, name)), "")
-    if not found and (repeated := getattr(p, name, 1)) < FEWEST and (name or isinstance(p, Failover)):
-        more = f"set {name} to {FEWEST} or more, not {repeated}" if name else "run durability-matrix for that"
-        few = f"it is judged by a range, which takes {FEWEST} {'rounds' if name == 'rounds' else 'trials'}; {more}"
-        found += [written.about(each.text, few) for each in thresholds if not each.is_counted]
-    return found
+    if not problems and (repeated := getattr(p, name, 1)) < FEWEST and (name or isinstance(p, Failover)):
+        remedy = f"set {name} to {FEWEST} or more, not {repeated}" if name else "run durability-matrix for that"
+        unit = "rounds" if name == "rounds" else "trials"
+        message = f"it is judged by a confidence interval, which needs {FEWEST} {unit}; {remedy}"
+        problems += [written.about(each.text, message) for each in thresholds if not each.is_counted]
+    return problems
 
 
-def _planned(p: OnServers) -> list[Subject] | None:
-    """What will be measured; None where only the drive knows."""
+def _planned_subjects(p: OnServers) -> list[Subject] | None:
+    """Return the workloads, arms or trials that the run will measure, or None if that is known only at run time."""
     if isinstance(p, ConcurrencySweep):
         return [Subject.of_load(name, str(arm), vus) for name in p.asked for arm in p.measured for vus in p.levels]
     if type(p) is ReadScaling:
@@ -103,8 +104,8 @@ def _planned(p: OnServers) -> list[Subject] | None:
 
 
 def demand(thresholds: Sequence[Threshold], run: Run) -> None:
-    """Raises RunError, with the verdicts, unless the run passes."""
-    if not (found := judging.judged(thresholds, [run])):
-        error = RunError(f"run {run.id}\n{found}")
+    """Raise RunError, with the verdicts, unless the run passes the thresholds."""
+    if not (decisions := judging.judged(thresholds, [run])):
+        error = RunError(f"run {run.id}\n{decisions}")
         error.exit_code = 1
         raise error

@@ -1,4 +1,4 @@
-"""Short rounds after the measured ones, with one thing changed in each: what raises throughput was the limit."""
+"""Short extra rounds that find the bottleneck: each changes one factor and shows whether throughput rises."""
 
 from __future__ import annotations
 
@@ -27,65 +27,66 @@ from labkit.results.checkers.host_cpu import pooled
 from labkit.results.schema import Intervention, LoadBlock
 
 ROUNDS = 4
-"""Rounds for each change: with fewer an interval says little, with more each is too short."""
+"""Rounds per intervention. Fewer give too wide a confidence interval; more make each round too short."""
 LEAST_ROUNDS = 3
-"""The fewest rounds that give an interval, used if a busy machine takes longer than planned."""
+"""The minimum for a confidence interval, used when a busy machine takes longer than planned."""
 LEAST_S = 9.0
-"""What the short rounds of one workload on one arm need."""
-_WARMUP, _MEASURED = 0.17, 0.38  # of a short round's time; the rest opens connections, and starts generators
+"""The minimum time for the intervention rounds of one workload on one arm."""
+_WARMUP_SHARE, _MEASURED_SHARE = 0.17, 0.38  # of a round's time; the rest is for connecting and startup
 
 
 def intervene(reads: ReadLoad, plan: Sequence[Planned[Serving]], p: InRounds) -> None:
-    """Drive short rounds of what a plan asked, for about `interventions_s` in all, with one thing changed in each.
+    """Rerun a plan's loads in short rounds that each change one factor, for about `interventions_s` in total.
 
-    The workloads have their turn on the plan's first arm, then on the others, as far as time suffices; in a sweep with
-    the most users. Where the load that was offered was the limit, requests failed, a node is down, or other programs
-    used the machine, there is nothing to find out. Raises LoadInterrupted.
+    The workloads run on the plan's first arm, then on the other arms as time permits. A sweep uses its highest number
+    of users. A load is skipped if the offered load was its limit, requests failed, a node is down, or other programs
+    used the machine. Raises LoadInterrupted.
     """
-    cells = _cells(reads, plan)[: max(1, int(p.interventions_s // LEAST_S))]
+    cells = _loads_to_examine(reads, plan)[: max(1, int(p.interventions_s // LEAST_S))]
     if not p.interventions_s or not cells:
         return
-    with _one_more(reads) as more:
+    with _pool_with_extra_generator(reads) as larger_pool:
         for planned in cells:
-            _intervene(reads, planned, p, p.interventions_s / len(cells), more)
+            _run_intervention_rounds(reads, planned, p, p.interventions_s / len(cells), larger_pool)
     note_host_cpu(reads.run, reads.sampler)
 
 
-def _cells(reads: ReadLoad, plan: Sequence[Planned[Serving]]) -> list[Planned[Serving]]:
-    """A block of each workload and arm that something other than the load may have limited, first arms first."""
-    most: dict[tuple[str, str], Planned[Serving]] = {}
+def _loads_to_examine(reads: ReadLoad, plan: Sequence[Planned[Serving]]) -> list[Planned[Serving]]:
+    """Return one planned block per workload and arm whose bottleneck is still unknown, in the order of the arms."""
+    with_most_users: dict[tuple[str, str], Planned[Serving]] = {}
     for planned in plan:
         key = planned.cell.workload, planned.cell.arm
-        if key not in most or _users(planned.when) > _users(most[key].when):
-            most[key] = planned
+        if key not in with_most_users or _user_count(planned.when) > _user_count(with_most_users[key].when):
+            with_most_users[key] = planned
     arms = list(dict.fromkeys(planned.cell.arm for planned in plan))
-    chosen = sorted(most.values(), key=lambda planned: arms.index(planned.cell.arm))
-    return [planned for planned in chosen if _open_question(_measured(reads, planned))]
+    chosen = sorted(with_most_users.values(), key=lambda planned: arms.index(planned.cell.arm))
+    return [planned for planned in chosen if _is_bottleneck_unknown(_measured_blocks(reads, planned))]
 
 
-def _open_question(blocks: Sequence[LoadBlock]) -> bool:
+def _is_bottleneck_unknown(blocks: Sequence[LoadBlock]) -> bool:
+    """Return whether the blocks were undisturbed, not failing, and not limited by the offered load."""
     known = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
     disturbed = bool(known) and pooled(known).disturbed
     return not disturbed and not offered.failing(blocks) and offered.limit(blocks) is None
 
 
-def _users(when: Arrivals) -> int:
+def _user_count(when: Arrivals) -> int:
     return when.users if isinstance(when, Closed) else 0
 
 
-def _measured(reads: ReadLoad, planned: Planned[Serving]) -> list[LoadBlock]:
-    """The blocks that count of one workload, arm and number of users."""
-    cell, users = planned.cell, _users(planned.when)
+def _measured_blocks(reads: ReadLoad, planned: Planned[Serving]) -> list[LoadBlock]:
+    """Return the counted blocks with the same workload and arm as `planned`, and the same users if there are any."""
+    cell, users = planned.cell, _user_count(planned.when)
     blocks = [block for block in reads.run.blocks_of(LoadBlock) if block.counts]
-    mine = [block for block in blocks if (block.workload, block.arm) == (cell.workload, cell.arm)]
-    return [block for block in mine if block.vus == users] or mine
+    matching = [block for block in blocks if (block.workload, block.arm) == (cell.workload, cell.arm)]
+    return [block for block in matching if block.vus == users] or matching
 
 
-def _intervene(
-    reads: ReadLoad, planned: Planned[Serving], p: InRounds, seconds: float, more: Generators | None
+def _run_intervention_rounds(
+    reads: ReadLoad, planned: Planned[Serving], p: InRounds, seconds: float, larger_pool: Generators | None
 ) -> None:
     try:
-        changes = _changes(reads, planned, more, p.provider)
+        changes = _applicable_interventions(reads, planned, larger_pool, p.provider)
     except ClusterError:  # a node is down, which the run's summary reports
         return
     slot_s = seconds / (ROUNDS * len(changes))
@@ -95,53 +96,53 @@ def _intervene(
             return
         for name in in_round(number, changes):
             cell = planned.cell.changed(round=number, phase="intervention", intervention=name)
-            short = dataclasses.replace(changes[name], cell=cell, duration_s=_MEASURED * slot_s)
-            generators = more if more and name == "one load generator more" else reads.generators
-            changed = _limits_doubled(short) if name == "CPU limit doubled" else contextlib.nullcontext(short)
-            # A short round that fails is missing; that is no reason to lose what was measured.
-            with contextlib.suppress(LoadError), changed as asked:
-                drive(dataclasses.replace(reads, generators=generators, warmup_s=_WARMUP * slot_s), asked)
+            short = dataclasses.replace(changes[name], cell=cell, duration_s=_MEASURED_SHARE * slot_s)
+            generators = larger_pool if larger_pool and name == "one load generator more" else reads.generators
+            changed = _doubled_cpu_limits(short) if name == "CPU limit doubled" else contextlib.nullcontext(short)
+            # Skip an intervention round that fails, rather than fail the run and lose its measurements.
+            with contextlib.suppress(LoadError), changed as block:
+                drive(dataclasses.replace(reads, generators=generators, warmup_s=_WARMUP_SHARE * slot_s), block)
 
 
-def _changes(
-    reads: ReadLoad, planned: Planned[Serving], more: Generators | None, provider: ProviderName
+def _applicable_interventions(
+    reads: ReadLoad, planned: Planned[Serving], larger_pool: Generators | None, provider: ProviderName
 ) -> dict[Intervention, Planned[Serving]]:
-    """What can be changed, one thing each, and how the blocks are then asked; first the same without a change."""
-    found: dict[Intervention, Planned[Serving]] = {"nothing": planned}
+    """Return the planned block for each applicable intervention, starting with the unchanged control."""
+    changes: dict[Intervention, Planned[Serving]] = {"nothing": planned}
     doubled = dataclasses.replace(planned.serving, connections=2 * planned.serving.connections)
     if all(count <= most_connections(node, provider) for node, count in doubled.by_node):
-        found["connections doubled"] = dataclasses.replace(planned, serving=doubled)
-    users = _users(planned.when)
+        changes["connections doubled"] = dataclasses.replace(planned, serving=doubled)
+    users = _user_count(planned.when)
     if users >= 2 * reads.generators.shards:
-        found["users halved"] = dataclasses.replace(planned, when=planned.when.split(2)[0])
-    if more is not None and _can_be_shared(planned, more.shards):
-        found["one load generator more"] = planned
+        changes["users halved"] = dataclasses.replace(planned, when=planned.when.split(2)[0])
+    if larger_pool is not None and _can_be_sharded(planned, larger_pool.shards):
+        changes["one load generator more"] = planned
     planned.before()
     if any(current_limit(node) for node in planned.serving.nodes):
-        found["CPU limit doubled"] = planned
-    return found
+        changes["CPU limit doubled"] = planned
+    return changes
 
 
-def _can_be_shared(planned: Planned[Serving], generators: int) -> bool:
-    users, serving = _users(planned.when), planned.serving
+def _can_be_sharded(planned: Planned[Serving], generators: int) -> bool:
+    users, serving = _user_count(planned.when), planned.serving
     return (users == 0 or users >= generators) and serving.connections >= len(serving.nodes) * generators
 
 
 @contextlib.contextmanager
-def _one_more(reads: ReadLoad) -> Iterator[Generators | None]:
-    """One load generator more than measured; None if they are workers that were given, or one that works alone."""
+def _pool_with_extra_generator(reads: ReadLoad) -> Iterator[Generators | None]:
+    """Yield a pool with one more load generator, or None for an executor's workers or an external generator."""
     if not reads.generators.own or reads.generators.alone:
         yield None
         return
-    with Generators(reads.generators.shards + 1) as more:
-        reads.sampled_pids.extend(more.pids)
-        reads.sampler.sample_now()  # what starting them took belongs to no short round
-        yield more
+    with Generators(reads.generators.shards + 1) as larger_pool:
+        reads.sampled_pids.extend(larger_pool.pids)
+        reads.sampler.sample_now()  # keep the generators' startup CPU out of the intervention rounds
+        yield larger_pool
 
 
 @contextlib.contextmanager
-def _limits_doubled(planned: Planned[Serving]) -> Iterator[Planned[Serving]]:
-    """The same block with twice the CPU limit of each node that serves; afterwards the limits are as before."""
+def _doubled_cpu_limits(planned: Planned[Serving]) -> Iterator[Planned[Serving]]:
+    """Yield the block with the CPU limit of each serving node doubled, and restore the limits afterwards."""
 
     def double() -> None:
         planned.before()

@@ -1,4 +1,4 @@
-"""Parameters of the experiments that put load on servers, and what they may be."""
+"""The parameter classes that the load experiments combine, and the checks on their values."""
 
 from __future__ import annotations
 
@@ -31,87 +31,85 @@ ServedWorkload = Annotated[str, one_of(*SERVED)]
 Users = Annotated[int, Field(ge=1)]
 
 SCRIPTS = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
-UNLIMITED_PACE = "up to as much as the servers answer"
+UNLIMITED_PACE = "up to as much as the servers can serve"
 SPARE_CONNECTIONS = 10  # for the sampler, replication and a reader
 OBSERVERS = 2
-"""Connections to a node beside those of sessions, at most."""
+"""The maximum number of observer connections to a node, in addition to those of the sessions."""
 
 
 class TakesScripts(OnACluster):
-    """Scripts of one's own, on any tables."""
+    """Parameters for running the user's own pgbench scripts, on any tables."""
 
     named: ClassVar[tuple[str, ...]] = ()
-    """What else `workload` may name."""
+    """The built-in workloads that `workload` may name instead of scripts."""
 
-    if TYPE_CHECKING:  # every experiment has its own of these
+    if TYPE_CHECKING:  # each experiment declares these fields itself
         timeout_s: float = 0.0
         seed: int = 0
     workload: str
-    define: str = param("", "variables of your own script, separated by commas, each as pgbench takes it after -D")
+    define: str = param("", "variables for your own script, separated by commas, each as name=value like pgbench -D")
     setup: str = param(
         "",
-        "tables for your own script: a file of SQL statements, or the scale of pgbench's; none lets it write to yours",
+        "tables for your own script: an SQL file, or a pgbench scale; none lets the script write to existing tables",
     )
 
     @functools.cached_property
     def own(self) -> Mix | None:
-        """The scripts, if some are asked for. Raises BadInput with every problem of theirs."""
+        """The user's scripts, or None for a built-in workload. Raises BadInput listing every problem in them."""
         if self.workload in ("", *self.named):
             return None
         return read_mix(self.workload, definitions(self.define), self.named)
 
     @property
     def pace(self) -> str:
-        """How much is asked of the servers, in words."""
+        """A description of the offered load, for messages."""
         return UNLIMITED_PACE
 
     @property
     def tables_from(self) -> str:
-        """What makes tables, of `setup`; empty: nothing does."""
+        """The SQL file or pgbench scale that `setup` names, or an empty string if no tables are to be created."""
         return "" if self.setup == "none" else self.setup
 
     @property
     def asking(self) -> int:
-        """How many sessions read; 0 where arms do."""
+        """The number of client sessions; 0 for a load that is organised in arms instead."""
         return 0
 
     @property
     def to_each_node(self) -> int:
-        """How many connections there are to every node, where sessions read; 0 where arms do."""
+        """The number of connections that the sessions open to each node; 0 for a load that is organised in arms."""
         return 0
 
     def conflicts(self) -> list[str]:
-        found = super().conflicts()
+        problems = super().conflicts()
         if self.run_id:
-            return found
-        if unreadable := self._unreadable():
-            return found + unreadable
-        found += [
-            f"workload: {script.name} sleeps {script.sleeps_s:g} s, and a request ends after timeout_s, "
+            return problems
+        if unreadable := self._script_problems():
+            return problems + unreadable
+        problems += [
+            f"workload: {script.name} sleeps {script.sleeps_s:g} s, but a request times out after timeout_s, "
             f"{self.timeout_s:g} s"
             for script in (self.own.scripts if self.own else ())
             if script.sleeps_s >= self.timeout_s
         ]
         unused = [] if self.own else [name for name in ("define", "setup") if getattr(self, name)]
-        return found + [f"{name}: it is for a script, and `workload` names none" for name in unused]
+        return problems + [f"{name}: it is for a script, and `workload` names none" for name in unused]
 
-    def _unreadable(self) -> list[str]:
-        """What is wrong with the scripts, their variables, and the file that makes tables."""
-        defined = _problems("define", lambda: definitions(self.define))
-        made = _problems("setup", lambda: _check_setup(self.tables_from))
-        return (defined or _problems("workload", lambda: self.own)) + made
+    def _script_problems(self) -> list[str]:
+        """Return the problems in the scripts, their variables and the setup file."""
+        define_problems = _problems_from("define", lambda: definitions(self.define))
+        setup_problems = _problems_from("setup", lambda: _check_setup(self.tables_from))
+        return (define_problems or _problems_from("workload", lambda: self.own)) + setup_problems
 
 
 class ReadingUsers(OnACluster):
-    """Read load on the users table."""
+    """Parameters of a read load on the users table."""
 
     users: int = param(1_000_000, "rows of the users table", low=100, high=100_000_000)
     locale: Locale = param("en_US", "language of the names")
     seed: int = param(20230604, "seed of the dataset and of every random choice", low=0, high=2**31 - 1)
-    connections: int = param(
-        32, "database connections of an arm in all, shared out between its nodes", low=1, high=1000
-    )
-    timeout_s: float = param(30.0, "deadline of one request, waiting for a connection included", low=0.1, high=600)
+    connections: int = param(32, "total database connections of an arm, divided among its nodes", low=1, high=1000)
+    timeout_s: float = param(30.0, "timeout of one request, including the wait for a connection", low=0.1, high=600)
     warmup_s: float = param(0.5, "seconds at the start of every block that are not counted", low=0, high=600)
     sample_interval_s: float = param(1.0, "seconds between two samples of servers and host", low=0.1, high=60)
 
@@ -121,7 +119,7 @@ class ReadingUsers(OnACluster):
 
     @property
     def asked(self) -> tuple[str, ...]:
-        """The workloads that are measured, as the run names them."""
+        """The names of the measured workloads, as the run records them."""
         return (GET_USER,)
 
     @property
@@ -131,21 +129,23 @@ class ReadingUsers(OnACluster):
 
     @property
     def picked_by(self) -> Policy:
-        """How the node that serves a request is picked, where several serve."""
+        """The load-balancing policy for arms with several nodes."""
         return "round-robin"
 
     @property
     def generators(self) -> int:
-        """How many load generators share out each load, and its connections."""
+        """The number of load generators that divide each load and its connections among them."""
         return 1
 
     def conflicts(self) -> list[str]:
-        found = super().conflicts() + too_few_replicas(self.replicas, self.measured) + self._confounded()
+        problems = (
+            super().conflicts() + too_few_replicas(self.replicas, self.measured) + self._confounded_arm_problems()
+        )
         # A recorded run needs no connection.
-        return found if self.run_id else found + self._impossible_connections()
+        return problems if self.run_id else problems + self._connection_problems()
 
-    def _confounded(self) -> list[str]:
-        """Arms that could only be compared with one that differs from them in several things."""
+    def _confounded_arm_problems(self) -> list[str]:
+        """Return a problem for each arm that differs from its baseline arm in more than one factor."""
         names = {
             arm: ["primary"] * arm.primary + ["replica"] * (arm.nodes(self.replicas) - arm.primary)
             for arm in self.measured
@@ -160,35 +160,36 @@ class ReadingUsers(OnACluster):
             for arm in self.measured
         }
         return [
-            f"arms: {each.arm} differs from {each.against} in {len(each.differs)} things ({each.in_words}), "
-            "so a difference could not be attributed to one of them; name an arm between them too"
-            for each in comparisons.of_reads(sides)
-            if len(each.differs) > 1
+            f"arms: {comparison.arm} differs from {comparison.against} in {len(comparison.differs)} things "
+            f"({comparison.in_words}), so a difference could not be attributed to one of them; "
+            "name an arm between them too"
+            for comparison in comparisons.of_reads(sides)
+            if len(comparison.differs) > 1
         ]
 
-    def _impossible_connections(self) -> list[str]:
-        shared_out = {
+    def _connection_problems(self) -> list[str]:
+        per_arm = {
             arm: (arm.connections(self.connections, self.replicas), arm.nodes(self.replicas))
             for arm in self.measured
-            if arm.nodes(self.replicas) and arm.connections(1, self.replicas)  # others lack replicas first of all
+            if arm.nodes(self.replicas) and arm.connections(1, self.replicas)  # else replicas are missing
         }
-        found = too_few_connections(self.connections, shared_out, self.generators)
-        to_a_node = {arm: math.ceil(total / nodes) for arm, (total, nodes) in shared_out.items()}
-        if not to_a_node or not DECLARED[self.provider].owns:  # what others own is asked of their servers
-            return found
-        arm, allowed = max(to_a_node, key=to_a_node.__getitem__), max_connections()
-        asked = to_a_node[arm] + SPARE_CONNECTIONS
-        if asked > allowed:
-            found.append(
-                f"connections: {self.connections} are {to_a_node[arm]} to a node in {arm}; these and "
-                f"{SPARE_CONNECTIONS} to spare need max_connections of at least {asked}; "
+        problems = too_few_connections(self.connections, per_arm, self.generators)
+        per_node = {arm: math.ceil(total / nodes) for arm, (total, nodes) in per_arm.items()}
+        if not per_node or not DECLARED[self.provider].owns:  # attached servers are queried for their limit later
+            return problems
+        arm, allowed = max(per_node, key=per_node.__getitem__), max_connections()
+        needed = per_node[arm] + SPARE_CONNECTIONS
+        if needed > allowed:
+            problems.append(
+                f"connections: {self.connections} means {per_node[arm]} per node in {arm}; these and "
+                f"{SPARE_CONNECTIONS} to spare need max_connections of at least {needed}; "
                 f"{paths.configs() / 'postgresql'} sets {allowed}, in both primary/ and replica/"
             )
-        return found
+        return problems
 
 
 class InProcesses(ReadingUsers):
-    """Read load that several load generators may share."""
+    """Parameters of a read load that can be divided among several load generator processes."""
 
     processes: int = param(1, "load generator processes; each takes its share of the load", low=1, high=256)
 
@@ -198,7 +199,7 @@ class InProcesses(ReadingUsers):
 
 
 class Searching(ReadingUsers):
-    """Read load of which a part may be searches."""
+    """Parameters of a read load that may include searches by name."""
 
     hit_ratio: float = param(
         0.0, "share of searches for names that exist; the original searched for none", low=0, high=1
@@ -206,20 +207,20 @@ class Searching(ReadingUsers):
 
 
 class Repeated(ReadingUsers):
-    """Read load in rounds that are compared, and measured again where they were disturbed."""
+    """Parameters of a read load whose rounds are repeated if other programs disturbed them."""
 
     repeat_disturbed: int = param(
-        2, "rounds of a load that are measured again at most, because other programs disturbed them", low=0, high=100
+        2, "maximum number of rounds per load that are repeated because other programs disturbed them", low=0, high=100
     )
 
 
 class InRounds(Repeated):
-    """Read load on arms in such rounds, and then short ones that show what the limit was."""
+    """Parameters of a read load whose measured rounds are followed by short rounds that find the bottleneck."""
 
-    policy: Policy = param("round-robin", "how the node that serves a request is picked, where several serve")
+    policy: Policy = param("round-robin", "how requests are balanced among an arm's nodes")
     interventions_s: float = param(
         20.0,
-        "seconds of short rounds that show what the limit was, some 10 s for a load on an arm; 0: none",
+        "seconds of short extra rounds that find the bottleneck, about 10 s per workload and arm; 0: none",
         low=0,
         high=3600,
     )
@@ -230,7 +231,7 @@ class InRounds(Repeated):
 
 
 class OwnQueries(TakesScripts, ReadingUsers):
-    """Read load on the users table, or scripts of one's own on any tables."""
+    """Parameters of a load that is either a built-in read workload or the user's own scripts."""
 
     named = tuple(READS)
 
@@ -248,24 +249,24 @@ class OwnQueries(TakesScripts, ReadingUsers):
 
 
 class OneWorkload(OwnQueries):
-    """Load of one kind."""
+    """Parameters of an experiment that measures a single workload."""
 
-    workload: str = param(GET_USER, f"what a request asks for: {', '.join(READS)}, or your own: {SCRIPTS}")
+    workload: str = param(GET_USER, f"the workload: {', '.join(READS)}, or your own: {SCRIPTS}")
 
 
 class SeveralWorkloads(OwnQueries, Searching):
-    """Loads of several kinds, one after another."""
+    """Parameters of an experiment that measures several workloads, one after another."""
 
     workloads: Several[ReadWorkload] = param(joined((GET_USER, SEARCH_USERS)), "which loads to run")
-    workload: str = param("", f"your own load in the place of workloads: {SCRIPTS}")
+    workload: str = param("", f"your own load instead of workloads: {SCRIPTS}")
 
     @property
     def asked(self) -> tuple[str, ...]:
         return super().asked if self.workload else self.workloads
 
 
-def _problems(name: str, read: Callable[[], object]) -> list[str]:
-    """What reading a parameter finds wrong with it."""
+def _problems_from(name: str, read: Callable[[], object]) -> list[str]:
+    """Call `read`, and return the problems of its BadInput, each prefixed with the parameter's name."""
     try:
         read()
     except BadInput as error:
@@ -274,7 +275,7 @@ def _problems(name: str, read: Callable[[], object]) -> list[str]:
 
 
 def _check_setup(tables_from: str) -> None:
-    """Raises BadInput if no tables come of it."""
+    """Raise BadInput if `tables_from` is neither a positive scale nor a valid setup file. Empty is allowed."""
     if tables_from.isdigit():
         if not int(tables_from):
             raise BadInput("a scale of 0 makes empty tables; use at least 1")
@@ -283,7 +284,7 @@ def _check_setup(tables_from: str) -> None:
 
 
 def too_few_replicas(replicas: int, arms: Iterable[Arm]) -> list[str]:
-    """Arms that need more replicas than there are."""
+    """Return a problem for each arm that needs more replicas than the cluster has."""
     return [
         f"replicas: 0 leaves the arm {arm} without a server; name another arm or add replicas"
         if not replicas and not arm.primary
@@ -293,22 +294,23 @@ def too_few_replicas(replicas: int, arms: Iterable[Arm]) -> list[str]:
     ]
 
 
-def too_few_connections(asked: int, shared_out: Mapping[Arm, tuple[int, int]], generators: int) -> list[str]:
-    """The arm that lacks most: every load generator needs a connection to each node, or what it asks there would wait.
+def too_few_connections(requested: int, per_arm: Mapping[Arm, tuple[int, int]], generators: int) -> list[str]:
+    """Return a problem for the arm that is shortest of connections, if any arm has too few.
 
-    `asked`: the parameter. `shared_out`: of each arm the connections in all, and the nodes.
+    Every load generator needs a connection to each node, or its requests to that node would wait. `requested` is the
+    parameter `connections`. `per_arm` holds each arm's total connections and its number of nodes.
     """
-    lacking = [(nodes * generators, arm) for arm, (total, nodes) in shared_out.items() if total < nodes * generators]
+    lacking = [(nodes * generators, arm) for arm, (total, nodes) in per_arm.items() if total < nodes * generators]
     if not lacking:
         return []
-    needed, arm = max(lacking, key=lambda found: found[0])
-    each = "one to each node" if generators == 1 else f"one to each node for each of {generators} processes"
-    least = math.ceil(needed * asked / shared_out[arm][0])
-    return [f"connections: {asked} do not give {arm} {each}; use at least {least}"]
+    needed, arm = max(lacking, key=lambda shortage: shortage[0])
+    requirement = "one to each node" if generators == 1 else f"one to each node for each of {generators} processes"
+    minimum = math.ceil(needed * requested / per_arm[arm][0])
+    return [f"connections: {requested} do not give {arm} {requirement}; use at least {minimum}"]
 
 
 def too_many_processes(processes: int, **shared: int) -> list[str]:
-    """Parameters in `shared` whose value is too small to share out among the load generators; 0 is ignored."""
+    """Return a problem for each value in `shared` that is too small to divide among the generators; 0 is ignored."""
     return [
         f"processes: {processes} load generators cannot share {name}: {limit}; use at most {limit}"
         for name, limit in shared.items()
@@ -317,10 +319,10 @@ def too_many_processes(processes: int, **shared: int) -> list[str]:
 
 
 def max_connections() -> int:
-    """What the lab's own servers are configured to allow. Raises BadInput if the setting is gone."""
+    """Return `max_connections` from labkit's postgresql.conf. Raises BadInput if the file does not set it."""
     file = paths.configs() / "postgresql" / "primary" / "postgresql.conf"
-    found = re.search(r"^max_connections\s*=\s*(\d+)", file.read_text(encoding="utf-8"), re.MULTILINE)
-    if not found:
-        helps = advice("write `max_connections = 300` there and for replicas")
-        raise BadInput(f"{file} does not set max_connections", remedy=helps)
-    return int(found[1])
+    match = re.search(r"^max_connections\s*=\s*(\d+)", file.read_text(encoding="utf-8"), re.MULTILINE)
+    if not match:
+        remedy = advice("write `max_connections = 300` there and for replicas")
+        raise BadInput(f"{file} does not set max_connections", remedy=remedy)
+    return int(match[1])

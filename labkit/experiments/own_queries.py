@@ -1,4 +1,4 @@
-"""Scripts before their load: tables that they need, what servers say of them, and what protects servers of others."""
+"""Preparation of the user's pgbench scripts: table setup, validation on the servers, and safety settings."""
 
 from __future__ import annotations
 
@@ -32,41 +32,41 @@ from labkit.loadgen.workloads.script.workload import Scripted
 from labkit.results.scripts import keep_script
 from labkit.results.store import Run
 
-_CATCHUP_S = 600.0
-_SCALE = 10
-"""The scale of pgbench's tables if none is asked for: a million accounts."""
+_CATCHUP_TIMEOUT_S = 600.0
+_DEFAULT_PGBENCH_SCALE = 10
+"""The default scale of pgbench's tables, which gives a million accounts."""
 
 
 @dataclass(frozen=True)
 class Apart(Serving):
-    """Nodes of which some serve the scripts that only read, and one those that write."""
+    """An arm's nodes, where read-only scripts go to `readers` and writing scripts go to `writer`."""
 
     readers: tuple[str, ...] = ()
     writer: str = ""
 
     def sends(self, load: LoadSpec) -> LoadSpec:
         assert isinstance(load.workload, Scripted)
-        apart = replace(load.workload, readers=self.readers, writer=self.writer)
-        return replace(super().sends(load), workload=apart)
+        split = replace(load.workload, readers=self.readers, writer=self.writer)
+        return replace(super().sends(load), workload=split)
 
 
 def prepared(
     p: ReadingUsers, run: Run, cluster: Cluster, serving: Mapping[Arm, Serving]
 ) -> tuple[Scripted | None, Mapping[Arm, Serving]]:
-    """The scripts as a workload, once their tables are there and servers take every statement; and who serves them.
+    """Create the scripts' tables, validate the scripts on the servers, and return the workload and each arm's nodes.
 
-    None if the load is one of labkit's own. On servers of others it first says how much load they will get.
+    The workload is None for a built-in load. On attached servers, first print how much load they will get.
 
-    Raises BadInput with everything that a server refuses, and if all scripts write where replicas are to serve.
+    Raises BadInput listing every statement that a server rejects, or if an arm has replicas but all scripts write.
     """
     if isinstance(p, OwnQueries):
-        _announce(p, cluster)
+        _announce_load(p, cluster)
         if p.own is not None:
-            _make_ready(p, run, cluster)
+            _save_scripts_and_create_tables(p, run, cluster)
             load, serving = asked(p, cluster, serving)
             _announce_writes(p, load, cluster)
             return load, serving
-    return None, serving if DECLARED[p.provider].owns else _careful(p, cluster, serving)
+    return None, serving if DECLARED[p.provider].owns else _with_safety_settings(p, cluster, serving)
 
 
 def users_in_use(p: ReadingUsers, cluster: Cluster, data: DatasetSpec) -> contextlib.AbstractContextManager[None]:
@@ -74,85 +74,97 @@ def users_in_use(p: ReadingUsers, cluster: Cluster, data: DatasetSpec) -> contex
     return in_use.using([] if DECLARED[p.provider].owns else [cluster.primary()], "users", data.fingerprint)
 
 
-def _careful(p: ReadingUsers, cluster: Cluster, serving: Mapping[Arm, Serving]) -> Mapping[Arm, Serving]:
+def _with_safety_settings(p: ReadingUsers, cluster: Cluster, serving: Mapping[Arm, Serving]) -> Mapping[Arm, Serving]:
     """Return the same arms for a built-in load on attached servers: with a timeout, and read-only unless it inserts."""
     settings = f"-c statement_timeout={limits.statement_timeout_ms(cluster.nodes, p.timeout_s)}"
     if INSERT not in p.asked:
         settings = f"-c default_transaction_read_only=on {settings}"
-    return {arm: replace(who, settings=settings) for arm, who in serving.items()}
+    return {arm: replace(arm_nodes, settings=settings) for arm, arm_nodes in serving.items()}
 
 
-def _announce(p: TakesScripts, cluster: Cluster) -> None:
-    """Say how much servers of others will be asked for."""
+def _announce_load(p: TakesScripts, cluster: Cluster) -> None:
+    """Print how much load attached servers are about to get."""
     if not DECLARED[p.provider].owns:
         notice(f"asks the attached servers for {p.pace}; Ctrl-C ends all load from this machine within a second")
-        for said in limits.stricter(cluster.nodes, p.timeout_s):
-            notice(said)
+        for message in limits.stricter(cluster.nodes, p.timeout_s):
+            notice(message)
 
 
 def _announce_writes(p: TakesScripts, load: Scripted, cluster: Cluster) -> None:
-    """Say which scripts write on servers of others."""
+    """Print which scripts write to attached servers."""
     if load.writes and not DECLARED[p.provider].owns:
         writing = (script.name for script, writes in zip(load.scripts, load.writing, strict=True) if writes)
         notice(f"writes on {cluster.primary().name}: {', '.join(writing)}")
 
 
 def for_sessions(p: TakesScripts, run: Run, cluster: Cluster) -> Scripted:
-    """Prepare the scripts for sessions, whose read policy picks the node for the scripts that only read.
+    """Prepare the scripts for client sessions, whose read policy picks the node for each read-only script.
 
-    Raises BadInput with everything that a server refuses, and if all scripts write.
+    Raises BadInput listing every statement that a server rejects, or if all scripts write.
     """
-    _announce(p, cluster)
-    _make_ready(p, run, cluster)
+    _announce_load(p, cluster)
+    _save_scripts_and_create_tables(p, run, cluster)
     load = in_sessions(p, cluster)
     _announce_writes(p, load, cluster)
     return load
 
 
-def _make_ready(p: TakesScripts, run: Run, cluster: Cluster) -> None:
-    """Keep what the scripts say, and make their tables."""
+def _save_scripts_and_create_tables(p: TakesScripts, run: Run, cluster: Cluster) -> None:
+    """Save the scripts' text in the run, and create their tables."""
     assert p.own is not None
     for name, text in p.own.texts:
         keep_script(run, name, text)
-    if setup := _setup(p, cluster):
+    if setup := _table_source(p, cluster):
         if not DECLARED[p.provider].owns:
-            notice(f"makes tables on {cluster.primary().name}, which stay: {setup}")
-        with waiting("making the tables", about_s=3):
+            notice(f"creates tables on {cluster.primary().name} and leaves them there: {setup}")
+        with waiting("creating the tables", about_s=3):
             set_up(setup, cluster)
 
 
-def _setup(p: TakesScripts, cluster: Cluster) -> str:
-    """What makes tables; for built-in scripts on labkit's own servers pgbench's, if there are none yet."""
+def _table_source(p: TakesScripts, cluster: Cluster) -> str:
+    """Return the SQL file or pgbench scale from which to create tables, or an empty string.
+
+    On labkit's own servers, pgbench's built-in scripts get the default scale if their tables do not exist yet.
+    """
     is_built_in = p.own is not None and any(script.name in BUILTINS for script in p.own.scripts)
     if p.setup or not is_built_in or not DECLARED[p.provider].owns or pgbench.scale(cluster.primary()) is not None:
         return p.tables_from
-    return str(_SCALE)
+    return str(_DEFAULT_PGBENCH_SCALE)
 
 
 def asked(p: OwnQueries, cluster: Cluster, serving: Mapping[Arm, Serving]) -> tuple[Scripted, Mapping[Arm, Serving]]:
-    """Check the scripts where the tables exist; nothing is written. Raises BadInput, ClusterError."""
+    """Validate the scripts without writing, and route writing scripts to the primary. The tables must exist.
+
+    Raises BadInput and ClusterError.
+    """
     primary = cluster.primary()
-    replicas = {node.name: node for who in serving.values() for node in who.nodes if node.name != primary.name}
-    load, said = _taken(p, primary, [*replicas.values()])
+    replicas = {
+        node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes if node.name != primary.name
+    }
+    load, write_messages = _validate_scripts(p, primary, [*replicas.values()])
     if replicas and all(load.writing):
-        arms = ", ".join(str(arm) for arm, who in serving.items() if {node.name for node in who.nodes} & {*replicas})
-        raise BadInput(said, remedy=advice(f"leave out arms with replicas, which take no writes: {arms}"))
-    if replicas and said:
-        serving = {arm: _apart(who, primary) for arm, who in serving.items()}
+        arms = ", ".join(
+            str(arm) for arm, arm_nodes in serving.items() if {node.name for node in arm_nodes.nodes} & {*replicas}
+        )
+        raise BadInput(write_messages, remedy=advice(f"leave out arms with replicas, which take no writes: {arms}"))
+    if replicas and write_messages:
+        serving = {arm: _split_reads_and_writes(arm_nodes, primary) for arm, arm_nodes in serving.items()}
         check_connections(p, serving)
     return load, serving
 
 
 def in_sessions(p: TakesScripts, cluster: Cluster) -> Scripted:
-    """Check the scripts for sessions. Raises BadInput, ClusterError."""
-    load, said = _taken(p, cluster.primary(), cluster.replicas())
+    """Validate the scripts for client sessions, without writing. Raises BadInput and ClusterError."""
+    load, write_messages = _validate_scripts(p, cluster.primary(), cluster.replicas())
     if all(load.writing):
-        raise BadInput(said, remedy=advice("add a script that only reads: a read policy does not affect writes"))
+        raise BadInput(
+            write_messages, remedy=advice("add a script that only reads: a read policy does not affect writes")
+        )
     return load
 
 
-def _taken(p: TakesScripts, primary: Node, replicas: Sequence[Node]) -> tuple[Scripted, list[str]]:
-    """The scripts as servers take them, and which of their statements write, in words. Raises BadInput."""
+def _validate_scripts(p: TakesScripts, primary: Node, replicas: Sequence[Node]) -> tuple[Scripted, list[str]]:
+    """Validate the scripts on the servers; return the workload and a message per writing statement. Raises BadInput."""
     mix, owned = p.own, DECLARED[p.provider].owns
     assert mix is not None
     variables = {"random_seed": p.seed, "default_seed": p.seed, **definitions(p.define)}
@@ -160,95 +172,96 @@ def _taken(p: TakesScripts, primary: Node, replicas: Sequence[Node]) -> tuple[Sc
         variables["scale"] = pgbench.scale(primary) or 1
     timeout_s = limits.statement_timeout_ms([primary, *replicas], p.timeout_s) / 1000
     try:
-        found = asking.ask(mix.scripts, [primary, *replicas], variables, timeout_s)
+        validated = asking.ask(mix.scripts, [primary, *replicas], variables, timeout_s)
     except BadInput as error:
-        helps = _what_makes_tables(error.problems, owned=owned) if not p.tables_from else ()
-        raise BadInput([f"workload: {problem}" for problem in error.problems], remedy=helps) from error
-    said = [f"workload: {words}" for each in found.refused for words in each]
-    if said and not owned and not p.setup:
-        helps = advice("let it write to tables that are there: give `setup` the value none")
+        remedy = _missing_table_advice(error.problems, owned=owned) if not p.tables_from else ()
+        raise BadInput([f"workload: {problem}" for problem in error.problems], remedy=remedy) from error
+    write_messages = [f"workload: {message}" for messages in validated.refused for message in messages]
+    if write_messages and not owned and not p.setup:
+        remedy = advice("to let it write to existing tables, set `setup` to none")
         raise BadInput(
-            [f"{words}; without `setup` labkit only reads on servers of others" for words in said], remedy=helps
+            [f"{message}; without `setup` labkit only reads on attached servers" for message in write_messages],
+            remedy=remedy,
         )
-    if said:
+    if write_messages:
         stalls.check_commits(primary)
     load = Scripted(
         mix.name,
-        found.scripts,
+        validated.scripts,
         mix.weights,
         tuple(variables.items()),
-        writing=found.writes,
-        first=protection(primary, timeout_s, writes=owned or bool(said)),
+        writing=validated.writes,
+        first=protection(primary, timeout_s, writes=owned or bool(write_messages)),
     )
-    return load, said
+    return load, write_messages
 
 
-def _what_makes_tables(problems: Sequence[str], *, owned: bool) -> Remedy | tuple[()]:
-    """If some of the problems are tables that are not there."""
-    if any(", a replica, " in problem for problem in problems):  # the primary has them
+def _missing_table_advice(problems: Sequence[str], *, owned: bool) -> Remedy | tuple[()]:
+    """Return advice on creating tables if any of the problems is a missing table."""
+    if any(", a replica, " in problem for problem in problems):  # the tables exist on the primary
         return ()
     if any('relation "pgbench_' in problem for problem in problems):
-        return advice("have pgbench's tables made: give `setup` their scale, such as 10")
-    if owned and any(': relation "' in problem for problem in problems):  # not a column of one
-        return advice("have your tables made: give `setup` a file of SQL statements that do it")
+        return advice("to create pgbench's tables, set `setup` to a scale, such as 10")
+    if owned and any(': relation "' in problem for problem in problems):  # a missing table, not a missing column
+        return advice("to create your tables, set `setup` to a file of SQL statements")
     return ()
 
 
-def _apart(who: Serving, primary: Node) -> Serving:
-    """The same nodes for reads, and the primary for writes, with its share of the connections."""
-    names = tuple(node.name for node in who.nodes)
-    nodes = who.nodes if primary.name in names else [*who.nodes, primary]
-    return Apart(nodes, who.connections, who.policy, readers=names, writer=primary.name)
+def _split_reads_and_writes(serving: Serving, primary: Node) -> Serving:
+    """Keep an arm's nodes for reads, and send writes to the primary, which gets its share of the connections."""
+    names = tuple(node.name for node in serving.nodes)
+    nodes = serving.nodes if primary.name in names else [*serving.nodes, primary]
+    return Apart(nodes, serving.connections, serving.policy, readers=names, writer=primary.name)
 
 
 def protection(node: Node, timeout_s: float, *, writes: bool) -> tuple[str, ...]:
-    """What every connection of a load of scripts is told first; without `writes` also that it is to write nothing."""
+    """Return the statements that each load connection runs first: a timeout, and read-only mode unless `writes`."""
     with node.connect("app") as connection:
         return asking.settings(connection, timeout_s, writes=writes)
 
 
 def dry_run(p: TakesScripts) -> str:
-    """What a run with these parameters would send, and where; servers are asked as before a load.
+    """Describe which statements a run would send to which servers, after validating them as before a real load.
 
-    Each statement runs once, in a read-only transaction; none does where `setup` would make tables first. Raises
-    BadInput with everything that is wrong, ClusterError.
+    Each statement runs once, in a read-only transaction. None runs if `setup` would have to create tables first. Raises
+    BadInput listing every problem, and ClusterError.
     """
     if p.own is None:
         raise BadInput(
             "a dry run shows what a script would send, and `workload` names none; try -p workload=select-only"
         )
-    cluster = _there(p)
+    cluster = _running_cluster(p)
     serving: Mapping[Arm, Serving] = {}
     if isinstance(p, OwnQueries):
         serving = serving_arms(p, cluster)
     else:
         check_sessions(p, cluster)
-    if setup := _setup(p, cluster):
-        lines = [f"Before the load setup {setup} makes tables on {cluster.primary().name}."]
+    if setup := _table_source(p, cluster):
+        lines = [f"Before the load, setup {setup} creates tables on {cluster.primary().name}."]
         scripts = [*([] if setup.isdigit() else [read_setup(setup)]), *p.own.scripts]
-        lines += [line for script in scripts for line in (f"{script.name}:", *_sent(script))]
-        last = "Nothing was sent: servers are asked about the statements once these tables are there."
-        return "\n".join([*lines, *_load(p, serving, cluster), last])
+        lines += [line for script in scripts for line in (f"{script.name}:", *_describe_statements(script))]
+        last = "Nothing was sent: the statements are validated once these tables exist."
+        return "\n".join([*lines, *_describe_load(p, serving, cluster), last])
     if isinstance(p, OwnQueries):
         load, serving = asked(p, cluster, serving)
     else:
         load = in_sessions(p, cluster)
     lines = []
     for script, writes in zip(load.scripts, load.writing, strict=True):
-        lines += [f"{script.name} {'writes' if writes else 'only reads'}:", *_sent(script)]
+        lines += [f"{script.name} {'writes' if writes else 'only reads'}:", *_describe_statements(script)]
     lines += ["Each connection runs first:", *(f"  {sql}" for sql in load.first)] if load.first else []
     last = "Nothing was measured. Each statement was run once, in a read-only transaction."
-    return "\n".join([*lines, *_load(p, serving, cluster), last])
+    return "\n".join([*lines, *_describe_load(p, serving, cluster), last])
 
 
-def _load(p: TakesScripts, serving: Mapping[Arm, Serving], cluster: Cluster) -> list[str]:
-    """How much is asked, and over which connections; without arms it is sessions that ask."""
+def _describe_load(p: TakesScripts, serving: Mapping[Arm, Serving], cluster: Cluster) -> list[str]:
+    """Return lines that describe the offered load and its connections. `serving` is empty for client sessions."""
     primary, lines = cluster.primary(), [f"Load: {p.pace}", "Connections:"]
-    for arm, who in serving.items():
-        is_apart = isinstance(who, Apart) and len(who.nodes) > 1
-        only = f"; only {primary.name} is sent what writes" if is_apart else ""
-        to = ", ".join(f"{count} to {node.name} ({node.host}:{node.port})" for node, count in who.by_node)
-        lines.append(f"  {arm}: {to}{only}")
+    for arm, arm_nodes in serving.items():
+        is_split = isinstance(arm_nodes, Apart) and len(arm_nodes.nodes) > 1
+        writes_note = f"; writes go only to {primary.name}" if is_split else ""
+        targets = ", ".join(f"{count} to {node.name} ({node.host}:{node.port})" for node, count in arm_nodes.by_node)
+        lines.append(f"  {arm}: {targets}{writes_note}")
     if not serving:
         nodes = ", ".join(f"{node.name} ({node.host}:{node.port})" for node in cluster.nodes)
         lines.append(f"  up to {p.to_each_node} to each of {nodes}")
@@ -258,27 +271,27 @@ def _load(p: TakesScripts, serving: Mapping[Arm, Serving], cluster: Cluster) -> 
     return lines
 
 
-def _sent(script: Script) -> list[str]:
-    """Its statements, each with its line; those that give values run once."""
+def _describe_statements(script: Script) -> list[str]:
+    """Return a script's statements with their line numbers, starting with the one-off queries that fetch values."""
     once = [
         f"  {step.line}: once, before the load: {step.query}" for step in script.steps if isinstance(step, ValuesFrom)
     ]
     return once + [f"  {step.line}: {' '.join(step.sql.split())}" for step in script.statements]
 
 
-def _there(p: TakesScripts) -> Cluster:
-    """The servers, without starting any."""
+def _running_cluster(p: TakesScripts) -> Cluster:
+    """Return the running cluster without starting any server. Raises ClusterError if it is not running."""
     if not DECLARED[p.provider].owns:
         return up_down.up(p.cluster, p.replicas, provider=p.provider, makes_tables=p.makes_tables, seeds=p.seeds)
-    found = up_down.find(p.cluster, provider=p.provider)
-    if found is None or not all(node.control.running() for node in found.nodes):
-        helps = Remedy("up", "starts it", name=p.cluster, provider=p.provider, replicas=p.replicas)
-        raise ClusterError(f"cluster {p.cluster} does not run", remedy=helps)
-    return found
+    cluster = up_down.find(p.cluster, provider=p.provider)
+    if cluster is None or not all(node.control.running() for node in cluster.nodes):
+        remedy = Remedy("up", "starts it", name=p.cluster, provider=p.provider, replicas=p.replicas)
+        raise ClusterError(f"cluster {p.cluster} is not running", remedy=remedy)
+    return cluster
 
 
 def set_up(setup: str, cluster: Cluster) -> None:
-    """Make tables on the primary, and wait until replicas have them. Raises BadInput, ClusterError."""
+    """Create tables on the primary, and wait until the replicas have them. Raises BadInput and ClusterError."""
     primary = cluster.primary()
     stalls.check_commits(primary)
     if setup.isdigit():
@@ -287,6 +300,6 @@ def set_up(setup: str, cluster: Cluster) -> None:
         owned = DECLARED[cluster.provider].owns
         make_tables(read_setup(setup), primary, owned=owned, embedded=cluster.provider == "embedded")
         if owned:
-            cluster.wait_for_catchup(_CATCHUP_S)
+            cluster.wait_for_catchup(_CATCHUP_TIMEOUT_S)
             mark_visible(primary)
-    cluster.wait_for_catchup(_CATCHUP_S)
+    cluster.wait_for_catchup(_CATCHUP_TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""Paired rounds: their order, and the parameters of loads whose time is shared out between them."""
+"""Paired rounds: the alternating order of the arms, and the parameters that divide a load's duration into rounds."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from labkit._internal.units import count
 from labkit.experiments.load_parameters import Repeated
 from labkit.experiments.parameters import Fit, param
 
-LEAST_S = 0.5  # of a round
-_FEWEST = 3  # rounds that give a range
+LEAST_S = 0.5
+_MIN_ROUNDS = 3  # needed for a confidence interval
 T = TypeVar("T")
 
 
-def in_round(r: int, things: Iterable[T]) -> list[T]:
-    """Their order in a round: reversed in every other one, so that none always comes first."""
-    return list(things)[:: -1 if r % 2 else 1]
+def in_round(number: int, items: Iterable[T]) -> list[T]:
+    """Return the items in their order for a round: reversed in odd rounds, so that no item is always first."""
+    return list(items)[:: -1 if number % 2 else 1]
 
 
 class Paired(Repeated):
-    """`duration_s` in `rounds`."""
+    """Parameters of a load whose `duration_s` is divided into `rounds` paired rounds."""
 
-    if TYPE_CHECKING:  # every experiment has its own of these
+    if TYPE_CHECKING:  # each experiment declares these fields itself
         duration_s: float
         rounds: int
 
@@ -34,37 +34,37 @@ class Paired(Repeated):
 
     @property
     def least_s(self) -> float:
-        """How long a round must be."""
+        """The minimum length of a round, in seconds."""
         return LEAST_S
 
     def fitting(self) -> Iterator[Fit]:
-        """Fewer rounds, as long as they give a range; else more time; else fewer still."""
+        """Fix rounds that are too short: use fewer rounds (at least 3), else a longer duration, else even fewer."""
         yield from super().fitting()
         why = f"as a round takes at least {self.least_s:g} s"
-        if _FEWEST <= (most := int(self.duration_s / self.least_s)) < self.rounds:
-            yield "rounds", most, why
+        if _MIN_ROUNDS <= (max_rounds := int(self.duration_s / self.least_s)) < self.rounds:
+            yield "rounds", max_rounds, why
         if self.block_s < self.least_s:
             is_given = self.rounds != type(self).model_fields["rounds"].default
-            yield "duration_s", float(math.ceil(self.least_s * (self.rounds if is_given else _FEWEST))), why
+            yield "duration_s", float(math.ceil(self.least_s * (self.rounds if is_given else _MIN_ROUNDS))), why
             yield "rounds", max(1, int(self.duration_s / self.least_s)), why
 
     def conflicts(self) -> list[str]:
-        found = super().conflicts()
+        problems = super().conflicts()
         if self.block_s < LEAST_S:
-            found.append(
+            problems.append(
                 f"rounds: {count(self.rounds, 'round')} of {self.block_s:.2g} s: too short to measure; at least "
                 f"{LEAST_S:g} s per round, so raise duration_s to {self.rounds * LEAST_S:g} or lower rounds"
             )
-        return found
+        return problems
 
 
 class Interleaving(Paired):
-    """Rounds of continuous load for the absolute figures, then short interleaved turns for the change of throughput."""
+    """Parameters of a load in rounds for absolute figures, then in short interleaved turns to compare throughput."""
 
     longest_default_turns_s: ClassVar[float] = 5.0
 
     comparison: Literal["auto", "turns", "rounds"] = param(
-        "auto", "what the change of throughput is taken from; auto: short interleaved turns, unless you give rounds"
+        "auto", "how the throughput change is measured; auto: in short interleaved turns, unless you give rounds"
     )
     turns_s: float = param(
         0.0, "seconds of interleaved turns of each workload on each arm; 0: a few, at most duration_s", low=0, high=3600
@@ -72,7 +72,7 @@ class Interleaving(Paired):
 
     @property
     def interleaves(self) -> bool:
-        """Whether the arms are to take turns."""
+        """Whether the arms are compared in interleaved turns."""
         if self.comparison == "rounds" or len(self.measured) < 2:
             return False
         has_default_rounds = self.rounds == type(self).model_fields["rounds"].default
@@ -104,13 +104,13 @@ class Interleaving(Paired):
             yield "comparison", "turns", ""
 
     def conflicts(self) -> list[str]:
-        found = super().conflicts()
+        problems = super().conflicts()
         if 0 < self.turns_s < 1:
-            found.append(f"turns_s: {self.turns_s:g} s give too few turns; use at least 1")
-        return found
+            problems.append(f"turns_s: {self.turns_s:g} s give too few turns; use at least 1")
+        return problems
 
     def adapted(self) -> list[str]:
-        found = super().adapted()
-        if self.comparison == "rounds" and self.turns_s and self.rounds < _FEWEST:
-            found.append(f"comparison: rounds, but a confidence interval needs {_FEWEST} of them; raise rounds")
-        return found
+        notices = super().adapted()
+        if self.comparison == "rounds" and self.turns_s and self.rounds < _MIN_ROUNDS:
+            notices.append(f"comparison: rounds, but a confidence interval needs {_MIN_ROUNDS} of them; raise rounds")
+        return notices

@@ -1,4 +1,4 @@
-"""`quick`: the short version of an experiment. It is no parameter of a run, only a way to set several."""
+"""The `quick` switch, which applies an experiment's quick.yaml. It only sets other parameters, and is not recorded."""
 
 from __future__ import annotations
 
@@ -12,42 +12,42 @@ from labkit.errors import BadInput
 from labkit.experiments.parameters import Parameters, param, read_yaml
 
 
-class _Switch(Parameters):
+class _QuickSwitch(Parameters):
     quick: bool = param(False, "the short version")
 
 
 def preset(kind: type[Parameters]) -> dict[str, Any]:
-    """The quick.yaml of an experiment."""
+    """Return the values in an experiment's quick.yaml."""
     return read_yaml(Path(inspect.getfile(kind)).with_name("quick.yaml"))
 
 
 def is_asked(quick: object) -> bool:
-    """Read the value of `quick`, which may be a text such as `true`. Raises BadInput."""
-    return _Switch.build({"quick": quick}).quick
+    """Parse the value of `quick`, which may be a string such as `true`. Raises BadInput."""
+    return _QuickSwitch.build({"quick": quick}).quick
 
 
 def shortened(
     kind: type[Parameters], values: Mapping[str, Any], short: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
-    """The values without `quick`; if it is true, with those of the short version where none is given.
+    """Return `values` without `quick`. If `quick` is true, fill the unset parameters from the preset, or from `short`.
 
-    Raises BadInput if it is no truth value, with what else is wrong.
+    Raises BadInput if `quick` is not a boolean, listing the problems of the other values too.
     """
     given = {name: value for name, value in values.items() if name != "quick"}
     try:
-        asked = is_asked(values.get("quick"))
+        enabled = is_asked(values.get("quick"))
     except BadInput as error:
         try:
             kind.build(given)
         except BadInput as others:
             raise BadInput([*error.problems, *others.problems]) from None
         raise
-    if not asked or given.get("run_id") or given.get("resume"):
+    if not enabled or given.get("run_id") or given.get("resume"):
         return given
     filled = dict(preset(kind) if short is None else short)
     if given.get("rounds") is not None:  # a user who gives rounds compares in rounds
         filled = {name: value for name, value in filled.items() if name not in ("comparison", "turns_s")}
-    with contextlib.suppress(BadInput):  # the caller's check says it
-        for name in kind.build(given).gave_way:  # where a default gives way, so does a short value
+    with contextlib.suppress(BadInput):  # the caller's validation reports it
+        for name in kind.build(given).gave_way:  # a given value that overrides a default overrides the preset too
             filled.pop(name, None)
     return filled | {name: value for name, value in given.items() if value is not None or name not in filled}

@@ -21,7 +21,7 @@ from labkit.loadgen.routing import Serving
 from labkit.loadgen.routing.arms import Arm
 
 _CONNECTIONS_PER_CPU = 16
-"""Enough to keep a server at its quota, and few enough to keep it efficient."""
+"""Enough connections to keep a server at its CPU quota, and few enough to keep it efficient."""
 
 
 def current_limit(node: Node) -> float | None:
@@ -49,16 +49,17 @@ def adjustable_limits(cluster: Cluster) -> Iterator[Callable[[float | None], Non
 
 
 def connections_per_node(serving: Mapping[Arm, Serving], cpus: float, generators: int) -> int | None:
-    """Choose how many connections each node gets under a quota; None if the arms keep theirs.
+    """Choose the number of connections per node under a quota, or return None to leave the arms unchanged.
 
-    A throttled server spends more CPU per request the more connections it has. If one total were shared out, the
-    primary alone would have twice as many as each of two replicas, and the replicas would seem more than twice as fast.
-    From one CPU on, the quota may not be the bottleneck, and more connections in all would be a second difference.
+    A throttled server spends more CPU per request the more connections it has. If one total were divided among the
+    nodes, the primary alone would have twice as many as each of two replicas, and the replicas would seem more than
+    twice as fast. From one CPU upwards, the quota may not be the bottleneck, and a higher total would be a second
+    difference between the arms.
     """
     if cpus >= 1:
         return None
-    most = min(each.connections // len(each.nodes) for each in serving.values())
-    return min(max(2, generators, math.ceil(_CONNECTIONS_PER_CPU * cpus)), most)
+    available = min(each.connections // len(each.nodes) for each in serving.values())
+    return min(max(2, generators, math.ceil(_CONNECTIONS_PER_CPU * cpus)), available)
 
 
 def with_connections(serving: Serving, per_node: int | None) -> Serving:
@@ -66,7 +67,7 @@ def with_connections(serving: Serving, per_node: int | None) -> Serving:
 
 
 def why_unavailable(provider: ProviderName, nodes: int, cpus: float) -> str:
-    """Explain why this machine cannot show what `nodes` nodes with a quota each serve; empty if it can."""
+    """Explain why `nodes` nodes cannot each get a quota of `cpus` here, or return an empty string if they can."""
     if Limitable not in DECLARED[provider].powers:
         return "labkit does not limit the CPU of attached servers"
     if provider == EMBEDDED.name and not procfs.lists_children():
@@ -78,5 +79,5 @@ def why_unavailable(provider: ProviderName, nodes: int, cpus: float) -> str:
 
 
 def labelled(workload: str, cpus: float | None) -> str:
-    """Name a workload together with its CPU budget, as frames and figures show it."""
+    """Return a workload's name with its CPU quota appended, as frames and charts show it."""
     return f"{workload}, CPU shared" if cpus is None else f"{workload}, {cpus:g} CPU each"

@@ -1,4 +1,4 @@
-"""What a read load needs before its first block: the users table, load generators and samples."""
+"""The setup of a read load: the users table, the load generators and the sampler."""
 
 from __future__ import annotations
 
@@ -29,23 +29,23 @@ from labkit.results.checkers.comparisons import comparisons
 from labkit.results.store import Run
 
 CATCHUP_S = 60.0
-_ROWS_PER_S = 60_000
+_SEED_ROWS_PER_S = 60_000
 
 
 @dataclasses.dataclass(frozen=True)
 class ReadLoad(Blocks):
-    """The blocks of a read load, and what they need: who serves in each arm, the data, and the workloads by name."""
+    """A read load that is ready to run blocks, with each arm's nodes, the dataset, the workloads and the sampler."""
 
     serving: Mapping[Arm, Serving]
     data: dataset.DatasetSpec
     loads: Mapping[str, Workload]
     sampler: Sampler
     sampled_pids: list[int]
-    """The pids of the load generators; those that are started later are added."""
+    """The pids of the load generators. Generators that start later are appended."""
     own: Workload | None = None
-    """The scripts, if such are asked for."""
+    """The user's scripts, or None for a built-in workload."""
     on_start: Callable[[int], None] | None = None
-    """Is called with the start of each block's measured part, in monotonic time."""
+    """A callback that receives the monotonic time at which each block's measured part starts."""
 
     def on_measuring(self, from_ns: int, to_ns: int) -> None:
         self.sampler.align(from_ns, to_ns)
@@ -64,30 +64,30 @@ def reading(
     made: Callable[[], Generators] | None = None,
     doing: str = "measuring",
 ) -> Iterator[ReadLoad]:
-    """Check connections, seed the users table and read it once, sample while the blocks run; a bar of so many seconds.
+    """Check the connection counts, seed and warm the users table, and yield a `ReadLoad` while sampling metrics.
 
-    Scripts have tables of their own, and servers are asked about their statements first.
+    The user's scripts use their own tables instead, and are validated on the servers first.
 
-    `doing` labels the bar. `made` makes other load generators than labkit's own.
-    The run is then `measured`. Raises BadInput for connections
-    that do not fit the servers, before any load.
+    The progress bar is `seconds` long and labelled `doing`. `made` creates custom load generators instead of labkit's
+    own. On exit the run is marked `measured`. Raises BadInput, before any load, if the servers do not allow that many
+    connections.
     """
     data = dataset.DatasetSpec(p.users, p.locale, p.seed)
-    own, serving = own_queries.prepared(p, run, cluster, serving_arms(p, cluster))
+    scripts, serving = own_queries.prepared(p, run, cluster, serving_arms(p, cluster))
     hit_ratio = p.hit_ratio if isinstance(p, Searching) else 0.0
-    loads = {name: own or workload(name, data, hit_ratio=hit_ratio) for name in p.asked}
-    if own is None and not DECLARED[p.provider].owns:
+    loads = {name: scripts or workload(name, data, hit_ratio=hit_ratio) for name in p.asked}
+    if scripts is None and not DECLARED[p.provider].owns:
         primary = cluster.primary().name
-        notice(f"needs a table users of {p.users:,} rows on {primary}: it is made if it is not there, and stays")
+        notice(f"needs a table users of {p.users:,} rows on {primary}: it is created if missing, and left there")
     with (
-        contextlib.nullcontext() if own else own_queries.users_in_use(p, cluster, data),
+        contextlib.nullcontext() if scripts else own_queries.users_in_use(p, cluster, data),
         made() if made else Generators(p.generators, executor) as generators,
     ):
-        if own is None:
-            with waiting(f"filling a table with {p.users:,} rows", about_s=2 + p.users / _ROWS_PER_S):
+        if scripts is None:
+            with waiting(f"filling a table with {p.users:,} rows", about_s=2 + p.users / _SEED_ROWS_PER_S):
                 run.update(dataset=dataset.seed(cluster, data))
                 cluster.wait_for_catchup(CATCHUP_S)
-                nodes = {node.name: node for who in serving.values() for node in who.nodes}
+                nodes = {node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes}
                 dataset.read_once(nodes.values(), is_own=DECLARED[p.provider].owns)
         bar = Progress(doing, seconds, "s")
         with measuring(p, run, cluster, generators, bar, serving, data, loads, beside) as reads, bar:
@@ -106,18 +106,18 @@ def measuring(
     loads: Mapping[str, Workload],
     beside: AlsoSampled | None = None,
 ) -> Iterator[ReadLoad]:
-    """Record the servers' settings, and sample while the with-block runs loads. The run is then `measured`."""
+    """Record the servers' settings, and yield a `ReadLoad` while sampling. On exit the run is marked `measured`."""
     running = [cluster.node(server.name) for server in run.record.nodes if server.role]
     run.update(configured=configuration.configured(running))
-    own = next((load for load in loads.values() if isinstance(load, Scripted)), None)
+    scripts = next((load for load in loads.values() if isinstance(load, Scripted)), None)
     pids = list(generators.pids)
     with sampled(run, cluster, p.sample_interval_s, pids, beside) as sampler:
         if not pids:  # the generators were still starting
             generators.wait_ready()
             pids += generators.pids
-        terms, live = (p.warmup_s, p.timeout_s, p.seed), view(run.path)
+        options, live = (p.warmup_s, p.timeout_s, p.seed), view(run.path)
         try:
-            yield ReadLoad(run, generators, bar, *terms, live, serving, data, loads, sampler, pids, own)
+            yield ReadLoad(run, generators, bar, *options, live, serving, data, loads, sampler, pids, scripts)
         finally:
             if live is not None:
                 live.close()

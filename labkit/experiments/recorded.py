@@ -1,4 +1,4 @@
-"""The run that `run_id` names. Who only reads it imports nothing that drives, and may have no psycopg."""
+"""Lookup of the run that `run_id` names. It is separate from run_setup.py so that reading a run needs no psycopg."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from labkit.results.store import Run, RunStore, open_run
 
 
 def recorded(p: OnServers) -> Run:
-    """The recorded run that the parameters name.
+    """Open the recorded run that `p.run_id` names.
 
-    Raises RunNotFound, RunUnreadable; BadInput if it is a run of another experiment.
+    Raises RunNotFound, RunUnreadable, or BadInput if the run belongs to another experiment.
     """
     run = open_run(p.run_id, p.experiment)
     if run.experiment != p.experiment:
-        there_are = [name for root in (paths.sample_runs(), paths.runs()) for name in RunStore(root).ids(p.experiment)]
-        helps = advice(f"of that one there are: {', '.join(there_are[-5:])}")
-        wrong = f"run_id: {run.id} is a run of {run.experiment}, not of {p.experiment}"
-        raise BadInput(wrong, remedy=helps if there_are else ())
+        available = [name for root in (paths.sample_runs(), paths.runs()) for name in RunStore(root).ids(p.experiment)]
+        remedy = advice(f"runs of that experiment: {', '.join(available[-5:])}")
+        message = f"run_id: {run.id} is a run of {run.experiment}, not of {p.experiment}"
+        raise BadInput(message, remedy=remedy if available else ())
     return run

@@ -1,4 +1,4 @@
-"""Whether there is room for a load: on the servers for its connections, on this machine for its processes."""
+"""Checks that a load fits: its connections within `max_connections`, and its processes within this machine's limits."""
 
 from __future__ import annotations
 
@@ -23,93 +23,97 @@ from labkit.loadgen.generator import limits
 from labkit.loadgen.routing import Serving, serving
 from labkit.loadgen.routing.arms import Arm
 
-# The least that each takes, so that nothing is refused that could have run.
-_LAB_BYTES = 200 * MIB
+# These estimates are lower bounds, so that no run is refused that could have succeeded.
+_MAIN_PROCESS_BYTES = 200 * MIB
 _PROCESS_BYTES = 60 * MIB
 _PROCESS_TASKS = 2
 _SERVER_TASKS = 5
 
 
 def check_allowance(p: OnServers) -> None:
-    """Refuse a run that needs more than this user is given: the system would end it half-way. Raises BadInput."""
-    given, asked = resource_limits.given(), p.as_dict()
-    started = {name: asked[name] for name in ("processes", "service_processes") if name in asked}
+    """Raise BadInput if a run exceeds this user's CPU, memory or task limits: the system would kill it midway."""
+    allowed, values = resource_limits.given(), p.as_dict()
+    started = {name: values[name] for name in ("processes", "service_processes") if name in values}
     processes = sum(started.values())
     problems = [
-        f"{name}: {number} are more than the {given.cores:g} cores that you are given; use at most {most}"
+        f"{name}: {number} are more than the {allowed.cores:g} cores that you are given; use at most {max_processes}"
         for name, number in started.items()
-        if given.cores and number > (most := max(2, math.ceil(given.cores)))
+        if allowed.cores and number > (max_processes := max(2, math.ceil(allowed.cores)))
     ]
-    whose = f"{' and '.join(started)}: {processes} need" if processes > 1 else "the run needs"
-    if (memory := _LAB_BYTES + processes * _PROCESS_BYTES) > given.memory_bytes:
-        problems.append(f"{whose} {memory // MIB:,} MiB of memory at least; you have {given.memory_bytes // MIB:,} MiB")
+    subject = f"{' and '.join(started)}: {processes} need" if processes > 1 else "the run needs"
+    if (memory := _MAIN_PROCESS_BYTES + processes * _PROCESS_BYTES) > allowed.memory_bytes:
+        problems.append(
+            f"{subject} {memory // MIB:,} MiB of memory at least; you have {allowed.memory_bytes // MIB:,} MiB"
+        )
     tasks = processes * _PROCESS_TASKS
-    if p.provider == "embedded":  # a connection is a process of the server's
-        one = _SERVER_TASKS * (1 + asked.get("replicas", 0)) + asked.get("connections", asked.get("writers", 0))
-        tasks += one * asked.get("at_once", 1)
-    if given.tasks and tasks > given.tasks:
+    if p.provider == "embedded":  # each connection is a backend process on this machine
+        per_cluster = _SERVER_TASKS * (1 + values.get("replicas", 0)) + values.get(
+            "connections", values.get("writers", 0)
+        )
+        tasks += per_cluster * values.get("at_once", 1)
+    if allowed.tasks and tasks > allowed.tasks:
         problems.append(
             f"servers, connections and load generators are {tasks:,} processes and threads at least; you are given "
-            f"{given.tasks:,}"
+            f"{allowed.tasks:,}"
         )
     if problems:
         raise BadInput(problems)
 
 
 def serving_arms(p: ReadingUsers, cluster: Cluster) -> Mapping[Arm, Serving]:
-    """Who serves in each arm that is measured. Raises BadInput, also if its connections do not fit."""
+    """Return the nodes and connections of each measured arm. Raises BadInput, also if the connections do not fit."""
     arms = {arm: serving(arm, cluster, p.connections, p.picked_by) for arm in p.measured}
     check_connections(p, arms)
     return arms
 
 
 def check_connections(p: ReadingUsers, arms: Mapping[Arm, Serving]) -> None:
-    """Refuse before any load connections that are too few to share out, or more than a server allows.
+    """Raise BadInput if an arm has too few connections to divide among its nodes, or more than a server allows.
 
-    Of a server of others at most half of what is free is taken. Raises BadInput.
+    On an attached server, a load may use at most half of the free connections.
     """
-    asked, provider = p.connections, p.provider
-    shared_out = {arm: (who.connections, len(who.nodes)) for arm, who in arms.items()}
-    problems = too_few_connections(asked, shared_out, p.generators)
-    most: dict[str, tuple[int, Arm, Node]] = {}
-    for arm, who in arms.items():
-        for node, count in who.by_node:
-            if count > most.get(node.name, (0,))[0]:
-                most[node.name] = count, arm, node
-    for count, arm, node in most.values():
-        to_it = f"connections: {asked} are {count} to {node.name} in {arm}"
-        if count <= (room := most_connections(node, provider)):
+    requested, provider = p.connections, p.provider
+    per_arm = {arm: (arm_nodes.connections, len(arm_nodes.nodes)) for arm, arm_nodes in arms.items()}
+    problems = too_few_connections(requested, per_arm, p.generators)
+    peak: dict[str, tuple[int, Arm, Node]] = {}
+    for arm, arm_nodes in arms.items():
+        for node, count in arm_nodes.by_node:
+            if count > peak.get(node.name, (0,))[0]:
+                peak[node.name] = count, arm, node
+    for count, arm, node in peak.values():
+        prefix = f"connections: {requested} means {count} to {node.name} in {arm}"
+        if count <= (limit := most_connections(node, provider)):
             continue
         if DECLARED[provider].owns:
             problems.append(
-                f"{to_it}; these and {SPARE_CONNECTIONS} to spare need max_connections of at least "
-                f"{count + SPARE_CONNECTIONS}, it is {room + SPARE_CONNECTIONS} there"
+                f"{prefix}; these and {SPARE_CONNECTIONS} to spare need max_connections of at least "
+                f"{count + SPARE_CONNECTIONS}, it is {limit + SPARE_CONNECTIONS} there"
             )
         else:
-            fits = f"; use at most {fitting}" if (fitting := asked * room // count) else ""
+            hint = f"; use at most {fitting}" if (fitting := requested * limit // count) else ""
             problems.append(
-                f"{to_it}; on servers of others labkit takes at most half of those that are free, {room} there by "
-                f"{limits.free_connections(node)[1]}{fits}"
+                f"{prefix}; on attached servers labkit uses at most half of the free connections, {limit} there by "
+                f"{limits.free_connections(node)[1]}{hint}"
             )
     if problems:
         raise BadInput(problems)
 
 
 def most_connections(node: Node, provider: ProviderName) -> int:
-    """How many a load may open to a node: of a server of others half of what is free."""
+    """Return how many connections a load may open to a node. On an attached server, that is half of the free ones."""
     if DECLARED[provider].owns:
         return int(node.settings(["max_connections"])["max_connections"]) - SPARE_CONNECTIONS
     return limits.free_connections(node)[0] // 2
 
 
 def check_sessions(p: TakesScripts, cluster: Cluster) -> None:
-    """Refuse sessions that need more connections to a node, all together, than it allows them. Raises BadInput."""
+    """Raise BadInput if all sessions together need more connections to a node than a load may open there."""
     sessions, connections, provider = p.asking, p.to_each_node, p.provider
-    found = {node.name: most_connections(node, provider) for node in cluster.nodes}
-    name, most = min(found.items(), key=lambda room: room[1])
-    if connections > most:
-        why = "" if DECLARED[provider].owns else "; on servers of others labkit takes at most half of what is free"
+    node_limits = {node.name: most_connections(node, provider) for node in cluster.nodes}
+    name, limit = min(node_limits.items(), key=lambda item: item[1])
+    if connections > limit:
+        why = "" if DECLARED[provider].owns else "; on attached servers labkit uses at most half of the free ones"
         raise BadInput(
-            f"sessions: {sessions} need {connections} connections to {name}, where they may have {most}{why}; use at "
-            f"most {max(0, most - OBSERVERS) * sessions // (connections - OBSERVERS)}"
+            f"sessions: {sessions} need {connections} connections to {name}, where they may have {limit}{why}; use at "
+            f"most {max(0, limit - OBSERVERS) * sessions // (connections - OBSERVERS)}"
         )

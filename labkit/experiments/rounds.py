@@ -1,4 +1,4 @@
-"""Measured rounds: a plan of blocks, driven in order; rounds that other programs disturbed are repeated."""
+"""Planning and execution of a read load's rounds, including repeats of rounds that other programs disturbed."""
 
 from __future__ import annotations
 
@@ -34,56 +34,55 @@ def plan_rounds(
 
 
 def measure(reads: ReadLoad, plan: Sequence[Planned[Serves]], repeats: int) -> None:
-    """Drive the blocks of a plan, then at most `repeats` turns of it once more: those that were disturbed.
+    """Run the blocks of a plan, then repeat up to `repeats` rounds that other programs disturbed.
 
-    The blocks of a turn are asked the same, each on its arm, and compared with each other. One that was disturbed is
-    driven again on all of its arms, as a round of its own, which replaces it if undisturbed.
-    Raises LoadError, LoadInterrupted.
+    A round consists of one block per arm, all with the same load. A disturbed round is repeated on all arms under a new
+    round number, and the repeat replaces the original if it is undisturbed. Raises LoadError and LoadInterrupted.
     """
     measure_in_parts(reads, [plan], repeats)
 
 
 def measure_in_parts(reads: ReadLoad, parts: Iterable[Sequence[Planned[Serves]]], repeats: int) -> None:
-    """As `measure`, of a plan that is decided as it goes: a part is asked for when those before it are driven."""
-    known, plan = reads.run.record.planned or {}, list[Planned[Serves]]()
-    turns: dict[tuple[str, int, Arrivals], list[tuple[Planned[Serves], int]]] = {}
+    """Run a plan like `measure_rounds`, but take each part from `parts` only after the previous part has run."""
+    already_planned, plan = reads.run.record.planned or {}, list[Planned[Serves]]()
+    rounds: dict[tuple[str, int, Arrivals], list[tuple[Planned[Serves], int]]] = {}
     for part in parts:
         plan += part
-        reads.run.update(planned={**known, **Counter(planned.cell.name for planned in plan)})
+        reads.run.update(planned={**already_planned, **Counter(planned.cell.name for planned in plan)})
         for planned in part:
-            turn = planned.cell.workload, planned.cell.round, planned.when
-            turns.setdefault(turn, []).append((planned, drive(reads, planned).block))
-    fresh = 1 + max(planned.cell.round for planned in plan)
+            key = planned.cell.workload, planned.cell.round, planned.when
+            rounds.setdefault(key, []).append((planned, drive(reads, planned).block))
+    next_round = 1 + max(planned.cell.round for planned in plan)
     note_host_cpu(reads.run, reads.sampler)
-    for number in range(fresh, fresh + repeats):
-        disturbed = [turn for turn, blocks in turns.items() if _disturbed(reads, (number for _, number in blocks))]
+    for number in range(next_round, next_round + repeats):
+        disturbed = [key for key, blocks in rounds.items() if _any_disturbed(reads, (number for _, number in blocks))]
         if not disturbed:
             return
-        old = turns.pop(disturbed[0])
+        old = rounds.pop(disturbed[0])
         new = []
         for planned, _ in old:
             moved = dataclasses.replace(planned, cell=planned.cell.changed(round=number))
             reads.bar.more(reads.warmup_s + planned.duration_s)
             new.append((moved, drive(reads, moved).block))
         note_host_cpu(reads.run, reads.sampler)
-        # One of both is left out: the new one if it was disturbed as well.
-        worse, better = (new, old) if _disturbed(reads, (block for _, block in new)) else (old, new)
-        turns[disturbed[0]] = better
-        for block in _blocks(reads, (block for _, block in worse)):
+        # Exclude the original round from the results, or the repeat if that was disturbed too.
+        worse, better = (new, old) if _any_disturbed(reads, (block for _, block in new)) else (old, new)
+        rounds[disturbed[0]] = better
+        for block in _blocks_by_number(reads, (block for _, block in worse)):
             reads.run.note_block(block.changed(replaced=True))
 
 
 def drive(reads: ReadLoad, planned: Planned[Serves]) -> LoadBlock:
-    """Drive one block, whose samples are then not mixed with those of the next. Raises LoadError, LoadInterrupted."""
+    """Run one block, then take a sample that separates it from the next. Raises LoadError and LoadInterrupted."""
     block = reads.drive(planned)
     reads.sampler.sample_between()
     return block
 
 
-def _disturbed(reads: ReadLoad, numbers: Iterable[int]) -> bool:
-    return any(block.disturbed for block in _blocks(reads, numbers))
+def _any_disturbed(reads: ReadLoad, numbers: Iterable[int]) -> bool:
+    return any(block.disturbed for block in _blocks_by_number(reads, numbers))
 
 
-def _blocks(reads: ReadLoad, numbers: Iterable[int]) -> list[LoadBlock]:
+def _blocks_by_number(reads: ReadLoad, numbers: Iterable[int]) -> list[LoadBlock]:
     chosen = set(numbers)
     return [block for block in reads.run.blocks_of(LoadBlock) if block.block in chosen]

@@ -1,8 +1,4 @@
-"""What is sampled while a run is driven.
-
-sampled(…)      servers, host and load generators, and who follows whom before and after
-accounted(…)    only who used this machine's CPU
-"""
+"""Context managers that sample metrics during a run: either all metrics, or only the host's CPU usage by process."""
 
 from __future__ import annotations
 
@@ -20,20 +16,24 @@ from labkit.results.store import Run
 
 BESIDE = "beside"
 ACCOUNT_INTERVAL_S = 0.1
-"""The interval between samples of who uses the machine's CPU: they must resolve fractions of a second."""
+"""The interval between samples of the host's CPU usage, which must resolve fractions of a second."""
 
 
 @contextlib.contextmanager
 def sampled(
     run: Run, cluster: Cluster, interval_s: float, generators: Sequence[int], beside: AlsoSampled | None = None
 ) -> Iterator[Sampler]:
-    """Servers, host and load generators (their pids) are sampled; who follows whom is noted before and after."""
-    run.update(replication=_followers(cluster))
-    more = beside or AlsoSampled()
-    pids = {GENERATOR: generators, **more.pids}
-    with _accounting(run, Sampler(cluster.nodes, run, interval_s, pids=pids, probes=more.probes)) as sampler:
+    """Sample the servers, the host and the generators (given by pid). Record `pg_stat_replication` before and after."""
+    run.update(replication=_replication_status(cluster))
+    extra = beside or AlsoSampled()
+    pids = {GENERATOR: generators, **extra.pids}
+    with _sample_and_record_host_cpu(
+        run, Sampler(cluster.nodes, run, interval_s, pids=pids, probes=extra.probes)
+    ) as sampler:
         yield sampler
-    run.update(replication_after=_followers(cluster), not_measured=sampler.not_measured, sampler=sampler.summary())
+    run.update(
+        replication_after=_replication_status(cluster), not_measured=sampler.not_measured, sampler=sampler.summary()
+    )
 
 
 def accounted(
@@ -45,18 +45,18 @@ def accounted(
     beside: Sequence[int] | None = None,
     block: int | None = None,
 ) -> contextlib.AbstractContextManager[Sampler]:
-    """Only who uses this machine's CPU is sampled; blocks that are noted meanwhile say so afterwards.
+    """Sample only the host's CPU usage by process, and on exit add it to the blocks that were recorded meanwhile.
 
-    `beside`: other programs of the run, such as the servers of blocks that are driven at the same time; `block` is then
-    the one that is meant.
+    `beside` holds the pids of the run's other processes, such as the servers of blocks that run concurrently. `block`
+    then selects the one block to update.
     """
     pids = {GENERATOR: generators} | ({} if beside is None else {BESIDE: beside})
-    return _accounting(run, Sampler(cluster.nodes, run, interval_s, pids=pids, cpu_only=True), block)
+    return _sample_and_record_host_cpu(run, Sampler(cluster.nodes, run, interval_s, pids=pids, cpu_only=True), block)
 
 
 @contextlib.contextmanager
-def _accounting(run: Run, sampler: Sampler, block: int | None = None) -> Iterator[Sampler]:
-    """What every block of every experiment goes through: it is sampled, and then says who used this machine's CPU."""
+def _sample_and_record_host_cpu(run: Run, sampler: Sampler, block: int | None = None) -> Iterator[Sampler]:
+    """Run the sampler, and on exit add the host's CPU usage to the blocks. All experiments use this."""
     with sampler:
         try:
             yield sampler
@@ -65,7 +65,7 @@ def _accounting(run: Run, sampler: Sampler, block: int | None = None) -> Iterato
 
 
 def note_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None:
-    """Note in every block so far, or in one, who used this machine's CPU, and whether other programs disturbed it."""
+    """Record the host's CPU usage, and whether other programs disturbed the block, in all blocks or in block `only`."""
     sampler.sample_now()
     account = sampler.account()
     if only is not None:
@@ -81,11 +81,11 @@ def note_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None:
         else block
         for block in run.blocks
     ]
-    found = disturbed([(block, block.host_cpu) for block in blocks if block.host_cpu is not None])
-    run.update(blocks=[block.changed(disturbed=found.get(block.block)) for block in blocks])
+    disturbed_by_block = disturbed([(block, block.host_cpu) for block in blocks if block.host_cpu is not None])
+    run.update(blocks=[block.changed(disturbed=disturbed_by_block.get(block.block)) for block in blocks])
 
 
-def _followers(cluster: Cluster) -> list[Follower]:
+def _replication_status(cluster: Cluster) -> list[Follower]:
     with contextlib.suppress(ClusterError):  # a load test may run while the primary is down
         return [Follower(**row) for row in cluster.replication()]
     return []
@@ -93,9 +93,9 @@ def _followers(cluster: Cluster) -> list[Follower]:
 
 @dataclasses.dataclass(frozen=True)
 class AlsoSampled:
-    """What is sampled beside servers, host and load generators: processes, by the node that they appear as, and probes.
+    """Extra processes and probes to sample. `pids` is keyed by the node name under which the processes are reported.
 
-    The lists of processes may grow, and shrink before one ends.
+    The pid lists may grow during sampling, and may shrink before a process exits.
     """
 
     pids: Mapping[str, Sequence[int]] = dataclasses.field(default_factory=dict)

@@ -1,9 +1,9 @@
-"""What every drive does around its own part: the run directory and the servers.
+"""The lifecycle that all experiments share: create the run directory, provide the servers, and clean up afterwards.
 
-on_cluster(p)        a new run, on a cluster that may be there already, and may stay
-held(p)              the same, for a drive that others go on with later
-fresh_clusters(p)    a new run, or one that goes on, with a cluster recreated for every trial
-on_others(p, …)      a new run, on servers that others own and change
+run_on_cluster            a new run on a cluster that may already exist and may be kept
+hold_run_on_cluster       the same, for a run that the caller continues step by step
+run_on_fresh_clusters     a new or resumed run that recreates its cluster for every trial
+run_on_existing_cluster   a new run on servers that labkit neither starts nor stops
 """
 
 from __future__ import annotations
@@ -26,10 +26,9 @@ from labkit.clusters.providers.embedded.prepared import Copies
 from labkit.clusters.providers.provisioning import ClusterSpec
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
 from labkit.experiments.recorded import recorded as recorded
-from labkit.experiments.refusals import check_unmanaged
 from labkit.experiments.room import check_allowance
 from labkit.experiments.server_parameters import OnACluster, OnServers
-from labkit.ha import leases
+from labkit.ha import leases, up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.results import layout
 from labkit.results.schema import Postgresql, Server
@@ -37,7 +36,7 @@ from labkit.results.store import Run, RunStore, open_run
 
 T = TypeVar("T")
 C = TypeVar("C", bound=Cluster)
-_SETTINGS = (
+_RECORDED_SETTINGS = (
     "shared_buffers",
     "max_connections",
     "wal_level",
@@ -52,22 +51,22 @@ _SETTINGS = (
 )
 
 
-def _new(p: OnServers) -> Run:
-    for said in p.adapted():
-        notice(said)
+def _create_run(p: OnServers) -> Run:
+    for message in p.adapted():
+        notice(message)
     folders.private(paths.runs())
     return RunStore(paths.runs()).create(p.experiment, p.as_dict(), **host_info.facts())
 
 
 @contextlib.contextmanager
-def _driving(p: OnServers, resumed: Run | None = None) -> Iterator[Run]:
-    """Hold a run, new or cut off before, and end it as complete, or as failed with the reason.
+def _run_lifecycle(p: OnServers, resumed: Run | None = None) -> Iterator[Run]:
+    """Lock a new or resumed run, and on exit mark it complete, or failed with the reason.
 
-    A new one whose start is refused, by its servers or for its input, is removed. Raises RunError if another process
-    drives it.
+    A new run is deleted if its servers or its input are rejected before the first block. Raises RunError if another
+    process is executing the run.
     """
     quiet.make()
-    run = resumed or _new(p)
+    run = resumed or _create_run(p)
     with run.driven():
         if run.status != "started":
             run.mark("started")
@@ -76,26 +75,26 @@ def _driving(p: OnServers, resumed: Run | None = None) -> Iterator[Run]:
         except BaseException as error:
             refused = isinstance(error, LabkitError if run.record.postgresql is None else BadInput | Declined)
             if refused and not resumed and not run.blocks:
-                _discard(run)
+                _discard_run(run)
                 raise
-            by_hand = isinstance(error, KeyboardInterrupt)
-            run.mark("failed", interrupts.reason(error) if by_hand else f"{type(error).__name__}: {error}")
-            kept = f"What was measured is kept in {run.path} (status: failed)."
+            interrupted = isinstance(error, KeyboardInterrupt)
+            run.mark("failed", interrupts.reason(error) if interrupted else f"{type(error).__name__}: {error}")
+            kept_note = f"What was measured is kept in {run.path} (status: failed)."
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-                helps = advice("free some space and run again")
-                full = RunError(f"the disk that holds {run.path} is full", remedy=helps)
-                full.add_note(kept)
-                raise full from error
+                remedy = advice("free some space and run again")
+                disk_full = RunError(f"the disk that holds {run.path} is full", remedy=remedy)
+                disk_full.add_note(kept_note)
+                raise disk_full from error
             if isinstance(error, LabkitError):
-                error.add_note(kept)
+                error.add_note(kept_note)
             raise
         run.mark("complete")
 
 
-def _discard(run: Run) -> None:
+def _discard_run(run: Run) -> None:
     shutil.rmtree(run.path)
     link = run.path.with_name(layout.LATEST)
-    with contextlib.suppress(OSError):  # another run has taken the link meanwhile, or there can be none
+    with contextlib.suppress(OSError):  # another run took over the link, or symlinks are unsupported
         if not link.exists():
             link.unlink()
             for earlier in RunStore(paths.runs()).ids(run.experiment)[-1:]:
@@ -104,66 +103,80 @@ def _discard(run: Run) -> None:
 
 @contextlib.contextmanager
 def on_cluster(p: OnACluster) -> Iterator[tuple[Run, Cluster]]:
-    """A new run, and the cluster, up; taken down afterwards if it was not running before and need not be kept.
+    """Yield a new run and its running cluster. On exit, stop the cluster if this run started it and need not keep it.
 
-    It ends as complete, or as failed with the reason, and keeps the servers' logs. SIGTERM ends it, then this process.
+    The run is marked complete, or failed with the reason, and the server logs are saved in it. SIGTERM ends the run
+    first, and then this process.
     """
-    with interrupts.sigterm(), held(p) as both:
-        yield both
+    with interrupts.sigterm(), held(p) as run_and_cluster:
+        yield run_and_cluster
 
 
 @contextlib.contextmanager
 def held(
     p: OnACluster, *, by_hand: bool = False, beside: Callable[[], object] = lambda: None
 ) -> Iterator[tuple[Run, Cluster]]:
-    """As `on_cluster`, but the caller handles SIGTERM. `by_hand`: the user works on the servers meanwhile.
+    """Yield a run and its cluster like `run_on_cluster`, but leave SIGTERM to the caller.
 
-    `beside` begins what can start while the servers do.
+    `by_hand` means that the user works on the servers during the run. `beside` is called first, to start work that can
+    overlap with the servers' startup.
     """
-    check_unmanaged(p)
+    _check_unmanaged(p)
     check_allowance(p)
     spec = ClusterSpec(p.cluster, p.replicas, makes_tables=p.makes_tables, seeds=p.seeds)
     with (
         leases.reserved(p.provider, p.cluster),
-        _driving(p) as run,
-        contextlib.ExitStack() as said,
-        contextlib.ExitStack() as lent,
+        _run_lifecycle(p) as run,
+        contextlib.ExitStack() as progress,
+        contextlib.ExitStack() as lease,
     ):
-        with _starting(p, p.replicas + 1):
+        with _startup_progress(p, p.replicas + 1):
             beside()
-            cluster = lent.enter_context(leases.lent(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand))
+            cluster = lease.enter_context(leases.lent(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand))
         try:
-            _note_cluster(run, p, cluster)
+            _record_cluster(run, p, cluster)
             yield run, cluster
         except LabkitError as error:
             if isinstance(error, LoadError) or not providers.provider(p.provider).declared.owns:
-                _note_gone(error, run, cluster)
+                _mention_stopped_nodes(error, run, cluster)
             raise
         finally:
             with interrupts.shielded():
                 keep_logs(run, cluster)
-        said.enter_context(waiting("tidying up", about_s=2 if p.provider == EMBEDDED.name else 5))
+        progress.enter_context(waiting("tidying up", about_s=2 if p.provider == EMBEDDED.name else 5))
 
 
-def _starting(p: OnServers, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
+def _check_unmanaged(p: OnServers) -> None:
+    """Raise BadInput if the experiment stops servers on a cluster whose HA manager would restart or promote nodes.
+
+    Experiments that stop no server can use a managed cluster.
+    """
+    cluster = up_down.find(p.cluster, provider=p.provider) if p.needs() else None
+    if isinstance(cluster, ManagedCluster):
+        needs = ", ".join(p.needs().values())
+        reason = f"cluster: {cluster.title} watches {p.cluster}, and would act when this takes servers down ({needs})"
+        raise BadInput(reason, remedy=advice("name another with the parameter `cluster`"))
+
+
+def _startup_progress(p: OnServers, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
     if not providers.provider(p.provider).declared.owns:
         return waiting("connecting to your servers", about_s=2)
-    # "Starting" is true of servers that are made first, and of those that a run before has left.
+    # "Starting" covers both new servers and servers that an earlier run has left.
     doing = f"starting {count(servers, 'server')}" if servers else "creating new servers"
     return waiting(doing, about_s=5 if p.provider == EMBEDDED.name else 15)
 
 
 @contextlib.contextmanager
 def on_others(p: OnServers, cluster: Cluster) -> Iterator[Run]:
-    """A new run on servers that are there and stay. It ends as complete, or as failed with the reason."""
+    """Yield a new run on a cluster that is already running and stays up. On exit, mark the run complete or failed."""
     check_allowance(p)
-    with interrupts.sigterm(), _driving(p) as run:
-        _note_cluster(run, p, cluster)
+    with interrupts.sigterm(), _run_lifecycle(p) as run:
+        _record_cluster(run, p, cluster)
         yield run
 
 
 def cut_off(name: str, experiment: str) -> Run:
-    """The run of that name, to be resumed. Raises BadInput, RunNotFound, RunUnreadable."""
+    """Open an interrupted run in order to resume it. Raises BadInput, RunNotFound and RunUnreadable."""
     run = open_run(name, experiment)
     if run.experiment != experiment:
         raise BadInput(f"resume: {run.id} is a run of {run.experiment}, not of {experiment}")
@@ -175,9 +188,9 @@ def cut_off(name: str, experiment: str) -> Run:
 def fresh_clusters(
     p: OnServers, resumed: Run | None = None
 ) -> contextlib.AbstractContextManager[tuple[Run, Callable[[int], Cluster]]]:
-    """As `made_clusters`, with the provider's clusters; embedded ones are copies of one.
+    """Yield a run and `recreate(replicas)`, like `run_on_custom_clusters` but with the provider's plain clusters.
 
-    `recreate` takes the number of replicas.
+    Embedded clusters are copied from one template cluster.
     """
     if p.provider == EMBEDDED.name:
         copies = Copies(f"{p.cluster}-spare")
@@ -193,28 +206,29 @@ def fresh_clusters(
 def made_clusters(
     p: OnServers, make: Callable[[str, T], C], resumed: Run | None = None, names: Sequence[str] = ()
 ) -> Iterator[tuple[Run, Callable[..., C]]]:
-    """A run, new unless one that was cut off is given, and what recreates a cluster: it removes the last one first.
+    """Yield a new run (or `resumed`) and a function `recreate` that replaces a cluster with a fresh one.
 
-    `recreate(what)` has `make(name, what)` bring up the cluster of the parameters, `recreate(what, name)` one of
-    `names` beside it, each for one thread. At the end the last clusters are removed, and their logs are kept.
+    `recreate(spec)` removes the cluster that the parameters name, and calls `make(name, spec)` to start it again.
+    `recreate(spec, name)` does the same for one of the extra `names`; each name belongs to one thread. On exit, the
+    logs of the last clusters are saved and the clusters are removed.
     """
     check_allowance(p)
     provider = providers.provider(p.provider)
     last: dict[str, C] = {}
 
-    def recreate(what: T, name: str = p.cluster) -> C:
+    def recreate(spec: T, name: str = p.cluster) -> C:
         last.pop(name, None)
-        with _starting(p):
+        with _startup_progress(p):
             provider.down(name, purge=True)
-            last[name] = make(name, what)
+            last[name] = make(name, spec)
         if run.record.postgresql is None:
-            _note_cluster(run, p, last[name])
+            _record_cluster(run, p, last[name])
         return last[name]
 
     with (
         interrupts.sigterm(),
         leases.reserved(p.provider, p.cluster, *names),
-        _driving(p, resumed) as run,
+        _run_lifecycle(p, resumed) as run,
         leases.disposable(p.provider, run.id, p.cluster, *names),
     ):
         try:
@@ -226,29 +240,29 @@ def made_clusters(
 
 
 @logins.shared()
-def _note_cluster(run: Run, p: OnServers, cluster: Cluster) -> None:
+def _record_cluster(run: Run, p: OnServers, cluster: Cluster) -> None:
     run.update(
         provider=p.provider,
         cluster=cluster.name,
         postgresql=Postgresql(version=cluster.version, binaries=host_info.place(cluster.binaries)),
         nodes=[
-            Server(name=name, role=role, settings=cluster.node(name).settings(_SETTINGS) if role else {})
+            Server(name=name, role=role, settings=cluster.node(name).settings(_RECORDED_SETTINGS) if role else {})
             for name, role in cluster.roles().items()
         ],
     )
 
 
-def _note_gone(error: LabkitError, run: Run, cluster: Cluster) -> None:
-    """A refused connection alone reads like a wrong address."""
+def _mention_stopped_nodes(error: LabkitError, run: Run, cluster: Cluster) -> None:
+    """Add a note to `error` for each node that has stopped: "connection refused" alone suggests a wrong address."""
     with contextlib.suppress(LabkitError):
         for node in cluster.nodes if run.record.nodes else ():
             if not node.control.running():
                 where = f"{node.name} ({node.host}:{node.port})"
-                error.add_note(f"{where} answered at the start of the run, and has since stopped or been cut off.")
+                error.add_note(f"{where} responded at the start of the run, but is now down or unreachable.")
 
 
 def keep_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000) -> None:
-    """Keep the logs of its servers, and of what manages them; `of` is what their names begin with."""
+    """Save the logs of the servers, the HA agents and the DCS in the run. `of` is a prefix for the log names."""
     for node in cluster.nodes:
         run.keep_log(f"{of}{node.name}", node.control.log_tail(lines))
     if isinstance(cluster, ManagedCluster):
@@ -259,7 +273,7 @@ def keep_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000) -> 
 
 @contextlib.contextmanager
 def replication_restored(cluster: Cluster) -> Iterator[None]:
-    """What commits waited for before, they wait for again afterwards; not after an error, nor with a node down."""
+    """Restore the synchronous replication settings on exit, unless an error was raised or a node is down."""
     with cluster.primary().session() as connection:
         before = synchronize.current(connection)
     yield

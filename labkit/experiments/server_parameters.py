@@ -1,4 +1,4 @@
-"""Parameters that say which servers an experiment drives, and which modes and faults these allow."""
+"""The parameters that select an experiment's servers, and checks of replication modes and faults against them."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from labkit.ha.failover.fault import FAULTS, NEEDS, PrimaryFault
 
 AnyFault = Annotated[PrimaryFault, one_of(*FAULTS)]
 Mode = Annotated[Replication, one_of(*map(Replication.parse, (ASYNC, "FIRST 1", "ANY 1", "ANY 2")))]
-"""Which replicas commits wait for; the level is a parameter of its own."""
+"""The synchronous replication mode, as in `synchronous_standby_names`. `synchronous_commit` is a separate parameter."""
 
 
 class OnServers(Parameters):
-    """Which run to read, or which servers to drive."""
+    """Parameters that select a recorded run to read, or the servers for a new run."""
 
     experiment: ClassVar[str]
-    """The name of the experiment that these are parameters of."""
+    """The name of the experiment that these parameters belong to."""
 
-    run_id: str = param("", "a recorded run to read; empty: drive a new one")
+    run_id: str = param("", "a recorded run to read; empty: start a new one")
     provider: ProviderName = param("embedded", "where the servers come from")
-    cluster: str = param("lab", "name of the cluster; it is found again if it exists")
+    cluster: str = param("lab", "name of the cluster; it is reused if it exists")
 
     def needs(self) -> Mapping[type, str]:
-        """The powers that are asked of the provider, each with a parameter and its value that ask for it."""
+        """Return the capabilities that the provider must have, each with the "parameter: value" that requires it."""
         return {}
 
     def conflicts(self) -> list[str]:
@@ -39,42 +39,42 @@ class OnServers(Parameters):
 
 
 class OnACluster(OnServers):
-    """On a cluster that may be there already, and may stay."""
+    """Parameters of an experiment on one cluster, which may already exist and may be kept afterwards."""
 
     replicas: int = param(2, "streaming replicas beside the primary", low=0, high=8)
     keep_cluster: bool = param(False, "leave a cluster that this run started running afterwards")
 
     @classmethod
     def build(cls, values: Mapping[str, Any]) -> Self:
-        """Of attached servers there are as many replicas as are named, unless a number is given."""
+        """Parse the scalars. For attached servers, `replicas` defaults to the number of replicas in LABKIT_ATTACH."""
         if values.get("provider") == ATTACH.name and values.get("replicas") is None:
-            from labkit.clusters.providers.attach.connection_strings import replicas_named  # brings psycopg along
+            from labkit.clusters.providers.attach.connection_strings import replicas_named  # imports psycopg
 
             values = {**values, **replicas_named(os.environ)}
         return super().build(values)
 
     @property
     def makes_tables(self) -> bool:
-        """Whether the run writes to the servers: on attached servers, the rights for that are then checked."""
+        """Whether the run writes to the servers. If so, the privileges on attached servers are checked."""
         return True
 
     @property
     def seeds(self) -> bool:
-        """Whether the users table is among what it writes."""
+        """Whether the run fills the users table."""
         return False
 
 
 def impossible_modes(name: str, modes: Iterable[Replication], replicas: int) -> list[str]:
-    """Modes that wait for more replicas than there are; `name` is the parameter."""
-    found = []
+    """Return a problem for each mode that waits for more replicas than exist. `name` is the parameter's name."""
+    problems = []
     for mode in modes:
         try:
             mode.check(replicas)
         except BadInput as error:
-            found += [f"{name}: {problem}" for problem in error.problems]
-    return found
+            problems += [f"{name}: {problem}" for problem in error.problems]
+    return problems
 
 
 def powers_for(name: str, faults: Sequence[PrimaryFault]) -> dict[type, str]:
-    """What faults need of the provider; `name` is the parameter. The first fault speaks for others like it."""
+    """Return the capabilities that the faults require, each with "`name`: fault" for the first fault that needs it."""
     return {NEEDS.get(fault.does, Owned): f"{name}: {fault}" for fault in reversed(faults)}

@@ -37,20 +37,20 @@ def compare_arms(reads: ReadLoad, plan: Sequence[Planned[Serves]], p: Interleavi
             first_round.setdefault(planned.cell.workload, []).append(planned)
     for arms in first_round.values():
         if take_turns(reads, arms, p).skipped and p.rounds < FEWEST:
-            _add_rounds(reads, arms, p)
+            _add_fallback_rounds(reads, arms, p)
 
 
 def take_turns(reads: ReadLoad, arms: Sequence[Planned[Serves]], p: Interleaving) -> Interleaved:
-    """Let the arms of one workload take turns, and record the result or the reason why they cannot."""
+    """Run one workload on its arms in interleaved turns, and record the result or the reason for skipping them."""
     first, run = arms[0], reads.run
     first.before()
     limits = {current_limit(node) for arm in arms if isinstance(arm.serving, Serving) for node in arm.serving.nodes}
     node_cpus = min(filter(None, limits), default=None)
     length_s, began, done_s = len(arms) * (reads.warmup_s + p.seconds_in_turns), time.monotonic(), reads.bar.done
-    if reason := _obstacle(reads, arms, p):
+    if reason := _why_not_interleavable(reads, arms, p):
         result = Interleaved(workload=first.cell.workload, node_cpus=node_cpus, skipped=reason)
     else:
-        loads = {arm.cell.arm: _load(reads, arm) for arm in arms}
+        loads = {arm.cell.arm: _load_spec(reads, arm) for arm in arms}
         spec = InterleavedSpec(first.cell.workload, loads, p.seconds_in_turns, p.seed, layout.stop(run.path), node_cpus)
         result = reads.generators.run_other(
             run_interleaved, spec, lambda: reads.bar.update(done_s + min(time.monotonic() - began, length_s))
@@ -60,15 +60,15 @@ def take_turns(reads: ReadLoad, arms: Sequence[Planned[Serves]], p: Interleaving
     return result
 
 
-def _load(reads: ReadLoad, arm: Planned[Serves]) -> LoadSpec:
+def _load_spec(reads: ReadLoad, arm: Planned[Serves]) -> LoadSpec:
     run, targets = reads.run, arm.serving.targets
     load = block_spec(run, len(run.blocks), arm.load, targets, arm.when, arm.duration_s, reads.timeout_s, reads.seed)
     load = dataclasses.replace(load, warmup_s=reads.warmup_s, checked_share=arm.checked_share)
     return arm.serving.sends(load) if isinstance(arm.serving, Sends) else load
 
 
-def _obstacle(reads: ReadLoad, arms: Sequence[Planned[Serves]], p: Interleaving) -> str:
-    """Explain why these arms cannot take turns; empty if they can."""
+def _why_not_interleavable(reads: ReadLoad, arms: Sequence[Planned[Serves]], p: Interleaving) -> str:
+    """Explain why these arms cannot be interleaved, or return an empty string if they can."""
     when, generators = arms[0].when, reads.generators
     if not isinstance(when, Closed) or when.think_s or when.stages:
         return "a rate, a think time or stages need a load without pauses"
@@ -79,12 +79,12 @@ def _obstacle(reads: ReadLoad, arms: Sequence[Planned[Serves]], p: Interleaving)
     servings = [arm.serving for arm in arms if isinstance(arm.serving, Serving)]
     needed = sum((Counter(dict(serving.by_node)) for serving in servings), Counter())
     for node, connections in needed.items() if len(servings) > 1 else ():
-        if connections > (room := most_connections(node, p.provider)):
-            return f"all arms together need {connections} connections to {node.name}, which has room for {room}"
+        if connections > (limit := most_connections(node, p.provider)):
+            return f"all arms together need {connections} connections to {node.name}, which has room for {limit}"
     return ""
 
 
-def _add_rounds(reads: ReadLoad, arms: Sequence[Planned[Serves]], p: Interleaving) -> None:
+def _add_fallback_rounds(reads: ReadLoad, arms: Sequence[Planned[Serves]], p: Interleaving) -> None:
     """Spend the time that the turns would have taken on more rounds."""
     block_s = max(p.least_s, p.seconds_in_turns / _FALLBACK_ROUNDS)
     first = 1 + max(block.round for block in reads.run.record.blocks)

@@ -1,11 +1,13 @@
-"""What a parameter that is written as text stands for: read once, and written again as it was. A field's type says it.
+"""Field types for parameters that are given as text, parsed once, and serialized back to the same text.
 
-`level: Level` is one of the words of a Literal. `fault: Annotated[PrimaryFault, one_of(*FAULTS)]` is one of some
-values, each written as its `str`. `mode: Annotated[Replication, TextForm(Replication.parse)]` is whatever `parse`
-makes of the text. `levels: Several[Level]` is a tuple of any of these, written with commas.
-A single value that is no text stands in `Parsed[…]`, so that type checkers let a caller give its text.
+level: Level                                               one value of a Literal
+fault: Annotated[PrimaryFault, one_of(*FAULTS)]            one of the given objects, written as its `str`
+mode: Annotated[Replication, TextForm(Replication.parse)]  the result of a parse function
+levels: OneOrMore[Level]                                   a tuple of any of these, separated by commas
 
-Programs written for labkit 0.1 have the text itself in their hands: each of these values can be used as its text too.
+Wrap a single non-string type in `Parsed[…]`, so that type checkers allow callers to pass its text.
+
+In labkit 0.1 these parameters were plain strings, so each parsed value can still be used like its text.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ T = TypeVar("T")
 if TYPE_CHECKING:
 
     class Parsed(Generic[T]):
-        """A parameter that is given as text and read as a T. Type checkers know that of a descriptor alone."""
+        """A parameter that is set as text and read as a T. Only a descriptor can express that to type checkers."""
 
         def __get__(self, parameters: object, owner: type | None = None) -> T: ...
 
@@ -37,14 +39,17 @@ else:
 
 @dataclass(frozen=True)
 class TextForm:
-    """How a value is written as text: `parse` reads it and may raise BadInput. `choices` are all texts there are."""
+    """A pydantic annotation that converts a value from and to text.
+
+    `parse` may raise BadInput. `choices` lists all valid texts, if there is a fixed set.
+    """
 
     parse: Callable[[str], Any]
     write: Callable[[Any], str] = str
     choices: tuple[str, ...] = ()
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
-        del source, handler  # whatever the value is, it is made here
+        del source, handler  # `parse` builds the value, so pydantic's own schema is not needed
 
         def read(value: object) -> Any:
             try:
@@ -57,7 +62,7 @@ class TextForm:
 
 
 def one_of(*values: object) -> TextForm:
-    """One of these, by its `str`."""
+    """Return a `TextForm` that accepts exactly these values, each written as its `str`."""
     known = {str(value): value for value in values}
 
     def parse(text: str) -> object:
@@ -71,7 +76,7 @@ def one_of(*values: object) -> TextForm:
 
 
 class Values(tuple[T, ...]):
-    """Several values: they equal their text, `a,b`, and have its methods."""
+    """A tuple that also equals its comma-separated text and has the methods of `str`."""
 
     def __str__(self) -> str:
         return ",".join(map(str, self))
@@ -97,16 +102,16 @@ class Values(tuple[T, ...]):
 
 
 def items(text: str) -> list[str]:
-    """The parts of a text with commas, or with semicolons, as spreadsheets write them."""
+    """Split a list at commas, or at semicolons as spreadsheets write them."""
     return [item.strip() for item in text.replace(";", ",").split(",") if item.strip()]
 
 
 def joined(values: object) -> str:
-    """Values in one text, with commas."""
+    """Join a tuple or list with commas. Convert any other value with `str`."""
     return str(Values(values) if isinstance(values, tuple | list) else values)
 
 
-def _distinct(values: tuple[T, ...]) -> Values[T]:
+def _require_distinct(values: tuple[T, ...]) -> Values[T]:
     if len(set(values)) < len(values):
         raise ValueError(f"{joined(values)!r} names one thing twice")
     return Values(values)
@@ -115,16 +120,16 @@ def _distinct(values: tuple[T, ...]) -> Values[T]:
 AnyNumber = Annotated[
     Parsed[tuple[T, ...]],
     BeforeValidator(lambda value: items(joined(value))),
-    AfterValidator(_distinct),
+    AfterValidator(_require_distinct),
     PlainSerializer(joined),
 ]
-"""Values, maybe none, and none twice."""
+"""A comma-separated list of distinct values, which may be empty."""
 
 Several = Annotated[
     Parsed[tuple[T, ...]],
     BeforeValidator(lambda value: items(joined(value))),
     Field(min_length=1),
-    AfterValidator(_distinct),
+    AfterValidator(_require_distinct),
     PlainSerializer(joined),
 ]
-"""At least one value, and none twice."""
+"""A comma-separated list of distinct values, with at least one."""
