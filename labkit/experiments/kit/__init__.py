@@ -1,1 +1,5 @@
-"""The kit: load tests on a cluster that the user holds. They run on the same code as the experiments' loads."""
+"""The load-testing kit: `labkit.load_test`, `background_load`, `seed` and `audit`.
+
+These functions work on a cluster that the user has started, and share their load code with the experiments. The answer
+and the report of a load test are here too.
+"""

@@ -16,16 +16,16 @@ _MAX_OPERATIONS = 3
 
 
 def answer(run: Run) -> Answer:
-    return loads.if_answered(_comparison)(run) if compare.comparisons(run) else _one_target(run)
+    return loads.if_answered(_comparison_answer)(run) if compare.comparisons(run) else _single_target_answer(run)
 
 
 def picture(run: Run) -> Chart | None:
-    """Draw the changes with their confidence intervals; None for one target, whose figures are over time."""
-    found = answer(run)
-    return Changes(changes.worth_drawing(found.rows), found.sides) if found.sides[0] else None
+    """Plot the changes with their confidence intervals. Return None for a single target, which is plotted over time."""
+    run_answer = answer(run)
+    return Changes(changes.worth_drawing(run_answer.rows), run_answer.sides) if run_answer.sides[0] else None
 
 
-def _one_target(run: Run) -> Answer:
+def _single_target_answer(run: Run) -> Answer:
     load = next(iter(each(frames.headline(run))))
     rate, p99 = f"{digits.figure(load.requests_per_s)} requests/s", digits.duration(load.p99_ms)
     says = f"{rate}, with a median latency of {digits.duration(load.p50_ms)} and a p99 of {p99}."
@@ -50,15 +50,15 @@ def _one_target(run: Run) -> Answer:
     )
 
 
-def _comparison(run: Run) -> Answer:
+def _comparison_answer(run: Run) -> Answer:
     pairs = compare.comparisons(run)
-    # At a rate, the throughput is what was asked for.
+    # At a fixed rate the throughput equals the offered load, so compare the latency instead.
     metric, noun = ("p99_ms", "p99 latency") if frames.is_open(run) else ("requests_per_s", "throughput")
     rows, results = [], []
     for pair in pairs:
         for row in changes.of_arms(run, pair.arm, pair.against, metric):
             rows.append(row.changed(label=arm_words(pair.arm)) if len(pairs) > 1 else row)
-            results.append(f"{arm_words(pair.arm)} against {arm_words(pair.against)}: {_change(row, noun)}")
+            results.append(f"{arm_words(pair.arm)} against {arm_words(pair.against)}: {_describe_change(row, noun)}")
     says, *adds = [f"{capital(result)}." for result in results] or ["Nothing was compared."]
     return Answer(
         question=f"Do the targets differ in the {noun} of {run.parameters['workload']}?",
@@ -73,7 +73,7 @@ def _comparison(run: Run) -> Answer:
     )
 
 
-def _change(row: Row, noun: str) -> str:
+def _describe_change(row: Row, noun: str) -> str:
     if row.low is None:
         return f"inconclusive, as there is no confidence interval for the {noun}"
     change = f"{digits.change(row.change)} {noun} (95 % CI {digits.range_of(row)} %)"

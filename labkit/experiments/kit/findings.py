@@ -1,4 +1,4 @@
-"""The figures of a load test."""
+"""The tables and the validity check for the report of a load test."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ differences = compare.arms
 
 def table(run: Run) -> pd.DataFrame:
     """Tabulate every figure of every target."""
-    found = tables.headline(run)
-    found = found.loc[:, [not str(name).startswith("original") for name in found]]
-    return Table(found.rename_axis(columns="targets: all requests"))
+    frame = tables.headline(run)
+    frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
+    return Table(frame.rename_axis(columns="targets: all requests"))
 
 
 def operations(run: Run) -> pd.DataFrame:
-    """Tabulate what was done to the cluster during the load."""
-    if (found := frames.faults(run)).empty:
+    """Tabulate the cluster operations, such as a kill or a promotion, that happened during the load."""
+    if (faults := frames.faults(run)).empty:
         return Omitted(instead("operations", "none during the load"))
-    return Table({"operation": found["what"].to_numpy()}, index=pd.Index(found["second"].map(number), name="second"))
+    return Table({"operation": faults["what"].to_numpy()}, index=pd.Index(faults["second"].map(number), name="second"))
 
 
 def validity(run: Run) -> list[str]:
-    """List what makes the run worthless. Errors do not, if the user has injected a fault: they are the result."""
+    """List the problems that invalidate the run. Request errors after an injected fault are expected, so omitted."""
     expected = () if frames.faults(run).empty else too_many_errors(run).values()
     return [problem for problem in frames.validity(run) if problem not in expected]

@@ -20,7 +20,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.declared import DECLARED
 from labkit.errors import LabkitError, LoadError
 from labkit.experiments import own_queries
-from labkit.experiments.kit.request import LoadRequest, On, check_request
+from labkit.experiments.kit.options import LoadRequest, On, check_request
 from labkit.experiments.kit.seeding import precompute
 from labkit.experiments.offered_load import arrivals_of
 from labkit.experiments.read_load import ReadLoad, measuring
@@ -66,23 +66,23 @@ def load_test(
         vus: virtual users, each of which waits for its response before it sends the next request; 10 by default.
         rate: requests per second, sent whether or not earlier ones were served; in place of `vus`.
         duration_s: the measured seconds, which follow `warmup_s` (0.5).
-        connections: in all, divided among the nodes; by default as many as the users can keep busy, at most 32.
+        connections: the total, divided among the nodes; by default as many as the users can keep busy, at most 32.
         options: the other load options of the experiments: `think_s`, `stages`, `arrival`, `max_in_flight`, `policy`,
             `timeout_s`, `warmup_s`, `rounds`, `hit_ratio`, `define`, `setup`, `seed`, `processes`, `sample_interval_s`,
             `comparison`, `turns_s`, `repeat_disturbed`; for "insert", `rows_per_tx` and `payload_bytes`. Also `label`
             and `note` for the run, and an `executor` whose workers generate the load. `stages="100:10,500:30"`
             ramps the users or the rate to 100 in 10 s, and then to 500 in 30 s.
 
-    A request that fails is recorded, not raised. Raises BadInput with all wrong arguments before anything starts, and
-    LoadError if the load cannot connect.
+    A request that fails is recorded, not raised. Raises BadInput listing all invalid arguments before anything
+    starts, and LoadError if the load cannot connect.
     """
     arguments = {"vus": vus, "rate": rate, "duration_s": duration_s, "connections": connections, **options}
     request = check_request(cluster, workload, on, arguments, in_background=False)
     p, targets = request.options, len(request.serving)
-    in_turns_s = (p.warmup_s + p.seconds_in_turns) * (p.interleaves and targets > 1)
+    interleaved_s = (p.warmup_s + p.seconds_in_turns) * (p.interleaves and targets > 1)
     where = on if isinstance(on, str) else p.on
-    bar = Progress(f"{p.asked[0]} on {where}", targets * (p.duration_s + p.rounds * p.warmup_s + in_turns_s), "s")
-    with _session(request, bar) as load, bar:
+    bar = Progress(f"{p.asked[0]} on {where}", targets * (p.duration_s + p.rounds * p.warmup_s + interleaved_s), "s")
+    with _load_session(request, bar) as load, bar:
         _measure(load, request)
     return load.run
 
@@ -125,7 +125,7 @@ class BackgroundLoad:
     """
 
     def __init__(self, request: LoadRequest) -> None:
-        self._request, self._held = request, contextlib.ExitStack()
+        self._request, self._exit_stack = request, contextlib.ExitStack()
         self._run: Run | None = None
 
     def __repr__(self) -> str:
@@ -133,7 +133,7 @@ class BackgroundLoad:
 
     @property
     def run(self) -> Run:
-        """The recorded run. It has its results once the load has stopped."""
+        """The recorded run. Its results are available once the load has stopped."""
         if self._run is None:
             raise LoadError("the background load has not started: use it in a with-block, or call its start()")
         return self._run
@@ -142,22 +142,22 @@ class BackgroundLoad:
         """Start the load, and return when it is running. Raises LoadError if it cannot connect."""
         if self._run is not None:
             raise LoadError("this background load has run already: call labkit.background_load again")
-        with contextlib.ExitStack() as held:
-            load = held.enter_context(_session(self._request, Progress("", 0, "s")))  # never shown
-            held.enter_context(_in_thread(load, self._request))
-            self._run, self._held = load.run, held.pop_all()
-        # Not `atexit`, whose functions run only after Python has waited for the load generator's pool.
+        with contextlib.ExitStack() as stack:
+            load = stack.enter_context(_load_session(self._request, Progress("", 0, "s")))  # never shown
+            stack.enter_context(_measure_in_thread(load, self._request))
+            self._run, self._exit_stack = load.run, stack.pop_all()
+        # `atexit` would be too late: its functions run only after Python has waited for the load generator's pool.
         threading._register_atexit(self._stop_at_exit, os.getpid())  # type: ignore[attr-defined]
         return self
 
     def stop(self) -> Run:
         """Stop the load, and return its run. Raises LoadError if the load generator has died."""
-        self._held.close()
+        self._exit_stack.close()
         return self.run
 
     def _stop_at_exit(self, pid: int) -> None:
         if os.getpid() == pid:  # a forked child inherits the hook, but does not own the load
-            self._held.close()
+            self._exit_stack.close()
 
     def __enter__(self) -> Self:
         return self.start()
@@ -165,7 +165,7 @@ class BackgroundLoad:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._held.__exit__(kind, error, trace)
+        self._exit_stack.__exit__(kind, error, trace)
 
 
 def _measure(load: ReadLoad, request: LoadRequest) -> None:
@@ -177,8 +177,8 @@ def _measure(load: ReadLoad, request: LoadRequest) -> None:
 
 
 @contextlib.contextmanager
-def _in_thread(load: ReadLoad, request: LoadRequest) -> Iterator[None]:
-    """Measure in a thread, from before the with-block until after it."""
+def _measure_in_thread(load: ReadLoad, request: LoadRequest) -> Iterator[None]:
+    """Run the load in a thread. Enter the with-block once it is being measured, and stop it on exit."""
     started, ended, stop_file = Future[int](), Future[None](), layout.stop(load.run.path)
     load = dataclasses.replace(load, stop_file=stop_file, on_start=started.set_result)
 
@@ -198,11 +198,11 @@ def _in_thread(load: ReadLoad, request: LoadRequest) -> Iterator[None]:
         yield
         load.sampler.sample_now()  # while the connections are still open
     finally:
-        _stop(stop_file, ended)
+        _stop_and_wait(stop_file, ended)
     ended.result()
 
 
-def _stop(stop_file: Path, ended: Future[None]) -> None:
+def _stop_and_wait(stop_file: Path, ended: Future[None]) -> None:
     with interrupts.shielded():
         stop_file.touch()
         ended.exception()
@@ -210,31 +210,32 @@ def _stop(stop_file: Path, ended: Future[None]) -> None:
 
 
 @contextlib.contextmanager
-def _session(request: LoadRequest, bar: Progress) -> Iterator[ReadLoad]:
+def _load_session(request: LoadRequest, bar: Progress) -> Iterator[ReadLoad]:
     """Create the run, start generators and sampler, and record the operations on the cluster until the block ends."""
     cluster, p = request.cluster, request.options
-    with contextlib.ExitStack() as held:
-        held.enter_context(interrupts.sigterm())
-        generators = held.enter_context(spare_generators.borrowed(p.processes, request.executor))
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(interrupts.sigterm())
+        generators = stack.enter_context(spare_generators.borrowed(p.processes, request.executor))
         with logins.shared(), labels.given(request.label, request.note):
-            run = held.enter_context(on_others(p, cluster))
-        held.callback(_keep_logs, run, cluster)
+            run = stack.enter_context(on_others(p, cluster))
+        stack.callback(_save_logs_if_eventful, run, cluster)
         scripts, serving = own_queries.prepared(p, run, cluster, request.serving)
         data = DatasetSpec(**request.seeded.spec.as_json()) if request.seeded else DatasetSpec(p.users)
-        loads: Mapping[str, Workload] = {p.asked[0]: scripts or _built_in(request, run, data)}
+        loads: Mapping[str, Workload] = {p.asked[0]: scripts or _built_in_workload(request, run, data)}
         if request.seeded:
-            held.enter_context(own_queries.users_in_use(p, cluster, data))
+            stack.enter_context(own_queries.users_in_use(p, cluster, data))
 
         def record(operation: str, started_ns: int) -> None:
             run.note(Operation(what=operation, at_ns=started_ns - run.epoch_ns))
 
         with logins.shared():
-            load = held.enter_context(measuring(p, run, cluster, generators, bar, serving, data, loads))
-        held.enter_context(announcements.listening(cluster.nodes, record))
+            load = stack.enter_context(measuring(p, run, cluster, generators, bar, serving, data, loads))
+        stack.enter_context(announcements.listening(cluster.nodes, record))
         yield dataclasses.replace(load, live=None)
 
 
-def _built_in(request: LoadRequest, run: Run, data: DatasetSpec) -> Workload:
+def _built_in_workload(request: LoadRequest, run: Run, data: DatasetSpec) -> Workload:
+    """Prepare and return a built-in workload: a read workload on the users table, or insert."""
     p = request.options
     if p.workload != names.INSERT:
         assert request.seeded is not None
@@ -245,15 +246,15 @@ def _built_in(request: LoadRequest, run: Run, data: DatasetSpec) -> Workload:
     inserts = Inserts(p.rows_per_tx, p.payload_bytes, load=run.path.name)
     (primary, *_), *_ = (each.nodes for each in request.serving.values())
     if not DECLARED[p.provider].owns:
-        notice(f"writes on {primary.name}, to the table {inserts.table}, which stays")
+        notice(f"writes on {primary.name}, to the table {inserts.table}, which is left there")
     run.note(
         Inserting(table=inserts.table, load=inserts.load, system_identifier=writing.ensure_table(primary, inserts))
     )
     return inserts
 
 
-def _keep_logs(run: Run, cluster: Cluster) -> None:
-    """Keep the servers' logs of a run in which something happened to them."""
+def _save_logs_if_eventful(run: Run, cluster: Cluster) -> None:
+    """Save the server logs if the run saw a cluster operation or an SQL error."""
     with interrupts.shielded(), contextlib.suppress(LabkitError):
         if run.events_of(Operation) or any(getattr(block, "sqlstates", None) for block in run.blocks):
             keep_logs(run, cluster, lines=_LOG_LINES)

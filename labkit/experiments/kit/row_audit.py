@@ -20,7 +20,7 @@ from labkit.results.checkers.audit import Keys, judge
 from labkit.results.finding import Given, open_run
 from labkit.results.schema.events import Inserting
 
-_REPLAY_S, _TORN_RECORD_S = 10.0, 1.0
+_REPLAY_TIMEOUT_S, _TORN_RECORD_WAIT_S = 10.0, 1.0
 _WAITS_FOR_WAL = """
 SELECT FROM pg_stat_activity
 WHERE backend_type = 'startup' AND wait_event IN ('RecoveryWalStream', 'RecoveryRetrieveRetryInterval')"""
@@ -28,16 +28,16 @@ WHERE backend_type = 'startup' AND wait_event IN ('RecoveryWalStream', 'Recovery
 
 @dataclass(frozen=True, eq=False)
 class RowAudit:
-    """What one node has of the rows that an insert load has sent. The counts are rows; `…_keys` are sorted arrays.
+    """The result of looking up an insert load's rows on one node. Counts are in rows; `…_keys` are sorted arrays.
 
     Attributes:
         node: the node's name.
         acknowledged: the server reported their commit.
         lost: acknowledged, but not on the node.
-        unknown: the writer never learned the outcome, as a rule because the connection broke.
+        unknown: the writer never learned the outcome, usually because the connection broke.
         recovered: unknown, and on the node.
-        passed: whether rows were acknowledged, none is lost, and none is there twice or should not be there at all.
-        reason: why it passed, or did not.
+        passed: whether some rows were acknowledged, and no row is lost, duplicated or unexpected.
+        reason: why the audit passed or failed.
     """
 
     node: str
@@ -76,9 +76,11 @@ def audit(run: Given, on: Node | Cluster) -> RowAudit:
     run = open_run(run)
     node = on.primary() if isinstance(on, Cluster) else on
     inserting = next(iter(run.events_of(Inserting)), None)
-    problems = [] if isinstance(node, Node) else [f"on: {on!r:.60} is no node; use one such as `cluster.node('pg2')`"]
+    problems = (
+        [] if isinstance(node, Node) else [f"on: {on!r:.60} is not a node; use one such as `cluster.node('pg2')`"]
+    )
     if inserting is None:
-        problems.append(f"run: {run.id} is no load test with the workload 'insert', which records its keys")
+        problems.append(f"run: {run.id} is not a load test with the workload 'insert', which records its keys")
     elif run.state == "running":
         problems.append("run: the load is still running; audit it after its with-block")
     if problems or inserting is None:
@@ -90,17 +92,17 @@ def audit(run: Given, on: Node | Cluster) -> RowAudit:
         present: Keys = np.empty(0, np.int64)
         if connection.execute("SELECT to_regclass(%s)", [inserting.table]).fetchone() != (None,):
             present, _ = readback.rows(connection, inserting.table, inserting.load)
-    found = judge(ledger.written(run), present)
-    acknowledged, unknown = np.union1d(found.kept, found.lost), np.union1d(found.recovered, found.gone)
-    keys = (acknowledged, found.lost, unknown, found.recovered)
+    result = judge(ledger.written(run), present)
+    acknowledged, unknown = np.union1d(result.kept, result.lost), np.union1d(result.recovered, result.gone)
+    keys = (acknowledged, result.lost, unknown, result.recovered)
     return RowAudit(
         node.name,
         len(acknowledged),
-        len(found.lost),
+        len(result.lost),
         len(unknown),
-        len(found.recovered),
-        bool(found.verdict),
-        found.reason,
+        len(result.recovered),
+        bool(result.verdict),
+        result.reason,
         *keys,
     )
 
@@ -109,16 +111,16 @@ def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
     """Wait until a replica has replayed the WAL that it has received: a promotion would not lose those rows."""
     if sql.role(connection) != "replica":
         return
-    received, patience = sql.wal_position(connection).received or 0, time.monotonic() + _TORN_RECORD_S
+    received, torn_record_deadline = sql.wal_position(connection).received or 0, time.monotonic() + _TORN_RECORD_WAIT_S
 
     def is_done() -> bool:
         if (sql.wal_position(connection).replayed or 0) >= received:
             return True
         # The WAL of a killed primary may end in the middle of a record, which replay never reaches.
-        return time.monotonic() > patience and connection.execute(_WAITS_FOR_WAL).fetchone() is not None
+        return time.monotonic() > torn_record_deadline and connection.execute(_WAITS_FOR_WAL).fetchone() is not None
 
     try:
-        wait_until(is_done, _REPLAY_S, "replay", node)
+        wait_until(is_done, _REPLAY_TIMEOUT_S, "replay", node)
     except WaitTimeout as error:
         reason = "it has received WAL that it has not replayed, so rows would wrongly count as lost"
         raise ClusterError(reason, remedy=advice("promote it, or end the pause or delay of its replay")) from error
