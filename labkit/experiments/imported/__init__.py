@@ -1,1 +1,6 @@
-"""Anybody's measurements as a run. It is no experiment, as nothing is driven, but it is read like one."""
+"""Import of requests that other tools measured: logs of pgbench, k6 and JMeter, or a DataFrame.
+
+Each reader produces `Recording` objects, which are split into rounds and stored as a run. Nothing is executed on
+servers, but the run is analysed and reported like an experiment's. A *side* is one of the variants that are compared,
+such as "before" and "after"; it becomes an arm of the run.
+"""

@@ -1,4 +1,4 @@
-"""What imported requests show: whether the sides differ, or how fast the only one was."""
+"""The answer of an imported run: whether its sides differ, or the throughput and latency of its only side."""
 
 from __future__ import annotations
 
@@ -28,27 +28,29 @@ _MEASURES: dict[str, tuple[str, Better]] = {
     "p99_ms": (_P99, "less"),
 }
 _NOUNS = {_RATE: "throughput", _MEAN: "mean latency", _P50: "median latency", _P99: "p99 latency"}
-Said = tuple[str, str, str]
-"""`says`, `adds` and `short` of an answer."""
+_AnswerTexts = tuple[str, str, str]
+"""The fields `says`, `adds` and `short` of an `Answer`."""
 
 
 def answer(run: Run) -> Answer:
-    """With several sides, each against the first."""
-    return loads.if_answered(_answer)(run) if compare.comparisons(run) else _answer(run)
+    """Build the run's answer. With several sides, the first is the baseline for the others."""
+    return loads.if_answered(_build_answer)(run) if compare.comparisons(run) else _build_answer(run)
 
 
-def _answer(run: Run) -> Answer:
-    every = blocks(run)
-    first, *others = dict.fromkeys(block.arm for block in every)
-    changed = list(_changes(run)) if others else []
-    rows = [row for _, row in changed] if others else list(_figures(run))
+def _build_answer(run: Run) -> Answer:
+    all_blocks = blocks(run)
+    first, *others = dict.fromkeys(block.arm for block in all_blocks)
+    changed = list(_change_rows(run)) if others else []
+    rows = [row for _, row in changed] if others else list(_single_side_rows(run))
     sides = grouped(changed, lambda pair: pair[0]).values()
-    offered = [offered_rates.among([row for _, row in side], every) for side in sides]
-    given = [row for side in offered for row in side.undeciding]
+    offered = [offered_rates.among([row for _, row in side], all_blocks) for side in sides]
+    undeciding = [row for side in offered for row in side.undeciding]
     other_loads = [row for side in offered for row in side.other_loads]
-    says, adds, short = _differences(rows, first, given, other_loads) if others else _alone(run)
-    rounds = len({block.round for block in every})
-    # Where rows are too many, what is shown stays, then the median; the mean goes first.
+    says, adds, short = (
+        _describe_differences(rows, first, undeciding, other_loads) if others else _describe_single_side(run)
+    )
+    rounds = len({block.round for block in all_blocks})
+    # If there are too many rows, prefer significant changes, then the median. The mean is dropped first.
     kept = sorted(rows, key=lambda row: (row.shows == "nothing", row.measure == _MEAN, row.measure != _P50))[
         : changes.MOST_ROWS
     ]
@@ -59,165 +61,181 @@ def _answer(run: Run) -> Answer:
         says=says,
         adds=adds,
         short=short,
-        setup=f"{run.parameter('tool', str)}, {count(rounds, 'piece' if all(b.cut for b in every) else 'round')}",
+        setup=f"{run.parameter('tool', str)}, {count(rounds, 'piece' if all(b.cut for b in all_blocks) else 'round')}",
         rows=tuple(row for row in rows if row in kept),
         sides=(first, others[0] if len(others) == 1 else "other") if others else ("", ""),
-        doubts=tuple(_doubts(run, other_loads)),
-        next=(_how_sure(every),),
-        notes=tuple(_notes(every)),
+        doubts=tuple(_warnings(run, other_loads)),
+        next=(_precision_follow_up(all_blocks),),
+        notes=tuple(_notes(all_blocks)),
     )
 
 
 def picture(run: Run) -> Chart | None:
-    """The changes with their ranges; without any, the latencies of each side."""
-    found = answer(run)
-    if any(row.change is not None for row in found.rows):
-        return Changes(found.rows, found.sides, "piece" if all(block.cut for block in blocks(run)) else "round")
+    """Plot the changes with their confidence intervals, or each side's latency percentiles if nothing is compared."""
+    run_answer = answer(run)
+    if any(row.change is not None for row in run_answer.rows):
+        return Changes(
+            run_answer.rows, run_answer.sides, "piece" if all(block.cut for block in blocks(run)) else "round"
+        )
     loads = list(each(frames.headline(run)))[: changes.MOST_ROWS]
     bars = [
-        Bar(f"{_label(run, load.workload, load.arm)}, {name}", digits.known(getattr(load, f"{name}_ms")))
+        Bar(f"{_load_label(run, load.workload, load.arm)}, {name}", digits.known(getattr(load, f"{name}_ms")))
         for load in loads
         for name in (("p50", "p90", "p95", "p99") if len(loads) == 1 else ("p50", "p99"))
     ]
     return Bars("Latency, ms", bars)
 
 
-def _label(run: Run, workload: str, side: str, *, sides_from: int = 2) -> str:
-    """What tells a load from the others of the run."""
+def _load_label(run: Run, workload: str, side: str, *, sides_from: int = 2) -> str:
+    """Return the shortest label that distinguishes this workload and side from the others in the run."""
     several = len({block.arm for block in blocks(run)}) >= sides_from
     return ", ".join([side] * several + [workload] * (workload != WHOLE or not several))
 
 
-def _changes(run: Run) -> Iterator[tuple[str, Row]]:
-    """Each with its side."""
+def _change_rows(run: Run) -> Iterator[tuple[str, Row]]:
+    """Yield (side, row) for the change of each metric and workload against the baseline."""
     rounds = frames.rounds(run)
     for metric, (measure, better) in _MEASURES.items():
-        for found in each(compare.arms(run, [metric])):
-            pairs = changes.pairs(matching(rounds, workload=found.workload), found.arm, found.against, metric)
-            row = changes.paired(_label(run, found.workload, found.arm, sides_from=3), measure, better, *pairs)
-            low, high = found.relative_low, found.relative_high
+        for comparison in each(compare.arms(run, [metric])):
+            pairs = changes.pairs(
+                matching(rounds, workload=comparison.workload), comparison.arm, comparison.against, metric
+            )
+            row = changes.paired(
+                _load_label(run, comparison.workload, comparison.arm, sides_from=3), measure, better, *pairs
+            )
+            low, high = comparison.relative_low, comparison.relative_high
             if low < -0.9 and high > 9:  # from a tenth to ten times as much
                 low = high = math.nan
-            yield found.arm, row.changed(low=digits.known(low), high=digits.known(high))
+            yield comparison.arm, row.changed(low=digits.known(low), high=digits.known(high))
 
 
-def _figures(run: Run) -> Iterator[Row]:
-    """Of all requests, as other tools report them, with the ranges by which thresholds are judged."""
+def _single_side_rows(run: Run) -> Iterator[Row]:
+    """Yield rows computed over all requests, as other tools do, with the confidence intervals that thresholds use."""
     limits, _ = written.read(["requests/s > 1", "mean < 1 ms", "p50 < 1 ms", "p99 < 1 ms"])
     for limit, (measure, _) in zip(limits, _MEASURES.values(), strict=True):
-        for workload, _, mine in groups(run):
-            found = measures.of_load(limit, [[block] for block in mine])
-            slowest_ms = max((block.slowest_ms for block in mine if block.right), default=math.inf)
-            is_useful = not found.why and not found.is_too_wide and (measure == _RATE or found.high <= slowest_ms)
-            low, high = map(digits.known, (found.low, found.high)) if is_useful else (None, None)
-            yield Row(label=workload, measure=measure, value=digits.known(found.value), low=low, high=high)
+        for workload, _, workload_blocks in groups(run):
+            estimate = measures.of_load(limit, [[block] for block in workload_blocks])
+            slowest_ms = max((block.slowest_ms for block in workload_blocks if block.right), default=math.inf)
+            is_useful = (
+                not estimate.why and not estimate.is_too_wide and (measure == _RATE or estimate.high <= slowest_ms)
+            )
+            low, high = map(digits.known, (estimate.low, estimate.high)) if is_useful else (None, None)
+            yield Row(label=workload, measure=measure, value=digits.known(estimate.value), low=low, high=high)
 
 
-def _alone(run: Run) -> Said:
+def _describe_single_side(run: Run) -> _AnswerTexts:
     loads = frames.headline(run)
     rate = f"{digits.figure(float(loads['requests_per_s'].sum()))} requests a second"
     if loads["p99_ms"].isna().all():
         return "No request succeeded.", "", "no request succeeded"
     p50, p99 = (digits.duration(loads[name].max()) for name in ("p50_ms", "p99_ms"))
-    adds = f"Half of the answers took up to {p50}, and 99 % up to {p99}{', in every workload' * (len(loads) > 1)}."
+    adds = f"Half of the requests took up to {p50}, and 99 % up to {p99}{', in every workload' * (len(loads) > 1)}."
     return f"{rate}.", adds, f"{rate}, p99 {p99}"
 
 
-def _differences(rows: Sequence[Row], first: str, given: Sequence[Row], other_loads: Sequence[Row]) -> Said:
-    """Throughput or the median decides, whichever moved more: of four figures, one would too often differ by chance."""
+def _describe_differences(
+    rows: Sequence[Row], first: str, undeciding: Sequence[Row], other_loads: Sequence[Row]
+) -> _AnswerTexts:
+    """Describe how the sides differ, judged by throughput or median latency, whichever changed more.
+
+    Only these two decide, because one of all four metrics would too often differ by chance.
+    """
     if not rows:
-        return "Cannot tell.", "The sides have no workload and round in common.", "nothing compared"
-    ranged = [row for row in rows if row.low is not None and row not in given]
-    usual = _P50 if any(row.measure == _P50 for row in ranged) else _MEAN
-    deciding = [row for row in ranged if row.measure in (_RATE, usual)]
+        return "Inconclusive.", "The sides have no workload and round in common.", "nothing compared"
+    with_interval = [row for row in rows if row.low is not None and row not in undeciding]
+    latency_measure = _P50 if any(row.measure == _P50 for row in with_interval) else _MEAN
+    deciding = [row for row in with_interval if row.measure in (_RATE, latency_measure)]
     if not deciding:
         rounds = min(len(row.rounds) for row in rows if row.measure == _RATE)
         unequal = "The rounds differ too much, or not at all: there is no useful confidence interval."
-        return "Cannot tell.", changes.no_range(rounds) if rounds < intervals.FEWEST else unequal, "cannot tell"
-    moved = sorted(
+        return "Inconclusive.", changes.no_range(rounds) if rounds < intervals.FEWEST else unequal, "inconclusive"
+    significant = sorted(
         (row for row in deciding if row.shows != "nothing"), key=lambda row: -abs(math.log1p(row.change or 0))
     )
-    if not moved:
-        mine = [row for row in deciding if row.measure == usual] or deciding
-        most, where = max(max(abs(row.low or 0), abs(row.high or 0)) for row in mine), f"in {_NOUNS[mine[0].measure]}"
-        says, adds, short = changes.not_shown("difference", mine, most, where, f" {where}")
-        tails = [row for row in ranged if row.measure == _P99 and row.shows != "nothing"]
+    if not significant:
+        reported = [row for row in deciding if row.measure == latency_measure] or deciding
+        max_change, where = (
+            max(max(abs(row.low or 0), abs(row.high or 0)) for row in reported),
+            f"in {_NOUNS[reported[0].measure]}",
+        )
+        says, adds, short = changes.not_shown("difference", reported, max_change, where, f" {where}")
+        tails = [row for row in with_interval if row.measure == _P99 and row.shows != "nothing"]
         if other := next(iter([*tails, *other_loads]), None):
-            short = f"only {_moved(other)}" if tails else f"no difference shown {where}"
-            return f"No difference shown {where}.", f"But it has {_moved(other)}.", short
+            short = f"only {_describe_change(other)}" if tails else f"no significant difference {where}"
+            return f"No significant difference {where}.", f"But it has {_describe_change(other)}.", short
         return says, adds, short
-    best = next((row for row in moved if _stands_out(row, among=len(deciding))), None)
+    best = next((row for row in significant if _is_significant_after_correction(row, among=len(deciding))), None)
     if best is None:
         chance = f"That may be chance, as {len(deciding)} figures were compared."
-        return f"Perhaps: {_moved(moved[0])}.", chance, f"perhaps {_moved(moved[0])}"
-    tails = [row for row in ranged if row.measure == _P99]
-    more = [row for row in (*moved, *other_loads, *tails) if row.label == best.label]
-    second = next((row for row in more if row.shows != "nothing" and row is not best), None)
+        return f"Perhaps: {_describe_change(significant[0])}.", chance, f"perhaps {_describe_change(significant[0])}"
+    tails = [row for row in with_interval if row.measure == _P99]
+    related = [row for row in (*significant, *other_loads, *tails) if row.label == best.label]
+    second = next((row for row in related if row.shows != "nothing" and row is not best), None)
     return (
-        f"Yes: {_moved(best)}.",
-        f"It also has {_moved(second, named=False)}." if second else "",
-        f"{_moved(best)} against {first}",
+        f"Yes: {_describe_change(best)}.",
+        f"It also has {_describe_change(second, named=False)}." if second else "",
+        f"{_describe_change(best)} against {first}",
     )
 
 
-def _stands_out(row: Row, among: int) -> bool:
-    """Whether its range excludes no change also when the 5 % risk of error is divided among so many rows."""
+def _is_significant_after_correction(row: Row, among: int) -> bool:
+    """Return whether the change stays significant after a Bonferroni correction for `among` comparisons."""
     middle, high = math.log1p(row.change or 0), math.log1p(row.high or 0)
     return abs(middle) > (high - middle) * intervals.wider_for(among, len(row.rounds))
 
 
-def _moved(row: Row, *, named: bool = True) -> str:
-    """`12 % lower throughput`, `6.3 times the median latency for login`."""
+def _describe_change(row: Row, *, named: bool = True) -> str:
+    """Describe a change, such as `12 % lower throughput` or `6.3 times the median latency for login`."""
     change, noun = row.change or 0.0, _NOUNS[row.measure]
-    said = f"{digits.points(change)} % {'higher' if change > 0 else 'lower'} {noun}"
+    text = f"{digits.points(change)} % {'higher' if change > 0 else 'lower'} {noun}"
     if change >= 1:
-        said = f"{digits.rough(1 + change)} times the {noun}"
-    return f"{said} for {row.label}" if named and row.label != WHOLE else said
+        text = f"{digits.rough(1 + change)} times the {noun}"
+    return f"{text} for {row.label}" if named and row.label != WHOLE else text
 
 
-def _doubts(run: Run, other_loads: Sequence[Row]) -> Iterator[Doubt]:
-    every = blocks(run)
+def _warnings(run: Run, other_loads: Sequence[Row]) -> Iterator[Doubt]:
+    all_blocks = blocks(run)
     if other_loads and not frames.validity(run):  # requests that fail lower the throughput too
         yield offered_rates.OTHER_LOADS
-    for phrase in dict.fromkeys(phrase for block in every for phrase in block.doubts):
+    for phrase in dict.fromkeys(phrase for block in all_blocks for phrase in block.doubts):
         yield Doubt(phrase=phrase, tag="see the log")
-    sides = grouped(every, lambda block: block.arm).values()
+    sides = grouped(all_blocks, lambda block: block.arm).values()
     spans = sorted((min(block.from_ns for block in side), max(block.to_ns for block in side)) for side in sides)
     if any(earlier[1] <= later[0] for earlier, later in itertools.pairwise(spans)):
-        phrase = "The sides did not take turns: whatever else changed in between looks like their difference"
+        phrase = "The sides were not interleaved: any other change over time looks like their difference"
         yield Doubt(phrase=phrase, tag="not in turns")
-    if any(block.cut for block in every):
+    if any(block.cut for block in all_blocks):
         phrase = "The rounds are pieces of a recording: they do not show how one test differs from the next"
         yield Doubt(phrase=phrase, tag="pieces")
-    elif (fewest := min(map(len, grouped(every, lambda block: block.cell).values()))) < intervals.FEWEST:
+    elif (fewest := min(map(len, grouped(all_blocks, lambda block: block.cell).values()))) < intervals.FEWEST:
         yield doubts.no_range(fewest)
     yield from doubts.few_errors(run)
 
 
-def _how_sure(every: Sequence[ImportedBlock]) -> Next:
-    said = "Each round counts as one value, so the ranges include the noise between rounds."
-    if factors := [block.widened_by for block in every if block.cut]:
+def _precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> Next:
+    text = "Each round counts as one value, so the confidence intervals include the noise between rounds."
+    if factors := [block.widened_by for block in all_blocks if block.cut]:
         times = digits.span(factors, digits.rough)
-        said = f"Pieces may resemble their neighbours, so the confidence intervals were made {times} times as wide."
+        text = f"Neighbouring pieces may be correlated, so the confidence intervals were made {times} times as wide."
         if times == "1":
-            said = "The pieces do not resemble their neighbours, so the confidence intervals were hardly widened."
-        said += " Three tests a side, in turns, tell more."
-    elif len({block.round for block in every}) < intervals.FEWEST:
-        said = "There are too few requests, or seconds, to cut rounds out of them."
-    return Next(question="How sure is this?", answer=said, section="Each round")
+            text = "Neighbouring pieces are not correlated, so the confidence intervals were hardly widened."
+        text += " Three interleaved tests per side are more reliable."
+    elif len({block.round for block in all_blocks}) < intervals.FEWEST:
+        text = "There are too few requests, or seconds, to cut rounds out of them."
+    return Next(question="How sure is this?", answer=text, section="Each round")
 
 
-def _notes(every: Sequence[ImportedBlock]) -> Iterator[str]:
-    yield from dict.fromkeys(remark for block in every for remark in block.remarks)
-    if sampled := [block.one_in for block in every if block.one_in > 1]:
+def _notes(all_blocks: Sequence[ImportedBlock]) -> Iterator[str]:
+    yield from dict.fromkeys(remark for block in all_blocks for remark in block.remarks)
+    if sampled := [block.one_in for block in all_blocks if block.one_in > 1]:
         one_in = digits.span(sampled, digits.rough)
         yield f"The log holds one in {one_in} transactions: requests/s is scaled up, counts are those of the log."
-    if not all(block.errors_recorded for block in every):
-        yield "Nobody recorded which requests failed: errors are unknown, and all requests count as answered."
-    sides = grouped(every, lambda block: block.arm).values()
+    if not all(block.errors_recorded for block in all_blocks):
+        yield "Failures were not recorded: errors are unknown, and all requests count as successful."
+    sides = grouped(all_blocks, lambda block: block.arm).values()
     workloads = [{block.workload for block in side} for side in sides]
-    if lone := sorted(set().union(*(workloads[0] ^ other for other in workloads[1:]))):
-        yield f"Not on both sides, and left out of the differences: {', '.join(lone)}."
+    if unpaired_workloads := sorted(set().union(*(workloads[0] ^ other for other in workloads[1:]))):
+        yield f"Not on both sides, and left out of the differences: {', '.join(unpaired_workloads)}."
     numbers = [{block.round for block in side} for side in sides]
-    if alone := set().union(*(numbers[0] ^ other for other in numbers[1:])):
-        yield f"{count(len(alone), 'round is', 'rounds are')} not on both sides, and left out of the differences."
+    if unpaired := set().union(*(numbers[0] ^ other for other in numbers[1:])):
+        yield f"{count(len(unpaired), 'round is', 'rounds are')} not on both sides, and left out of the differences."

@@ -1,4 +1,4 @@
-"""The figures of imported requests: those of any read load, without what nobody recorded."""
+"""The report tables of an imported run: those of a read load, without the columns that the source did not record."""
 
 from __future__ import annotations
 
@@ -16,32 +16,38 @@ validity = frames.validity
 
 
 def blocks(run: Run) -> list[ImportedBlock]:
-    """Side by side, workload by workload, round by round."""
+    """Return the run's blocks, ordered by side, workload and round."""
     return run.blocks_of(ImportedBlock)
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """`frames.headline`, without the columns that are unknown."""
-    found = frames.headline(run).drop(columns=_unknown(run))
-    return found.drop(columns=[name for name in found if name not in tables.FIGURES and found[name].isna().all()])
+    """Return `frames.headline` without the columns that were not recorded."""
+    frame = frames.headline(run).drop(columns=_unrecorded_columns(run))
+    return frame.drop(columns=[name for name in frame if name not in tables.FIGURES and frame[name].isna().all()])
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Every figure of every side, and their differences."""
-    found = tables.headline(run)
-    found = found.loc[:, [not str(name).startswith("original") for name in found]]
-    return Table(found.drop(index=_unknown(run), level=1, errors="ignore").rename_axis(columns="sides: all requests"))
+    """Tabulate every figure of every side, and the differences between the sides."""
+    frame = tables.headline(run)
+    frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
+    return Table(
+        frame.drop(index=_unrecorded_columns(run), level=1, errors="ignore").rename_axis(columns="sides: all requests")
+    )
 
 
-def _unknown(run: Run) -> list[str]:
+def _unrecorded_columns(run: Run) -> list[str]:
     return [] if all(block.errors_recorded for block in blocks(run)) else ["errors", "dropped"]
 
 
 def rounds(run: Run) -> pd.DataFrame:
-    """Each round to read, with the files that it came from."""
-    found = frames.rounds(run).assign(number=lambda rows: rows["round"] + 1)
-    shown = [name for name in ("requests_per_s", "mean_ms", "p50_ms", "p99_ms", "errors") if name not in _unknown(run)]
-    columns = {"seconds": found["measured_s"].map(number), **tables.figures(found, *shown)}
+    """Tabulate the figures of each round, with the files that it came from."""
+    frame = frames.rounds(run).assign(number=lambda rows: rows["round"] + 1)
+    shown = [
+        name
+        for name in ("requests_per_s", "mean_ms", "p50_ms", "p99_ms", "errors")
+        if name not in _unrecorded_columns(run)
+    ]
+    columns = {"seconds": frame["measured_s"].map(number), **tables.figures(frame, *shown)}
     if any(block.files for block in blocks(run)):
         columns["files"] = pd.Series([", ".join(block.files) for block in blocks(run)])
-    return Table(tables.by_arm(found, columns, "number"))
+    return Table(tables.by_arm(frame, columns, "number"))

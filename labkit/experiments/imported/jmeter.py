@@ -17,7 +17,7 @@ from xml.parsers import expat
 import numpy as np
 
 from labkit.errors import BadInput
-from labkit.experiments.imported import jmeter_repeats, other_files, over_http, texts
+from labkit.experiments.imported import jmeter_repeats, over_http, texts
 from labkit.experiments.imported.recording import Log
 from labkit.experiments.imported.texts import ColumnBuilder, LogColumns
 
@@ -34,52 +34,60 @@ _ATTRIBUTES = {
     "sc": "samplecount",
     "hn": "hostname",
 }
-"""Attributes in XML, and the columns that hold the same in CSV."""
+"""XML attribute -> the equivalent CSV column."""
 _COLUMNS = [*_ATTRIBUTES.values(), "failuremessage"]
 _ROW_WITHOUT_HEADER = r'"?(\d{13}|\d{2,4}[/.-]\d\d?[/.-]\d{2,4}[ T][\d:.+Z-]+)"?,"?\d+"?,'
 _DEFAULT_COLUMNS = [*_COLUMNS[:8], "failuremessage", *[""] * 4, "url", "latency", "idletime", "connect"]
 _DOCUMENT_TAGS = re.compile(r"<\?xml[^>]*\?>|</?testResults[^>]*>")
 # JMeter writes control characters of a response as references, which XML 1.0 forbids.
 _CONTROL_CHARACTER = re.compile(r"&#x(?:1?[0-9a-f]|fff[ef]);", re.IGNORECASE)
-_COARSE_NS = 10_000_000
+_COARSE_LATENCY_NS = 10_000_000
 
 
 def read(file: Path, text: TextIO, by: str = "") -> Log:
-    """A sample is a request, and its time is when that began, as jmeter.properties has it. Raises BadInput."""
+    """Read a JTL file. Each sample is a request, timed at its start by default (jmeter.properties). Raises BadInput."""
     lines = texts.lines(file, text)
     first = next((line for line in lines if line.strip()), "")
     if first.lstrip().startswith("<"):  # a saved response can make a line of any length
-        found = _XmlReader(file).read(itertools.chain([first], iter(lambda: text.readline(texts.LONGEST_LINE), "")))
+        columns = _XmlReader(file).read(itertools.chain([first], iter(lambda: text.readline(texts.LONGEST_LINE), "")))
     else:
         lines = itertools.chain([first], lines)
         needed, optional = ["timestamp", "elapsed", "success"], [*_COLUMNS, *[by] * bool(by)]
         headless = functools.partial(_columns_without_header, file)
-        found = texts.cells(file, lines, needed, optional, what="a JTL of JMeter", headless=headless)
-    found.check_not_empty("a sample")
-    _refuse_aggregates(found)
-    succeeded = found.truths("success")
-    start_ns, latency_ns = found.times_ns("timestamp"), found.latencies_ns("elapsed", whole=True)
-    found = replace(found, rows=found.rows.drop(columns=[name for name in ("timestamp", "elapsed") if name != by]))
-    if jmeter_repeats.times_are_ends(found, start_ns, latency_ns):
-        start_ns = start_ns - latency_ns - jmeter_repeats.idle_ms(found) * 1_000_000
-        found = replace(found, remarks=(*found.remarks, f"{found.name}: timeStamp is read as the end of a sample."))
-    repeats = jmeter_repeats.find(found, start_ns, latency_ns, succeeded)
-    counted = np.ones(len(found.rows), bool)
-    for reason, rows in repeats.left_out.items():
-        found = found.without(rows[counted], reason)
+        columns = texts.cells(file, lines, needed, optional, what="a JTL of JMeter", headless=headless)
+    columns.check_not_empty("a sample")
+    _reject_aggregated_samples(columns)
+    succeeded = columns.booleans("success")
+    start_ns, latency_ns = columns.times_ns("timestamp"), columns.latencies_ns("elapsed", whole=True)
+    columns = replace(
+        columns, rows=columns.rows.drop(columns=[name for name in ("timestamp", "elapsed") if name != by])
+    )
+    if jmeter_repeats.times_are_ends(columns, start_ns, latency_ns):
+        start_ns = start_ns - latency_ns - jmeter_repeats.idle_ms(columns) * 1_000_000
+        columns = replace(
+            columns, remarks=(*columns.remarks, f"{columns.name}: timeStamp is read as the end of a sample.")
+        )
+    duplicates = jmeter_repeats.find(columns, start_ns, latency_ns, succeeded)
+    counted = np.ones(len(columns.rows), bool)
+    for reason, rows in duplicates.left_out.items():
+        columns = columns.drop_rows(rows[counted], reason)
         counted &= ~rows
     times = start_ns[counted], latency_ns[counted]
     causes = "responsecode", "responsemessage", "failuremessage"
-    log = over_http.log(found, by, *times, succeeded[counted], causes, appends=True)
-    if np.median(times[1]) < _COARSE_NS:
-        log = log.with_doubt("JMeter records whole milliseconds: that is coarse for requests as short as these")
-    if repeats.unclear:
-        log = log.with_doubt(repeats.unclear, undecided=("errors", "latency", "requests/s"))
-    return replace(log, remarks=(*log.remarks, *repeats.remarks))
+    log = over_http.log(columns, by, *times, succeeded[counted], causes, appends=True)
+    if np.median(times[1]) < _COARSE_LATENCY_NS:
+        log = log.with_warning("JMeter records whole milliseconds: that is coarse for requests as short as these")
+    if duplicates.unclear:
+        log = log.with_warning(duplicates.unclear, undecided=("errors", "latency", "requests/s"))
+    return replace(log, remarks=(*log.remarks, *duplicates.remarks))
 
 
 def _columns_without_header(file: Path, line: str, separator: str) -> list[str] | None:
-    """Only the first eight columns are the same in all versions; the rest are known if there are as many as today."""
+    """Return the column names if `line` is a data row of a JTL file without a header, else None.
+
+    Only the first eight columns are the same in all JMeter versions. The rest are named only if their number matches
+    the current default.
+    """
     if not re.match(_ROW_WITHOUT_HEADER.replace("?,", "?" + re.escape(separator)), line):
         return None
     cells = texts.split(line, separator)
@@ -91,27 +99,27 @@ def _columns_without_header(file: Path, line: str, separator: str) -> list[str] 
     return _DEFAULT_COLUMNS if len(cells) == len(_DEFAULT_COLUMNS) else _COLUMNS[:8]
 
 
-def _refuse_aggregates(found: LogColumns) -> None:
-    several = found.rows[found.numbers("samplecount") > 1]
-    if len(several):
+def _reject_aggregated_samples(columns: LogColumns) -> None:
+    aggregated = columns.rows[columns.numbers("samplecount") > 1]
+    if len(aggregated):
         raise BadInput(
-            f"{found.file}, line {several.index[0]}: SampleCount is {several['samplecount'].iloc[0]!s:.20}, so a row "
-            "sums up several requests and their latencies are unknown; record with mode=StrippedBatch or "
+            f"{columns.file}, line {aggregated.index[0]}: SampleCount is {aggregated['samplecount'].iloc[0]!s:.20}, "
+            "so a row sums up several requests and their latencies are unknown; record with mode=StrippedBatch or "
             "mode=Standard instead of mode=Statistical"
         )
 
 
 class _XmlReader:
-    """Collects the outermost samples. Those within them are sub-results, or the requests of a transaction."""
+    """A parser that collects the top-level samples. Nested samples are sub-results or the requests of a transaction."""
 
     def __init__(self, file: Path) -> None:
         self._file, self._parser, self._columns = file, expat.ParserCreate(), ColumnBuilder(file, _COLUMNS)
-        self._open: list[str] = []
+        self._open_tags: list[str] = []
         self._sample: list[str] = []
         self._line = 0
         self._message: list[str] = []
-        self._parser.StartElementHandler, self._parser.EndElementHandler = self._start, self._end
-        self._parser.CharacterDataHandler, self._parser.StartDoctypeDeclHandler = self._text, self._doctype
+        self._parser.StartElementHandler, self._parser.EndElementHandler = self._on_start_tag, self._on_end_tag
+        self._parser.CharacterDataHandler, self._parser.StartDoctypeDeclHandler = self._on_text, self._on_doctype
         self._is_closed = False
 
     def read(self, lines: Iterable[str]) -> LogColumns:
@@ -120,11 +128,11 @@ class _XmlReader:
                 self._parser.Parse(_CONTROL_CHARACTER.sub(" ", line) if "&#" in line else line)
         except expat.ExpatError as error:
             raise BadInput(f"{self._file} is not valid XML: {error}") from error
-        if len(self._open) > 1:
+        if len(self._open_tags) > 1:
             self._columns.left_out[texts.CUT_OFF] += 1
-        found = self._columns.finish(_COLUMNS)
-        cut = f"{found.name} lacks its closing tag: the test was interrupted, or is still running."
-        return replace(found, remarks=(cut,) * (not self._is_closed))
+        columns = self._columns.finish(_COLUMNS)
+        remark = f"{columns.name} lacks its closing tag: the test was interrupted, or is still running."
+        return replace(columns, remarks=(remark,) * (not self._is_closed))
 
     def _as_one_document(self, lines: Iterable[str]) -> Iterator[str]:
         """Remove all but the first declaration and root tag: files may have been concatenated."""
@@ -141,24 +149,24 @@ class _XmlReader:
         for line in lines:
             yield _DOCUMENT_TAGS.sub(keep_first, line) if "testResults" in line or "<?xml" in line else line
 
-    def _start(self, name: str, attributes: dict[str, str]) -> None:
-        self._open.append(name)
-        if len(self._open) == 1 and name != "testResults":
-            raise other_files.refusal(self._file, f"<{name}", f"is not a JTL of JMeter: its XML holds {name!r:.40}")
-        if len(self._open) == 2:
+    def _on_start_tag(self, name: str, attributes: dict[str, str]) -> None:
+        self._open_tags.append(name)
+        if len(self._open_tags) == 1 and name != "testResults":
+            raise texts.refusal(self._file, f"<{name}", f"is not a JTL of JMeter: its XML holds {name!r:.40}")
+        if len(self._open_tags) == 2:
             self._sample = [attributes.get(each, "") for each in _ATTRIBUTES]
             self._line, self._message = self._parser.CurrentLineNumber, []
         elif name in ("sample", "httpSample"):
             self._columns.left_out["nested in a sample that is counted"] += 1
 
-    def _text(self, text: str) -> None:
-        if self._open[-1] == "failureMessage" and len(self._message) < 20:
+    def _on_text(self, text: str) -> None:
+        if self._open_tags[-1] == "failureMessage" and len(self._message) < 20:
             self._message.append(text)
 
-    def _end(self, _: str) -> None:
-        if len(self._open) == 2:
+    def _on_end_tag(self, _: str) -> None:
+        if len(self._open_tags) == 2:
             self._columns.add((*self._sample, "".join(self._message)), self._line)
-        self._open.pop()
+        self._open_tags.pop()
 
-    def _doctype(self, *_: object) -> None:
-        raise other_files.NotALog(f"{self._file} is not a JTL of JMeter: it has a DOCTYPE; `jmeter -l FILE` writes one")
+    def _on_doctype(self, *_: object) -> None:
+        raise texts.NotALog(f"{self._file} is not a JTL of JMeter: it has a DOCTYPE; `jmeter -l FILE` writes one")

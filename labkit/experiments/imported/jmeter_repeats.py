@@ -1,8 +1,8 @@
-"""Find the rows of a JMeter log that repeat other rows: sub-results, and the sums of transaction controllers.
+"""Detection of JMeter log rows that duplicate other rows: sub-results, and the totals of transaction controllers.
 
 A thread runs one sample at a time, so rows of one thread that overlap in time describe the same work. Whether a
-transaction's samples are in the file depends on "Generate parent sample" and on `saveservice.subresults`. So a row is
-left out only where the rows that it repeats are found.
+transaction's samples are in the file depends on "Generate parent sample" and on `saveservice.subresults`. A row is
+therefore dropped only if the rows that it duplicates are found.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from labkit.experiments.imported.texts import LogColumns
 
 Numbers = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
-_TRANSACTION = "Number of samples in transaction"
-_NUMBERED = re.compile(r"(.*)-\d+")
+_TRANSACTION_MESSAGE = "Number of samples in transaction"
+_NUMBERED_LABEL = re.compile(r"(.*)-\d+")
 _MS = 1_000_000
 
 
 @dataclass(frozen=True)
 class Repeats:
-    """`left_out`: reason -> rows. `unclear` says why the other rows may still count something twice."""
+    """The rows to drop, as reason -> mask in `left_out`. `unclear` is a warning if duplicates may remain."""
 
     left_out: dict[str, Mask]
     unclear: str = ""
@@ -36,21 +36,21 @@ class Repeats:
 
 @dataclass(frozen=True)
 class _Timeline:
-    """The rows in ms, on an axis on which the threads follow each other: rows of two threads never overlap."""
+    """Each row's start and end in ms, offset by thread so that rows of different threads never overlap."""
 
     start: Numbers
     end: Numbers
     thread: Numbers
 
 
-def times_are_ends(found: LogColumns, time_ns: Numbers, latency_ns: Numbers) -> bool:
+def times_are_ends(columns: LogColumns, time_ns: Numbers, latency_ns: Numbers) -> bool:
     """Return whether `timeStamp` is the end of a sample, as with sampleresult.timestamp.start=false.
 
     Read the wrong way, consecutive rows of a thread overlap without one containing the other.
     """
-    if not _has_threads(found) or coarse_tick_ns(time_ns):
+    if not _has_threads(columns) or coarse_tick_ns(time_ns):
         return False
-    order = np.argsort(thread := _threads(found), kind="stable")
+    order = np.argsort(thread := _thread_numbers(columns), kind="stable")
     same_thread = np.diff(thread[order]) == 0
 
     def overlaps(start_ns: Numbers) -> int:
@@ -61,70 +61,74 @@ def times_are_ends(found: LogColumns, time_ns: Numbers, latency_ns: Numbers) -> 
     return as_starts > max(2, len(order) // 100) and 10 * overlaps(time_ns - latency_ns) < as_starts
 
 
-def find(found: LogColumns, start_ns: Numbers, latency_ns: Numbers, succeeded: Mask) -> Repeats:
-    """Judge every row of a JTL."""
+def find(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers, succeeded: Mask) -> Repeats:
+    """Find the rows of a JTL file that would count a request twice."""
     tick_ms = coarse_tick_ns(start_ns) // _MS
-    timeline = _timeline(found, start_ns, latency_ns, tick_ms)
-    has_no_message, labels = (found.rows["responsemessage"] == "").to_numpy(), found.rows["label"]
-    is_transaction = found.matches("responsemessage", _TRANSACTION)
+    timeline = _build_timeline(columns, start_ns, latency_ns, tick_ms)
+    has_no_message, labels = (columns.rows["responsemessage"] == "").to_numpy(), columns.rows["label"]
+    is_transaction = columns.matches("responsemessage", _TRANSACTION_MESSAGE)
     # A transaction that the end of the test has interrupted has no message.
     is_transaction |= has_no_message & labels.isin(labels[is_transaction].unique()).to_numpy()
-    is_sub_result = _sub_results(found, timeline)
+    is_sub_result = _find_sub_results(columns, timeline)
     is_transaction, is_sample = is_transaction & ~is_sub_result, ~is_transaction & ~is_sub_result
-    is_repeat, is_unexplained = np.zeros((2, len(labels)), bool)
+    is_duplicate, is_unexplained = np.zeros((2, len(labels)), bool)
     if is_transaction.any():
-        is_repeat, is_unexplained = _transactions(found, timeline, is_transaction, is_sample, succeeded)
-    is_void = is_transaction & ~is_repeat & found.matches("responsemessage", rf"{_TRANSACTION}\D*0\b")
-    is_void &= succeeded & is_sample.any()
+        is_duplicate, is_unexplained = _classify_transactions(columns, timeline, is_transaction, is_sample, succeeded)
+    is_empty = is_transaction & ~is_duplicate & columns.matches("responsemessage", rf"{_TRANSACTION_MESSAGE}\D*0\b")
+    is_empty &= succeeded & is_sample.any()
     unclear = ""
-    if tick_ms or not _has_threads(found):
+    if tick_ms or not _has_threads(columns):
         if is_transaction.any() and is_sample.any():
             lacks = "times in milliseconds" if tick_ms else "threadName"
             unclear = f"Without {lacks}, the log does not show which samples belong to a transaction"
     elif is_unexplained.any():
         unclear = (
-            f"{count(is_unexplained.sum(), 'transaction')} failed without a failed sample, and count beside theirs"
+            f"{count(is_unexplained.sum(), 'transaction')} failed without a failed sample, and count as extra requests"
         )
-    elif lone := (is_transaction & ~is_repeat & ~is_void & labels.isin(labels[is_repeat].unique()).to_numpy()).sum():
+    elif lone := (
+        is_transaction & ~is_duplicate & ~is_empty & labels.isin(labels[is_duplicate].unique()).to_numpy()
+    ).sum():
         unclear = f"The samples of {count(lone, 'transaction')} were not found, unlike those of others of the same name"
-    elif nested := _nested(found, timeline, ~is_sub_result & ~is_repeat, has_no_message | is_transaction.any()):
+    elif nested := _count_nested_rows(
+        columns, timeline, ~is_sub_result & ~is_duplicate, has_no_message | is_transaction.any()
+    ):
         unclear = f"{count(nested, 'row lies', 'rows lie')} within another of the same thread, and may count twice"
     left_out = {
         "sub-results within a sample that is counted": is_sub_result,
-        "transactions whose samples are counted": is_repeat,
-        "transactions without a sample": is_void,
+        "transactions whose samples are counted": is_duplicate,
+        "transactions without a sample": is_empty,
     }
-    remark = f"{found.name}: transactions whose samples are not rows of their own count as one request each."
-    return Repeats(left_out, unclear, [remark] * bool((is_transaction & ~is_repeat & ~is_void).any()))
+    remark = f"{columns.name}: transactions whose samples are not rows of their own count as one request each."
+    return Repeats(left_out, unclear, [remark] * bool((is_transaction & ~is_duplicate & ~is_empty).any()))
 
 
-def idle_ms(found: LogColumns) -> Numbers:
-    """Return the time that each row leaves out of `elapsed`, such as a transaction's timers; 0 if it is unknown."""
-    return np.nan_to_num(found.numbers("idletime")).clip(0, 2**31).astype(np.int64)
+def idle_ms(columns: LogColumns) -> Numbers:
+    """Return the time that each row excludes from `elapsed`, such as a transaction's timers; 0 if it is unknown."""
+    return np.nan_to_num(columns.numbers("idletime")).clip(0, 2**31).astype(np.int64)
 
 
-def _has_threads(found: LogColumns) -> bool:
-    return bool((found.rows["threadname"] != "").any())
+def _has_threads(columns: LogColumns) -> bool:
+    return bool((columns.rows["threadname"] != "").any())
 
 
-def _threads(found: LogColumns) -> Numbers:
-    """Number the threads. Names repeat on other hosts, and in the parts of a concatenated file."""
-    hosts, names = (found.rows[column].cat for column in ("hostname", "threadname"))
-    part = np.searchsorted(found.restarts, found.rows.index, "right")
+def _thread_numbers(columns: LogColumns) -> Numbers:
+    """Return a thread number for each row. A thread name can recur on other hosts, and in concatenated files."""
+    hosts, names = (columns.rows[column].cat for column in ("hostname", "threadname"))
+    part = np.searchsorted(columns.restarts, columns.rows.index, "right")
     source = part * len(hosts.categories) + hosts.codes.to_numpy(np.int64)
     return pd.factorize(source * len(names.categories) + names.codes.to_numpy())[0].astype(np.int64)
 
 
-def _timeline(found: LogColumns, start_ns: Numbers, latency_ns: Numbers, tick_ms: int) -> _Timeline:
-    thread, start = _threads(found), (start_ns - start_ns.min()) // _MS
+def _build_timeline(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers, tick_ms: int) -> _Timeline:
+    thread, start = _thread_numbers(columns), (start_ns - start_ns.min()) // _MS
     start += thread * (int(start.max()) + 2**33)  # more than any latency and idle time
     return _Timeline(start, start + latency_ns // _MS + tick_ms, thread)
 
 
-def _sub_results(found: LogColumns, timeline: _Timeline) -> Mask:
-    """JMeter names them `LABEL-0`, `LABEL-1`, and writes them after the sample in whose time they lie."""
-    labels, codes = found.rows["label"].cat.categories, found.rows["label"].cat.codes.to_numpy(np.int64)
-    bases = [m[1] if (m := _NUMBERED.fullmatch(label)) and f"{m[1]}-0" in labels else None for label in labels]
+def _find_sub_results(columns: LogColumns, timeline: _Timeline) -> Mask:
+    """Return a mask of the sub-results, which JMeter names `LABEL-0`, `LABEL-1`, … and writes after their parent."""
+    labels, codes = columns.rows["label"].cat.categories, columns.rows["label"].cat.codes.to_numpy(np.int64)
+    bases = [m[1] if (m := _NUMBERED_LABEL.fullmatch(label)) and f"{m[1]}-0" in labels else None for label in labels]
     base_codes = labels.get_indexer(pd.Index(bases))
     is_within = np.zeros(len(codes), bool)
     if not len(children := np.flatnonzero(base_codes[codes] >= 0)):
@@ -137,22 +141,23 @@ def _sub_results(found: LogColumns, timeline: _Timeline) -> Mask:
     candidates = keyed(parents, codes[parents]).assign(parent=parents)
     pairs = pd.merge_asof(keyed(children, base_codes[codes[children]]), candidates, on="row", by="key").dropna()
     child, parent = pairs["row"].to_numpy(), pairs["parent"].to_numpy(np.int64)
-    # A parallel download may end a moment after its page is taken to have ended.
+    # A parallel download may end slightly after the recorded end of its page.
     begins_within = (timeline.start[child] >= timeline.start[parent]) & (timeline.start[child] < timeline.end[parent])
     is_within[child] = begins_within | (timeline.end[child] == timeline.end[parent])
     return is_within
 
 
-def _transactions(
-    found: LogColumns, timeline: _Timeline, is_transaction: Mask, is_sample: Mask, succeeded: Mask
+def _classify_transactions(
+    columns: LogColumns, timeline: _Timeline, is_transaction: Mask, is_sample: Mask, succeeded: Mask
 ) -> tuple[Mask, Mask]:
-    """Return the transactions that repeat rows of the file, and those with such rows that do not explain their failure.
+    """Return two masks of transactions whose samples are in the file: duplicates, and those with unexplained failures.
 
-    The number in a transaction's message is of no use here: JMeter counts the controllers within it too.
+    A failure is unexplained if none of the transaction's samples failed. The sample count in a transaction's message is
+    of no use here, because JMeter includes nested controllers in it.
     """
     rows = np.flatnonzero(is_transaction)
-    # Its elapsed time may leave out the timers. It is written after its samples, or else has them as sub-results.
-    idle = idle_ms(found)[rows]
+    # A transaction's elapsed time may exclude timers. Its row follows its samples, unless they are its sub-results.
+    idle = idle_ms(columns)[rows]
     previous_end = pd.Series(timeline.end).groupby(timeline.thread).shift(fill_value=0).to_numpy()[rows]
     previous_end *= not idle.any()  # where the idle time is known, the order of the rows does not matter
     start, end = timeline.start[rows], np.maximum(timeline.end[rows] + idle, previous_end)
@@ -174,15 +179,18 @@ def _transactions(
     stands_alone[rows] = is_empty & ~is_outer
     parts = is_sample | stands_alone
     has_parts, is_explained = total(parts, parts) > 0, succeeded[rows] | (total(parts, ~succeeded) > 0)
-    is_repeat, is_unexplained = np.zeros((2, len(is_sample)), bool)
-    is_repeat[rows], is_unexplained[rows] = has_parts & is_explained, has_parts & ~is_explained
-    return is_repeat & ~stands_alone, is_unexplained & ~stands_alone
+    is_duplicate, is_unexplained = np.zeros((2, len(is_sample)), bool)
+    is_duplicate[rows], is_unexplained[rows] = has_parts & is_explained, has_parts & ~is_explained
+    return is_duplicate & ~stands_alone, is_unexplained & ~stands_alone
 
 
-def _nested(found: LogColumns, timeline: _Timeline, counted: Mask, may_contain: Mask) -> int:
-    """Count the rows within a row of the same thread and another label that begins with them, or `may_contain` them."""
+def _count_nested_rows(columns: LogColumns, timeline: _Timeline, counted: Mask, may_contain: Mask) -> int:
+    """Count the rows that lie within a row of the same thread with another label.
+
+    The outer row must start at the same time as the inner one, or be marked in `may_contain`.
+    """
     rows = np.flatnonzero(counted & (timeline.end > timeline.start + 1))
     rows = rows[np.lexsort((-timeline.end[rows], timeline.start[rows]))]
-    outer, inner, labels = rows[:-1], rows[1:], found.rows["label"].cat.codes.to_numpy()
+    outer, inner, labels = rows[:-1], rows[1:], columns.rows["label"].cat.codes.to_numpy()
     is_within = (timeline.end[inner] <= timeline.end[outer]) & (labels[inner] != labels[outer])
     return int((is_within & (may_contain[outer] | (timeline.start[inner] == timeline.start[outer]))).sum())

@@ -1,4 +1,4 @@
-"""A run from the logs of another load generator: which files make which side, and which of them one round."""
+"""Import of another load generator's log files, which are grouped into sides and rounds."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from typing import TextIO
 from labkit._internal import paths, text_files
 from labkit.errors import BadInput
 from labkit.experiments.imported import jmeter, k6, keeping, pgbench, recording
-from labkit.experiments.imported.other_files import NotALog
 from labkit.experiments.imported.recording import ONLY_SIDE, Log, Recording, as_name
+from labkit.experiments.imported.texts import NotALog
 from labkit.results.store import Run
 
 READERS: dict[str, Callable[[Path, TextIO, str], Log]] = {
@@ -22,27 +22,30 @@ READERS: dict[str, Callable[[Path, TextIO, str], Log]] = {
     "k6": k6.read,
     "jmeter": jmeter.read,
 }
-_MOST_PROBLEMS = 10
+_MAX_PROBLEMS = 10
 
 
 def from_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: float = 0.0, encoding: str = "") -> Run:
-    """`words` are `SIDE=FILES`, or further files of the side before; FILES may be a pattern. Raises BadInput."""
+    """Import log files as a run. Raises BadInput.
+
+    Each of `words` is `SIDE=FILES`, or further files for the preceding side. FILES may be a glob pattern.
+    """
     problems: list[str] = []
     sides: dict[str, dict[int, Recording]] = {}
     seen: dict[bytes, Path] = {}
     left_out: Counter[str] = Counter()
     requests = 0
-    for side, files in _files(words, problems).items():
-        tests, others, empty = [], {}, []
+    for side, files in _files_by_side(words, problems).items():
+        tests, skipped, empty = [], {}, []
         for file, by_pattern in files.items():
             try:
                 log = read(tool, file, by.strip().lower(), encoding)
             except BadInput as error:
-                # A shell that has expanded `a.*` does not say so, and the script lies beside its logs.
+                # Skip scripts too: if the shell expanded `a.*`, the script next to the logs looks explicitly named.
                 is_empty = isinstance(error, pgbench.EmptyLog) and file.suffix[1:].isdigit()
                 empty += [as_name(file.name)] * is_empty
                 if isinstance(error, NotALog) and (by_pattern or is_empty or file.suffix in (".sql", ".js", ".jmx")):
-                    others[as_name(file.name)] = error.reason
+                    skipped[as_name(file.name)] = error.reason
                 else:
                     problems += error.problems
                 continue
@@ -56,24 +59,24 @@ def from_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: float 
                 seen[digest.digest()] = file
                 tests.append(replace(test, remarks=(*test.remarks, *log.remarks)))
         if not tests:
-            problems += others.values()
+            problems += skipped.values()
             continue
         if empty:
-            doubt = f"{empty[0]} is empty: pgbench does not log an error that aborts a client"
-            tests = [test.with_doubt(doubt, ("errors",)) for test in tests]
-        if others:
-            names = ", ".join(list(others)[:5]) + ", …" * (len(others) > 5)
-            said = f"Left out of {side}, as empty or no log of {tool}: {names}."
-            tests[0] = replace(tests[0], remarks=(said, *tests[0].remarks))
-        sides[side] = dict(enumerate(map(pgbench.with_aborted_clients, _rounds(tests))))
+            warning = f"{empty[0]} is empty: pgbench does not log an error that aborts a client"
+            tests = [test.with_warning(warning, ("errors",)) for test in tests]
+        if skipped:
+            names = ", ".join(list(skipped)[:5]) + ", …" * (len(skipped) > 5)
+            remark = f"Left out of {side}, as empty or not a log of {tool}: {names}."
+            tests[0] = replace(tests[0], remarks=(remark, *tests[0].remarks))
+        sides[side] = dict(enumerate(map(pgbench.with_aborted_clients, _group_into_rounds(tests))))
     if problems := list(dict.fromkeys(problems)):
-        more = [f"and {len(problems) - _MOST_PROBLEMS} more"] * (len(problems) > _MOST_PROBLEMS)
-        raise BadInput([*problems[:_MOST_PROBLEMS], *more], subject="logs")
+        more = [f"and {len(problems) - _MAX_PROBLEMS} more"] * (len(problems) > _MAX_PROBLEMS)
+        raise BadInput([*problems[:_MAX_PROBLEMS], *more], subject="logs")
     return keeping.keep(sides, tool, warmup_s, left_out)
 
 
 def read(tool: str, file: Path, by: str = "", encoding: str = "") -> Log:
-    """Read one file. Raises BadInput."""
+    """Read one log file with the reader for `tool`. Raises BadInput."""
     with text_files.opened(file, encoding) as opened:
         log = READERS[tool](file, opened.stream, by)
     if not opened.guessed_encoding:
@@ -83,7 +86,7 @@ def read(tool: str, file: Path, by: str = "", encoding: str = "") -> Log:
 
 
 def split(word: str) -> tuple[str | None, str]:
-    """The side that a word names, if it does, and its files."""
+    """Split `SIDE=FILES` into its two parts. The side is None if the argument is only a path or a pattern."""
     side, equals, files = word.partition("=")
     return (as_name(side), files) if equals and "/" not in side and not _exists(word) else (None, word)
 
@@ -91,12 +94,12 @@ def split(word: str) -> tuple[str | None, str]:
 def _exists(word: str) -> bool:
     try:
         return paths.from_here(Path(word)).exists()
-    except OSError:  # too long for a name
+    except OSError:  # too long for a file name
         return False
 
 
-def _files(words: Sequence[str], problems: list[str]) -> dict[str, dict[Path, bool]]:
-    """Side -> its files, each with whether a pattern found it."""
+def _files_by_side(words: Sequence[str], problems: list[str]) -> dict[str, dict[Path, bool]]:
+    """Return side -> file -> whether the file was found through a pattern. Append any errors to `problems`."""
     sides: dict[str, dict[Path, bool]] = {}
     side = ONLY_SIDE
     for word in words:
@@ -107,27 +110,31 @@ def _files(words: Sequence[str], problems: list[str]) -> dict[str, dict[Path, bo
         side = name or side
         path = paths.from_here(Path(pattern).expanduser() if pattern.startswith("~/") else Path(pattern))
         if _exists(str(path)) and not path.is_dir():
-            found = {path: False}
+            files = {path: False}
         else:
             matches = path.iterdir() if _exists(str(path)) else map(Path, glob.glob(str(path)))  # noqa: PTH207
-            found = {each: True for each in sorted(matches) if each.is_file()}
-        if not found:
+            files = {file: True for file in sorted(matches) if file.is_file()}
+        if not files:
             problems.append(f"no file matches {pattern!r}")
-        sides.setdefault(side, {}).update(found)
+        sides.setdefault(side, {}).update(files)
     return sides
 
 
-def _rounds(recordings: Sequence[Recording]) -> list[Recording]:
-    """In the order of time. Files that share most of their time are one round: threads of pgbench, or machines."""
+def _group_into_rounds(recordings: Sequence[Recording]) -> list[Recording]:
+    """Group recordings into rounds, in chronological order.
+
+    Recordings that overlap for most of their time, such as those of pgbench threads or of several machines, form one
+    round.
+    """
     rounds: list[list[Recording]] = []
     since_ns = until_ns = 0
     for each in sorted(recordings, key=lambda each: each.span_ns):
         from_ns, to_ns = each.span_ns
-        # The shorter of the two decides: a thread's log may end early.
+        # Compare the overlap with the shorter span, because a thread's log may end early.
         if rounds and 2 * (min(to_ns, until_ns) - from_ns) > min(to_ns - from_ns, until_ns - since_ns):
             rounds[-1].append(each)
         else:
             rounds.append([each])
             since_ns = from_ns
         until_ns = max(until_ns, to_ns)
-    return [recording.joined(together) for together in rounds]
+    return [recording.joined(group) for group in rounds]

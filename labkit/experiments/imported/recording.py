@@ -1,4 +1,4 @@
-"""Requests that were recorded without a pause, in the one form that every reader gives."""
+"""The common format that all log readers produce: the requests of one continuous test."""
 
 from __future__ import annotations
 
@@ -16,40 +16,43 @@ SECOND_NS = 1_000_000_000
 UNKNOWN_NS = -1
 MOST_REQUESTS = 10_000_000
 WHOLE = "all"
-"""The workload of requests that are not told apart."""
+"""The workload name for requests that are not grouped by workload."""
 ONLY_SIDE = "measured"
-_LONGEST_NAME = 60
+_MAX_NAME_LENGTH = 60
 
 
 @dataclass(frozen=True)
 class Recording:
-    """One round of one side. The other fields are those of ImportedBlock.
+    """The requests of one round of one side. Most fields other than `rows` are copied to `ImportedBlock`.
 
-    rows: end_ns, latency_ns, wait_ns: int, the last two `UNKNOWN_NS` where not recorded. workload: category. state:
-    category, "" or what stands for a SQLSTATE. error: category, the same in words.
+    Columns of `rows`: end_ns, latency_ns, wait_ns: int, the last two `UNKNOWN_NS` if not recorded. workload: category.
+    state: category, a SQLSTATE or a substitute code, empty on success. error: category, the error message.
     """
 
     rows: pd.DataFrame
     files: tuple[str, ...] = ()
-    tick_ns: int = 0  # of a clock with whole seconds or longer steps; end_ns is then the middle of the step
+    tick_ns: int = 0  # the clock's resolution if it is 1 s or coarser; end_ns is then the middle of a step
     one_in: float = 1.0
     paced: bool = False
     errors_recorded: bool = True
     doubts: tuple[str, ...] = ()
     remarks: tuple[str, ...] = ()
-    from_ns: int | None = None  # where a warm-up ended
+    from_ns: int | None = None  # the end of the warm-up
     undecided: Mapping[str, str] = field(default_factory=dict)
-    clients: pd.DataFrame | None = None  # of pgbench: how each client ended
+    clients: pd.DataFrame | None = None  # pgbench only: each client's last transaction
 
-    def with_doubt(self, doubt: str, undecided: Sequence[str] = ()) -> Recording:
+    def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> Recording:
         """Add a warning. Thresholds on the `undecided` figures, `errors`, `latency` or `requests/s`, cannot pass."""
         return replace(
-            self, doubts=(*self.doubts, doubt), undecided=dict.fromkeys(undecided, doubt) | {**self.undecided}
+            self, doubts=(*self.doubts, warning), undecided=dict.fromkeys(undecided, warning) | {**self.undecided}
         )
 
     @property
     def span_ns(self) -> tuple[int, int]:
-        """The time that its throughput is of. The first and the last step of a coarse clock are only partly filled."""
+        """The start and end of the time over which throughput is computed.
+
+        With a coarse clock, the first and last steps are excluded, because they are only partly filled.
+        """
         ends = self.rows["end_ns"]
         if self.tick_ns:
             first, end = int(ends.min()) + self.tick_ns // 2, int(ends.max()) - self.tick_ns // 2
@@ -57,8 +60,8 @@ class Recording:
             first, end = int((ends - self.rows["latency_ns"].clip(lower=0)).min()), int(ends.max()) + 1
         return first if self.from_ns is None else self.from_ns, end
 
-    def after(self, warmup_s: float) -> Recording:
-        """Without the requests that ended in its first seconds."""
+    def without_warmup(self, warmup_s: float) -> Recording:
+        """Return a copy without the requests that ended in the first `warmup_s` seconds."""
         if not warmup_s:
             return self
         tick_ns = self.tick_ns or 1
@@ -68,15 +71,15 @@ class Recording:
 
 @dataclass(frozen=True)
 class Log:
-    """What one file holds: a recording for each test, and the number of rows that were left out for each reason."""
+    """The contents of one log file: a recording per test, and the number of skipped rows by reason."""
 
     tests: list[Recording]
     left_out: Counter[str] = field(default_factory=Counter)
     remarks: tuple[str, ...] = ()
 
-    def with_doubt(self, doubt: str, undecided: Sequence[str] = ()) -> Log:
+    def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> Log:
         """Add a warning to every test."""
-        return replace(self, tests=[test.with_doubt(doubt, undecided) for test in self.tests])
+        return replace(self, tests=[test.with_warning(warning, undecided) for test in self.tests])
 
 
 def requests(
@@ -88,7 +91,7 @@ def requests(
     state: object = "",
     error: object = "",
 ) -> pd.DataFrame:
-    """The rows of a Recording, from columns or from one value for all."""
+    """Build the `rows` of a `Recording`. An optional argument may be a column, or one value for all rows."""
     numbers = {"end_ns": end_ns, "latency_ns": latency_ns, "wait_ns": wait_ns}
     rows = pd.DataFrame({name: np.asarray(column, dtype=np.int64) for name, column in numbers.items()})
     for name, given in {"workload": workload, "state": state, "error": error}.items():
@@ -98,31 +101,31 @@ def requests(
 
 
 def as_name(word: object) -> str:
-    """Somebody's text on one line, as a run may hold it."""
+    """Reduce untrusted text to one line of printable characters, which is safe to store in a run."""
     return printable(" ".join(str(word).split()), keep="")
 
 
 def too_long(names: Sequence[str]) -> list[str]:
-    """The problems of names that no table has room for."""
-    long = [name for name in names if len(name) > _LONGEST_NAME]
-    return [f"the name {long[0][:30]!r}… has more than {_LONGEST_NAME} characters; shorten it"] if long else []
+    """Return a problem for the first name that is too long for the report's tables, if any."""
+    long = [name for name in names if len(name) > _MAX_NAME_LENGTH]
+    return [f"the name {long[0][:30]!r}… has more than {_MAX_NAME_LENGTH} characters; shorten it"] if long else []
 
 
 def coarse_tick_ns(time_ns: np.typing.NDArray[np.int64]) -> int:
-    """The step of a clock that knows only seconds, minutes or the like; else 0. One request a step is no sign of it."""
+    """Return the clock's resolution if the times are whole seconds or coarser and some repeat; otherwise 0."""
     if (time_ns % SECOND_NS).any() or len(times := np.unique(time_ns)) == len(time_ns):
         return 0
     return int(np.gcd.reduce(np.diff(times))) or SECOND_NS
 
 
 def check_size(count: int, what: object) -> None:
-    """Raises BadInput."""
+    """Raise BadInput if `count` exceeds the maximum number of requests in an import."""
     if count > MOST_REQUESTS:
         raise BadInput(f"{what}: more than {MOST_REQUESTS:,} requests, the limit for an import; take a part of them")
 
 
 def joined(recordings: Sequence[Recording]) -> Recording:
-    """Those that were made at the same time, by several threads or machines, as one."""
+    """Merge recordings that several threads or machines made at the same time."""
     if len(recordings) == 1:
         return recordings[0]
     rows = pd.concat([each.rows for each in recordings], ignore_index=True)
@@ -134,8 +137,8 @@ def joined(recordings: Sequence[Recording]) -> Recording:
         one_in=sum(each.one_in * len(each.rows) for each in recordings) / len(rows),
         paced=any(each.paced for each in recordings),
         errors_recorded=all(each.errors_recorded for each in recordings),
-        doubts=tuple(dict.fromkeys(said for each in recordings for said in each.doubts)),
-        remarks=tuple(dict.fromkeys(said for each in recordings for said in each.remarks)),
+        doubts=tuple(dict.fromkeys(text for each in recordings for text in each.doubts)),
+        remarks=tuple(dict.fromkeys(text for each in recordings for text in each.remarks)),
         undecided={figure: why for each in recordings for figure, why in each.undecided.items()},
         clients=pd.concat(clients) if clients else None,
     )

@@ -1,4 +1,4 @@
-"""A run from anybody's DataFrame of requests."""
+"""`labkit.from_requests`: import of a DataFrame with one row per request."""
 
 from __future__ import annotations
 
@@ -21,10 +21,16 @@ from labkit.results.store import Run
 
 Unit = Literal["s", "ms", "us", "ns"]
 Nanoseconds = npt.NDArray[np.int64]
-_NS = {"s": SECOND_NS, "ms": 1_000_000, "us": 1000, "ns": 1}
-_USUAL = {
-    "time": ("time", "timestamp", "start", "second", *(f"{name}_{unit}" for name in ("time", "start") for unit in _NS)),
-    "latency": ("latency", *(f"latency_{unit}" for unit in _NS)),
+_NS_PER_UNIT = {"s": SECOND_NS, "ms": 1_000_000, "us": 1000, "ns": 1}
+_DEFAULT_COLUMN_NAMES = {
+    "time": (
+        "time",
+        "timestamp",
+        "start",
+        "second",
+        *(f"{name}_{unit}" for name in ("time", "start") for unit in _NS_PER_UNIT),
+    ),
+    "latency": ("latency", *(f"latency_{unit}" for unit in _NS_PER_UNIT)),
     "side": ("side", "arm"),
     "round": ("round",),
     "workload": ("workload",),
@@ -32,10 +38,10 @@ _USUAL = {
 }
 _OUTCOMES = dict.fromkeys(("true", "1", "1.0", "ok", "ok-with-warning", "yes", "success"), True)
 _OUTCOMES |= dict.fromkeys(("false", "0", "0.0", "fail", "failed", "unknown", "no", "error"), False)
-_FEWEST_IN_A_TURN = 10
-_MOST_NS = 2**62
-_UNIX_S = (1e9, 2.5e9)  # 2001 to 2049
-_LONGEST_NS = 20 * 86_400 * SECOND_NS
+_MIN_REQUESTS_PER_TURN = 10
+_MAX_TIME_NS = 2**62
+_UNIX_TIME_RANGE_S = (1e9, 2.5e9)  # 2001 to 2049
+_MAX_LATENCY_NS = 20 * 86_400 * SECOND_NS
 
 
 def from_requests(
@@ -55,68 +61,72 @@ def from_requests(
     label: str = "",
     note: str = "",
 ) -> Run:
-    """Make a run of a table with one row per request, whoever measured them. It is kept among your other runs.
+    """Create a run from a DataFrame with one row per request, measured by any tool. It is stored with your other runs.
 
         run = labkit.from_requests(frame, time="sent", latency="took", unit="ms", side="version")
 
-    The first six arguments name columns. A column that has the name of its argument need not be given.
+    The first six arguments name columns. Omit an argument if its column has the same name.
 
     Args:
-        time: when a request began, or ended if `time_is` says so: dates, timedeltas, Unix times, or numbers whose
-            unit is `time_unit` or ends the name: `time_ms`. Other numbers are seconds, unless `unit` is another.
-        latency: timedeltas, or numbers whose unit is `unit` or ends the name: `latency_ms`. A failure needs none.
-        side: what is compared. Each side is held against `baseline`, by default the first of ordered categories,
-            else the side that had the first turn, else that of the first row.
-        round: separate repetitions. Without it, sides that took turns have a round for each turn. A side with fewer
-            than three rounds is cut into pieces, and its ranges are widened, as pieces are not independent.
+        time: when a request began, or when it ended if `time_is="end"`. Dates, timedeltas, Unix times, or numbers in
+            `time_unit` or in the unit of the column's suffix, as in `time_ms`. Other numbers are read as seconds,
+            unless `unit` names another unit.
+        latency: timedeltas, or numbers in `unit` or in the unit of the column's suffix, as in `latency_ms`. It may be
+            missing for a failed request.
+        side: the variants to compare. Each is compared with `baseline`. The default baseline is the first category of
+            an ordered column, else the side that ran first if the sides alternated, else the side of the first row.
+        round: independent repetitions. Without it, sides that alternated get one round per turn. A side with fewer
+            than three rounds is cut into pieces, and its confidence intervals are widened, as pieces are correlated.
         workload: kinds of requests, each with its own figures.
-        ok: whether it succeeded. Without it, errors are unknown.
-        warmup_s: so many seconds at the beginning of each round are left out.
-        label, note: what the run is called, and what you want to remember of it.
+        ok: whether the request succeeded. Without it, errors are unknown.
+        warmup_s: the seconds to discard at the beginning of each round.
+        label, note: a name for the run, and a comment that is stored with it.
 
-    Raises BadInput with all that is wrong.
+    Raises BadInput listing every problem.
     """
     if not isinstance(frame, pd.DataFrame):
         raise BadInput(f"from_requests takes a pandas DataFrame, not a {type(frame).__name__}")
     if frame.empty:
         raise BadInput("the table has no requests")
     recording.check_size(len(frame), "the table")
-    table = _Columns(frame, time=time, latency=latency, side=side, round=round, workload=workload, ok=ok)
+    table = _ColumnReader(frame, time=time, latency=latency, side=side, round=round, workload=workload, ok=ok)
     table.problems += labels.problems(label, note)
     if time_is not in ("start", "end"):
         table.problems.append(f"time_is: {time_is!r} is neither 'start' nor 'end'")
-    right = table.outcomes()
-    time_ns, latency_ns = table.times(time_unit, unit), table.latencies(unit, right)
+    succeeded = table.outcomes()
+    time_ns, latency_ns = table.times(time_unit, unit), table.latencies(unit, succeeded)
     sides, workloads, rounds = table.names("side", ONLY_SIDE), table.names("workload", WHOLE), table.rounds()
     tick_ns = recording.coarse_tick_ns(time_ns)
-    turns = _turns(sides, time_ns, tick_ns)
-    order = table.order(sides if turns is None else sides.take(np.argsort(time_ns, kind="stable")))
+    turns = _rounds_from_turns(sides, time_ns, tick_ns)
+    order = table.side_order(sides if turns is None else sides.take(np.argsort(time_ns, kind="stable")))
     if baseline is not None and as_name(baseline) not in order:
-        table.problems.append(f"baseline: there is no side {baseline!r}; there are: {_some(order)}")
+        table.problems.append(f"baseline: there is no side {baseline!r}; there are: {_abbreviate_list(order)}")
     if table.problems:
         raise BadInput(table.problems, subject="table")
     keeping.check_counts(len(order), len(workloads.categories), 1)
     if rounds is None:
         rounds = np.zeros(len(frame), np.int64) if turns is None else turns
-    # Of a start that is known to a second, that second tells more about the rate than an end computed from it.
+    # With a coarse clock, the recorded step gives a more accurate rate than an end time computed from the latency.
     end_ns = time_ns + (tick_ns // 2 if tick_ns else latency_ns.clip(min=0) * (time_is == "start"))
-    state = pd.Categorical.from_codes((~right).astype(int), pd.Index(["", UNEXPLAINED]))
+    state = pd.Categorical.from_codes((~succeeded).astype(int), pd.Index(["", UNEXPLAINED]))
     groups = recording.requests(end_ns, latency_ns, workload=workloads, state=state).groupby(
         [sides, rounds], observed=True
     )
     keeping.check_counts(len(order), len(workloads.categories), groups.ngroups)
-    found: dict[str, dict[int, Recording]] = {name: {} for name in sorted(order, key=lambda n: n != as_name(baseline))}
+    recordings: dict[str, dict[int, Recording]] = {
+        name: {} for name in sorted(order, key=lambda n: n != as_name(baseline))
+    }
     key: Any
     for key, rows in groups:
-        found[key[0]][int(key[1])] = Recording(rows, tick_ns=tick_ns, errors_recorded="ok" in table.found)
+        recordings[key[0]][int(key[1])] = Recording(rows, tick_ns=tick_ns, errors_recorded="ok" in table.by_role)
     with labels.given(label, note):
-        return keeping.keep(found, "table", warmup_s)
+        return keeping.keep(recordings, "table", warmup_s)
 
 
-def _turns(sides: pd.Categorical[str], time_ns: Nanoseconds, tick_ns: int) -> npt.NDArray[np.int64] | None:
-    """The round of each request: which turn of its side it was. None if the sides did not take turns."""
+def _rounds_from_turns(sides: pd.Categorical[str], time_ns: Nanoseconds, tick_ns: int) -> npt.NDArray[np.int64] | None:
+    """Return each request's round, which is the number of its side's turn, or None if the sides did not alternate."""
     arrives = np.zeros(len(time_ns), bool)
-    if tick_ns:  # within a step of the clock, the side that was there in the step before comes first
+    if tick_ns:  # within one clock step, sort first the side that was also active in the previous step
         now, before = (pd.MultiIndex.from_arrays([sides.codes, time_ns - ago]) for ago in (0, tick_ns))
         arrives = ~before.isin(now.unique())
     order = np.lexsort((arrives, time_ns))
@@ -124,79 +134,83 @@ def _turns(sides: pd.Categorical[str], time_ns: Nanoseconds, tick_ns: int) -> np
     begins = np.flatnonzero(np.r_[True, codes[1:] != codes[:-1]])
     lengths = np.diff(np.r_[begins, len(codes)])
     at_once = time_ns[order[begins]] == time_ns[order[begins + lengths - 1]]
-    if lengths.min() < _FEWEST_IN_A_TURN or at_once.any() or len(begins) > keeping.MOST_BLOCKS // 10:
+    if lengths.min() < _MIN_REQUESTS_PER_TURN or at_once.any() or len(begins) > keeping.MOST_BLOCKS // 10:
         return None
     rounds = np.zeros(len(codes), np.int64)
     rounds[order] = np.repeat(pd.Series(codes[begins]).groupby(codes[begins]).cumcount().to_numpy(), lengths)
     return rounds
 
 
-def _some(names: Sequence[object]) -> str:
+def _abbreviate_list(names: Sequence[object]) -> str:
     return ", ".join(as_name(name)[:40] for name in names[:12]) + ", …" * (len(names) > 12)
 
 
-class _Columns:
-    """The columns of a frame by their roles. What cannot be read is noted in `problems`, and zeros stand for it."""
+class _ColumnReader:
+    """A frame's columns by role (time, latency, …). Errors go to `problems`, and zeros replace bad columns."""
 
     def __init__(self, frame: pd.DataFrame, **named: Hashable) -> None:
         self.problems: list[str] = []
-        self.found: dict[str, pd.Series[Any]] = {}
+        self.by_role: dict[str, pd.Series[Any]] = {}
         self._index, self._zeros = frame.index, np.zeros(len(frame), np.int64)
         columns = [frame.iloc[:, place] for place in range(frame.shape[1])]
         for level in map(frame.index.get_level_values, range(frame.index.nlevels)):
             if level.name is not None or isinstance(level, pd.DatetimeIndex | pd.TimedeltaIndex):
                 index = level.to_series(name=level.name or "time")
                 columns += [index] * (index.name not in frame)
-        there = _some([column.name for column in columns])
+        available = _abbreviate_list([column.name for column in columns])
         for role, name in named.items():
             if not isinstance(name, Hashable):
                 self.problems.append(f"{role}: give the name of a column, not a {type(name).__name__}")
                 continue
-            free = [
+            unclaimed = [
                 each for each in columns if not any(each.name == n for n in named.values() if isinstance(n, Hashable))
             ]
-            usual = [each for each in free if str(each.name).strip().lower() in _USUAL[role]]
-            fits = usual if name is None else [each for each in columns if each.name == name]
-            if len(fits) == 1:
-                self.found[role] = fits[0]
-            elif fits:
+            by_default_name = [
+                each for each in unclaimed if str(each.name).strip().lower() in _DEFAULT_COLUMN_NAMES[role]
+            ]
+            matches = by_default_name if name is None else [each for each in columns if each.name == name]
+            if len(matches) == 1:
+                self.by_role[role] = matches[0]
+            elif matches:
                 self.problems.append(
-                    f"{role}: several columns fit ({_some([f.name for f in fits])}); name one by {role}="
+                    f"{role}: several columns fit ({_abbreviate_list([f.name for f in matches])}); name one by {role}="
                 )
             elif name is not None:
-                self.problems.append(f"{role}: there is no column {name!r}; there are: {there}")
+                self.problems.append(f"{role}: there is no column {name!r}; there are: {available}")
             elif role in ("time", "latency"):
-                self.problems.append(f"{role}: name its column by {role}=; there are: {there}")
+                self.problems.append(f"{role}: name its column by {role}=; there are: {available}")
 
-    def _refuse(self, role: str, wrong: Any, what: str) -> bool:
-        """Note the rows that are wrong, if any is."""
+    def _reject_rows(self, role: str, wrong: Any, what: str) -> bool:
+        """Add a problem if any row is marked in the mask `wrong`, and return whether one was."""
         if not (places := np.flatnonzero(wrong)).size:
             return False
-        column, more = self.found[role], f" (and {len(places) - 1:,} more rows)" * (len(places) > 1)
+        column, more = self.by_role[role], f" (and {len(places) - 1:,} more rows)" * (len(places) > 1)
         value = as_name(column.iloc[places[0]])[:40]
         self.problems.append(f"{role}: {column.name!r} is {value!r} in row {self._index[places[0]]}{more}, {what}")
         return True
 
     def outcomes(self) -> npt.NDArray[np.bool_]:
-        if "ok" not in self.found:
+        if "ok" not in self.by_role:
             return np.ones(len(self._zeros), bool)
-        codes, words = pd.factorize(self.found["ok"], use_na_sentinel=False)
-        meant = [_OUTCOMES.get(str(word).strip().lower()) for word in words]
-        self._refuse("ok", np.array([each is None for each in meant])[codes], "which is neither true nor false")
-        return np.array([each is not False for each in meant])[codes]
+        codes, words = pd.factorize(self.by_role["ok"], use_na_sentinel=False)
+        parsed = [_OUTCOMES.get(str(word).strip().lower()) for word in words]
+        self._reject_rows("ok", np.array([each is None for each in parsed])[codes], "which is neither true nor false")
+        return np.array([each is not False for each in parsed])[codes]
 
-    def times(self, unit: str | None, of_latency: str | None) -> Nanoseconds:
-        if (column := self.found.get("time")) is None:
+    def times(self, unit: str | None, latency_unit: str | None) -> Nanoseconds:
+        if (column := self.by_role.get("time")) is None:
             return self._zeros
         if not types.is_numeric_dtype(column) and column.dtype.kind not in "mM":
             numbers = pd.to_numeric(column.astype(str), errors="coerce")
-            if _as_timedeltas(column):
+            if _holds_timedelta_objects(column):
                 column = pd.to_timedelta(column, errors="coerce")
             elif numbers.isna().all():
                 column = pd.to_datetime(column, errors="coerce", utc=True, format="ISO8601")
             else:
                 column = numbers
-        if self._refuse("time", column.isna(), "which is neither a number nor a date such as 2026-01-31 12:00:00.5"):
+        if self._reject_rows(
+            "time", column.isna(), "which is neither a number nor a date such as 2026-01-31 12:00:00.5"
+        ):
             return self._zeros
         if column.dtype.kind in "mM":
             with contextlib.suppress(OverflowError, ValueError):
@@ -205,88 +219,92 @@ class _Columns:
             return self._zeros
         values = column.to_numpy(np.float64)
         typical = float(np.median(values))
-        if _UNIX_S[0] < typical * (usual := unix_unit_ns(typical)) / SECOND_NS < _UNIX_S[1]:
-            each_ns = self._unit_ns("time", "time_unit", unit, usual)
-        else:  # A stopwatch may count in the latency's unit, and large numbers are no seconds.
-            seconds = column.name == "second" or (of_latency in (None, "s") and abs(typical) < _UNIX_S[0])
-            each_ns = self._unit_ns("time", "time_unit", unit, SECOND_NS if seconds else None)
-        if self._refuse("time", ~(np.abs(values) * each_ns < _MOST_NS), "which is no time"):
+        if _UNIX_TIME_RANGE_S[0] < typical * (guessed_ns := unix_unit_ns(typical)) / SECOND_NS < _UNIX_TIME_RANGE_S[1]:
+            unit_ns = self._unit_ns("time", "time_unit", unit, guessed_ns)
+        else:  # Relative times may be in the latency's unit, and very large numbers cannot be seconds.
+            seconds = column.name == "second" or (latency_unit in (None, "s") and abs(typical) < _UNIX_TIME_RANGE_S[0])
+            unit_ns = self._unit_ns("time", "time_unit", unit, SECOND_NS if seconds else None)
+        if self._reject_rows("time", ~(np.abs(values) * unit_ns < _MAX_TIME_NS), "which is not a time"):
             return self._zeros
-        return column.to_numpy(np.int64) * each_ns if types.is_integer_dtype(column) else to_ns(values, each_ns)
+        return column.to_numpy(np.int64) * unit_ns if types.is_integer_dtype(column) else to_ns(values, unit_ns)
 
-    def latencies(self, unit: str | None, right: npt.NDArray[np.bool_]) -> Nanoseconds:
-        if (column := self.found.get("latency")) is None:
+    def latencies(self, unit: str | None, succeeded: npt.NDArray[np.bool_]) -> Nanoseconds:
+        if (column := self.by_role.get("latency")) is None:
             return self._zeros
         given = column.notna().to_numpy()
-        if _as_timedeltas(column):
+        if _holds_timedelta_objects(column):
             column = pd.to_timedelta(column, errors="coerce")
         if column.dtype.kind == "m":
             values = column.dt.total_seconds().to_numpy(np.float64, na_value=np.nan) * SECOND_NS
         else:
             numbers = pd.to_numeric(column if types.is_numeric_dtype(column) else column.astype(str), errors="coerce")
             values = numbers.to_numpy(np.float64, na_value=np.nan) * self._unit_ns("latency", "unit", unit)
-        known = (values >= 0) & (values < _LONGEST_NS)
-        self._refuse("latency", ~known & given, "which is no latency")
-        self._refuse("latency", right & ~given, "which only a failed request may be: give ok=, or drop the rows")
+        known = (values >= 0) & (values < _MAX_LATENCY_NS)
+        self._reject_rows("latency", ~known & given, "which is not a latency")
+        self._reject_rows(
+            "latency", succeeded & ~given, "which is allowed only for a failed request: give ok=, or drop the rows"
+        )
         return np.where(known, values, UNKNOWN_NS).round().astype(np.int64)
 
-    def _unit_ns(self, role: str, argument: str, unit: str | None, usual: int | None = None) -> int:
-        """What 1 stands for in a column of numbers: by the argument, else by its name, else `usual`."""
-        name, ending = self.found[role].name, _ending(self.found[role])
-        if unit is not None and unit not in _NS:
-            self.problems.append(f"{argument}: {unit!r} is not among {', '.join(_NS)}")
-        elif unit is not None and ending in _NS and ending != unit:
+    def _unit_ns(self, role: str, argument: str, unit: str | None, default: int | None = None) -> int:
+        """Return the nanoseconds per unit of a numeric column: from `unit`, else the name's suffix, else `default`."""
+        name, suffix = self.by_role[role].name, _name_suffix(self.by_role[role])
+        if unit is not None and unit not in _NS_PER_UNIT:
+            self.problems.append(f"{argument}: {unit!r} is not among {', '.join(_NS_PER_UNIT)}")
+        elif unit is not None and suffix in _NS_PER_UNIT and suffix != unit:
             self.problems.append(f"{argument}: {unit!r} contradicts the name {name!r}")
-        elif each_ns := _NS.get(unit or ending, usual):
-            return each_ns
+        elif unit_ns := _NS_PER_UNIT.get(unit or suffix, default):
+            return unit_ns
         else:
             self.problems.append(f'{role}: the unit of {name!r} is unknown; give {argument}="s", "ms", "us" or "ns"')
         return 1
 
-    def order(self, sides: pd.Categorical[str]) -> list[str]:
-        """The sides as they first occur, unless their column is one of ordered categories."""
-        found = [str(name) for name in pd.unique(sides)]
-        if isinstance(kind := getattr(self.found.get("side"), "dtype", None), pd.CategoricalDtype) and kind.ordered:
+    def side_order(self, sides: pd.Categorical[str]) -> list[str]:
+        """Return the sides in order of first occurrence, or in category order if their column is ordered."""
+        names = [str(name) for name in pd.unique(sides)]
+        if isinstance(kind := getattr(self.by_role.get("side"), "dtype", None), pd.CategoricalDtype) and kind.ordered:
             places = {as_name(name): place for place, name in enumerate(kind.categories)}
-            found.sort(key=lambda name: places.get(name, 0))
-        return found
+            names.sort(key=lambda name: places.get(name, 0))
+        return names
 
-    def names(self, role: str, usual: str) -> pd.Categorical[str]:
-        if role not in self.found or self._refuse(role, self.found[role].isna(), "which is no name"):
-            return pd.Categorical([usual]).take(self._zeros)
-        codes, words = pd.factorize(self.found[role])
+    def names(self, role: str, default: str) -> pd.Categorical[str]:
+        if role not in self.by_role or self._reject_rows(role, self.by_role[role].isna(), "which is not a name"):
+            return pd.Categorical([default]).take(self._zeros)
+        codes, words = pd.factorize(self.by_role[role])
         names = pd.Categorical([as_name(word) for word in words]).take(codes)
-        self._refuse(role, names == "", "which is no name")
+        self._reject_rows(role, names == "", "which is not a name")
         return names
 
     def rounds(self) -> npt.NDArray[np.int64] | None:
-        """Numbered from 0. Sides that have no round's name in common are compared in the order of their rounds."""
-        if "round" not in self.found or self._refuse("round", self.found["round"].isna(), "which is no round"):
+        """Return each row's round, numbered from 0. If the sides share no round name, pair their rounds in order."""
+        if "round" not in self.by_role or self._reject_rows(
+            "round", self.by_role["round"].isna(), "which is not a round"
+        ):
             return None
-        numbers = pd.Series(pd.factorize(self.found["round"], sort=types.is_numeric_dtype(self.found["round"]))[0])
-        sides = pd.Series(pd.factorize(self.found["side"])[0] if "side" in self.found else self._zeros)
+        numbers = pd.Series(pd.factorize(self.by_role["round"], sort=types.is_numeric_dtype(self.by_role["round"]))[0])
+        sides = pd.Series(pd.factorize(self.by_role["side"])[0] if "side" in self.by_role else self._zeros)
         if sides.groupby(numbers).nunique().max() == 1:
             numbers = numbers.groupby(sides).rank(method="dense").astype(int) - 1
         return numbers.to_numpy(np.int64)
 
 
-def _as_timedeltas(column: pd.Series[Any]) -> bool:
-    """Whether it holds timedeltas as objects, or as the text that `to_csv` makes of them."""
+def _holds_timedelta_objects(column: pd.Series[Any]) -> bool:
+    """Return whether a column holds timedeltas as Python objects, or as the text that `to_csv` writes for them."""
     first = next(iter(column.dropna().head(1)), None)
     return column.dtype.kind != "m" and (isinstance(first, timedelta) or " days " in str(first))
 
 
-def _ending(column: pd.Series[Any]) -> str:
-    _, bar, ending = str(column.name).strip().lower().rpartition("_")
-    return ending if bar else ""
+def _name_suffix(column: pd.Series[Any]) -> str:
+    _, underscore, suffix = str(column.name).strip().lower().rpartition("_")
+    return suffix if underscore else ""
 
 
 def unix_unit_ns(typical: float) -> int:
-    """The unit of a time: seconds, unless it is so large that it must count smaller ones since 1970."""
-    return next((each for each in _NS.values() if abs(typical) * each < 1e11 * SECOND_NS), 1)
+    """Guess a Unix time's unit from its magnitude, and return the nanoseconds per unit."""
+    return next((each for each in _NS_PER_UNIT.values() if abs(typical) * each < 1e11 * SECOND_NS), 1)
 
 
-def to_ns(values: npt.NDArray[np.float64], each_ns: int) -> Nanoseconds:
-    """Whole and fraction apart: a float has too few digits for nanoseconds since 1970."""
+def to_ns(values: npt.NDArray[np.float64], unit_ns: int) -> Nanoseconds:
+    """Convert to nanoseconds. The integer and fractional parts are scaled separately, to keep a float's precision."""
     whole = np.floor(values)
-    return np.asarray(whole.astype(np.int64) * each_ns + ((values - whole) * each_ns).round().astype(np.int64))
+    return np.asarray(whole.astype(np.int64) * unit_ns + ((values - whole) * unit_ns).round().astype(np.int64))
