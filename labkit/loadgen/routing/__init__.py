@@ -1,4 +1,8 @@
-"""Which nodes serve a load, and over how many connections. `policies` says which of them an operation goes to."""
+"""Read routing: which nodes serve a load, over how many connections, and how each request is assigned to one.
+
+This package holds the arms, the client-side routing policies, the replica watcher and the external load balancers. This
+module resolves an arm to the nodes of a running cluster.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Serving:
-    """The nodes that serve a load, how many connections they have in all, and how the next to be asked is picked."""
+    """The nodes that serve a load, their total number of connections, and the policy that picks a node per request."""
 
     nodes: Sequence[Node]
     connections: int
@@ -31,7 +35,7 @@ class Serving:
 
     @property
     def by_node(self) -> list[tuple[Node, int]]:
-        """Each node, and how many of the connections it has."""
+        """Each node with its share of the connections."""
         return [(node, share(self.connections, i, len(self.nodes))) for i, node in enumerate(self.nodes)]
 
     @property
@@ -39,7 +43,7 @@ class Serving:
         return tuple(Target(node.name, self.conninfo(node), connections) for node, connections in self.by_node)
 
     def conninfo(self, node: Node) -> str:
-        """How a connection of the load to one of the nodes is opened."""
+        """Return the connection string that the load uses for `node`."""
         return node.own_conninfo("app", **({"options": self.settings} if self.settings else {}))
 
     def sends(self, load: LoadSpec) -> LoadSpec:
@@ -48,7 +52,7 @@ class Serving:
 
 @dataclass(frozen=True)
 class ThroughService:
-    """A service at `url`, http://…, that serves a load over so many connections, and the nodes `behind` it."""
+    """An HTTP service as the target of a load: its URL, the number of HTTP connections, and the nodes `behind` it."""
 
     url: str
     connections: int
@@ -61,21 +65,21 @@ class ThroughService:
 
 
 def serving(arm: Arm, cluster: Cluster, connections: int, policy: Policy = "round-robin") -> Serving:
-    """Who serves in an arm where so many connections are asked for, as roles are at this moment. Raises BadInput."""
+    """Resolve an arm to nodes and a connection count, using the nodes' current roles. Raises BadInput."""
     replicas = len(cluster.replicas()) if arm.more_connections else 0
     return Serving(nodes_for(arm, cluster), arm.connections(connections, replicas), policy)
 
 
 def nodes_for(arm: Arm, cluster: Cluster) -> list[Node]:
-    """The nodes that serve reads in an arm, as their roles are at this moment. Raises BadInput."""
+    """Return the nodes that serve reads in an arm, using their current roles. Raises BadInput."""
     replicas = cluster.replicas() if arm.replicas or arm.more_connections else []
     if not replicas and arm.least_replicas:
-        cluster.primary()  # which says so if no server answers at all
-        helps = cluster.remedy("up", "adds them", replicas=arm.least_replicas)
-        raise BadInput(f"arm {arm}: cluster {cluster.name} has no replica", remedy=helps)
+        cluster.primary()  # raises a more accurate error if no server responds at all
+        remedy = cluster.remedy("up", "adds them", replicas=arm.least_replicas)
+        raise BadInput(f"arm {arm}: cluster {cluster.name} has no replica", remedy=remedy)
     if len(replicas) < arm.least_replicas:
         raise BadInput(
-            f"arm {arm} needs {count(arm.least_replicas, 'replica')}, of cluster {cluster.name} {len(replicas)} answer",
+            f"arm {arm} needs {count(arm.least_replicas, 'replica')}, cluster {cluster.name} has {len(replicas)} up",
             remedy=advice("name other arms"),
         )
     chosen = replicas if arm.replicas == "all" else replicas[: arm.replicas]

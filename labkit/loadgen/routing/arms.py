@@ -1,4 +1,4 @@
-"""Arms, as values: which nodes serve reads, and over how many connections. Imports no server."""
+"""The arms of read experiments: which nodes serve reads, over how many connections. Imports no server code."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from labkit._internal import names
 
 @dataclass(frozen=True, eq=False)
 class Arm(str):
-    """Which nodes serve reads, in turn: the primary or not, and so many replicas; `all` of them, however many.
+    """A set of nodes that serve reads: optionally the primary, plus a number of replicas or `all` of them.
 
-    An arm has as many connections in all as are asked for, shared out between its nodes. With `more_connections` it has
-    as many for each replica of the cluster: what pools of one size, one to each replica, add up to. It can also be used
-    as text: its name.
+    The requested connections are divided among the arm's nodes. With `more_connections`, their number is first
+    multiplied by the cluster's replica count, which models one equally sized pool per replica. An arm is also a `str`
+    that equals its name.
     """
 
     name: str
@@ -27,19 +27,19 @@ class Arm(str):
 
     @property
     def least_replicas(self) -> int:
-        """How many replicas there must be. An arm of the primary and all replicas needs none."""
+        """The number of replicas that the arm requires. An arm of the primary and all replicas requires none."""
         if self.more_connections:
-            return 2  # as many for a single replica are no more
+            return 2  # with one replica, the connection count would not increase
         if self.replicas == "all":
             return 0 if self.primary else 1
         return self.replicas
 
     def nodes(self, replicas: int) -> int:
-        """How many nodes serve, of a cluster with so many replicas."""
+        """Return how many nodes serve reads in a cluster with `replicas` replicas."""
         return self.primary + (replicas if self.replicas == "all" else self.replicas)
 
     def connections(self, asked: int, replicas: int) -> int:
-        """All its connections, of `asked` and a cluster with so many replicas."""
+        """Return the arm's total connection count, given the requested count and the cluster's replica count."""
         return asked * replicas if self.more_connections else asked
 
 
@@ -51,5 +51,5 @@ ALL_NODES = Arm(names.ALL_NODES, primary=True, replicas="all")
 
 
 def some_replicas(count: int) -> Arm:
-    """The arm of the first few replicas, as many as given."""
+    """Return the arm that reads from the first `count` replicas."""
     return Arm(names.some_replicas(count), primary=False, replicas=count)

@@ -1,4 +1,4 @@
-"""Asks nodes all the time, each over a connection and in a thread of its own: one that hangs delays no other."""
+"""Continuous polling of nodes. Each node has its own connection and thread, so a hung node delays no other."""
 
 from __future__ import annotations
 
@@ -18,30 +18,30 @@ from labkit.errors import ClusterError
 from labkit.loadgen.routing.position import POSITION
 
 INTERVAL_S, PATIENCE_S = 0.1, 1.0
-_CONNECT_S = 2  # no part of any outage: a server that wakes up lets in who is waiting
-_ASKED_S = 25.0
-_ROLE_AND_POSITION = f"SELECT pg_is_in_recovery() || ' ' || coalesce({POSITION}, '0/0')".encode()
+_CONNECT_TIMEOUT_S = 2  # does not lengthen a measured outage: a resumed server accepts the pending connection
+_FIRST_POLL_TIMEOUT_S = 25.0
+_ROLE_AND_LSN_SQL = f"SELECT pg_is_in_recovery() || ' ' || coalesce({POSITION}, '0/0')".encode()
 
 
-def answers(connect: Callable[..., sql.Connection], question: bytes, ending: threading.Event) -> Iterator[str | None]:
-    """What a node answers, again and again until `ending` is set; None each time that it does not, or too late."""
-    with contextlib.ExitStack() as opened:
+def answers(connect: Callable[..., sql.Connection], query: bytes, stop_event: threading.Event) -> Iterator[str | None]:
+    """Run a query repeatedly until `stop_event` is set. Yield each result, or None after an error or timeout."""
+    with contextlib.ExitStack() as stack:
         connection: sql.Connection | None = None
-        while not ending.is_set():
+        while not stop_event.is_set():
             try:
                 if connection is None:
-                    connection = opened.enter_context(contextlib.closing(connect(connect_timeout=_CONNECT_S)))
-                said = sql.answer(connection, question, PATIENCE_S)
+                    connection = stack.enter_context(contextlib.closing(connect(connect_timeout=_CONNECT_TIMEOUT_S)))
+                value = sql.answer(connection, query, PATIENCE_S)
             except (ClusterError, psycopg.Error):
-                opened.close()
-                connection, said = None, None
-            yield said
-            ending.wait(INTERVAL_S)
+                stack.close()
+                connection, value = None, None
+            yield value
+            stop_event.wait(INTERVAL_S)
 
 
 @dataclass(frozen=True)
 class Seen:
-    """What a node said last: when, on the monotonic clock, whether it is a replica, and how far its data has come."""
+    """The last poll result of a node: the time on the monotonic clock, whether the node is a replica, and its LSN."""
 
     at_s: float
     is_replica: bool
@@ -49,36 +49,37 @@ class Seen:
 
 
 class Positions:
-    """Roles and positions of nodes, from now until `stop`. `nodes`: a name for each -> its connection string.
+    """A background poller of the nodes' roles and LSNs. `nodes` maps names to connection strings.
 
     Attributes:
-        seen: what each said last, however long ago. answering: whether its last question was answered.
-        primary_lsn: the position that a primary reported last; it is kept while there is no primary.
+        seen: each node's last successful poll result, however old.
+        answering: whether each node responded to its latest poll.
+        primary_lsn: the last LSN that a primary reported. It is kept while there is no primary.
     """
 
     def __init__(self, nodes: Mapping[str, str]) -> None:
         self.seen: dict[str, Seen] = {}
         self.answering: dict[str, bool] = {}
         self.primary_lsn = 0
-        self._ending = threading.Event()
-        self._count = len(nodes)
+        self._stop_event = threading.Event()
+        self._node_count = len(nodes)
         for node in nodes.items():
-            threading.Thread(target=self._ask, args=node, daemon=True).start()
+            threading.Thread(target=self._poll, args=node, daemon=True).start()
 
     def stop(self) -> None:
-        """Waits for no node: the thread of one that hangs ends when its patience does."""
-        self._ending.set()
+        """Stop polling without waiting. The thread of a hung node exits when its query times out."""
+        self._stop_event.set()
 
     def wait_asked(self) -> None:
-        """Until every node has answered or failed to. Raises WaitTimeout."""
-        wait_until(lambda: len(self.answering) == self._count, _ASKED_S, "every node to be asked")
+        """Wait until every node has been polled once, successfully or not. Raises WaitTimeout."""
+        wait_until(lambda: len(self.answering) == self._node_count, _FIRST_POLL_TIMEOUT_S, "every node to be polled")
 
-    def _ask(self, name: str, conninfo: str) -> None:
+    def _poll(self, name: str, conninfo: str) -> None:
         connect = functools.partial(psycopg.connect, conninfo, autocommit=True)
-        for said in answers(connect, _ROLE_AND_POSITION, self._ending):
-            if said is not None:
-                in_recovery, position = said.split()
+        for value in answers(connect, _ROLE_AND_LSN_SQL, self._stop_event):
+            if value is not None:
+                in_recovery, position = value.split()
                 last = self.seen[name] = Seen(time.monotonic(), in_recovery == "true", parse_lsn(position))
                 if not last.is_replica:
                     self.primary_lsn = last.lsn
-            self.answering[name] = said is not None
+            self.answering[name] = value is not None

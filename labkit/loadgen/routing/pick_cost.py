@@ -1,4 +1,4 @@
-"""Nanoseconds that a policy takes to pick a node: no server, no request, nothing but the pick."""
+"""A microbenchmark of the routing policies: the nanoseconds needed to pick a node, without servers or requests."""
 
 from __future__ import annotations
 
@@ -14,69 +14,72 @@ from labkit.loadgen.routing.policies import Pick, policy
 from labkit.results.schema.events import PickCost
 
 THREADS = 4
-_ALONE = 41  # batches
-_PICKS = 500  # between two looks at the clock
-_CONTENDED = 9
-_CONTENDED_NS = 15_000_000  # each lasts: Python changes threads every 5 ms
+_SINGLE_THREAD_BATCHES = 41
+_PICKS_PER_BATCH = 500  # the clock is read once per batch
+_CONTENDED_BATCHES = 9
+_CONTENDED_NS = 15_000_000  # length of a contended batch; Python switches threads every 5 ms
 
 
 @dataclass(frozen=True)
-class _Idle:
+class _IdleNode:
     in_flight: int = 0
     latency_ns: float = 1e6
 
 
 def pick_costs(nodes: int = 2) -> list[PickCost]:
-    """What a pick of each policy costs, by one thread and by several that pick at once. Takes about 0.6 s.
+    """Measure the cost of one pick for each policy, single-threaded and under contention. Takes about 0.6 s.
 
-    This measures the CPU time of the threads that pick, so that other programs add little to it. The policies take
-    turns, batch by batch, and so share what is left. The least time that the empty loop took is subtracted; the call of
-    the pick is part of its cost, and so is what threads spend on waiting for each other.
+    Thread CPU time is measured, so other programs have little effect. The policies are interleaved batch by batch, so
+    the remaining noise affects them equally. The fastest empty loop is subtracted. The cost includes the function call
+    and the CPU time that threads spend waiting for each other.
     """
-    picks = {name: policy(name, [_Idle()] * nodes) for name in get_args(Policy)}
-    loop_ns = min(_timed(None) for _ in range(_ALONE)) / _PICKS
+    picks = {name: policy(name, [_IdleNode()] * nodes) for name in get_args(Policy)}
+    loop_ns = min(_time_batch(None) for _ in range(_SINGLE_THREAD_BATCHES)) / _PICKS_PER_BATCH
     batches: dict[tuple[Policy, int], list[float]] = {(name, count): [] for count in (1, THREADS) for name in picks}
-    for _ in range(_ALONE):
+    for _ in range(_SINGLE_THREAD_BATCHES):
         for name, pick in picks.items():
-            batches[name, 1].append(_timed(pick) / _PICKS)
+            batches[name, 1].append(_time_batch(pick) / _PICKS_PER_BATCH)
     with ThreadPoolExecutor(THREADS) as threads:
-        for _ in range(_CONTENDED):
+        for _ in range(_CONTENDED_BATCHES):
             for name, pick in picks.items():
-                batches[name, THREADS].append(_at_once(pick, threads))
+                batches[name, THREADS].append(_time_contended(pick, threads))
     return [
         PickCost(
-            policy=name, nodes=nodes, threads=count, pick_ns=[round(max(each - loop_ns, 0.0), 2) for each in found]
+            policy=name,
+            nodes=nodes,
+            threads=count,
+            pick_ns=[round(max(sample - loop_ns, 0.0), 2) for sample in samples],
         )
-        for (name, count), found in batches.items()
+        for (name, count), samples in batches.items()
     ]
 
 
-def _timed(pick: Pick | None) -> int:
-    """What a batch of picks costs; the loop alone, if there is none. In ns."""
-    turns = itertools.repeat(None, _PICKS)
+def _time_batch(pick: Pick | None) -> int:
+    """Return the CPU time of one batch of picks in ns, or that of the empty loop if `pick` is None."""
+    iterations = itertools.repeat(None, _PICKS_PER_BATCH)
     began = thread_time_ns()
     if pick is None:
-        for _ in turns:
+        for _ in iterations:
             pass
     else:
-        for _ in turns:
+        for _ in iterations:
             pick()
     return thread_time_ns() - began
 
 
-def _at_once(pick: Pick, threads: ThreadPoolExecutor) -> float:
-    """What one pick costs, in ns, while all threads pick as fast as they can."""
+def _time_contended(pick: Pick, threads: ThreadPoolExecutor) -> float:
+    """Return the CPU time per pick in ns while all threads pick as fast as they can."""
     start = threading.Barrier(THREADS)
 
-    def pick_on(thread: int) -> tuple[int, int]:
+    def pick_until_deadline(thread: int) -> tuple[int, int]:
         del thread
         start.wait()
         batches, began, until = 0, thread_time_ns(), monotonic_ns() + _CONTENDED_NS
         while monotonic_ns() < until:
-            for _ in itertools.repeat(None, _PICKS):
+            for _ in itertools.repeat(None, _PICKS_PER_BATCH):
                 pick()
             batches += 1
-        return batches * _PICKS, thread_time_ns() - began
+        return batches * _PICKS_PER_BATCH, thread_time_ns() - began
 
-    picked, spent_ns = zip(*threads.map(pick_on, range(THREADS)), strict=True)
+    picked, spent_ns = zip(*threads.map(pick_until_deadline, range(THREADS)), strict=True)
     return float(sum(spent_ns) / sum(picked))

@@ -1,4 +1,4 @@
-"""Policies: which of several nodes serves the next operation, by name. Imports no server."""
+"""Client-side load balancing policies, which pick the node for the next operation. Imports no server code."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from typing import Protocol, assert_never
 from labkit._internal.names import Policy
 
 Pick = Callable[[], int]
-"""Gives the index of the node that serves the next operation."""
+"""A function that returns the index of the node for the next operation."""
 
 
 class Pickable(Protocol):
-    """A node, or the pool of connections to one, as far as a policy looks at it."""
+    """The load figures that a policy reads from a node or its connection pool."""
 
     @property
     def in_flight(self) -> int:
-        """Operations that it was given and has not answered yet; those that wait for a connection are among them."""
+        """The number of unfinished operations, including those that wait for a connection."""
         ...
 
     @property
     def latency_ns(self) -> float:
-        """How long its answers took lately, see `lately`; 0 before the first."""
+        """The moving average of the node's latency (see `update_ewma`), or 0 before its first response."""
         ...
 
 
 def policy(name: Policy, nodes: Sequence[Pickable], rng: random.Random | None = None) -> Pick:
-    """How that policy picks from one or more nodes; `rng` is for those that choose by chance.
+    """Return a picker that applies the named policy to one or more nodes. Randomised policies use `rng`.
 
-    A pick knows nothing of nodes that are away: whoever sees one go or come back asks for a pick from those that are
-    there. Else least-in-flight would prefer a node that fails quickly to all others.
+    A picker does not know which nodes are down. When a node goes down or comes back, the caller must build a new picker
+    from the available nodes. Otherwise least-in-flight would prefer a node that fails fast.
     """
     match name:
         case "round-robin":
@@ -40,7 +40,7 @@ def policy(name: Policy, nodes: Sequence[Pickable], rng: random.Random | None = 
         case "round-robin-locked":
             return _round_robin_locked(nodes)
         case "random":
-            return _at_random(nodes, rng or random.Random())
+            return _uniform_random(nodes, rng or random.Random())
         case "least-in-flight":
             return _least_in_flight(nodes)
         case "two-random-choices":
@@ -52,32 +52,31 @@ def policy(name: Policy, nodes: Sequence[Pickable], rng: random.Random | None = 
 
 
 def round_robin(nodes: Sequence[object]) -> Pick:
-    """Each node in turn. Without a lock: the step is one call into C, which no other Python thread interrupts."""
+    """Return a lock-free round-robin picker. A pick is a single C call, so it is atomic under the GIL."""
     return itertools.cycle(range(len(nodes))).__next__
 
 
 def _round_robin_locked(nodes: Sequence[object]) -> Pick:
-    """Each node in turn, by a counter that a mutex guards, as the original system did."""
-    lock, count, following = threading.Lock(), len(nodes), 0
+    """Return a round-robin picker whose counter is guarded by a mutex, as in the original system."""
+    lock, count, next_index = threading.Lock(), len(nodes), 0
 
     def pick() -> int:
-        nonlocal following
+        nonlocal next_index
         with lock:
-            picked = following
-            following = (picked + 1) % count
+            picked = next_index
+            next_index = (picked + 1) % count
         return picked
 
     return pick
 
 
-def _at_random(nodes: Sequence[object], rng: random.Random) -> Pick:
-    """Each node with the same chance."""
+def _uniform_random(nodes: Sequence[object], rng: random.Random) -> Pick:
     uniform, count = rng.random, len(nodes)
     return lambda: int(uniform() * count)
 
 
 def _least_in_flight(nodes: Sequence[Pickable]) -> Pick:
-    """The node with the fewest operations in flight; of several such, the next in turn after the last pick."""
+    """Return a picker that chooses the node with the fewest operations in flight. Ties are broken round-robin."""
     count, picked = len(nodes), len(nodes) - 1
 
     def pick() -> int:
@@ -90,10 +89,10 @@ def _least_in_flight(nodes: Sequence[Pickable]) -> Pick:
 
 
 def _two_random_choices(nodes: Sequence[Pickable], rng: random.Random) -> Pick:
-    """Of two nodes chosen at random, the one with fewer operations in flight.
+    """Return a picker that samples two nodes and chooses the one with fewer operations in flight.
 
-    It looks at two nodes, however many there are, and yet the busiest has hardly more to do than the others:
-    M. Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", 2001.
+    Comparing only two nodes is enough to keep the busiest node close to the average: M. Mitzenmacher, "The Power of Two
+    Choices in Randomized Load Balancing", 2001.
     """
     uniform, count = rng.random, len(nodes)
     if count == 1:
@@ -108,21 +107,23 @@ def _two_random_choices(nodes: Sequence[Pickable], rng: random.Random) -> Pick:
 
 
 def _latency_weighted(nodes: Sequence[Pickable], rng: random.Random) -> Pick:
-    """Each node with a chance in inverse proportion to how long its answers took lately; a new one passes for the
-    fastest."""
-    every, choices = range(len(nodes)), rng.choices
+    """Return a random picker that weights each node by the inverse of its recent latency.
+
+    A node without a latency sample gets the weight of the fastest node.
+    """
+    indexes, choices = range(len(nodes)), rng.choices
 
     def pick() -> int:
         latencies = [node.latency_ns for node in nodes]
         fastest = min(filter(None, latencies), default=1.0)
-        return choices(every, [fastest / (latency or fastest) for latency in latencies])[0]
+        return choices(indexes, [fastest / (latency or fastest) for latency in latencies])[0]
 
     return pick
 
 
-_REMEMBERED = 32
+_EWMA_WINDOW = 32
 
 
-def lately(before_ns: float, latency_ns: float) -> float:
-    """The moving mean of latencies after one more sample, weighted over about the last 32."""
-    return before_ns + (latency_ns - before_ns) / _REMEMBERED if before_ns else latency_ns
+def lately(average_ns: float, latency_ns: float) -> float:
+    """Return the exponentially weighted moving average after one more latency sample (window: about 32 samples)."""
+    return average_ns + (latency_ns - average_ns) / _EWMA_WINDOW if average_ns else latency_ns

@@ -1,4 +1,4 @@
-"""How far the data of a server has come, in SQL: what a replica has replayed, or a primary written."""
+"""The SQL expression for a node's current LSN: the replay position on a replica, the write position on a primary."""
 
 from typing import Final
 

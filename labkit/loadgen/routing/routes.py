@@ -1,4 +1,4 @@
-"""Routes, as values: who chooses the replica that a read goes to. Imports no server."""
+"""The routes that the routing experiment compares: a client policy, libpq or a balancer. Imports no server code."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from labkit.loadgen.routing.balancers.known import BALANCERS
 
 @dataclass(frozen=True)
 class ReadRoute:
-    """A way to the replicas.
+    """One method of distributing reads among the replicas.
 
-    `policy`: how the load generator picks one for each request; without, one is chosen for each connection, by
-    `balancer` in its `mode`, or by libpq. `watched`: replicas that hang or lag are left out of the choice.
+    With `policy`, the load generator picks a replica for each request. Otherwise a replica is chosen for each
+    connection, by `balancer` in its `mode` or by libpq. With `watched`, replicas that hang or lag are excluded.
     """
 
     name: str
@@ -28,25 +28,27 @@ class ReadRoute:
 
     @property
     def looks_at_lag(self) -> bool:
-        """Whether it can leave out replicas that are too far behind."""
+        """Whether the route can exclude replicas that lag too far behind."""
         return self.watched or (self.balancer is not None and BALANCERS[self.balancer].health_checks != "none")
 
 
-def _direct(policy: names.Policy, *, watched: bool) -> ReadRoute:
+def _policy_route(policy: names.Policy, *, watched: bool) -> ReadRoute:
     return ReadRoute(names.watched(policy) if watched else policy, policy, watched)
 
 
-def _behind(balancer: str, mode: str) -> ReadRoute:
+def _balancer_route(balancer: str, mode: str) -> ReadRoute:
     return ReadRoute(f"{balancer}-{mode}", balancer=balancer, mode=mode)
 
 
-_EVERY = (
-    *(_direct(policy, watched=False) for policy in get_args(names.Policy)),
-    *(_direct(policy, watched=True) for policy in get_args(names.Policy)),
+_ALL_ROUTES = (
+    *(_policy_route(policy, watched=False) for policy in get_args(names.Policy)),
+    *(_policy_route(policy, watched=True) for policy in get_args(names.Policy)),
     ReadRoute(names.LIBPQ),
-    *(_behind(name, mode) for name, balancer in BALANCERS.items() for mode in balancer.routes),
+    *(_balancer_route(name, mode) for name, balancer in BALANCERS.items() for mode in balancer.routes),
 )
-ROUTES = {route.name: route for route in _EVERY}
-"""By the names that runs record."""
-BALANCED = tuple(_behind(name, mode) for name, balancer in BALANCERS.items() for mode in balancer.default_routes)
-"""The routes through balancers that are tried unless others are asked for."""
+ROUTES = {route.name: route for route in _ALL_ROUTES}
+"""All routes, keyed by the name under which runs record them."""
+BALANCED = tuple(
+    _balancer_route(name, mode) for name, balancer in BALANCERS.items() for mode in balancer.default_routes
+)
+"""The balancer routes that are measured by default."""

@@ -1,15 +1,15 @@
-"""Read policies with a memory: where a session reads next, given what it wrote and read before. Imports no server.
+"""Session-aware read policies, which route a read by what the session wrote and read before. Imports no server code.
 
-The memory is a token: an LSN that a replica must have replayed before it may answer. PostgreSQL says nothing of the
-kind by itself, so the application asks for it and carries it along (a cookie, a header, a column of its session):
+A session carries a token: an LSN that a replica must have replayed before it may serve the session. PostgreSQL does not
+send such a token, so the application queries it and stores it (in a cookie, a header or a session column):
 
-    after a commit              pg_current_wal_insert_lsn() on the primary, as a statement of its own: asked within the
-                                transaction, it would lie before the end of the COMMIT record. Where the answer is lost,
-                                as the primary dies in between, no replica is known to have the commit: only the
-                                primary may answer, until it has given an LSN again
-    with a read on the primary  the same function, in the same statement
-    with a read on a replica    pg_last_wal_replay_lsn(), in the same statement. A commit can be seen a moment before
-                                the replay counts it as done: other replicas must have come further than that
+    after a commit              pg_current_wal_insert_lsn() on the primary, as a separate statement. Inside the
+                                transaction it would return an LSN before the end of the COMMIT record. If the primary
+                                dies in between, no replica is known to have the commit, so only the primary may serve
+                                the session until it has returned an LSN again.
+    with a read on the primary  The same function, in the same statement.
+    with a read on a replica    pg_last_wal_replay_lsn(), in the same statement. A commit becomes visible just before
+                                the replay LSN passes it, so other replicas must have replayed beyond that LSN.
 """
 
 from __future__ import annotations
@@ -24,107 +24,110 @@ from labkit._internal import names
 from labkit._internal.names import ReadPolicy
 
 UNKNOWN = 2**64 - 1
-"""The token of a session that does not know how far a replica must have come: no replica reaches it."""
+"""The token of a session whose last commit LSN is unknown. No replica ever reaches this value."""
 POLL_S = 0.001
-"""The interval between two polls of a replica that is waited for."""
+"""The interval at which a replica's replay LSN is polled while a session waits for it."""
 
 
 class Servers(Protocol):
-    """The nodes, as far as a policy looks at them; each is known by its number."""
+    """The view of the cluster that a read policy needs. Nodes are identified by index."""
 
     @property
     def primary(self) -> int: ...
 
     @property
     def replicas(self) -> Sequence[int]:
-        """Those that answer, as far as it is known."""
+        """The replicas that are believed to be up."""
         ...
 
     async def has_replayed(self, replica: int, lsn: int) -> bool:
-        """Whether its replay has reached this LSN; False also if it does not answer."""
+        """Return whether the replica has replayed up to `lsn`. Return False if it does not respond."""
         ...
 
     async def wait_for_lsn(self, replica: int, lsn: int, timeout_s: float) -> bool:
-        """Have the server itself wait for that (PostgreSQL 19: WAIT FOR LSN); whether it got there in time."""
+        """Wait on the server for `lsn` (PostgreSQL 19: WAIT FOR LSN). Return whether it was replayed in time."""
         ...
 
 
 @dataclass(slots=True)
 class Memory:
-    """What a session remembers. `turn` is where its rounds begin, so that sessions do not walk in step."""
+    """The routing state of one session. `turn` is its round-robin counter, offset so that sessions are not in step."""
 
     turn: int = 0
     token: int = 0
-    """The LSN that covers what it wrote, and what it read on a primary."""
+    """The LSN that covers the session's writes and its reads on a primary."""
     wrote_s: float = float("-inf")
-    """When its last write was acknowledged, on the monotonic clock."""
+    """The time at which the session's last write was acknowledged, on the monotonic clock."""
     home: int | None = None
-    """The replica that it read from last."""
+    """The replica that served the session's last read."""
     seen: int = 0
-    """How far the replicas that it read from had come, an LSN."""
+    """The highest replay LSN that the session has seen on a replica."""
 
     def wrote(self, lsn: int) -> None:
-        """A commit was acknowledged; `lsn` as asked for afterwards, UNKNOWN if that was not answered, 0 if the policy
-        has no use for it."""
+        """Record an acknowledged commit.
+
+        `lsn` is the LSN queried after the commit: UNKNOWN_LSN if that query failed, 0 if the policy uses no tokens.
+        """
         self.wrote_s = time.monotonic()
         self.token = max(self.token, lsn)
 
     def read(self, node: int, lsn: int, *, on_primary: bool) -> None:
-        """Note that a node has answered, and how far it had come."""
+        """Record that `node` served a read at `lsn`."""
         if on_primary:
             self.token = lsn if self.token == UNKNOWN else max(self.token, lsn)
         else:
             self.home, self.seen = node, max(self.seen, lsn)
 
     def needs(self, replica: int) -> int:
-        """How far a replica must have replayed to show this session nothing older than it knows.
+        """Return the LSN that a replica must have replayed to show this session no older data than it has seen.
 
-        The one that it read from last has come so far, unless it crashed: then it may answer before it is there again.
+        The replica that served the last read has already reached this LSN, unless it crashed: after a restart it may
+        accept queries before it has replayed that far again.
         """
         return max(self.token, self.seen + (replica != self.home))
 
 
 Route = Callable[[Memory], Awaitable[int]]
-"""Gives the number of the node that answers the session's next read."""
+"""A coroutine function that returns the index of the node for the session's next read."""
 
 
 def carries_tokens(policy: ReadPolicy) -> bool:
-    """Whether sessions have to ask for LSNs, which costs a question after every write."""
+    """Return whether the policy needs LSN tokens, which cost an extra query after every write."""
     return policy in ("token-skip", "token-wait", "token-any", "wait-for-lsn")
 
 
 def route(
     policy: ReadPolicy, servers: Servers, *, after_write_s: float = 1.0, wait_s: float = 0.1, poll_s: float = POLL_S
 ) -> Route:
-    """How that policy picks the node for a read.
+    """Return the router that implements a read policy.
 
-    after_write_s: of `primary-after-write`: how long a session reads from the primary after a write of its own.
-    wait_s: of `token-wait` and `wait-for-lsn`: how long a replica is waited for, before the primary is asked.
-    poll_s: of `token-wait`: the pause between two polls.
+    after_write_s: for `primary-after-write`, how long a session reads from the primary after its own write.
+    wait_s: for `token-wait` and `wait-for-lsn`, how long to wait for a replica before falling back to the primary.
+    poll_s: for `token-wait`, the interval between polls.
     """
-    routes = _Routes(servers, after_write_s, wait_s, poll_s)
+    routers = _Routers(servers, after_write_s, wait_s, poll_s)
     match policy:
         case names.PRIMARY_ONLY:
-            return routes.primary
+            return routers.primary
         case "round-robin" | "remote-apply":
-            return routes.all_in_turn
+            return routers.round_robin
         case "sticky-replica":
-            return routes.sticky
+            return routers.sticky
         case "primary-after-write":
-            return routes.primary_after_write
+            return routers.primary_after_write
         case "token-skip":
-            return routes.skip
+            return routers.skip_lagging
         case "token-wait":
-            return routes.wait
+            return routers.poll_for_token
         case "wait-for-lsn":
-            return routes.server_waits
+            return routers.wait_on_server
         case "token-any":
-            return routes.any_replica
+            return routers.any_replica
         case _:
             assert_never(policy)
 
 
-class _Routes:
+class _Routers:
     def __init__(self, servers: Servers, after_write_s: float, wait_s: float, poll_s: float) -> None:
         self._servers, self._after_write_s, self._wait_s, self._poll_s = servers, after_write_s, wait_s, poll_s
 
@@ -132,45 +135,49 @@ class _Routes:
         del memory
         return self._servers.primary
 
-    async def all_in_turn(self, memory: Memory) -> int:
-        return self._next(memory, (self._servers.primary, *self._servers.replicas))
+    async def round_robin(self, memory: Memory) -> int:
+        return self._next_node(memory, (self._servers.primary, *self._servers.replicas))
 
     async def sticky(self, memory: Memory) -> int:
-        """Its replica; another one from the moment that this one does not answer."""
+        """Keep the session on its replica, and switch only when that replica is down."""
         if memory.home is None or memory.home not in self._servers.replicas:
-            return self._next(memory, self._servers.replicas)
+            return self._next_node(memory, self._servers.replicas)
         return memory.home
 
     async def primary_after_write(self, memory: Memory) -> int:
         if time.monotonic() - memory.wrote_s < self._after_write_s:
             return self._servers.primary
-        return self._next(memory, self._servers.replicas)
+        return self._next_node(memory, self._servers.replicas)
 
-    async def skip(self, memory: Memory) -> int:
-        """Its replica, or the next one that has replayed the token; the primary if none has.
+    async def skip_lagging(self, memory: Memory) -> int:
+        """Pick the session's replica or the next one that has replayed the token, or else the primary.
 
-        To change replicas without need would cost a question each time: what the last one showed, the next may lack.
+        The session's replica comes first because every switch costs a query: the next replica may lack rows that the
+        last one returned.
         """
         replicas = self._servers.replicas
-        for replica in (await self.sticky(memory), *(self._next(memory, replicas) for _ in replicas)):
+        for replica in (await self.sticky(memory), *(self._next_node(memory, replicas) for _ in replicas)):
             if replica in replicas and await self._servers.has_replayed(replica, memory.needs(replica)):
                 return replica
         return self._servers.primary
 
-    async def wait(self, memory: Memory) -> int:
-        """Its replica, once that has replayed the token. If it takes too long, the primary; then another replica."""
-        replica, give_up = await self.sticky(memory), time.monotonic() + self._wait_s
+    async def poll_for_token(self, memory: Memory) -> int:
+        """Poll the session's replica until it has replayed the token.
+
+        After a timeout, use the primary for this read and another replica for the next.
+        """
+        replica, deadline = await self.sticky(memory), time.monotonic() + self._wait_s
         while replica in self._servers.replicas:
             if await self._servers.has_replayed(replica, memory.needs(replica)):
                 return replica
-            if time.monotonic() >= give_up:
+            if time.monotonic() >= deadline:
                 break
             await asyncio.sleep(self._poll_s)
         memory.home = None
         return self._servers.primary
 
-    async def server_waits(self, memory: Memory) -> int:
-        """Wait for its replica with one query instead of many."""
+    async def wait_on_server(self, memory: Memory) -> int:
+        """Wait for the session's replica with a single WAIT FOR LSN instead of polling."""
         replica = await self.sticky(memory)
         if replica in self._servers.replicas and await self._servers.wait_for_lsn(
             replica, memory.needs(replica), self._wait_s
@@ -180,9 +187,9 @@ class _Routes:
         return self._servers.primary
 
     async def any_replica(self, memory: Memory) -> int:
-        """The mistake: one replica has replayed the token, and with that it is forgotten for all of them.
+        """Drop the token as soon as any one replica has replayed it. This policy is deliberately wrong.
 
-        GitLab's load balancing did so once (gitlab-org/gitlab, issue 413203).
+        GitLab's load balancer once had this bug (gitlab-org/gitlab, issue 413203).
         """
         replicas = self._servers.replicas
         if memory.token:
@@ -192,10 +199,10 @@ class _Routes:
                     break
             else:
                 return self._servers.primary
-        return self._next(memory, replicas)
+        return self._next_node(memory, replicas)
 
-    def _next(self, memory: Memory, nodes: Sequence[int]) -> int:
-        """The session's next node in turn; the primary if there is none."""
+    def _next_node(self, memory: Memory, nodes: Sequence[int]) -> int:
+        """Return the session's next node in round-robin order, or the primary if `nodes` is empty."""
         if not nodes:
             return self._servers.primary
         memory.turn += 1

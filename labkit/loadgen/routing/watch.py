@@ -1,4 +1,4 @@
-"""Looks after replicas while a load runs: reads go to those that answer, and are not too far behind."""
+"""A background watcher that routes a running load only to replicas that respond and do not lag too far behind."""
 
 from __future__ import annotations
 
@@ -18,47 +18,46 @@ _SILENT_S = 0.5
 def fit(
     seen: Mapping[str, Seen], replicas: Sequence[str], now_s: float, silent_s: float, max_lag_bytes: int | None
 ) -> list[str]:
-    """Which replicas may serve reads: those that answered lately and are not too far behind the newest data known.
+    """Return the replicas that responded recently and are within `max_lag_bytes` of the highest known LSN.
 
-    If all are too far behind, those that answer; if none answers, all of them: a replica that is asked may fail, or may
-    have recovered.
+    If all lag too far, return those that respond. If none responds, return them all, because one may have recovered.
     """
-    answering = [
+    responsive = [
         name
         for name in replicas
         if (last := seen.get(name)) is not None and last.is_replica and now_s - last.at_s <= silent_s
     ]
-    newest = max((last.lsn for last in seen.values()), default=0)
-    near = [name for name in answering if max_lag_bytes is None or newest - seen[name].lsn <= max_lag_bytes]
-    return near or answering or list(replicas)
+    highest_lsn = max((last.lsn for last in seen.values()), default=0)
+    caught_up = [name for name in responsive if max_lag_bytes is None or highest_lsn - seen[name].lsn <= max_lag_bytes]
+    return caught_up or responsive or list(replicas)
 
 
 @contextlib.contextmanager
 def watching(nodes: Sequence[Node], replicas: Sequence[Node], path: Path, max_lag_bytes: int | None) -> Iterator[None]:
-    """Keep the file of a load's route up to date while the with-block runs.
+    """Keep a load's route file at `path` up to date during the with-block.
 
-    A replica that has not answered for half a second, or is more than `max_lag_bytes` behind (None: lag does not
-    count), gets no requests until it is fit again.
+    A replica gets no requests while it has not responded for half a second, or lags by more than `max_lag_bytes`. None
+    disables the lag check.
     """
-    names, ending = [node.name for node in replicas], threading.Event()
+    names, stop_event = [node.name for node in replicas], threading.Event()
     path.parent.mkdir(parents=True, exist_ok=True)
     route.point(path, *names)
-    positions = Positions({node.name: node.own_conninfo("app", application_name="labkit-watch") for node in nodes})
+    poller = Positions({node.name: node.own_conninfo("app", application_name="labkit-watch") for node in nodes})
 
     def watch() -> None:
-        serving = names
-        while not ending.wait(INTERVAL_S / 2):
-            found = fit(positions.seen.copy(), names, time.monotonic(), _SILENT_S, max_lag_bytes)
-            if found != serving:
-                route.point(path, *found)
-                serving = found
+        current = names
+        while not stop_event.wait(INTERVAL_S / 2):
+            eligible = fit(poller.seen.copy(), names, time.monotonic(), _SILENT_S, max_lag_bytes)
+            if eligible != current:
+                route.point(path, *eligible)
+                current = eligible
 
     thread = threading.Thread(target=watch, name="labkit-watch", daemon=True)
     thread.start()
     try:
         yield
     finally:
-        positions.stop()
-        ending.set()
+        poller.stop()
+        stop_event.set()
         thread.join()
         path.unlink(missing_ok=True)

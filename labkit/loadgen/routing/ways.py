@@ -1,4 +1,4 @@
-"""Ways to replicas beside a plain pool for each: pools of watched nodes, the choice of libpq, or a balancer."""
+"""Load targets other than one fixed pool per node: watched replicas, libpq's host selection, and balancers."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.routing import Serving
 
 FOR_EVER_S = 365 * 24 * 3600.0
-_CONNECT_S = CONNECT_TIMEOUT_NS / 1e9  # as where each node has a pool of its own
+_CONNECT_TIMEOUT_S = CONNECT_TIMEOUT_NS / 1e9  # the same timeout as with one pool per node
 
 
 @dataclass(frozen=True)
 class WatchedNodes(Serving):
-    """Those of the nodes that the file at `route` names, which `watching` keeps up to date."""
+    """Serving nodes restricted to those listed in the file `route`, which `watch_replicas` keeps up to date."""
 
     route: Path | None = None
 
@@ -30,7 +30,7 @@ class WatchedNodes(Serving):
 
 @dataclass(frozen=True)
 class ByClients:
-    """Any of the nodes: each connection finds one when it is opened, by itself as libpq does, or through a balancer."""
+    """A load target where each connection is assigned a node when it is opened, by libpq's rules or by a balancer."""
 
     nodes: Sequence[Node]
     clients: Clients
@@ -44,16 +44,16 @@ class ByClients:
 
 
 def by_libpq(replicas: Sequence[Node], connections: int, lifetime_s: float = FOR_EVER_S) -> ByClients:
-    """What load_balance_hosts=random and target_session_attrs=prefer-standby do: chance decides, once a connection."""
-    return ByClients(replicas, Clients(connections, lifetime_s, _CONNECT_S, "prefer-standby", name="replicas"))
+    """Route each connection like libpq with load_balance_hosts=random and target_session_attrs=prefer-standby."""
+    return ByClients(replicas, Clients(connections, lifetime_s, _CONNECT_TIMEOUT_S, "prefer-standby", name="replicas"))
 
 
 def to_primary_by_libpq(nodes: Sequence[Node], connections: int) -> ByClients:
-    """What target_session_attrs=read-write does with all nodes in the connection string."""
-    return ByClients(nodes, Clients(connections, FOR_EVER_S, _CONNECT_S, "read-write"))
+    """Route each connection like libpq with target_session_attrs=read-write and all nodes as hosts."""
+    return ByClients(nodes, Clients(connections, FOR_EVER_S, _CONNECT_TIMEOUT_S, "read-write"))
 
 
 def through(balancer: str, conninfo: str, nodes: Sequence[Node], connections: int) -> ByClients:
-    """What a balancer leads to, which may be any of `nodes`."""
+    """Route each connection through the balancer at `conninfo`, which may forward it to any of `nodes`."""
     conninfo = make_conninfo(conninfo, require_auth=SCRAM)
-    return ByClients(nodes, Clients(connections, FOR_EVER_S, _CONNECT_S, through=conninfo, name=balancer))
+    return ByClients(nodes, Clients(connections, FOR_EVER_S, _CONNECT_TIMEOUT_S, through=conninfo, name=balancer))

@@ -1,6 +1,6 @@
-"""Balancers that people run, started by labkit on loopback in front of a cluster.
+"""External load balancers (HAProxy, Envoy, PgBouncer, Pgpool-II) that labkit runs on loopback in front of a cluster.
 
-Each is declared in one file of known/, in the terms of declared.py; runner.py starts any of them.
+Each module in known/ declares one balancer with the types in spec.py. runner.py starts any of them.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
 
 def balancer(name: str) -> Balancer:
-    """The balancer of that name. Raises BadInput naming those that exist."""
-    # Parameters import this package for the names of routes, and must not wait for psycopg.
+    """Return the balancer with this name. Raises BadInput, which lists the valid names."""
+    # Imported late: parameter modules import this package for the route names, and psycopg is slow to import.
     from labkit.loadgen.routing.balancers.runner import Balancer
 
     if name not in BALANCERS:

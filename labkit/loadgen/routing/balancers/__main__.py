@@ -1,6 +1,7 @@
-"""The program beside a balancer: `python -m labkit.loadgen.routing.balancers`, started by workplace.py.
+"""A balancer's sidecar process: `python -m labkit.loadgen.routing.balancers`, started by `workdir.run_sidecar`.
 
-It reads one line of JSON, answers health checks, and ends the balancer when its standard input ends: with the lab.
+The sidecar reads one line of JSON and serves health checks. When its standard input closes, as it does when labkit
+exits, it stops the balancer.
 """
 
 from __future__ import annotations
@@ -17,16 +18,16 @@ from labkit.loadgen.routing.balancers.health import answer
 
 
 def main() -> None:
-    asked = json.loads(sys.stdin.readline())
+    settings = json.loads(sys.stdin.readline())
     try:
-        answer({int(port): conninfo for port, conninfo in asked["health"].items()})
+        answer({int(port): conninfo for port, conninfo in settings["health"].items()})
         print("{}", flush=True)
         sys.stdin.read()
     except LabkitError as error:
         print(json.dumps({"error": error.as_dict()}), flush=True)
     finally:
-        workplace.end(Path(asked["folder"]), signal.Signals(asked["ended_by"]))
-        owned_files.remove(Path(asked["folder"]))
+        workplace.end(Path(settings["folder"]), signal.Signals(settings["ended_by"]))
+        owned_files.remove(Path(settings["folder"]))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""How a balancer is declared, and what its declaration is given to make a configuration of. Imports no server."""
+"""The types that declare a load balancer and supply the inputs for its configuration files. Imports no server code."""
 
 from __future__ import annotations
 
@@ -13,28 +13,31 @@ from typing import Literal
 
 READ, WRITE = "read", "write"
 ADMIN = "admin.sock"
-"""The socket in a balancer's folder for questions about itself. Whoever reaches Envoy's can end it."""
-_SILENT_S = 2.0
+"""The name of the admin socket in a balancer's folder. Anyone who can connect to Envoy's can shut Envoy down."""
+_ADMIN_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class DeclaredBalancer:
-    """A program that stands between clients and servers, and chooses the server.
+    """The declaration of a load balancer or pooler that runs between clients and servers.
 
     Attributes:
-        name: of the program, and of the balancer in commands and routes. title: as people write it.
-        position: where it stands in lists.
-        package: Debian's package that brings it; or Python's, if `in_package` is its path there.
-        oldest: the first version that takes its configuration. version_option: makes it print its version.
-        modes: how it can choose or pool; the first is the one that it has unless another is asked for.
-        routes: the modes that the experiment `routing` offers. default_routes: those that it tries unless told.
-        health_checks: how it learns roles and lag. `http`: it asks as health.py answers, and has a port for reads and
-            one for writes. `sql`: it asks the servers, and has one port. `none`: it has one port, for reads only.
-        writer: what a connection string for writes has beside the port.
-        ended_by: the signal that ends it at once, whoever is connected.
-        programs: what is started, with its configuration.
-        look: what it reports of the nodes. Raises OSError, HTTPException or ValueError if it does not answer.
-        check: given version and mode, raises ProviderUnavailable if they cannot work here.
+        name: the name of the executable, also used in commands and route names.
+        title: the display name.
+        position: the sort order in lists.
+        package: the Debian package that installs it, or the Python package if `in_package` gives its path there.
+        oldest: the oldest version that accepts the generated configuration.
+        version_option: the option that prints the version.
+        modes: the balancing or pooling modes. The first is the default.
+        routes: the modes that the `routing` experiment offers.
+        default_routes: the modes that the experiment measures by default.
+        health_checks: how it detects roles and lag. `http`: by the API in health_checks.py, with one port for reads and
+            one for writes. `sql`: by querying the servers, with one port. `none`: not at all, with one read-only port.
+        writer: extra connection keywords for the write endpoint.
+        ended_by: the signal that stops it immediately, even with clients connected.
+        programs: returns the processes to start, with their configuration files.
+        look: returns the backends that it reports. Raises OSError, HTTPException or ValueError if it is unresponsive.
+        check: raises ProviderUnavailable if the given version and mode cannot work on this machine.
     """
 
     name: str
@@ -57,7 +60,11 @@ class DeclaredBalancer:
 
 @dataclass(frozen=True)
 class Program:
-    """One process. `files`: name -> text, in its folder, for its user alone to read. `part` tells several apart."""
+    """The arguments and configuration files of one balancer process.
+
+    `files` maps file names to contents; only the balancer's user can read them. `part` distinguishes several processes
+    of one balancer.
+    """
 
     arguments: Sequence[str]
     files: Mapping[str, str]
@@ -66,7 +73,7 @@ class Program:
 
 @dataclass(frozen=True)
 class Backend:
-    """A node behind an endpoint, as the balancer reports it. Until it is `checked`, its role may be wrong."""
+    """A node behind an endpoint, as the balancer reports it. Its role may be wrong until `checked` is true."""
 
     endpoint: str
     node: str
@@ -77,7 +84,7 @@ class Backend:
 
 @dataclass(frozen=True)
 class Frontend:
-    """An endpoint for clients. `asks`: the path of its health check; it leads to nodes that answer with 200."""
+    """An endpoint for clients. It forwards to the nodes that return 200 for the health check path `asks`."""
 
     name: str
     port: int
@@ -86,11 +93,11 @@ class Frontend:
 
 @dataclass(frozen=True)
 class Upstream:
-    """A node, as a configuration needs it.
+    """The details of a node that a balancer configuration needs.
 
-    `private_host`: the folder of its socket, if it has one. A balancer that holds passwords connects there: PgBouncer
-    and Pgpool-II send one in clear text to whoever listens on a port and asks for that. `app`, `admin`: the keywords
-    of these users' connection strings.
+    `private_host` is the node's Unix socket directory, if it has one. Balancers that store passwords connect there,
+    because PgBouncer and Pgpool-II send a cleartext password to any TCP listener that requests one. `app` and `admin`
+    hold the connection keywords of those users.
     """
 
     name: str
@@ -105,10 +112,10 @@ class Upstream:
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """What a configuration is made of, and how the balancer is reached afterwards.
+    """The inputs for a balancer's configuration files, and the means to query the balancer once it runs.
 
-    `connections`: how many clients each endpoint serves. `health`: node -> the port of its health check.
-    `ask(*statements, **keywords)`: the rows of each statement, over one administrator's connection to its first port.
+    `connections` is the client limit of each endpoint. `health` maps each node to the port of its health check.
+    `ask(*statements, **keywords)` returns the rows of each statement, using one admin connection to the first port.
     """
 
     version: str
@@ -124,26 +131,26 @@ class Plan:
 
     @property
     def port(self) -> int:
-        """The one for reads."""
+        """The port of the read endpoint."""
         return self.endpoints[0].port
 
     @property
     def replicas(self) -> list[Upstream]:
-        """Those that were replicas at its start."""
+        """The nodes that were replicas when the balancer started."""
         return [node for node in self.nodes if node.is_replica]
 
-    def admin(self) -> socket.socket:
-        """A connection to the balancer's own socket. Raises OSError."""
-        # The path of a socket has at most 103 bytes, that of the folder may have more.
-        with tempfile.TemporaryDirectory(dir="/tmp") as short, ExitStack() as failed:
-            Path(short, ADMIN).symlink_to(self.folder / ADMIN)
-            connection = failed.enter_context(socket.socket(socket.AF_UNIX))
-            connection.settimeout(_SILENT_S)
-            connection.connect(f"{short}/{ADMIN}")
-            failed.pop_all()
+    def connect_admin_socket(self) -> socket.socket:
+        """Connect to the balancer's admin socket. Raises OSError."""
+        # Use a short symlink: a socket path is limited to 103 bytes, and the folder's path may be longer.
+        with tempfile.TemporaryDirectory(dir="/tmp") as short_dir, ExitStack() as on_error:
+            Path(short_dir, ADMIN).symlink_to(self.folder / ADMIN)
+            connection = on_error.enter_context(socket.socket(socket.AF_UNIX))
+            connection.settimeout(_ADMIN_TIMEOUT_S)
+            connection.connect(f"{short_dir}/{ADMIN}")
+            on_error.pop_all()
         return connection
 
 
 def quoted(text: str) -> str:
-    """As the files of PgBouncer and Pgpool-II take it."""
+    """Quote a string for the configuration files of PgBouncer and Pgpool-II."""
     return "'" + text.replace("'", "''") + "'"

@@ -1,4 +1,4 @@
-"""Starts any balancer from its declaration, and is the handle of one that runs."""
+"""Starting a declared balancer, and inspecting and stopping it once it runs."""
 
 from __future__ import annotations
 
@@ -28,42 +28,42 @@ from labkit.loadgen.routing.balancers.declared import READ, WRITE, Backend, Decl
 from labkit.loadgen.routing.balancers.workplace import Workplace
 
 CONNECTIONS = 100
-"""How many clients an endpoint serves at a time, unless it is told otherwise."""
-_READY_S, _CONNECT_S = 30.0, 5.0
+"""The default limit on concurrent clients per endpoint."""
+_READY_TIMEOUT_S, _CONNECT_TIMEOUT_S = 30.0, 5.0
 
 
 class Balancer:
-    """A declared balancer, on this machine."""
+    """A declared balancer that can be checked and started on this machine."""
 
     def __init__(self, declared: DeclaredBalancer) -> None:
         self.declared = declared
         self.name, self.title, self.modes = declared.name, declared.title, declared.modes
 
     def check(self, mode: str = "") -> str:
-        """The version that is installed. Starts nothing.
+        """Return the installed version, without starting the balancer.
 
-        Raises ProviderUnavailable if there is none, or it is too old for the mode, with what installs another; BadInput
-        for a mode that it does not have.
+        Raises ProviderUnavailable, with installation advice, if the balancer is missing or too old for the mode. Raises
+        BadInput for an unknown mode.
         """
         if mode and mode not in self.modes:
             raise BadInput(f"mode: {self.title} has no {mode!r}; there are: {', '.join(self.modes)}")
-        its, program = self.declared, workplace.program(self.declared)
+        spec, program = self.declared, workplace.program(self.declared)
         version = requirements.version(
             program,
-            its.title,
-            its.oldest,
-            its.package,
-            its.version_option,
-            kind="packages" if its.in_package else "system",
+            spec.title,
+            spec.oldest,
+            spec.package,
+            spec.version_option,
+            kind="packages" if spec.in_package else "system",
         )
-        if its.check:
-            its.check(version, mode or self.modes[0])
+        if spec.check:
+            spec.check(version, mode or self.modes[0])
         if not (user := account.choose()).reaches(Path(str(program))):
-            helps = [
+            remedies = [
                 advice(f"install {self.title} where every user can run it"),
                 setting("LABKIT_PG_USER", "another user"),
             ]
-            raise ProviderUnavailable(f"user {user.name} cannot run {program}", remedy=helps)
+            raise ProviderUnavailable(f"user {user.name} cannot run {program}", remedy=remedies)
         return version
 
     def start(
@@ -76,23 +76,23 @@ class Balancer:
         connections: int = CONNECTIONS,
         base_port: int = 0,
     ) -> Running:
-        """Start it in front of a cluster that runs, and wait until it serves. Its log is written into `folder`.
+        """Start the balancer in front of a running cluster and wait until it is ready. Its log is written to `folder`.
 
-        `max_lag_bytes`: replicas whose replay is further behind get no reads; None: lag does not count.
-        `connections`: how many clients each endpoint serves at a time, further ones wait. `base_port`: its endpoints
-        listen there and on the ports that follow; 0 takes any that are free.
+        `max_lag_bytes`: replicas with more replay lag get no reads. None disables the lag check.
+        `connections`: the limit on concurrent clients per endpoint. Further clients wait.
+        `base_port`: the first of the endpoints' consecutive ports. 0 selects any free ports.
 
-        Raises BadInput, ProviderUnavailable, and ClusterError with its own message if it does not take its
+        Raises BadInput and ProviderUnavailable, or ClusterError with the balancer's own message if it rejects its
         configuration.
         """
         version, mode, nodes = self.check(mode), mode or self.modes[0], _upstreams(cluster)
         if max_lag_bytes is not None and self.declared.health_checks == "none":
-            raise ClusterError(f"{self.title} does not know how far a replica is behind", remedy=advice("take HAProxy"))
+            raise ClusterError(f"{self.title} does not know how far a replica is behind", remedy=advice("use HAProxy"))
         over_http = self.declared.health_checks == "http"
-        with contextlib.ExitStack() as opened:
-            place = opened.enter_context(workplace.opened(self.declared, mode, cluster, folder))
+        with contextlib.ExitStack() as stack:
+            directory = stack.enter_context(workplace.opened(self.declared, mode, cluster, folder))
             ports = workplace.ports(2 if over_http else 1, base_port, self.title)
-            health, answered = _health_checks(cluster, ports) if over_http else ({}, {})
+            health, sidecar_checks = _assign_health_ports(cluster, ports) if over_http else ({}, {})
             lag = "" if max_lag_bytes is None else f"?lag={max_lag_bytes}"
             plan = Plan(
                 version=version,
@@ -103,35 +103,43 @@ class Balancer:
                 health=health,
                 connections=connections,
                 max_lag_bytes=max_lag_bytes,
-                folder=place.folder,
-                ask=lambda *statements, **keywords: _ask(_conninfo(cluster, ports[0], "admin", keywords), statements),
+                folder=directory.folder,
+                ask=lambda *statements, **keywords: _run_statements(
+                    _conninfo(cluster, ports[0], "admin", keywords), statements
+                ),
             )
-            opened.enter_context(workplace.attended(place, answered))
+            stack.enter_context(workplace.attended(directory, sidecar_checks))
             for program in self.declared.programs(plan):
-                place.start(program)
-            running = Running(cluster, place, plan, opened.pop_all().close)
-            opened.callback(running.stop)  # unless it becomes ready
+                directory.start(program)
+            running = Running(cluster, directory, plan, stack.pop_all().close)
+            stack.callback(running.stop)  # cancelled below once the balancer is ready
             running.wait_ready()
-            opened.pop_all()
+            stack.pop_all()
         return running
 
 
 class Running:
-    """A balancer that runs. It ends with the with-block or by `stop`, and soon after this process, however that ends.
+    """A running balancer. It stops at the end of the with-block, on `stop`, or soon after this process exits or dies.
 
     Attributes:
-        name, version, mode: which one it is.
-        log: what it has to say; the file stays.
-        folder: where it works; it is removed when it ends, however that comes.
-        pids: its processes, for the sampler.
+        name, version, mode: the balancer's name, installed version and mode.
+        log: the log file, which is kept after the balancer stops.
+        folder: the working directory, which is always removed when the balancer stops.
+        pids: the balancer's process IDs, for the sampler.
         prepares: whether clients may use prepared statements.
     """
 
-    def __init__(self, cluster: Cluster, place: Workplace, plan: Plan, end: Callable[[], None]) -> None:
-        self._cluster, self._place, self._plan, self._end, self._declared = cluster, place, plan, end, place.balancer
-        self.name, self.version, self.mode, self.log = place.balancer.name, plan.version, plan.mode, place.log
-        self.pids: Sequence[int] = [found.pid for agent in place.agents if (found := agent.process())]
-        self.folder = place.folder
+    def __init__(self, cluster: Cluster, directory: Workplace, plan: Plan, cleanup: Callable[[], None]) -> None:
+        self._cluster, self._workdir, self._plan, self._cleanup, self._declared = (
+            cluster,
+            directory,
+            plan,
+            cleanup,
+            directory.balancer,
+        )
+        self.name, self.version, self.mode, self.log = directory.balancer.name, plan.version, plan.mode, directory.log
+        self.pids: Sequence[int] = [process.pid for agent in directory.agents if (process := agent.process())]
+        self.folder = directory.folder
         self.prepares = not self.mode.endswith("-unprepared")
 
     def __enter__(self) -> Self:
@@ -141,83 +149,83 @@ class Running:
         self.stop()
 
     def stop(self) -> None:
-        """End it, and the connections through it. No error if it has ended."""
-        self._end()
+        """Stop the balancer and close its connections. Do nothing if it has already stopped."""
+        self._cleanup()
 
     def read(self, user: User = "app") -> str:
-        """The connection string of the endpoint that leads to replicas."""
+        """Return the connection string of the endpoint that forwards to replicas."""
         return _conninfo(self._cluster, self._plan.port, user, {})
 
     def write(self, user: User = "app") -> str:
-        """The connection string of the endpoint that leads to the primary.
+        """Return the connection string of the endpoint that forwards to the primary.
 
-        Raises ClusterError where the balancer does not know which node that is: it says what to do instead.
+        Raises ClusterError, with an alternative, if the balancer cannot detect which node is primary.
         """
         if self._declared.health_checks == "none":
             raise ClusterError(
                 f"{self._declared.title} does not know which node is primary: "
-                "after a failover it would still lead to the old one",
+                "after a failover it would still route to the old one",
                 remedy=advice("connect to the primary itself, or through HAProxy"),
             )
         return _conninfo(self._cluster, self._plan.endpoints[1].port, user, self._declared.writer)
 
     def connections(self) -> Mapping[str, int]:
-        """Node -> how many connections it holds there, as it reports. Raises ClusterError if it does not answer."""
-        found: Counter[str] = Counter()
-        for backend in self._look():
-            found[backend.node] += backend.connections
-        return found
+        """Return the balancer's connection count for each node. Raises ClusterError if it does not respond."""
+        counts: Counter[str] = Counter()
+        for backend in self._list_backends():
+            counts[backend.node] += backend.connections
+        return counts
 
     def leads_to(self) -> dict[str, list[str]]:
-        """Endpoint (`read`, `write`) -> the nodes that it gives connections to now. Raises ClusterError."""
-        up = [backend for backend in self._look() if backend.is_up]
+        """Return the nodes that each endpoint (`read`, `write`) currently forwards to. Raises ClusterError."""
+        up = [backend for backend in self._list_backends() if backend.is_up]
         return {name: [backend.node for backend in up if backend.endpoint == name] for name in (READ, WRITE)}
 
     def check_runs(self) -> None:
-        """Raises ClusterError with the end of its log if it has ended."""
-        if not self._place.agents or not all(agent.running() for agent in self._place.agents):
+        """Raise ClusterError, with the tail of the log, if the balancer has exited."""
+        if not self._workdir.agents or not all(agent.running() for agent in self._workdir.agents):
             raise ClusterError(f"{self.name} has ended", log_tail=files.tail(self.log, 20))
 
     def wait_ready(self) -> None:
-        """Until it answers, and has checked its nodes. Raises ClusterError, WaitTimeout."""
-        refused = ""
+        """Wait until the balancer responds and has health-checked its nodes. Raises ClusterError, WaitTimeout."""
+        last_error = ""
 
         def runs_and_is_ready() -> bool:
-            nonlocal refused
+            nonlocal last_error
             self.check_runs()
             try:
-                return all(backend.checked for backend in self._look())
+                return all(backend.checked for backend in self._list_backends())
             except ClusterError as error:
-                refused = f"The last answer: {error}"
+                last_error = f"Last error: {error}"
                 return False
 
         try:
-            wait_until(runs_and_is_ready, _READY_S, f"{self._declared.title} to answer and know its nodes")
+            wait_until(runs_and_is_ready, _READY_TIMEOUT_S, f"{self._declared.title} to respond and check its nodes")
         except WaitTimeout as error:
             error.log_tail = files.tail(self.log, 20)
-            if refused:
-                error.add_note(refused)
+            if last_error:
+                error.add_note(last_error)
             raise
 
-    def _look(self) -> list[Backend]:
+    def _list_backends(self) -> list[Backend]:
         try:
             return list(self._declared.look(self._plan))
         except (OSError, http.client.HTTPException, ValueError, psycopg.Error) as error:
-            raise ClusterError(f"{self._declared.title} does not answer: {error}") from error
+            raise ClusterError(f"{self._declared.title} does not respond: {error}") from error
 
 
 def _upstreams(cluster: Cluster) -> list[Upstream]:
-    """Its nodes, with the roles that they have now. Raises ClusterError if none is a replica."""
+    """Return the cluster's nodes with their current roles. Raises ClusterError if there is no replica."""
     if not (replicas := cluster.replicas()):
         raise ClusterError(
-            f"cluster {cluster.name} has no replica that answers, so there is nothing to balance",
+            f"cluster {cluster.name} has no replica that responds, so there is nothing to balance",
             remedy=cluster.remedy("up", "adds some", replicas=2),
         )
 
     def upstream(node: Node) -> Upstream:
         app, admin = conninfo_to_dict(node.conninfo("app")), conninfo_to_dict(node.conninfo("admin"))
-        private, known_as = workplace.private_host(node), node.application_name or ""
-        return Upstream(node.name, node.host, node.port, private, known_as, node in replicas, app, admin)
+        private, application_name = workplace.private_host(node), node.application_name or ""
+        return Upstream(node.name, node.host, node.port, private, application_name, node in replicas, app, admin)
 
     return [upstream(node) for node in cluster.nodes]
 
@@ -229,21 +237,30 @@ class _HasPatroniApi(Protocol):
     rest: dict[str, int]
 
 
-def _health_checks(cluster: Cluster, taken: Sequence[int]) -> tuple[dict[str, int], dict[int, str]]:
-    """Node -> the port of its health check; and where Patroni does not answer there, port -> connection string."""
+def _assign_health_ports(cluster: Cluster, taken: Sequence[int]) -> tuple[dict[str, int], dict[int, str]]:
+    """Assign a health check port to each node.
+
+    Returns node -> port, and port -> connection string for the checks that the sidecar must serve. The second mapping
+    is empty if Patroni serves the checks.
+    """
     if isinstance(cluster, _HasPatroniApi):
         return {node.name: cluster.rest[node.name] for node in cluster.nodes}, {}
     nodes = dict(zip(local_ports.free_ports(len(cluster.nodes), 0, [], taken=taken), cluster.nodes, strict=True))
-    answered = {port: node.own_conninfo("app") for port, node in nodes.items()}
-    return {node.name: port for port, node in nodes.items()}, answered
+    sidecar_checks = {port: node.own_conninfo("app") for port, node in nodes.items()}
+    return {node.name: port for port, node in nodes.items()}, sidecar_checks
 
 
 def _conninfo(cluster: Cluster, port: int, user: User, keywords: Mapping[str, str]) -> str:
     return make_conninfo(cluster.nodes[0].conninfo(user), **{"host": HOST, "port": str(port), **keywords})
 
 
-def _ask(conninfo: str, statements: Sequence[str]) -> list[list[dict[str, Any]]]:
-    """By the simple protocol, which is all that consoles speak. psycopg.connect takes no socket that is not a file."""
-    with contextlib.closing(sql.connect_within(make_conninfo(conninfo, require_auth=SCRAM), _CONNECT_S)) as connection:
+def _run_statements(conninfo: str, statements: Sequence[str]) -> list[list[dict[str, Any]]]:
+    """Run statements over the simple query protocol, the only one that the balancers' admin consoles support.
+
+    Uses `sql.connect_within`, because psycopg.connect does not accept abstract Unix sockets.
+    """
+    with contextlib.closing(
+        sql.connect_within(make_conninfo(conninfo, require_auth=SCRAM), _CONNECT_TIMEOUT_S)
+    ) as connection:
         cursor = psycopg.ClientCursor(connection, row_factory=dict_row)
         return [cursor.execute(statement.encode()).fetchall() for statement in statements]

@@ -1,8 +1,8 @@
-"""Where a balancer works: its folder, its user, its ports, and the program beside it that ends it after the lab.
+"""A balancer's working directory, executable and ports, and the sidecar process that stops it when labkit exits.
 
-The folder is among those of the cluster's servers, where `down` finds what was left running. The lab starts a program
-beside each balancer (`python -m labkit.loadgen.routing.balancers`) which ends it as soon as the lab has ended, also by
-SIGKILL. Should both be killed, the next start ends what they left.
+The directory is next to those of the cluster's servers, where `down` finds leftover processes. The sidecar (`python -m
+labkit.loadgen.routing.balancers`) stops the balancer as soon as labkit exits, even by SIGKILL. If the sidecar is killed
+too, the next start cleans up.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ from labkit.clusters.system.agents import Agent
 from labkit.errors import ClusterError, LabkitError
 from labkit.loadgen.routing.balancers.declared import DeclaredBalancer, Program
 
-_SYSTEM = ("/usr/sbin", "/usr/local/sbin")
-"""Where Debian installs such programs, outside its users' PATH."""
-_STARTED_S, _STOPPED_S = 30.0, 10.0
+_SBIN_DIRS = ("/usr/sbin", "/usr/local/sbin")
+"""The directories in which Debian installs daemons. They are not on an ordinary user's PATH."""
+_START_TIMEOUT_S, _STOP_TIMEOUT_S = 30.0, 10.0
 
 
 @dataclass(frozen=True)
 class Workplace:
-    """The folder of one balancer, which belongs to the user that it runs as. All its processes write one log."""
+    """The working directory of one balancer, owned by the user that it runs as. All its processes share one log."""
 
     balancer: DeclaredBalancer
     folder: Path
@@ -49,36 +49,36 @@ class Workplace:
 
     @property
     def agents(self) -> list[Agent]:
-        """The balancer's programs: one, or one for each of several servers."""
+        """The balancer's processes: a single one, or one per server."""
         return agents.found_in(self.folder)
 
-    def start(self, started: Program) -> None:
-        """Start a program of the balancer. Raises ClusterError if it cannot be run."""
-        agent = Agent(f"{self.balancer.name}-{started.part}" if started.part else self.balancer.name, self.folder)
-        for name, text in started.files.items():
+    def start(self, spec: Program) -> None:
+        """Write the configuration files of one balancer process and start it. Raises ClusterError if it cannot run."""
+        agent = Agent(f"{self.balancer.name}-{spec.part}" if spec.part else self.balancer.name, self.folder)
+        for name, text in spec.files.items():
             owned_files.write_secret(self.folder / name, text, self.user)
         agent.log.symlink_to(self.log)
-        agent.start([str(program(self.balancer)), *started.arguments], self.user)
+        agent.start([str(program(self.balancer)), *spec.arguments], self.user)
 
 
 def end(folder: Path, by: signal.Signals) -> None:
-    """End the balancer that works in a folder, whoever is connected to it. No error if it has ended."""
+    """Stop the balancer that runs in `folder`, even with clients connected. Do nothing if it has already stopped."""
     for agent in agents.found_in(folder):
-        agent.stop(_STOPPED_S, by)
+        agent.stop(_STOP_TIMEOUT_S, by)
 
 
 def program(balancer: DeclaredBalancer) -> str | None:
-    """The path of its program: the one in its Python package, else one on PATH; None if there is none."""
+    """Return the path of the balancer's executable, from its Python package or else from PATH, or None if missing."""
     package, _, path = balancer.in_package.partition("/")
-    found = importlib.util.find_spec(package) if package else None
-    for folder in (found.submodule_search_locations if found else None) or ():
+    module_spec = importlib.util.find_spec(package) if package else None
+    for folder in (module_spec.submodule_search_locations if module_spec else None) or ():
         if Path(folder, path).exists():
             return str(Path(folder, path))
-    return shutil.which(balancer.name) or shutil.which(balancer.name, path=":".join(_SYSTEM))
+    return shutil.which(balancer.name) or shutil.which(balancer.name, path=":".join(_SBIN_DIRS))
 
 
 def ports(count: int, base_port: int, name: str) -> list[int]:
-    """Ports for so many endpoints, from `base_port` on; any that are free if it is 0. Raises ClusterError."""
+    """Return `count` ports from `base_port` upward, or any free ports if `base_port` is 0. Raises ClusterError."""
     try:
         return local_ports.free_ports(count, base_port, [name] * count)
     except ClusterError as error:
@@ -91,26 +91,26 @@ def ports(count: int, base_port: int, name: str) -> list[int]:
 
 
 def private_host(node: Node) -> str:
-    """The folder of its socket, if it has one; else its host."""
+    """Return the node's Unix socket directory if it has one, otherwise its host."""
     return (node.control.socket if isinstance(node.control, EmbeddedServer) else None) or node.host
 
 
 @contextlib.contextmanager
 def opened(balancer: DeclaredBalancer, mode: str, cluster: Cluster, logs: Path) -> Iterator[Workplace]:
-    """A new, empty folder for a balancer, for as long as the with-block; what runs there ends with it.
+    """Create an empty working directory for the with-block. On exit, stop its processes and remove it.
 
-    Its log is written to `logs`. Raises ClusterError if one of that name and mode runs in front of the cluster already.
+    The log is written to `logs`. Raises ClusterError if this balancer already runs in this mode for the cluster.
     """
     name, user = balancer.name, account.choose()
     log = logs.resolve() / f"{name}-{mode}.log"
-    folder = _folder(cluster, f"{name}-{mode}", user)
+    folder = _workdir_path(cluster, f"{name}-{mode}", user)
 
     def busy(process: str) -> ClusterError:
         running = f"{name} runs in front of cluster {cluster.name} already, in mode {mode} (process {process})"
         return ClusterError(running, remedy=advice("stop that one first"))
 
     with files.locked(folder.with_name(f".{folder.name}.lock"), busy):
-        owned_files.remove(folder)  # what a killed lab left
+        owned_files.remove(folder)  # left over if labkit was killed
         owned_files.make_folder(folder, user)
         log.parent.mkdir(parents=True, exist_ok=True)
         try:
@@ -119,8 +119,8 @@ def opened(balancer: DeclaredBalancer, mode: str, cluster: Cluster, logs: Path) 
             owned_files.remove(folder)
 
 
-def _folder(cluster: Cluster, name: str, user: Account) -> Path:
-    """Among the servers' folders, where there are any."""
+def _workdir_path(cluster: Cluster, name: str, user: Account) -> Path:
+    """Return the path of the working directory, next to the servers' directories if there are any."""
     recorded = state.read(paths.clusters(), cluster.name) if cluster.provider == EMBEDDED.name else None
     if recorded is not None:
         return recorded.servers / name
@@ -128,45 +128,50 @@ def _folder(cluster: Cluster, name: str, user: Account) -> Path:
 
 
 @contextlib.contextmanager
-def attended(place: Workplace, health: Mapping[int, str]) -> Iterator[None]:
-    """Have a program beside the balancer end it when this process has ended, and answer for the health of nodes.
+def attended(directory: Workplace, health: Mapping[int, str]) -> Iterator[None]:
+    """Run the sidecar process, which serves health checks and stops the balancer when this process exits.
 
-    `health`: port on which it is asked about a node -> that node's connection string. Raises ClusterError.
+    `health` maps each health check port to the connection string of its node. Raises ClusterError.
     """
-    with place.log.open("ab") as output:
+    with directory.log.open("ab") as output:
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "labkit.loadgen.routing.balancers"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=output,
-            start_new_session=True,  # Ctrl-C is for this process, which then ends the other
+            start_new_session=True,  # Ctrl-C reaches only this process, which then stops the sidecar
         )
     assert process.stdin is not None
     assert process.stdout is not None
     try:
-        # Passwords go this way: every user can read a command line.
-        asked = {"folder": str(place.folder), "ended_by": place.balancer.ended_by, "health": health}
-        process.stdin.write(f"{json.dumps(asked)}\n".encode())
+        # Send passwords over stdin, because every user can read a command line.
+        settings = {"folder": str(directory.folder), "ended_by": directory.balancer.ended_by, "health": health}
+        process.stdin.write(f"{json.dumps(settings)}\n".encode())
         process.stdin.flush()
-        if health:  # else there is nothing to wait for: it ends the balancer also if it finds the lab gone already
-            _check_started(process.stdout, place)
+        # Without health checks there is no need to wait: the sidecar stops the balancer even if labkit exits first.
+        if health:
+            _wait_for_sidecar(process.stdout, directory)
         yield
     finally:
-        end(place.folder, place.balancer.ended_by)
+        end(directory.folder, directory.balancer.ended_by)
         process.stdin.close()
         try:
-            process.wait(_STOPPED_S)
+            process.wait(_STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
         process.stdout.close()
 
 
-def _check_started(answer: IO[bytes], place: Workplace) -> None:
-    if not select.select([answer], [], [], _STARTED_S)[0]:
-        raise ClusterError(f"timed out after {_STARTED_S:g} s waiting for the health checks of {place.balancer.name}")
-    said: dict[str, Any] = json.loads(answer.readline() or '{"ended": true}')
-    if "error" in said:
-        raise LabkitError.from_dict(said["error"])
-    if said:
-        raise ClusterError("its health checks ended while they were starting", log_tail=files.tail(place.log, 20))
+def _wait_for_sidecar(stdout: IO[bytes], directory: Workplace) -> None:
+    if not select.select([stdout], [], [], _START_TIMEOUT_S)[0]:
+        raise ClusterError(
+            f"timed out after {_START_TIMEOUT_S:g} s waiting for the health checks of {directory.balancer.name}"
+        )
+    reply: dict[str, Any] = json.loads(stdout.readline() or '{"ended": true}')
+    if "error" in reply:
+        raise LabkitError.from_dict(reply["error"])
+    if reply:
+        raise ClusterError(
+            "the balancer's health check process exited during startup", log_tail=files.tail(directory.log, 20)
+        )

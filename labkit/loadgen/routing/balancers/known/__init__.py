@@ -1,4 +1,4 @@
-"""The balancers that labkit knows: every file here declares one, as `BALANCER`. None imports psycopg."""
+"""The supported balancers. Each module here declares one as `BALANCER`, and must not import psycopg."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pkgutil
 
 from labkit.loadgen.routing.balancers.declared import DeclaredBalancer
 
-_FOUND: list[DeclaredBalancer] = [
+_SPECS: list[DeclaredBalancer] = [
     importlib.import_module(f"{__name__}.{file.name}").BALANCER for file in pkgutil.iter_modules(__path__)
 ]
-BALANCERS = {each.name: each for each in sorted(_FOUND, key=lambda each: each.position)}
+BALANCERS = {spec.name: spec for spec in sorted(_SPECS, key=lambda spec: spec.position)}

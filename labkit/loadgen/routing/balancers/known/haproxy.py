@@ -1,4 +1,4 @@
-"""HAProxy: forwards TCP connections. It asks each node for its role, and so follows a failover."""
+"""HAProxy as a TCP proxy. It detects each node's role by HTTP health checks, and so follows a failover."""
 
 from __future__ import annotations
 
@@ -7,20 +7,23 @@ from collections.abc import Iterator
 
 from labkit.loadgen.routing.balancers.declared import ADMIN, Backend, DeclaredBalancer, Frontend, Plan, Program
 
-_FILE = "haproxy.cfg"
+_CONFIG_FILE = "haproxy.cfg"
 
 
-def _programs(plan: Plan) -> Iterator[Program]:
-    head = _TEXT.format(admin=ADMIN, most=2 * plan.connections + 10, connections=plan.connections)
-    yield Program(["-db", "-f", _FILE], {_FILE: head + "".join(_endpoint(each, plan) for each in plan.endpoints)})
+def _build_processes(plan: Plan) -> Iterator[Program]:
+    head = _TEXT.format(admin=ADMIN, max_total=2 * plan.connections + 10, connections=plan.connections)
+    yield Program(
+        ["-db", "-f", _CONFIG_FILE],
+        {_CONFIG_FILE: head + "".join(_listen_section(endpoint, plan) for endpoint in plan.endpoints)},
+    )
 
 
-def _look(plan: Plan) -> Iterator[Backend]:
-    """From management.txt, "show stat"."""
-    with plan.admin() as connection:
-        connection.sendall(b"show stat -1 4 -1\n")  # of all proxies, the servers
-        with connection.makefile(encoding="utf-8") as answer:
-            rows = list(csv.DictReader(line for line in answer if line.strip()))
+def _list_backends(plan: Plan) -> Iterator[Backend]:
+    """Read the backends with "show stat" on the admin socket (see HAProxy's management.txt)."""
+    with plan.connect_admin_socket() as connection:
+        connection.sendall(b"show stat -1 4 -1\n")  # all proxies, server rows only
+        with connection.makefile(encoding="utf-8") as response:
+            rows = list(csv.DictReader(line for line in response if line.strip()))
     for row in rows:
         checked = row["check_status"].strip("* ") not in ("", "INI")
         yield Backend(row["# pxname"], row["svname"], int(row["scur"]), row["status"].startswith("UP"), checked)
@@ -37,12 +40,12 @@ BALANCER = DeclaredBalancer(
     routes=("roundrobin", "leastconn"),
     default_routes=("roundrobin", "leastconn"),
     health_checks="http",
-    programs=_programs,
-    look=_look,
+    programs=_build_processes,
+    look=_list_backends,
 )
 
 
-def _endpoint(endpoint: Frontend, plan: Plan) -> str:
+def _listen_section(endpoint: Frontend, plan: Plan) -> str:
     servers = [
         f"    server {node.name} {node.host}:{node.port} check port {plan.health[node.name]}" for node in plan.nodes
     ]
@@ -60,12 +63,12 @@ def _endpoint(endpoint: Frontend, plan: Plan) -> str:
     )
 
 
-# A connection that fails is tried again with another server, at once. One that stands stays until either end closes it,
-# or its server is no longer what the endpoint leads to: then it is closed, so that clients do not stay with an old
-# primary. Idle connections of a pool are no fault: the system's keepalives find those whose other end is gone.
+# A failed connection attempt is retried immediately on another server. An established connection stays open until
+# either end closes it or its server fails the endpoint's health check, so that clients leave an old primary. The idle
+# timeouts are long because pooled connections are often idle; TCP keepalives detect dead peers.
 _TEXT = """\
 global
-    maxconn {most}
+    maxconn {max_total}
     log stderr format iso daemon notice
     stats socket unix@{admin} mode 600 level user
 

@@ -1,8 +1,8 @@
-"""PgBouncer: keeps connections to servers open and lends them to clients. It knows neither roles nor lag.
+"""PgBouncer, a connection pooler. It detects neither roles nor lag.
 
-Its own way to spread connections, a list of hosts, has one port for all of them (pgbouncer(5), `host` and `port`), and
-labkit's servers have one address and a port each. So there is one PgBouncer for each replica, as people run one beside
-each server, and all listen on one port: the kernel gives every new connection to one of them (`so_reuseport`).
+PgBouncer can balance over a list of hosts, but only if they share a port (pgbouncer(5), `host` and `port`), whereas
+labkit's servers share an address and differ in port. So labkit runs one PgBouncer per replica, as is common in
+production. All listen on the same port, and the kernel assigns each new connection to one of them (`so_reuseport`).
 """
 
 from __future__ import annotations
@@ -15,58 +15,58 @@ from labkit._internal.remedies import advice
 from labkit.errors import ProviderUnavailable
 from labkit.loadgen.routing.balancers.declared import READ, Backend, DeclaredBalancer, Plan, Program, Upstream, quoted
 
-_PREPARES = (1, 21)
-_UNPREPARED = "transaction-unprepared"
+_PREPARED_STATEMENTS_SINCE = (1, 21)
+_UNPREPARED_MODE = "transaction-unprepared"
 """The mode for clients that use no prepared statements."""
-_STATEMENTS = 200
+_MAX_PREPARED_STATEMENTS = 200
 
 
-def _check(version: str, mode: str) -> None:
+def _check_supported(version: str, mode: str) -> None:
     if sys.platform != "linux":
-        raise ProviderUnavailable("only Linux shares the connections to one port out among several PgBouncers")
-    if mode == "transaction" and tuple(map(int, version.split(".")[:2])) < _PREPARES:
+        raise ProviderUnavailable("only Linux balances the connections to one port across several PgBouncers")
+    if mode == "transaction" and tuple(map(int, version.split(".")[:2])) < _PREPARED_STATEMENTS_SINCE:
         raise ProviderUnavailable(
             f"PgBouncer {version} has no prepared statements in transaction pooling; "
-            f"{'.'.join(map(str, _PREPARES))} and later have",
+            f"{'.'.join(map(str, _PREPARED_STATEMENTS_SINCE))} and later have",
             remedy=[
                 advice("install a newer one, such as that of apt.postgresql.org"),
-                advice(f"use mode {_UNPREPARED}, and clients that prepare nothing"),
+                advice(f"use mode {_UNPREPARED_MODE}, and clients that prepare nothing"),
             ],
         )
 
 
-def _programs(plan: Plan) -> Iterator[Program]:
-    """Reads go to those that are replicas now, whatever becomes of them."""
+def _build_processes(plan: Plan) -> Iterator[Program]:
+    """Yield one PgBouncer per current replica. The set does not change when roles change later."""
     for node in plan.replicas:
-        # Each has files of its own: one that reads a file while it is written for the next knows no users.
+        # Separate files per process: one that read a shared auth_file while it was rewritten would find no users.
         file, users = f"{node.name}.ini", f"{node.name}.users"
-        text = _TEXT.format(
+        text = _CONFIG_TEMPLATE.format(
             database=node.app["dbname"],
             server=quoted(node.private_host),
             server_port=node.port,
             host=plan.host,
             port=plan.port,
-            console=_console(node, plan),
+            console=_console_socket(node, plan),
             users=users,
             admin=node.admin["user"],
             mode=plan.mode.partition("-")[0],
             connections=plan.connections,
             clients=plan.connections * 10,
             tls=node.app.get("sslmode", "prefer"),
-            prepared=f"max_prepared_statements = {_STATEMENTS}" if plan.mode == "transaction" else "",
+            prepared=f"max_prepared_statements = {_MAX_PREPARED_STATEMENTS}" if plan.mode == "transaction" else "",
         )
-        passwords = "\n".join(f'"{each["user"]}" "{each.get("password", "")}"' for each in (node.app, node.admin))
+        passwords = "\n".join(f'"{login["user"]}" "{login.get("password", "")}"' for login in (node.app, node.admin))
         yield Program([file], {file: text, users: passwords}, part=node.name)
 
 
-def _look(plan: Plan) -> Iterator[Backend]:
+def _list_backends(plan: Plan) -> Iterator[Backend]:
     for node in plan.replicas:
-        (servers,) = plan.ask("SHOW SERVERS", host=_console(node, plan), dbname="pgbouncer")
+        (servers,) = plan.ask("SHOW SERVERS", host=_console_socket(node, plan), dbname="pgbouncer")
         yield Backend(READ, node.name, len(servers))
 
 
-def _console(node: Upstream, plan: Plan) -> str:
-    """Where the console of one of several on a port is reached: a name that is no file (unix(7), abstract)."""
+def _console_socket(node: Upstream, plan: Plan) -> str:
+    """Return the abstract Unix socket (see unix(7)) that reaches the admin console of this node's PgBouncer."""
     return f"@labkit-{plan.port}-{node.name}"
 
 
@@ -76,21 +76,22 @@ BALANCER = DeclaredBalancer(
     position=3,
     package="pgbouncer",
     oldest=(1, 16),  # abstract sockets
-    modes=("session", "transaction", _UNPREPARED),  # for how long a client has a server's connection
+    modes=("session", "transaction", _UNPREPARED_MODE),  # how long a client keeps a server connection
     routes=("session",),
     default_routes=("session",),
     health_checks="none",
-    # From 1.23 other signals make it wait for its clients; it has nothing to give back. Windows only reads this.
+    # Since 1.23 other signals make it wait for clients, and it has nothing to clean up. Windows has no SIGKILL, but
+    # must be able to import this module.
     ended_by=getattr(signal, "SIGKILL", signal.SIGTERM),
-    programs=_programs,
-    look=_look,
-    check=_check,
+    programs=_build_processes,
+    look=_list_backends,
+    check=_check_supported,
 )
 
-# Passwords in plain text, in a file of its user's alone: with a SCRAM verifier it could not log in to its server. One
-# that is gone is tried again after 1 s, not 15; until then clients get an error at once, and those that wait already
-# after 5 s, not 120.
-_TEXT = """\
+# auth_file holds plaintext passwords, readable only by PgBouncer's user: with a SCRAM verifier it could not log in to
+# its server. A server that is down is retried after 1 s instead of 15. Until then new clients get an error at once,
+# and waiting clients after 5 s instead of 120.
+_CONFIG_TEMPLATE = """\
 [databases]
 {database} = host={server} port={server_port} dbname={database}
 

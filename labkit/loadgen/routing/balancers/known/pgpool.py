@@ -1,4 +1,4 @@
-"""Pgpool-II: reads each statement, and sends what only reads to a replica. It asks the servers for their roles."""
+"""Pgpool-II, which parses statements and sends read-only ones to a replica. It detects the nodes' roles by SQL."""
 
 from __future__ import annotations
 
@@ -17,46 +17,46 @@ from labkit.loadgen.routing.balancers.declared import (
     quoted,
 )
 
-_SPARE = 3
-"""The number of processes for connections that ask about its state."""
-_FILE, _USERS, _RULES, _COMMANDS = "pgpool.conf", "pool_passwd", "pool_hba.conf", "pcp.conf"
-_WRITER = "labkit-write"
-"""One port is for everything: a client with this application name is sent only to the primary, with its reads too."""
+_ADMIN_CONNECTIONS = 3
+"""The number of extra child processes for connections that query Pgpool-II's status."""
+_CONFIG_FILE, _PASSWORD_FILE, _HBA_FILE, _PCP_FILE = "pgpool.conf", "pool_passwd", "pool_hba.conf", "pcp.conf"
+_WRITER_APP_NAME = "labkit-write"
+"""The application_name whose statements, reads included, all go to the primary. Reads and writes share one port."""
 
 
-def _programs(plan: Plan) -> Iterator[Program]:
-    """With `max_lag_bytes` the primary answers reads that a replica is too far behind for."""
+def _build_processes(plan: Plan) -> Iterator[Program]:
+    """Yield the Pgpool-II process. With `max_lag_bytes`, the primary serves the reads of a replica that lags more."""
     app, admin = plan.nodes[0].app, plan.nodes[0].admin
-    text = _TEXT.format(
+    text = _CONFIG_TEMPLATE.format(
         host=plan.host,
         port=plan.port,
         sockets="socket_dir" if plan.version.startswith("4.3.") else "unix_socket_directories",
-        connections=2 * plan.connections + _SPARE,  # reads and writes come to one port
+        connections=2 * plan.connections + _ADMIN_CONNECTIONS,  # reads and writes share one port
         statement="on" if plan.mode == "statement" else "off",
         database=app["dbname"],
         app=app["user"],
         admin=admin["user"],
-        writer=_WRITER,
+        writer=_WRITER_APP_NAME,
         delay=plan.max_lag_bytes or 0,
-        users=_USERS,
+        users=_PASSWORD_FILE,
     )
     files = {
-        _FILE: text + "".join(_backend(number, node) for number, node in enumerate(plan.nodes)),
-        _USERS: "\n".join(f"{each['user']}:TEXT{each.get('password', '')}" for each in (app, admin)),
-        _RULES: f"host all all {plan.host}/32 scram-sha-256",
-        _COMMANDS: "",
+        _CONFIG_FILE: text + "".join(_backend_settings(number, node) for number, node in enumerate(plan.nodes)),
+        _PASSWORD_FILE: "\n".join(f"{login['user']}:TEXT{login.get('password', '')}" for login in (app, admin)),
+        _HBA_FILE: f"host all all {plan.host}/32 scram-sha-256",
+        _PCP_FILE: "",
     }
-    yield Program(["-n", "-D", "-f", _FILE, "-a", _RULES, "-F", _COMMANDS], files)
+    yield Program(["-n", "-D", "-f", _CONFIG_FILE, "-a", _HBA_FILE, "-F", _PCP_FILE], files)
 
 
-def _look(plan: Plan) -> Iterator[Backend]:
-    """It has checked the nodes when it has found the primary."""
-    nodes, pools = plan.ask("SHOW POOL_NODES", "SHOW POOL_POOLS", application_name=_WRITER)
-    held = Counter(row["backend_id"] for row in pools if int(row["pool_backendpid"]))
+def _list_backends(plan: Plan) -> Iterator[Backend]:
+    """Read the backends with SHOW POOL_NODES. They count as checked once Pgpool-II has found the primary."""
+    nodes, pools = plan.ask("SHOW POOL_NODES", "SHOW POOL_POOLS", application_name=_WRITER_APP_NAME)
+    connections = Counter(row["backend_id"] for row in pools if int(row["pool_backendpid"]))
     checked = any(row["role"] == "primary" and row["status"] == "up" for row in nodes)
     for node, row in zip(plan.nodes, nodes, strict=True):
         endpoint = WRITE if row["role"] == "primary" else READ
-        yield Backend(endpoint, node.name, held[row["node_id"]], row["status"] == "up", checked)
+        yield Backend(endpoint, node.name, connections[row["node_id"]], row["status"] == "up", checked)
 
 
 BALANCER = DeclaredBalancer(
@@ -65,18 +65,18 @@ BALANCER = DeclaredBalancer(
     position=4,
     package="pgpool2",
     oldest=(4, 3),
-    modes=("session", "statement"),  # for how long a client keeps its replica
+    modes=("session", "statement"),  # how long a client keeps its replica
     routes=("session",),
     default_routes=("session",),
     health_checks="sql",
-    writer={"application_name": _WRITER},
-    ended_by=signal.SIGINT,  # it gives back its shared memory then, and does not wait for its clients
-    programs=_programs,
-    look=_look,
+    writer={"application_name": _WRITER_APP_NAME},
+    ended_by=signal.SIGINT,  # fast shutdown: releases shared memory and does not wait for clients
+    programs=_build_processes,
+    look=_list_backends,
 )
 
 
-def _backend(number: int, node: Upstream) -> str:
+def _backend_settings(number: int, node: Upstream) -> str:
     settings = {
         "hostname": quoted(node.private_host),
         "port": str(node.port),
@@ -87,9 +87,9 @@ def _backend(number: int, node: Upstream) -> str:
     return "".join(f"backend_{name}{number} = {value}\n" for name, value in settings.items())
 
 
-# A single error detaches no server (failover_on_backend_error), as a session that an administrator ends is one too. Its
-# health checks do, and it takes one back as soon as that streams from the primary again. It promotes none.
-_TEXT = """\
+# failover_on_backend_error is off, because a session that an administrator terminates also counts as an error. Only
+# health checks detach a server, which is reattached once it streams from the primary again. Pgpool-II never promotes.
+_CONFIG_TEMPLATE = """\
 backend_clustering_mode = 'streaming_replication'
 listen_addresses = '{host}'
 port = {port}
