@@ -1,7 +1,7 @@
-"""An HTTP service over a cluster, as a team would run one: the reads, a pool of connections to every node, metrics.
+"""A typical HTTP service in front of a cluster: read endpoints, a connection pool per node, and Prometheus metrics.
 
-`running(spec, log)` starts it in a process of its own. That process imports little beside the web framework, the
-database driver and these modules: it is measured, and an image that holds nothing else can run it.
+`run_service(spec, log)` starts it in a separate process. That process imports little besides the web framework, the
+database driver and this package, because its resource use is measured and it must run in a minimal container image.
 """
 
 from labkit.loadgen.service.process import Service, running

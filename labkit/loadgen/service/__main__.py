@@ -1,9 +1,9 @@
-"""The service's own process: `python -m labkit.loadgen.service [FILE]`.
+"""The entry point of the service process: `python -m labkit.loadgen.service [FILE]`.
 
-FILE holds a ServiceSpec as JSON; that service starts whatever its nodes do, and serves from those that answer. Without
-FILE the spec is the first line of standard input, and the end of that input is the end of whoever started the service,
-however it ended: the service then stops as it does on SIGTERM, after the requests that it has. On standard output it
-says one line of JSON, `{"url": …}` or `{"error": …}`.
+FILE holds a ServiceSpec as JSON. The service then starts even if nodes are down, and uses those that respond. Without
+FILE, the spec is the first line of standard input, and end of input means that the parent has exited: the service then
+finishes the requests in flight and stops, as on SIGTERM. It prints one line of JSON to standard output, `{"url": …}` or
+`{"error": …}`.
 """
 
 from __future__ import annotations
@@ -34,51 +34,51 @@ from labkit.loadgen.service.nodes import NodePools
 from labkit.loadgen.service.spec import ServiceSpec
 
 DRAIN_S = 5
-"""How long requests that are under way may take after SIGTERM."""
+"""The time that requests in flight get to finish after SIGTERM."""
 
 
-class _Server(uvicorn.Server):
-    """Says when it serves."""
+class _AnnouncingServer(uvicorn.Server):
+    """A uvicorn server that prints its URL once it accepts requests."""
 
-    def __init__(self, config: uvicorn.Config, say: TextIO, url: str) -> None:
+    def __init__(self, config: uvicorn.Config, status_out: TextIO, url: str) -> None:
         super().__init__(config)
-        self._say, self._url = say, url
+        self._status_out, self._url = status_out, url
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
-        _tell(self._say, {"url": self._url})
+        _print_status(self._status_out, {"url": self._url})
 
 
 def main() -> int:
-    """Serve until SIGTERM, Ctrl-C or the parent's end. Returns the exit code."""
-    say = os.fdopen(os.dup(1), "w", encoding="utf-8")
-    os.dup2(2, 1)  # whatever else is printed is no answer
+    """Serve until SIGTERM, Ctrl-C or the parent's exit, and return the exit code."""
+    status_out = os.fdopen(os.dup(1), "w", encoding="utf-8")
+    os.dup2(2, 1)  # send all other output to stderr, so that stdout carries only the status line
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s", level=logging.INFO)
-    # To uvicorn every bad request is a warning, to asyncpg's pools every attempt at a node that is away.
+    # uvicorn warns about every bad request, and asyncpg about every connection attempt to a node that is down.
     for name in ("uvicorn", "asyncpg"):
         logging.getLogger(name).setLevel(logging.ERROR)
-    # uvicorn raises the signal once more after it has stopped, for the handler of before.
+    # After shutting down, uvicorn re-raises the signal for the previously installed handler.
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, _already_stopped)
+        signal.signal(number, _ignore_signal)
     try:
-        spec = _from_file(sys.argv[1]) if len(sys.argv) > 1 else ServiceSpec.from_json(sys.stdin.readline())
-        with _listening(spec) as listener, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(_serve(spec, listener, say, with_parent=len(sys.argv) == 1))
+        spec = _load_spec(sys.argv[1]) if len(sys.argv) > 1 else ServiceSpec.from_json(sys.stdin.readline())
+        with _listen(spec) as listener, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(_serve(spec, listener, status_out, with_parent=len(sys.argv) == 1))
     except LabkitError as error:
-        _tell(say, {"error": error.as_dict()})
-        if len(sys.argv) > 1:  # else the parent says it
+        _print_status(status_out, {"error": error.as_dict()})
+        if len(sys.argv) > 1:  # otherwise the parent reports the error
             logging.getLogger("labkit.service").error("%s", error)
         return error.exit_code
     return 0
 
 
-async def _serve(spec: ServiceSpec, listener: socket.socket, say: TextIO, *, with_parent: bool) -> None:
+async def _serve(spec: ServiceSpec, listener: socket.socket, status_out: TextIO, *, with_parent: bool) -> None:
     metrics = Metrics()
     nodes = NodePools(spec, statements(), metrics)
     if with_parent:
         await nodes.open()
     else:
-        nodes.open_as_they_come()
+        nodes.open_in_background()
     try:
         host, port = listener.getsockname()[:2]
         config = uvicorn.Config(
@@ -93,10 +93,10 @@ async def _serve(spec: ServiceSpec, listener: socket.socket, say: TextIO, *, wit
             timeout_keep_alive=75,
             timeout_graceful_shutdown=DRAIN_S,
         )
-        # Requests make no cycles. With a thousand under way, looking for some took 6 % of the service's CPU.
+        # Requests create no reference cycles. With 1,000 in flight, the cycle collector used 6 % of the service's CPU.
         gc.freeze()
         gc.set_threshold(200_000, 20, 100)
-        server = _Server(config, say, f"http://{f'[{host}]' if ':' in host else host}:{port}")
+        server = _AnnouncingServer(config, status_out, f"http://{f'[{host}]' if ':' in host else host}:{port}")
         if with_parent:
             threading.Thread(target=_stop_with_parent, args=(server,), name="labkit-parent", daemon=True).start()
         await server.serve([listener])
@@ -104,25 +104,25 @@ async def _serve(spec: ServiceSpec, listener: socket.socket, say: TextIO, *, wit
         await nodes.close()
 
 
-def _from_file(path: str) -> ServiceSpec:
-    """Raises BadInput."""
+def _load_spec(path: str) -> ServiceSpec:
+    """Read a ServiceSpec from a JSON file. Raises BadInput."""
     try:
         return ServiceSpec.from_json(Path(path).read_text(encoding="utf-8"))
     except (OSError, ValueError, TypeError, KeyError) as error:
         raise BadInput(f"{path} holds no description of a service: {error}") from error
 
 
-def _listening(spec: ServiceSpec) -> socket.socket:
-    """The socket that it will serve on. Raises BadInput."""
+def _listen(spec: ServiceSpec) -> socket.socket:
+    """Create the listening socket. Raises BadInput."""
     try:
         family = socket.getaddrinfo(spec.host, spec.port, type=socket.SOCK_STREAM)[0][0]
         return socket.create_server((spec.host, spec.port), family=family, backlog=2048)
     except (OSError, UnicodeError) as error:
         if not isinstance(error, OSError) or isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
-            helps = advice("127.0.0.1 is for this machine alone, 0.0.0.0 for everybody who reaches it")
-            raise BadInput(f"host: {spec.host!r} is not an address of this machine", remedy=helps) from error
-        helps = advice("name another port; 0 takes a free one")
-        raise BadInput(f"port {spec.port} of {spec.host} cannot be used: {error.strerror}", remedy=helps) from error
+            remedy = advice("use 127.0.0.1 for local clients only, or 0.0.0.0 for all interfaces")
+            raise BadInput(f"host: {spec.host!r} is not an address of this machine", remedy=remedy) from error
+        remedy = advice("name another port; 0 takes a free one")
+        raise BadInput(f"port {spec.port} of {spec.host} cannot be used: {error.strerror}", remedy=remedy) from error
 
 
 def _stop_with_parent(server: uvicorn.Server) -> None:
@@ -131,11 +131,11 @@ def _stop_with_parent(server: uvicorn.Server) -> None:
     server.should_exit = True
 
 
-def _tell(say: TextIO, what: dict[str, object]) -> None:
-    print(json.dumps(what), file=say, flush=True)
+def _print_status(status_out: TextIO, status: dict[str, object]) -> None:
+    print(json.dumps(status), file=status_out, flush=True)
 
 
-def _already_stopped(number: int, frame: FrameType | None) -> None:
+def _ignore_signal(number: int, frame: FrameType | None) -> None:
     del number, frame
 
 

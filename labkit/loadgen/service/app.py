@@ -1,6 +1,6 @@
-"""The HTTP interface: the read workloads that have an endpoint, and what tells how the service is.
+"""The service's HTTP routes: an endpoint for each read workload, plus health, readiness, metrics and API docs.
 
-Written with Starlette, which costs a request half of what FastAPI does (docs/service.md).
+It uses Starlette, whose overhead per request is half that of FastAPI (docs/service.md).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.routing import Route, Router
 
-from labkit.loadgen.service import docs, openapi
+from labkit.loadgen.service import openapi
 from labkit.loadgen.service.metrics import Metrics
 from labkit.loadgen.service.nodes import NodePools
 from labkit.loadgen.service.pool import Away
@@ -31,18 +31,18 @@ logger = logging.getLogger("labkit.service")
 
 RETRY_AFTER_S = 1
 
-_Answer = Callable[[Request], Awaitable[Response]]
+_Handler = Callable[[Request], Awaitable[Response]]
 
 
 def statements() -> list[str]:
-    """What every connection prepares."""
-    return [_statement(name) for name in SERVED]
+    """Return the statements that every connection prepares."""
+    return [_workload_sql(name) for name in SERVED]
 
 
 def make_app(nodes: NodePools, metrics: Metrics) -> Router:
-    """The application over nodes that are open."""
+    """Build the ASGI application on top of open node pools."""
     document = openapi.document()
-    page = docs.page(document)
+    page = openapi.render_docs_page(document)
 
     async def health(request: Request) -> Response:
         del request
@@ -50,8 +50,8 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
 
     async def ready(request: Request) -> Response:
         del request
-        states = {pool.name: pool.away or pool.behind or "ready" for pool in nodes.pools}
-        if all(pool.away for pool in nodes.pools):
+        states = {pool.name: pool.down_reason or pool.lag_reason or "ready" for pool in nodes.pools}
+        if all(pool.down_reason for pool in nodes.pools):
             reasons = "; ".join(f"{name}: {why}" for name, why in states.items())
             return _unavailable(f"no node answers: {reasons or 'none exists yet'}")
         return JSONResponse({"nodes": states})
@@ -59,7 +59,7 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
     async def read_metrics(request: Request) -> Response:
         try:
             encoder, content_type = choose_encoder(request.headers.get("accept", ""))
-        except (TypeError, ValueError):  # it compares versions, of whatever they are made
+        except (TypeError, ValueError):  # choose_encoder fails on malformed version numbers in the Accept header
             encoder, content_type = choose_encoder("")
         return Response(encoder(metrics.registry), headers={"Content-Type": content_type})
 
@@ -71,9 +71,9 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
         del request
         return HTMLResponse(page)
 
-    reads = {name: _reading(nodes, _statement(name), each) for name, each in SERVED.items()}
-    # Sorted, /v1/user/search comes before /v1/user/{id}, which would take `search` for an id.
-    paths = dict(sorted((path, reads[name]) for name, each in SERVED.items() for path in each.paths)) | {
+    reads = {name: _make_read_handler(nodes, _workload_sql(name), served) for name, served in SERVED.items()}
+    # Sorting puts /v1/user/search before /v1/user/{id}, which would otherwise match `search` as an id.
+    paths = dict(sorted((path, reads[name]) for name, served in SERVED.items() for path in served.paths)) | {
         "/health": health,
         "/ready": ready,
         "/metrics": read_metrics,
@@ -81,77 +81,79 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
         "/docs": read_docs,
     }
 
-    def endpoint(path: str, answer: _Answer) -> TimedEndpoint:
-        return TimedEndpoint(path, answer, _explanation, metrics.requests)
+    def endpoint(path: str, handler: _Handler) -> TimedEndpoint:
+        return TimedEndpoint(path, handler, _error_response, metrics.requests)
 
-    # Paths that lead nowhere are one route in the metrics: a stranger must not be able to make series.
+    # All unknown paths share one route label in the metrics, so that clients cannot create new time series.
     return Router(
-        [Route(path, endpoint(path, answer)) for path, answer in paths.items()],
+        [Route(path, endpoint(path, handler)) for path, handler in paths.items()],
         redirect_slashes=False,  # a redirect would send a client to whatever host the request names
-        default=endpoint("none", _nowhere),
+        default=endpoint("none", _not_found),
     )
 
 
-def _statement(name: str) -> str:
-    """The statement of a workload; of a list, its last argument says how many rows are wanted."""
+def _workload_sql(name: str) -> str:
+    """Return a workload's SQL. For endpoints that return a list, append a LIMIT parameter."""
     read = READS[name]
     if SERVED[name].one:
         return read.statement
     return f"SELECT * FROM ({read.statement}) AS found LIMIT ${len(read.types) + 1}"
 
 
-def _reading(nodes: NodePools, statement: str, endpoint: Endpoint) -> _Answer:
-    """What answers the requests of a workload."""
-    checked = TypeAdapter(openapi.request_model(endpoint)).validate_python
+def _make_read_handler(nodes: NodePools, statement: str, endpoint: Endpoint) -> _Handler:
+    """Return the request handler for a workload's endpoint."""
+    validate = TypeAdapter(openapi.request_model(endpoint)).validate_python
     has_query = any(f"{{{name}}}" not in path for name in endpoint.parameters for path in endpoint.paths)
 
-    async def one(request: Request) -> Response:
-        given = {**request.query_params, **request.path_params} if has_query else request.path_params
-        values = vars(checked(given)).values()
+    async def get_one(request: Request) -> Response:
+        params = {**request.query_params, **request.path_params} if has_query else request.path_params
+        values = vars(validate(params)).values()
         rows = await nodes.read(statement, *endpoint.arguments(*values), timing=request.scope[KEY])
         if not rows:
-            named = " ".join(given[name] for name in endpoint.parameters)
-            return _problem(404, f"there is no {endpoint.row.__name__.lower()} {named}")
-        return Response(to_json(_plain(rows[0])), media_type="application/json")
+            key = " ".join(params[name] for name in endpoint.parameters)
+            return _json_error(404, f"there is no {endpoint.row.__name__.lower()} {key}")
+        return Response(to_json(_row_to_dict(rows[0])), media_type="application/json")
 
-    async def several(request: Request) -> Response:
-        *values, limit = vars(checked({**request.query_params, **request.path_params})).values()
+    async def get_list(request: Request) -> Response:
+        *values, limit = vars(validate({**request.query_params, **request.path_params})).values()
         rows = await nodes.read(statement, *endpoint.arguments(*values), limit + 1, timing=request.scope[KEY])
-        said = {"X-Limit": str(limit), "X-Truncated": "true" if len(rows) > limit else "false"}
-        return Response(to_json([_plain(row) for row in rows[:limit]]), media_type="application/json", headers=said)
+        headers = {"X-Limit": str(limit), "X-Truncated": "true" if len(rows) > limit else "false"}
+        return Response(
+            to_json([_row_to_dict(row) for row in rows[:limit]]), media_type="application/json", headers=headers
+        )
 
-    return one if endpoint.one else several
+    return get_one if endpoint.one else get_list
 
 
-async def _nowhere(request: Request) -> Response:
+async def _not_found(request: Request) -> Response:
     del request
     raise HTTPException(404)
 
 
-def _plain(row: Any) -> dict[str, Any]:
-    """A row as it is, for the database has typed it; but asyncpg's UUIDs, which pydantic takes long to recognize."""
-    return {**row, "id": str(found)} if isinstance(found := row.get("id"), UUID) else dict(row)
+def _row_to_dict(row: Any) -> dict[str, Any]:
+    """Convert a row to a dict without validating it. Stringify asyncpg's UUIDs, which pydantic serialises slowly."""
+    return {**row, "id": str(row_id)} if isinstance(row_id := row.get("id"), UUID) else dict(row)
 
 
-def _explanation(request: Request, error: Exception) -> Response:
-    """The answer to a request that led to an error."""
+def _error_response(request: Request, error: Exception) -> Response:
+    """Map an exception to an HTTP error response."""
     match error:
         case ValidationError():
-            return _problem(400, "; ".join(f"{problem['loc'][-1]}: {problem['msg']}" for problem in error.errors()))
+            return _json_error(400, "; ".join(f"{problem['loc'][-1]}: {problem['msg']}" for problem in error.errors()))
         case HTTPException():
-            return _problem(error.status_code, error.detail, error.headers)
+            return _json_error(error.status_code, error.detail, error.headers)
         case Away():
             return _unavailable(str(error))
         case asyncpg.PostgresError():
             logger.error("%s: %s", request.url.path, error)
             return _unavailable("the database refused the query")
     logger.error("%s", request.url.path, exc_info=error)
-    return _problem(500, "internal error")
+    return _json_error(500, "internal error")
 
 
-def _problem(status: int, message: str, headers: Mapping[str, str] | None = None) -> Response:
+def _json_error(status: int, message: str, headers: Mapping[str, str] | None = None) -> Response:
     return JSONResponse({"message": message}, status, headers)
 
 
 def _unavailable(message: str) -> Response:
-    return _problem(503, message, {"Retry-After": str(RETRY_AFTER_S)})
+    return _json_error(503, message, {"Retry-After": str(RETRY_AFTER_S)})

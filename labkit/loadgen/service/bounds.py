@@ -1,4 +1,4 @@
-"""What one HTTP client may take: uvicorn reads heads of any length, and waits for its clients without end."""
+"""Size and time limits for HTTP clients. By itself, uvicorn accepts headers of any length and waits indefinitely."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ from labkit.loadgen.service.app import RETRY_AFTER_S
 from labkit.loadgen.service.spec import ServiceSpec
 
 MOST_HEAD_BYTES = 32_768
-"""The largest size of a request line and its headers."""
+"""The maximum combined size of a request line and its headers."""
 
 
-class _TooLarge(Exception):
-    """The head of a request is too long."""
+class _HeadersTooLarge(Exception):
+    """The request line and headers exceed the size limit."""
 
 
-class _InOnePiece:
-    """Where uvicorn writes an answer, until it is whole.
+class _BufferedTransport:
+    """A transport wrapper that buffers a response until it is complete.
 
-    uvicorn writes the head and the body apart: two system calls, two packets, and a client that wakes up twice.
+    uvicorn writes headers and body separately, which costs two system calls, two packets and two client wake-ups.
     """
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
-        self._pieces: list[bytes] = []
-        self.write, self.is_closing = self._pieces.append, transport.is_closing
+        self._chunks: list[bytes] = []
+        self.write, self.is_closing = self._chunks.append, transport.is_closing
 
     def flush(self) -> None:
-        if self._pieces:
-            self._transport.write(b"".join(self._pieces))
-            self._pieces.clear()
+        if self._chunks:
+            self._transport.write(b"".join(self._chunks))
+            self._chunks.clear()
 
     def close(self) -> None:
         self.flush()
@@ -42,47 +42,50 @@ class _InOnePiece:
 
 
 def bounded(spec: ServiceSpec) -> type[HttpToolsProtocol]:
-    """The protocol of a connection, which ends if its client sends too much, too slowly, or does not read.
+    """Return an HTTP protocol class that disconnects clients that send too much, send too slowly or do not read.
 
-    A client has `client_timeout_s` to send the head of its first request, to send one that it has begun, and to read
-    what it was sent. Between two requests it may be silent for as long as uvicorn's `timeout_keep_alive` says.
+    A client has `client_timeout_s` to send the headers of its first request, to finish a request that it has begun, and
+    to read a response. Between requests it may be idle for uvicorn's `timeout_keep_alive`.
     """
 
-    class Bounded(HttpToolsProtocol):
+    class LimitedProtocol(HttpToolsProtocol):
         _head_bytes = 0
         _in_head = True
-        _answering: RequestResponseCycle | None = None
-        _until_sent: asyncio.TimerHandle | None = None
-        _until_read: asyncio.TimerHandle | None = None
+        _active_cycle: RequestResponseCycle | None = None
+        _request_timer: asyncio.TimerHandle | None = None
+        _response_timer: asyncio.TimerHandle | None = None
 
         def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
             super().connection_made(transport)
-            self._answer = _InOnePiece(transport)
+            self._response_buffer = _BufferedTransport(transport)
             if len(self.connections) > spec.max_clients:
-                self._refuse(HTTPStatus.SERVICE_UNAVAILABLE, "too many clients are connected")
+                self._reject(HTTPStatus.SERVICE_UNAVAILABLE, "too many clients are connected")
             else:
-                self._until_sent = self._deadline()
+                self._request_timer = self._start_abort_timer()
 
         def connection_lost(self, exc: Exception | None) -> None:
-            for deadline in (self._until_sent, self._until_read):
+            for deadline in (self._request_timer, self._response_timer):
                 if deadline is not None:
                     deadline.cancel()
-            self._give_up_answer()
+            self._abandon_response()
             super().connection_lost(exc)
 
         def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
-            self._answering = cycle
-            cycle.transport = self._answer  # type: ignore[assignment]
+            self._active_cycle = cycle
+            cycle.transport = self._response_buffer  # type: ignore[assignment]
             super()._start_asgi_task(cycle, app)
 
         def on_response_complete(self) -> None:
-            self._answer.flush()
+            self._response_buffer.flush()
             super().on_response_complete()
 
-        def _give_up_answer(self) -> None:
-            """uvicorn tells only the last request that its client is gone: an earlier one would log a traceback."""
-            if self._answering is not None:
-                self._answering.disconnected = True
+        def _abandon_response(self) -> None:
+            """Mark the request in progress as disconnected.
+
+            uvicorn marks only the last pipelined request, so an earlier one would log a traceback.
+            """
+            if self._active_cycle is not None:
+                self._active_cycle.disconnected = True
 
         def data_received(self, data: bytes) -> None:
             self._head_bytes += len(data)
@@ -94,9 +97,9 @@ def bounded(spec: ServiceSpec) -> type[HttpToolsProtocol]:
             elif self._head_bytes > MOST_HEAD_BYTES:
                 self.send_400_response("")
                 return
-            # To uvicorn every byte ends the pause between two requests, also one that begins none.
-            if self._until_sent is None and (self._in_head or self.cycle.response_complete):
-                self._until_sent = self._deadline()
+            # Any byte cancels uvicorn's keep-alive timer, even one that does not start a request.
+            if self._request_timer is None and (self._in_head or self.cycle.response_complete):
+                self._request_timer = self._start_abort_timer()
 
         def on_message_begin(self) -> None:
             self._in_head = True
@@ -104,30 +107,30 @@ def bounded(spec: ServiceSpec) -> type[HttpToolsProtocol]:
 
         def on_headers_complete(self) -> None:
             self._in_head = False
-            if self._until_sent is not None:
-                self._until_sent.cancel()
-                self._until_sent = None
+            if self._request_timer is not None:
+                self._request_timer.cancel()
+                self._request_timer = None
             if self._head_bytes > MOST_HEAD_BYTES:
-                # It may have come with a body, or with the requests after it.
+                # The byte count may include a body or pipelined requests, so measure the headers themselves.
                 if len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > MOST_HEAD_BYTES:
-                    raise _TooLarge
+                    raise _HeadersTooLarge
                 self._head_bytes = 0
             super().on_headers_complete()
 
         def send_400_response(self, msg: str) -> None:
-            """Called for whatever the parser does not take; a callback that raises is among that."""
+            """Reject a request that failed to parse. uvicorn also calls this when a parser callback raises."""
             if self._head_bytes > MOST_HEAD_BYTES:
-                self._refuse(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, f"over {MOST_HEAD_BYTES} bytes of headers")
+                self._reject(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, f"over {MOST_HEAD_BYTES} bytes of headers")
             else:
-                self._refuse(HTTPStatus.BAD_REQUEST, msg)
+                self._reject(HTTPStatus.BAD_REQUEST, msg)
 
         def pause_writing(self) -> None:
             super().pause_writing()
-            self._until_read = self._deadline()
+            self._response_timer = self._start_abort_timer()
 
         def resume_writing(self) -> None:
-            if self._until_read is not None:
-                self._until_read.cancel()
+            if self._response_timer is not None:
+                self._response_timer.cancel()
             super().resume_writing()
 
         def timeout_keep_alive_handler(self) -> None:
@@ -136,13 +139,13 @@ def bounded(spec: ServiceSpec) -> type[HttpToolsProtocol]:
             else:
                 super().timeout_keep_alive_handler()
 
-        def _deadline(self) -> asyncio.TimerHandle:
+        def _start_abort_timer(self) -> asyncio.TimerHandle:
             return self.loop.call_later(spec.client_timeout_s, self.transport.abort)
 
-        def _refuse(self, status: HTTPStatus, message: str) -> None:
+        def _reject(self, status: HTTPStatus, message: str) -> None:
             if self.transport.is_closing():
                 return
-            self._give_up_answer()
+            self._abandon_response()
             body = json.dumps({"message": message})
             lines: list[Any] = [f"HTTP/1.1 {status.value} {status.phrase}", "content-type: application/json"]
             lines += [f"content-length: {len(body)}", "connection: close"]
@@ -151,4 +154,4 @@ def bounded(spec: ServiceSpec) -> type[HttpToolsProtocol]:
             self.transport.write("\r\n".join([*lines, "", body]).encode())
             self.transport.close()
 
-    return Bounded
+    return LimitedProtocol

@@ -1,4 +1,4 @@
-"""Connecting with asyncpg by a connection string of libpq's."""
+"""Opening asyncpg connections from libpq connection strings."""
 
 from __future__ import annotations
 
@@ -13,67 +13,70 @@ import asyncpg
 from psycopg.conninfo import conninfo_to_dict
 
 _SCRAM = "scram-sha-256"
-_KNOWN = {
+_ASYNCPG_KEYWORDS = {
     *("host", "port", "dbname", "user", "password", "passfile", "service", "target_session_attrs"),
     *("sslmode", "sslcert", "sslkey", "sslpassword", "sslrootcert", "sslcrl", "sslnegotiation"),
     *("ssl_min_protocol_version", "ssl_max_protocol_version", "krbsrvname", "gsslib"),
-    *("application_name", "options"),  # these two are for the server
+    *("application_name", "options"),  # passed on to the server
 }
-"""The keywords that asyncpg reads. It would send any other to the server, as a setting."""
-_HEAD = struct.Struct("!ci")
-_STEPS = (10, 11, 12, 0)
+"""The libpq keywords that asyncpg understands. It would send any other keyword to the server as a setting."""
+_MESSAGE_HEADER = struct.Struct("!ci")
+_SCRAM_STEPS = (10, 11, 12, 0)
 """AuthenticationSASL, AuthenticationSASLContinue, AuthenticationSASLFinal, AuthenticationOk."""
-_LONGEST = 30_000  # of a message before the login, as in libpq
+_MAX_MESSAGE_BYTES = 30_000  # before authentication, as in libpq
 
 
 def dsn(conninfo: str) -> str:
-    """libpq's keywords as a URI for `connect`. Its fragment, which asyncpg does not read, is for `connect` itself."""
+    """Convert a libpq connection string to a URI for `connect`.
+
+    Options that `connect` implements itself go into the URI's fragment, which asyncpg ignores.
+    """
     given = conninfo_to_dict(conninfo)
-    known = {name: value for name, value in given.items() if name in _KNOWN}
-    own = {}
+    known = {name: value for name, value in given.items() if name in _ASYNCPG_KEYWORDS}
+    extras = {}
     if given.get("sslrootcert") == "system":
-        own["sslrootcert"] = known.pop("sslrootcert")
+        extras["sslrootcert"] = known.pop("sslrootcert")
     if given.get("require_auth") == _SCRAM and given.get("sslmode") == "disable":
-        own["require_auth"] = _SCRAM
-    # With TLS the certificate is checked against the name.
+        extras["require_auth"] = _SCRAM
+    # Prefer hostaddr, unless TLS needs the host name to verify the certificate.
     if given.get("hostaddr") and not (
-        "host" in given and (given.get("sslmode") == "verify-full" or "sslrootcert" in own)
+        "host" in given and (given.get("sslmode") == "verify-full" or "sslrootcert" in extras)
     ):
         known["host"] = given["hostaddr"]
-    return f"postgresql://?{urlencode(known)}#{urlencode(own)}"
+    return f"postgresql://?{urlencode(known)}#{urlencode(extras)}"
 
 
 async def connect(dsn: str, **options: Any) -> Any:
-    """asyncpg.connect, with what asyncpg lacks: the system's certificates, and `require_auth` where there is no TLS."""
-    own = dict(parse_qsl(urlsplit(dsn).fragment))
-    if "sslrootcert" in own:
+    """Call asyncpg.connect, adding support for `sslrootcert=system` and, without TLS, for `require_auth`."""
+    extras = dict(parse_qsl(urlsplit(dsn).fragment))
+    if "sslrootcert" in extras:
         options["ssl"] = ssl.create_default_context()
-    if "require_auth" in own:
+    if "require_auth" in extras:
         options["loop"] = _ScramLoop(asyncio.get_running_loop())
     return await asyncpg.connect(dsn, **options)
 
 
 class _ScramLoop:
-    """An event loop whose connections log in by SCRAM only: asyncpg itself gives its password to whoever asks."""
+    """An event loop proxy that enforces SCRAM. By itself, asyncpg sends its password to any server that requests it."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._loop, name)
-        setattr(self, name, found)  # asyncpg asks for a timer with every query
-        return found
+        attribute = getattr(self._loop, name)
+        setattr(self, name, attribute)  # cache it: asyncpg starts a timer for every query
+        return attribute
 
-    async def create_connection(self, make: Callable[[], Any], host: str, port: int) -> tuple[Any, Any]:
-        transport, login = await self._loop.create_connection(lambda: _ScramLogin(make()), host, port)
+    async def create_connection(self, protocol_factory: Callable[[], Any], host: str, port: int) -> tuple[Any, Any]:
+        transport, login = await self._loop.create_connection(lambda: _ScramLogin(protocol_factory()), host, port)
         return transport, login.client
 
 
 class _ScramLogin(asyncio.Protocol):
-    """Stands before asyncpg's protocol until the server has proved that it knows the password, then steps aside."""
+    """A filter in front of asyncpg's protocol that removes itself once the server has completed the SCRAM exchange."""
 
     def __init__(self, client: asyncio.Protocol) -> None:
-        self.client, self._steps, self._unread = client, list(_STEPS), b""
+        self.client, self._steps, self._unread = client, list(_SCRAM_STEPS), b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
@@ -84,14 +87,14 @@ class _ScramLogin(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._unread += data
-        while self._steps and len(self._unread) >= _HEAD.size:
-            kind, length = _HEAD.unpack_from(self._unread)
-            if length < _LONGEST and len(self._unread) <= length:
+        while self._steps and len(self._unread) >= _MESSAGE_HEADER.size:
+            kind, length = _MESSAGE_HEADER.unpack_from(self._unread)
+            if length < _MAX_MESSAGE_BYTES and len(self._unread) <= length:
                 return
             message, self._unread = self._unread[: length + 1], self._unread[length + 1 :]
             is_next = kind == b"R" and message[5:9] == self._steps.pop(0).to_bytes(4)
-            if not (4 < length < _LONGEST and (is_next or kind == b"E")):
-                self._refuse()
+            if not (4 < length < _MAX_MESSAGE_BYTES and (is_next or kind == b"E")):
+                self._reject_server()
                 return
             self.client.data_received(message)
         if not self._steps:
@@ -99,8 +102,8 @@ class _ScramLogin(asyncio.Protocol):
             if self._unread:
                 self.client.data_received(self._unread)
 
-    def _refuse(self) -> None:
-        # As the server's own refusal, of the class "connection exception": the real server may come back.
-        fields = b"SFATAL\0C08001\0Mwhat listens there does not log in by %s\0\0" % _SCRAM.encode()
-        self.client.data_received(_HEAD.pack(b"E", len(fields) + 4) + fields)
+    def _reject_server(self) -> None:
+        # Fake an ErrorResponse of class 08 (connection exception), which is retried: the real server may come back.
+        fields = b"SFATAL\0C08001\0Mthe server does not authenticate with %s\0\0" % _SCRAM.encode()
+        self.client.data_received(_MESSAGE_HEADER.pack(b"E", len(fields) + 4) + fields)
         self._transport.close()

@@ -1,4 +1,4 @@
-"""What Prometheus reads from the service: every pool, every query, every request."""
+"""The service's Prometheus metrics for connection pools, queries and HTTP requests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _BOUNDS_NS = [round(bound * 1e9) for bound in BUCKETS_S]
 
 
 class Durations:
-    """How often something took how long."""
+    """A histogram of durations with the bucket bounds BUCKETS_S."""
 
     __slots__ = ("_buckets", "_sum_ns")
 
@@ -28,13 +28,13 @@ class Durations:
         self._sum_ns += duration_ns
 
     def add_to(self, family: HistogramMetricFamily, node: str) -> None:
-        """Give it in the form that Prometheus reads: how many took at most each time."""
+        """Add this histogram to a Prometheus metric family, as cumulative bucket counts."""
         bounds = [*map(str, BUCKETS_S), "+Inf"]
         family.add_metric([node], list(zip(bounds, accumulate(self._buckets), strict=True)), self._sum_ns / 1e9)
 
 
 class NodeDurations(Collector):
-    """A histogram for each node. Two of prometheus_client's, which take locks, are 5 % of what a request costs."""
+    """A lock-free histogram per node. Two of prometheus_client's locking histograms cost 5 % of a request's CPU."""
 
     def __init__(self, name: str, text: str, registry: CollectorRegistry) -> None:
         self._name, self._text = name, text
@@ -52,10 +52,10 @@ class NodeDurations(Collector):
 
 
 class Metrics:
-    """One registry of its own for each service, so that several can live in one process."""
+    """The metrics of one service. Each instance has its own registry, so that several can share a process."""
 
     def __init__(self) -> None:
-        disable_created_metrics()  # a second series for every counter, which is never asked for
+        disable_created_metrics()  # drop the unused `_created` series of every counter
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
         self._size = self._gauge("labkit_pool_size", "Open connections to the node.")
@@ -76,7 +76,7 @@ class Metrics:
             registry=self.registry,
         )
 
-    def watch(
+    def register_pool(
         self,
         node: str,
         size: Callable[[], int],
@@ -84,9 +84,14 @@ class Metrics:
         idle: Callable[[], int],
         waiting: Callable[[], int],
     ) -> None:
-        """Ask these of a node's pool whenever the metrics are read."""
-        for gauge, ask in ((self._size, size), (self._in_use, in_use), (self._idle, idle), (self._waiting, waiting)):
-            gauge.labels(node).set_function(ask)
+        """Register the callbacks that supply a pool's gauges at each scrape."""
+        for gauge, callback in (
+            (self._size, size),
+            (self._in_use, in_use),
+            (self._idle, idle),
+            (self._waiting, waiting),
+        ):
+            gauge.labels(node).set_function(callback)
 
     def _gauge(self, name: str, text: str) -> Gauge:
         return Gauge(name, text, ["node"], registry=self.registry)

@@ -1,4 +1,4 @@
-"""asyncpg's pool of connections to one node, and what it leaves out: who waits, for how long, is the node there."""
+"""A wrapper around asyncpg's connection pool for one node that adds fair queueing, wait metrics and health checks."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import random
+from collections import deque
 from collections.abc import Callable, Sequence
 from time import monotonic_ns
 from typing import Any
@@ -17,42 +18,86 @@ from labkit.loadgen.service.connecting import connect, dsn
 from labkit.loadgen.service.metrics import Metrics
 from labkit.loadgen.service.spec import ServedNode, ServiceSpec
 from labkit.loadgen.service.timing import Timing
-from labkit.loadgen.service.turns import Turns
 
 logger = logging.getLogger("labkit.service")
 
-_CONNECT_S = 3.0
-_RELEASE_S = 1.0  # for a query that was given up to be cancelled
-_LOOK_S = 1.0  # how often connections are counted while nothing fails
-_BACKOFF_S = (0.05, 2.0)  # first and longest pause between two looks at a node that is away
+_CONNECT_TIMEOUT_S = 3.0
+_RELEASE_TIMEOUT_S = 1.0  # time allowed for cancelling an abandoned query
+_CHECK_INTERVAL_S = 1.0  # how often a healthy pool is checked for missing connections
+_BACKOFF_S = (0.05, 2.0)  # initial and maximum delay between attempts to reach a node that is down
 
 CANNOT_CONNECT = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
-"""Whatever connecting raises: the server's refusal, asyncpg's own, the system's, TimeoutError among them."""
-_LOST = (
+"""The errors that a connection attempt can raise: from the server, asyncpg or the OS (including TimeoutError)."""
+_CONNECTION_LOST_ERRORS = (
     asyncpg.PostgresConnectionError,
     asyncpg.AdminShutdownError,
     asyncpg.CrashShutdownError,
     asyncpg.InterfaceError,
-    asyncpg.InternalClientError,  # as asyncpg is still reading the server's last words
+    asyncpg.InternalClientError,  # raised while asyncpg is still reading the server's final message
     OSError,
 )
-"""The connection ended under a query, or the answer did not come in time."""
-_ENDED = (asyncpg.QueryCanceledError, asyncpg.SerializationError)
-"""A replica ends queries that keep it from replaying WAL."""
+"""The errors that mean that the connection closed during a query, or that the query timed out."""
+_RECOVERY_CONFLICT_ERRORS = (asyncpg.QueryCanceledError, asyncpg.SerializationError)
+"""The errors with which a replica cancels queries that block WAL replay."""
 
 
 class Away(Exception):
-    """The node gives no answer to this request; another node may."""
+    """The node cannot serve this request, but another node may."""
 
 
 class Full(Away):
-    """Too many requests wait for a connection to the node, or this one has waited too long."""
+    """Too many requests are waiting for a connection to the node, or this request has waited too long."""
+
+
+class Turns:
+    """A first-in, first-out semaphore whose waiters time out after `timeout_s`.
+
+    asyncio.Semaphore inside asyncio.timeout does the same, but costs the service 7 % more CPU per request.
+    """
+
+    def __init__(self, slots: int, timeout_s: float) -> None:
+        self._free, self._timeout_s = slots, timeout_s
+        self._waiting: deque[asyncio.Future[None]] = deque()
+
+    async def take(self) -> None:
+        """Wait for a free slot. Raises TimeoutError."""
+        if self._free:
+            self._free -= 1
+            return
+        loop = asyncio.get_running_loop()
+        waiter = loop.create_future()
+        self._waiting.append(waiter)
+        timer = loop.call_later(self._timeout_s, self._expire, waiter)
+        try:
+            await waiter
+        except asyncio.CancelledError:
+            if not waiter.cancelled() and waiter.exception() is None:  # granted a slot just as it was cancelled
+                self.end()
+            raise
+        finally:
+            timer.cancel()
+
+    def end(self) -> None:
+        """Hand the slot to the first waiter, or free it if nobody waits."""
+        while self._waiting:
+            waiter = self._waiting.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
+                return
+        self._free += 1
+
+    def _expire(self, waiter: asyncio.Future[None]) -> None:
+        if not waiter.done():
+            waiter.set_exception(TimeoutError())
+        while self._waiting and self._waiting[0].done():
+            self._waiting.popleft()
 
 
 class Pool:
-    """The pool of a node. `away` says why the node is away, and is empty if it is not; a change calls `changed`.
+    """The connection pool of one node.
 
-    `behind` says how old its data is, where that counts and is too old; others read and write it.
+    `down_reason` is empty while the node is up, and `on_change` is called when the node goes down or comes back.
+    `lag_reason` is set by NodePools while the node lags by more than `max_lag_bytes`.
     """
 
     def __init__(
@@ -61,43 +106,43 @@ class Pool:
         statements: Sequence[str],
         spec: ServiceSpec,
         metrics: Metrics,
-        changed: Callable[[], None],
+        on_change: Callable[[], None],
     ) -> None:
-        self.name, self.away, self.in_flight, self.latency_ns = node.name, "not connected yet", 0, 0.0
-        self.behind = ""
+        self.name, self.down_reason, self.in_flight, self.latency_ns = node.name, "not connected yet", 0, 0.0
+        self.lag_reason = ""
         self._size, self.dsn, self._statements = node.connections, dsn(node.conninfo), statements
-        self._spec, self._changed = spec, changed
+        self._spec, self._on_change = spec, on_change
         self._pool: Any = None
-        self._lent: set[Any] = set()
-        # Between two requests connections stay here: to give one back, asyncpg's pool takes a task and two timers.
-        self._kept: list[Any] = []
-        self._answers = 0
-        # First come, first served: in asyncpg's own queue newcomers overtake, and the overtaken begin at its end again.
-        self._turns = Turns(node.connections, spec.acquire_timeout_s)
-        self._in_doubt = asyncio.Event()
+        self._in_use: set[Any] = set()
+        # Keep idle connections here, because releasing one to asyncpg's pool costs a task and two timers.
+        self._idle: list[Any] = []
+        self._response_count = 0
+        # asyncpg's own queue is unfair: new requests overtake waiting ones, which then rejoin at the back.
+        self._slots = Turns(node.connections, spec.acquire_timeout_s)
+        self._needs_check = asyncio.Event()
         self._opened = metrics.opened.labels(node.name)
         self._acquire_time = metrics.acquire.of(node.name).add
         self._query_time = metrics.query.of(node.name).add
-        metrics.watch(
+        metrics.register_pool(
             node.name,
             size=lambda: self._pool.get_size() if self._pool else 0,
-            in_use=lambda: len(self._lent),
-            idle=lambda: self._pool.get_size() - len(self._lent) if self._pool else 0,
-            waiting=lambda: self.in_flight - len(self._lent),
+            in_use=lambda: len(self._in_use),
+            idle=lambda: self._pool.get_size() - len(self._in_use) if self._pool else 0,
+            waiting=lambda: self.in_flight - len(self._in_use),
         )
 
     async def open(self) -> None:
-        """Serve from the node if it answers and knows the statements. Raises what CANNOT_CONNECT names."""
-        self._in_doubt.clear()
-        async with asyncio.timeout(_CONNECT_S):
+        """Mark the node as up if it accepts a connection and can prepare the statements. Raises CONNECT_ERRORS."""
+        self._needs_check.clear()
+        async with asyncio.timeout(_CONNECT_TIMEOUT_S):
             try:
                 probe = await connect(self.dsn)
             except asyncpg.TooManyConnectionsError:
-                if self.away or not self._pool.get_size():
+                if self.down_reason or not self._pool.get_size():
                     raise
-                return  # the server answers, and so do the connections that are there
+                return  # the server is up, and the existing connections still work
             try:
-                for statement in self._statements if self.away else ():  # which waits where the table is locked
+                for statement in self._statements if self.down_reason else ():  # PREPARE blocks on a locked table
                     await probe.prepare(statement)
             finally:
                 await probe.close()
@@ -106,55 +151,56 @@ class Pool:
                 self.dsn,
                 min_size=self._size,
                 max_size=self._size,
-                timeout=_CONNECT_S,
+                timeout=_CONNECT_TIMEOUT_S,
                 connect=connect,
-                init=self._count,
-                reset=_nothing,
+                init=self._count_opened,
+                reset=_skip_reset,
             )
-        elif self.away:
-            await self._pool.expire_connections()  # those of a server that hung, or was cut off, look as if they lived
-        if self.away:
-            logger.info("%s answers", self.name)
-            self.away = ""
-            self._changed()
+        elif self.down_reason:
+            # Connections to a server that hung or was partitioned still appear to be open.
+            await self._pool.expire_connections()
+        if self.down_reason:
+            logger.info("%s is up", self.name)
+            self.down_reason = ""
+            self._on_change()
 
-    async def tend(self) -> None:
-        """Check the node whenever a request fails or connections are missing, and until it answers; without end."""
+    async def monitor(self) -> None:
+        """Probe the node when a request fails or connections are missing, and while it is down. Never returns."""
         failures = 0
         while True:
-            answers = self._answers
-            if not self.away:
+            responses = self._response_count
+            if not self.down_reason:
                 try:
-                    async with asyncio.timeout(_LOOK_S):
-                        await self._in_doubt.wait()
+                    async with asyncio.timeout(_CHECK_INTERVAL_S):
+                        await self._needs_check.wait()
                 except TimeoutError:
-                    is_silent = self._lent and self._answers == answers
-                    if not is_silent and self._pool.get_size() == self._size:
+                    is_stalled = self._in_use and self._response_count == responses
+                    if not is_stalled and self._pool.get_size() == self._size:
                         continue
             try:
                 await self.open()
                 failures = 0
             except CANNOT_CONNECT as error:
-                self._leave(str(error) or f"no connection within {_CONNECT_S:g} s")
-                if self._answers == answers:
-                    for connection in self._lent:
-                        connection.terminate()  # it hangs: another node may answer these requests
+                self._mark_down(str(error) or f"no connection within {_CONNECT_TIMEOUT_S:g} s")
+                if self._response_count == responses:
+                    for connection in self._in_use:
+                        connection.terminate()  # the node hangs, so let these requests retry on another node
                 first, longest = _BACKOFF_S
                 await asyncio.sleep(min(first * 2 ** min(failures, 10), longest) * random.uniform(0.5, 1.0))
                 failures += 1
 
     async def close(self) -> None:
-        """Close every connection, after a moment those that are in use too."""
+        """Close all connections. Those in use get a short grace period."""
         if self._pool is not None:
             with contextlib.suppress(*CANNOT_CONNECT):
-                async with asyncio.timeout(_RELEASE_S):
-                    while self._kept:
-                        await self._pool.release(self._kept.pop())
+                async with asyncio.timeout(_RELEASE_TIMEOUT_S):
+                    while self._idle:
+                        await self._pool.release(self._idle.pop())
                     await self._pool.close()
 
-    async def ask(self, statement: str, *arguments: object, timing: Timing) -> list[Any]:
-        """The rows of a statement. Raises Away; asyncpg.PostgresError if the server refuses the statement."""
-        if self.in_flight - len(self._lent) >= self._spec.max_waiting:
+    async def fetch(self, statement: str, *arguments: object, timing: Timing) -> list[Any]:
+        """Run a statement and return its rows. Raises NodeUnavailable, or asyncpg.PostgresError for an SQL error."""
+        if self.in_flight - len(self._in_use) >= self._spec.max_waiting:
             raise Full(f"{self.name}: {self._spec.max_waiting} requests wait for a connection already")
         self.in_flight += 1
         try:
@@ -162,90 +208,90 @@ class Pool:
         except BaseException:
             self.in_flight -= 1
             raise
-        self._lent.add(connection)
-        answered = False
+        self._in_use.add(connection)
+        succeeded = False
         sent_ns = monotonic_ns()
         try:
             rows: list[Any] = await connection.fetch(statement, *arguments, timeout=self._spec.query_timeout_s)
-            answered = True
-            self._answers += 1
+            succeeded = True
+            self._response_count += 1
             return rows
-        except _ENDED as error:
+        except _RECOVERY_CONFLICT_ERRORS as error:
             raise Away(f"{self.name}: {error}") from error
-        except _LOST as error:
-            self._in_doubt.set()
+        except _CONNECTION_LOST_ERRORS as error:
+            self._needs_check.set()
             if isinstance(error, asyncpg.InternalClientError):
                 connection.terminate()  # it would fail the next request too
-            raise Away(f"{self.name}: {str(error) or 'no answer in time'}") from error
+            raise Away(f"{self.name}: {str(error) or 'no response in time'}") from error
         finally:
             spent_ns = monotonic_ns() - sent_ns
             timing.query_ns += spent_ns
             self._query_time(spent_ns)
             self.latency_ns = lately(self.latency_ns, spent_ns)
-            self._lent.remove(connection)
+            self._in_use.remove(connection)
             self.in_flight -= 1
             try:
-                if answered and not self.away:
-                    self._kept.append(connection)
+                if succeeded and not self.down_reason:
+                    self._idle.append(connection)
                 else:
-                    await self._pool.release(connection, timeout=_RELEASE_S)
-            except CANNOT_CONNECT as error:  # asyncpg has closed what it could not take back
+                    await self._pool.release(connection, timeout=_RELEASE_TIMEOUT_S)
+            except CANNOT_CONNECT as error:  # asyncpg has closed the connection that it could not release
                 logger.debug("%s: %s", self.name, error)
             finally:
-                self._turns.end()
+                self._slots.end()
 
     async def _acquire(self, timing: Timing) -> Any:
-        asked_ns = monotonic_ns()
+        requested_ns = monotonic_ns()
         try:
-            await self._turns.take()
+            await self._slots.take()
             try:
-                if self.away:
-                    raise asyncpg.InterfaceError(self.away)
-                while self._kept:
-                    connection = self._kept.pop()
-                    if _lives(connection):
+                if self.down_reason:
+                    raise asyncpg.InterfaceError(self.down_reason)
+                while self._idle:
+                    connection = self._idle.pop()
+                    if _is_open(connection):
                         return connection
-                    await self._pool.release(connection)  # which opens another in its place
-                left_s = self._spec.acquire_timeout_s - (monotonic_ns() - asked_ns) / 1e9
-                return await self._pool.acquire(timeout=left_s)
+                    await self._pool.release(connection)  # asyncpg replaces the closed connection
+                remaining_s = self._spec.acquire_timeout_s - (monotonic_ns() - requested_ns) / 1e9
+                return await self._pool.acquire(timeout=remaining_s)
             except BaseException:
-                self._turns.end()
+                self._slots.end()
                 raise
         except TimeoutError as error:
-            self._in_doubt.set()
+            self._needs_check.set()
             raise Full(f"{self.name}: no connection within {self._spec.acquire_timeout_s:g} s") from error
         except CANNOT_CONNECT as error:
-            self._in_doubt.set()
+            self._needs_check.set()
             raise Away(f"{self.name}: {error}") from error
         finally:
-            spent_ns = monotonic_ns() - asked_ns
+            spent_ns = monotonic_ns() - requested_ns
             timing.pool_ns += spent_ns
             self._acquire_time(spent_ns)
 
-    def _leave(self, reason: str) -> None:
-        if reason != self.away:
-            logger.warning("%s is away: %s", self.name, reason)
-        while self._kept:
-            connection = self._kept.pop()
-            if _lives(connection):  # or looks as if it did
+    def _mark_down(self, reason: str) -> None:
+        if reason != self.down_reason:
+            logger.warning("%s is down: %s", self.name, reason)
+        while self._idle:
+            connection = self._idle.pop()
+            if _is_open(connection):  # it may only appear to be open
                 connection.terminate()
-        was_there, self.away = not self.away, reason
-        if was_there:
-            self._changed()
+        was_up, self.down_reason = not self.down_reason, reason
+        if was_up:
+            self._on_change()
 
-    async def _count(self, connection: Any) -> None:
+    async def _count_opened(self, connection: Any) -> None:
         del connection
         self._opened.inc()
 
 
-def _lives(connection: Any) -> bool:
-    """Whether a connection has not ended while it waited; the pool may have taken it back already then."""
+def _is_open(connection: Any) -> bool:
+    """Return whether an idle connection is still open. If it is not, asyncpg's pool may already have reclaimed it."""
     try:
         return not connection.is_closed()
     except asyncpg.InterfaceError:
         return False
 
 
-async def _nothing(connection: Any) -> None:
-    """What giving a connection back asks of the server: reads leave nothing behind in a session."""
+async def _skip_reset(connection: Any) -> None:
+    """Skip asyncpg's reset query on release, because reads leave no session state."""
     del connection

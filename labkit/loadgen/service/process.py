@@ -1,4 +1,4 @@
-"""The service in a process of its own, from the side of whoever starts it."""
+"""Starting and stopping the service as a child process."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from typing import IO, Any
 from labkit.errors import ClusterError, LabkitError
 from labkit.loadgen.service.spec import ServiceSpec
 
-_STARTED_S = 60.0
-_STOPPED_S = 15.0
+_START_TIMEOUT_S = 60.0
+_STOP_TIMEOUT_S = 15.0
 
 
 @dataclass(frozen=True)
 class Service:
-    """A service that answers at `url`."""
+    """A running service process that listens at `url`."""
 
     url: str
     process: subprocess.Popen[bytes] = field(repr=False)
@@ -33,10 +33,10 @@ class Service:
 
 @contextlib.contextmanager
 def running(spec: ServiceSpec, log: Path | None = None) -> Iterator[Service]:
-    """A service that is ready to serve; it ends with the with-block, and with this process however that ends.
+    """Start the service and yield it once it is ready. It stops after the with-block, or when this process dies.
 
-    `log` takes what it has to say; None: standard error. Raises BadInput if its port cannot be used, ClusterError if
-    no node answers, if one refuses it, or if the service has broken off meanwhile.
+    Its output goes to `log`, or to standard error if that is None. Raises BadInput if the port cannot be used. Raises
+    ClusterError if no node responds, if a node rejects the service, or if the service crashed during the with-block.
     """
     with contextlib.ExitStack() as stack:
         output = stack.enter_context(log.open("ab")) if log else None
@@ -45,38 +45,40 @@ def running(spec: ServiceSpec, log: Path | None = None) -> Iterator[Service]:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=output,
-            start_new_session=True,  # Ctrl-C is for this process, which then ends the other
+            start_new_session=True,  # Ctrl-C reaches only this process, which then stops the service
         )
         stack.callback(_stop, process)
         assert process.stdin is not None
         assert process.stdout is not None
-        # Passwords go this way: every user can read a command line.
+        # Send passwords over stdin, because every user can read a command line.
         process.stdin.write(f"{spec.as_json()}\n".encode())
         process.stdin.flush()
-        answer = _first_line(process.stdout, log)
-        if "error" in answer:
-            raise LabkitError.from_dict(answer["error"])
-        yield Service(str(answer["url"]), process)
+        status = _read_status(process.stdout, log)
+        if "error" in status:
+            raise LabkitError.from_dict(status["error"])
+        yield Service(str(status["url"]), process)
         if process.poll():
-            raise ClusterError(f"the service broke off with exit code {process.returncode}", log_tail=_tail(log))
+            raise ClusterError(f"the service crashed with exit code {process.returncode}", log_tail=_log_tail(log))
 
 
-def _first_line(answer: IO[bytes], log: Path | None) -> dict[str, Any]:
-    """What the service says when it has started, or why it has not. Raises ClusterError."""
-    if not select.select([answer], [], [], _STARTED_S)[0]:
-        raise ClusterError(f"timed out after {_STARTED_S:g} s waiting for the service to start", log_tail=_tail(log))
-    line = answer.readline()
+def _read_status(stdout: IO[bytes], log: Path | None) -> dict[str, Any]:
+    """Read the JSON line in which the service reports its URL or its startup error. Raises ClusterError."""
+    if not select.select([stdout], [], [], _START_TIMEOUT_S)[0]:
+        raise ClusterError(
+            f"timed out after {_START_TIMEOUT_S:g} s waiting for the service to start", log_tail=_log_tail(log)
+        )
+    line = stdout.readline()
     if not line:
-        raise ClusterError("the service ended while it was starting", log_tail=_tail(log))
-    said: dict[str, Any] = json.loads(line)
-    return said
+        raise ClusterError("the service exited during startup", log_tail=_log_tail(log))
+    status: dict[str, Any] = json.loads(line)
+    return status
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:
-    """End it in good order, and by force if that takes too long."""
+    """Send SIGTERM, then SIGKILL if the process does not exit in time."""
     process.terminate()
     try:
-        process.wait(_STOPPED_S)
+        process.wait(_STOP_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
@@ -86,7 +88,7 @@ def _stop(process: subprocess.Popen[bytes]) -> None:
                 pipe.close()
 
 
-def _tail(log: Path | None, lines: int = 20) -> str:
+def _log_tail(log: Path | None, lines: int = 20) -> str:
     if log is None:
         return ""
     return "\n".join(log.read_text(encoding="utf-8", errors="replace").splitlines()[-lines:])

@@ -1,4 +1,4 @@
-"""What a service is told when it starts, as values that travel as JSON."""
+"""The service's configuration, which is passed to its process as JSON."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ OPEN_TO_ALL = "The service asks for no password: while it runs, every user of th
 
 @dataclass(frozen=True)
 class ServedNode:
-    """One database server that requests go to. `conninfo` is libpq's; it may hold a password, so no repr shows it."""
+    """A database server behind the service. `conninfo` is a libpq string that may hold a password, so repr omits it."""
 
     name: str
     conninfo: str = field(repr=False)
@@ -21,20 +21,20 @@ class ServedNode:
 
 @dataclass(frozen=True)
 class ServiceSpec:
-    """A service and its nodes.
+    """The configuration of a service and its nodes.
 
     Attributes:
-        nodes: those that reads go to; each has a pool of its own.
-        policy: how a request gets its node; labkit/loadgen/routing/policies.py.
+        nodes: the nodes that serve reads, each with its own pool.
+        policy: how the node for a request is picked; see `labkit.loadgen.routing.policies`.
         host: the address to listen on.
-        port: 0 takes a free one.
-        acquire_timeout_s: how long a request waits for a connection before it is refused with 503.
-        query_timeout_s: how long it waits for the answer of a server.
-        max_waiting: requests that may wait for a connection to one node; further ones are refused at once.
-        max_lag_bytes: WAL by which a node may be behind the newest data that any of them has; one that is further
-            behind gets no reads while another is not. None: lag does not count.
-        max_clients: connections of HTTP clients; further ones are refused.
-        client_timeout_s: how long a client may take to send a request's headers, and to read what it was sent.
+        port: the port to listen on. 0 selects a free one.
+        acquire_timeout_s: how long a request waits for a connection before it is rejected with 503.
+        query_timeout_s: how long a request waits for the server's response.
+        max_waiting: how many requests may wait for a connection to one node. Further ones are rejected immediately.
+        max_lag_bytes: how far a node may lag behind the most advanced node, in bytes of WAL. A node that lags more gets
+            no reads while another node is within the limit. None disables the lag check.
+        max_clients: the limit on HTTP connections. Further ones are rejected.
+        client_timeout_s: how long a client may take to send a request's headers, and to read a response.
     """
 
     nodes: tuple[ServedNode, ...]
@@ -49,11 +49,11 @@ class ServiceSpec:
     client_timeout_s: float = 30.0
 
     def as_json(self) -> str:
-        """On one line."""
+        """Serialise the spec as a single line of JSON."""
         return json.dumps(asdict(self))
 
     @classmethod
     def from_json(cls, text: str) -> ServiceSpec:
-        """Raises ValueError or TypeError if it is no spec."""
+        """Parse a spec from JSON. Raises ValueError or TypeError if the text is not a valid spec."""
         plain = json.loads(text)
         return cls(**(plain | {"nodes": tuple(ServedNode(**node) for node in plain["nodes"])}))

@@ -1,9 +1,9 @@
-"""How long a request took, and where: said in the answer's headers, so that a client can tell its own share.
+"""Per-request timing, returned in response headers so that a client can break down its latency.
 
-`Server-Timing` (https://www.w3.org/TR/server-timing/) has the milliseconds that the request waited for a connection,
-`pool`, those of its queries, `query`, and of the whole application, `app`. `X-Monotonic-Ns` has the two moments between
-which the application had the request, in nanoseconds of CLOCK_MONOTONIC, which all processes of a machine share: what
-lies before and after them is the way in and out.
+`Server-Timing` (https://www.w3.org/TR/server-timing/) gives the milliseconds spent waiting for a connection (`pool`),
+in queries (`query`) and in the whole application (`app`). `X-Monotonic-Ns` gives the times at which the application
+began and finished the request, in nanoseconds of CLOCK_MONOTONIC, which all processes on a machine share. The time
+before and after them is spent in transit.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 KEY = "labkit.timing"
-"""Where a request's scope has its Timing."""
+"""The key under which a request's ASGI scope holds its Timing."""
 _METHODS = ("GET", "HEAD")
 
 
 class Timing:
-    """Nanoseconds that one request has spent in pools and in queries so far."""
+    """The nanoseconds that one request has spent so far waiting for connections and running queries."""
 
     __slots__ = ("pool_ns", "query_ns")
 
@@ -33,19 +33,19 @@ class Timing:
 
 
 class TimedEndpoint:
-    """What answers the requests of one route, as an ASGI application: each is timed and counted, errors too.
+    """The ASGI application of one route. It times and counts every request, including failed ones.
 
-    Starlette's own way from a function to its answer leads through nine more, and each is entered again at every await.
+    It bypasses Starlette's own endpoint wrappers, which add nine call frames that are re-entered at every await.
     """
 
     def __init__(
         self,
         path: str,
-        answer: Callable[[Request], Awaitable[Response]],
-        explain: Callable[[Request, Exception], Response],
+        handler: Callable[[Request], Awaitable[Response]],
+        on_error: Callable[[Request, Exception], Response],
         requests: Counter,
     ) -> None:
-        self._path, self._answer, self._explain, self._requests = path, answer, explain, requests
+        self._path, self._handler, self._on_error, self._requests = path, handler, on_error, requests
         self._counters: dict[tuple[str, int], Any] = {}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -55,9 +55,9 @@ class TimedEndpoint:
         try:
             if method not in _METHODS:
                 raise HTTPException(405, headers={"Allow": ", ".join(_METHODS)})
-            response = await self._answer(request)
+            response = await self._handler(request)
         except Exception as error:
-            response = self._explain(request, error)
+            response = self._on_error(request, error)
         key = method, response.status_code
         if (counter := self._counters.get(key)) is None:
             counter = self._counters[key] = self._requests.labels(self._path, *key)
